@@ -156,7 +156,8 @@ class Explainer:
 
     def explain_occurrence(self, job: Job | None, row: Occurrence) -> str:
         """Explain what an occurrence is waiting for, where it is running, or how and why it ended."""
-        return "; ".join((self._explain_state(job, row), *replica_views.explain_sick(self._machine, job, row)))
+        replicas = (*replica_views.explain_losses(row), *replica_views.explain_sick(self._machine, job, row))
+        return "; ".join((self._explain_state(job, row), *replicas))
 
     def _explain_state(self, job: Job | None, row: Occurrence) -> str:
         if row.state in ENDED:

@@ -29,7 +29,7 @@ def back_off_without_delay() -> Patches:
 @_gives_work
 def back_off_with_all_slots() -> Patches:
     """Fill all slots of a failing replica after its delay."""
-    yield Standings, "must_wait", lambda self, row, stake: self._context.now_ms < row.next_run_ms(stake)
+    yield Standings, "must_wait", lambda self, row, stake: self._context.now_ms < self.next_run_ms(row, stake)
 
 
 @_gives_work
@@ -41,7 +41,7 @@ def never_double_the_delay() -> Patches:
 @_gives_work
 def stake_retries_first() -> Patches:
     """Give a failing replica retries as soon as first attempts."""
-    yield assignment, "stake_of", lambda row, job: Stake.FIRST_ATTEMPT
+    yield Standings, "stake_of", lambda self, row, job: Stake.FIRST_ATTEMPT
 
 
 @_gives_work
@@ -85,7 +85,7 @@ def keep_failing_after_success() -> Patches:
     """Keep a replica's failures when it succeeds."""
 
     def count_success(self: Standings, run: Run) -> None:
-        if row := self._of_run(run):
+        for row in self._of_handler(run.session, run.handler):
             self._put(replace(row, has_succeeded=True))
 
     yield Standings, "count_success", count_success

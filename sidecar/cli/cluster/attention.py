@@ -127,7 +127,10 @@ def _repair_commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
 
     if job.at_most_once:
         return  # A retry could run the work twice.
-    if job.failed_triggers:
+    if job.failed_triggers and job_pb2.OCCURRENCE_STATE_UNKNOWN in group.retry_states:
+        # That state also selects the held occurrences, which an operator must check first.
+        yield "preview", f"tenure job retry {_name(job)} --all {_retry_filter(group)} --dry-run"
+    elif job.failed_triggers:
         yield "repair", f"tenure job retry {_name(job)} --all {_retry_filter(group)} {REASON}"
     elif job.can_retry and job.condition != overview_pb2.JOB_CONDITION_HELD:
         due = times.rfc3339(job.due_wall_ms)

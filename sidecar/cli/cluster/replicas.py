@@ -39,7 +39,7 @@ def _print_election(target: Target, lease: lease_pb2.Lease) -> None:
 
 
 def _print_replica(target: Target, sick: election_pb2.SickReplica) -> None:
-    is_stuck = sick.HasField("stall")
+    state = "dying" if sick.died else "stuck" if sick.HasField("stall") else "failing"
     facts = [
         ("cause", display.one_line(sick.explanation)),
         *evidence("detail", sick.stall.detail),
@@ -48,12 +48,14 @@ def _print_replica(target: Target, sick: election_pb2.SickReplica) -> None:
         ("next", _investigation_command(target, sick)),
     ]
     headline = f"replica {format_replica(sick.replica)} of {sick.tenant}"
-    _print_entry("stuck" if is_stuck else "failing", headline, sick.since_wall_ms, facts)
+    _print_entry(state, headline, sick.since_wall_ms, facts)
 
 
 def advise_on_replica(sick: election_pb2.SickReplica) -> str:
     if sick.HasField("stall"):
         return "restart that process, which may need SIGKILL"
+    if sick.died:
+        return "look for crashes or out-of-memory kills in that host's logs"
     return "fix the error's cause, or stop that process"
 
 

@@ -68,16 +68,21 @@ class Group(NamedTuple):
     def tenant(self) -> str:
         return self.members[0].job.tenant
 
-    def message(self, example: overview_pb2.JobSummary, scan: Sequence[JobHealth]) -> overview_pb2.JobGroup:
-        """Build the group's message. ``scan`` holds all jobs of the tenant, sorted by name."""
+    def message(
+        self, example: overview_pb2.JobSummary, scan: Sequence[JobHealth], place: str = ""
+    ) -> overview_pb2.JobGroup:
+        """Build the group's message. ``scan`` holds all jobs of the tenant, sorted by name.
+
+        ``place`` is a clause that names the replica on which all failures were.
+        """
         first = self.members[0]
         names = [health.job.name for health in self.members]
-        with_detail, without_detail = _SUMMARIES[first.cause]
+        with_detail, without_detail = ("lost {}", "") if first.losses else _SUMMARIES[first.cause]
         message = overview_pb2.JobGroup(
             group_id=self.group_id,
             count=len(names),
             summary=with_detail.format(first.detail) if first.detail else without_detail,
-            sentence=state_problem(self.members),
+            sentence=state_problem(self.members, place),
             example=example,
             names=names[:NAMES_MAX],
             job_prefix=os.path.commonprefix(names),  # noqa: RUF071 (these are not paths)
@@ -86,6 +91,7 @@ class Group(NamedTuple):
             occurrences=sum(health.occurrences for health in self.members),
             example_error=shorten(cut_command(without_advice(first.error), "…")),
         )
+        message.example.explanation += place
         if first.doubt is not None:
             message.example_error = error_with_remedy(without_advice(first.error))
             detail = excerpt_of(first.effect_detail.encode())

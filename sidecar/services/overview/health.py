@@ -78,6 +78,8 @@ class JobHealth(NamedTuple):
     killed: bool = False
     # The detail of the effect in doubt, such as its customer.
     effect_detail: str = ""
+    # The number of replicas that ``about`` has lost in a row, if that is the problem.
+    losses: int = 0
 
     @property
     def troubled(self) -> bool:
@@ -96,12 +98,24 @@ class HealthCheck:
     def assess(self, job: Job, holds: list[JobHealth]) -> list[JobHealth]:
         """Return the job's problems, most urgent first. A job without any gets one entry, such as "running"."""
         waiting = self._machine.first_waiting(job.tenant, job.name)
-        by_urgency = [*holds, *self._check_all(job, waiting)]
+        found = self._check_all(job, waiting)
+        if losing := self._check_losses(job):
+            found = [losing, *(each for each in found if each.cause != JobCause.JOB_CAUSE_WAITING)]
+        by_urgency = [*holds, *found]
         first, *rest = by_urgency
         is_deferred = waiting is not None and waiting.is_deferred and not waiting.wait
         if is_deferred:
             first = first._replace(postponed=waiting)
         return [first, *(each for each in rest if each.troubled)]
+
+    def _check_losses(self, job: Job) -> JobHealth | None:
+        """Report an occurrence that keeps losing its replica, unless a switch has stopped its job."""
+        row = self._machine.most_lost(job)
+        if row is None or self._machine.effective_switch(job.tenant, job.name):
+            return None
+        # Released clients cannot print a new cause.
+        health = JobHealth(job, JobCondition.JOB_CONDITION_FAILING, JobCause.JOB_CAUSE_WAITING, row, row.due_ms)
+        return health._replace(detail=f"{row.lost_in_a_row} replicas in a row", losses=row.lost_in_a_row)
 
     def _check_all(self, job: Job, waiting: Occurrence | None) -> list[JobHealth]:
         """Combine the job's present condition with its failures, most urgent first. The list is never empty."""
@@ -180,13 +194,12 @@ class HealthCheck:
 
         No other occurrence does the work of such a trigger, so a later success does not replace it.
         """
-        if not (job.failed or job.missed):
+        if not (job.failed or job.missed or job.unknown):
             return FailedTriggers()
         since_ms = self._failed_triggers_start_ms()
-        failed, failed_rows = self._machine.undone_triggers(job, OccurrenceState.FAILED, since_ms)
-        missed, missed_rows = self._machine.undone_triggers(job, OccurrenceState.MISSED, since_ms)
-        examples = sorted(failed_rows + missed_rows, key=lambda row: row.ended_wall_ms, reverse=True)
-        return FailedTriggers(failed + missed, tuple(examples))
+        found = [self._machine.undone_triggers(job, state, since_ms) for state in _BAD_STATES]
+        examples = sorted((row for _, rows in found for row in rows), key=lambda row: row.ended_wall_ms, reverse=True)
+        return FailedTriggers(sum(count for count, _ in found), tuple(examples))
 
     def _check_budget_left(self, job: Job, waiting: Occurrence | None) -> JobHealth | None:
         """Report an exhausted budget if it blocks a queued occurrence, or stays exhausted until the next due time."""

@@ -30,6 +30,7 @@ from sidecar.services.leases import Leases
 from sidecar.services.limits import Limits
 from sidecar.services.overview.attention import count_problems, list_attention
 from sidecar.services.overview.changes import list_changes
+from sidecar.services.overview.failure_places import describe_place
 from sidecar.services.overview.groups import Group, group_by_cause, most_important
 from sidecar.services.overview.health import RECENT_SCAN_MAX, HealthCheck, JobHealth
 from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket
@@ -256,7 +257,11 @@ class Overviews(Resource):
             shared_limits_total=len(shared),
             costliest=[self._summary(health) for health in self._costliest(scan)],
             groups=[
-                group.message(self._example(group.members[0]), self._scans[group.tenant].jobs)
+                group.message(
+                    self._example(group.members[0]),
+                    self._scans[group.tenant].jobs,
+                    describe_place(self._machine, group.members),
+                )
                 for group in most_important(groups)
             ],
             attention=list_attention(problems, held, nodes, budgets, approvals_total, sick, elections),

@@ -28,7 +28,7 @@ DOUBTS = {
 }
 
 
-def state_problem(members: Sequence[JobHealth]) -> str:
+def state_problem(members: Sequence[JobHealth], place: str = "") -> str:
     """Return the sentence for jobs that share a cause. An agent's error in it is marked as secret."""
     first = members[0]
     is_default = first.job.tenant == "default"
@@ -37,7 +37,10 @@ def state_problem(members: Sequence[JobHealth]) -> str:
     else:
         jobs = f"{len(members)} jobs" if is_default else f"{len(members)} jobs of {first.job.tenant}"
     if count := sum(each.occurrences for each in members):
-        return f"{pluralize(count, 'occurrence')} of {jobs} {_describe_outcome(first, count)}."
+        return f"{pluralize(count, 'occurrence')} of {jobs} {_describe_outcome(first, count)}{place}."
+    if first.losses:
+        subject = f"An occurrence of {jobs} has" if len(members) == 1 else f"Occurrences of {jobs} have each"
+        return f"{subject} lost {first.detail}, and may be crashing them."
     return f"{_describe_obstacle(first, jobs, 'is' if len(members) == 1 else 'are')}."
 
 

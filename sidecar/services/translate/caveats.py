@@ -17,6 +17,7 @@ FAILED_TRIGGER_HOURS = 24
 _UNDONE = {
     OccurrenceState.FAILED: "failed",
     OccurrenceState.MISSED: "missed",
+    OccurrenceState.UNKNOWN: "lost with their replicas",
     OccurrenceState.SUCCEEDED: "with effects not known to be done",
 }
 

@@ -1,4 +1,4 @@
-"""Describes the replicas that keep failing or are stuck, for the overview and for explanations."""
+"""Describes the replicas that keep failing, keep dying or are stuck, for the overview and for explanations."""
 
 from __future__ import annotations
 
@@ -12,10 +12,15 @@ from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.stalls import Stall
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import WAITING, Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrence_table import LOSSES_SHOWN
+from sidecar.core.jobs.runs.deaths import DeathSeries
+from sidecar.core.jobs.runs.ends import DISTURBED_MAX
 from sidecar.core.jobs.runs.standings import Standing
 from sidecar.core.machine import Machine
 from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.translate.election_views import parse_pid
+from sidecar.text.display import pluralize
+from sidecar.text.replicas import name_replica
 
 NAMED_MAX = 3
 ENDED_STALL_SHOWN_MS = 120_000
@@ -30,13 +35,21 @@ class _EndedStall(Stall, frozen=True):
 def list_sick(
     machine: Machine, tenants: Container[str], now_ms: int, wall_ms_of: Callable[[int], int]
 ) -> list[election_pb2.SickReplica]:
-    """Return an entry for each failing handler and each stall, oldest first. ``now_ms`` is the cluster time."""
-    found = []
-    for session, sign in _list_signs(machine, tenants, _list_ended_stalls(machine, now_ms)):
+    """Return an entry for each dying agent, failing replica and stall. ``now_ms`` is the cluster time."""
+    found = [_describe_deaths(row, wall_ms_of) for row in machine.dying_agents(tenants, now_ms)]
+    signs = list(_list_signs(machine, tenants, _list_ended_stalls(machine, now_ms)))
+    failing: dict[str, list[Standing]] = {}
+    for _, sign in signs:
+        if isinstance(sign, Standing):
+            failing.setdefault(sign.session, []).append(sign)
+    for session, sign in signs:
+        standings = failing[session.session] if isinstance(sign, Standing) else []
+        if standings and sign is not standings[0]:
+            continue
         message = election_pb2.SickReplica(
             tenant=session.tenant,
             replica=_replica(session),
-            explanation=_describe(machine, session, sign),
+            explanation=_describe(machine, session, sign, len(standings) - 1),
             since_wall_ms=wall_ms_of(sign.since_ms),
             job=sign.job,
         )
@@ -48,6 +61,24 @@ def list_sick(
             message.backing_off = machine.is_backing_off(sign)
         found.append(message)
     return found
+
+
+def _describe_deaths(row: DeathSeries, wall_ms_of: Callable[[int], int]) -> election_pb2.SickReplica:
+    latest = name_replica(row.agent, row.host, row.pid, row.session)
+    return election_pb2.SickReplica(
+        tenant=row.tenant,
+        replica=election_pb2.Replica(session_id=row.session, agent=row.agent, host=row.host, pid=parse_pid(row.pid)),
+        explanation=f"{latest} was lost while running {row.job}; that agent's replicas keep dying in their runs",
+        since_wall_ms=wall_ms_of(row.since_ms),
+        job=row.job,
+        died=True,
+    )
+
+
+def explain_losses(row: Occurrence) -> list[str]:
+    if row.ended_ms or row.lost_in_a_row < LOSSES_SHOWN:
+        return []
+    return [f"it has lost {row.lost_in_a_row} replicas in a row, and gives up at {DISTURBED_MAX}"]
 
 
 def explain_sick(machine: Machine, job: Job | None, row: Occurrence) -> list[str]:
@@ -127,11 +158,12 @@ def _is_shown_by_election(machine: Machine, session: Session, sign: Standing | S
     return election is not None and election.stall is not None and election.terms[0].session == session.session
 
 
-def _describe(machine: Machine, session: Session, sign: Standing | Stall) -> str:
+def _describe(machine: Machine, session: Session, sign: Standing | Stall, other_handlers: int = 0) -> str:
     who = _name(session)
     if isinstance(sign, Standing):
         effect = ", so it gets less of that work" if machine.is_backing_off(sign) else ""
-        return f"{who} keeps failing at {sign.handler} while another replica does not{effect}"
+        others = f" and {pluralize(other_handlers, 'other handler')}" if other_handlers else ""
+        return f"{who} keeps failing at {sign.handler}{others} while another replica does not{effect}"
     return _describe_stall(who, sign) + _describe_takeover(machine, session, sign.lease)
 
 

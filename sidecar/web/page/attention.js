@@ -127,18 +127,20 @@ export function electionRow(lease, reload) {
 }
 
 function replicaRow(sick) {
-  const { tenant, stall, error } = withoutHidden(sick)
+  const { tenant, stall, error, died } = withoutHidden(sick)
+  const { agent, sessionId, host, pid } = sick.replica
+  const place = `on ${host || 'an unknown host'}${pid ? ` (pid ${pid})` : ''}`
   const job = sick.job ?? stall?.job
   const work = stall?.lease ? leaseLink({ tenant, name: stall.lease }) : job && jobLink({ tenant, name: job })
   return row({
     key: `replica ${sick.replica.sessionId} ${sick.handler ?? stall?.lease ?? job}`,
-    status: stall ? state('late', 'Stuck') : state('failing', 'Failing'),
-    sentence: `Replica ${sick.replica.agent || sick.replica.sessionId} on ${sick.replica.host || 'an unknown host'} ${stall ? 'is stuck' : 'keeps failing'}.`,
+    status: stall ? state('late', 'Stuck') : state('failing', died ? 'Dying' : 'Failing'),
+    sentence: died ? `The replicas of ${agent || 'an agent'} keep dying in their runs, most recently ${place}.` : `Replica ${agent || sessionId} ${place} ${stall ? 'is stuck' : 'keeps failing'}.`,
     error: error ?? withoutHidden(stall)?.detail,
     work: [work ?? h('span', null, tenant), since(sick.sinceWallMs)],
     guide: whatToDo('#/oncall/a-leader-or-a-replica-is-sick'),
     details: [h('p', null, sick.explanation), h('p', null, replica(sick.replica)),
-      soft(stall ? 'Restart that process, which may need SIGKILL.' : "Fix the error's cause, or stop that process.")],
+      soft(died ? "Look for crashes or out-of-memory kills in that host's logs." : stall ? 'Restart that process, which may need SIGKILL.' : "Fix the error's cause, or stop that process.")],
   })
 }
 

@@ -84,11 +84,6 @@ async def unblock(scene):
         await scene.stubs.session.ReportStalls(request, timeout=DEADLINE_S)
 
 
-async def replace_and_retry(scene):
-    await stop_replicas(scene)
-    await retry(scene)
-
-
 async def start_node(scene):
     await next(node for node in scene.cluster.sidecars if not node.running).start()
 
@@ -129,12 +124,11 @@ REPAIRS = {
     resume_and_retry: "paused_itself",
     fund: "no_budget lowered_cap idle_budget nearly_empty nearly_empty_with_slot dear_next_run",
     serve: "no_worker no_worker_ahead no_slot",
-    stop_replicas: "waiting stuck_loop",
+    stop_replicas: "waiting stuck_loop failing_replica",
     succeed_in_time: "missed overdue",
     approve: "approval approvals",
     lead: "failing_terms no_leader",
     unblock: "stalled stuck_handler stuck_standby",
-    replace_and_retry: "failing_replica",
     start_node: "lost_node",
     delete: "failed missed no_budget dear_next_run no_worker no_slot overdue approval",
     delete_and_resume: "paused_itself pause",

@@ -247,13 +247,13 @@ def test_oldest_standing_is_forgotten(monkeypatch):
     assert [run.job for run in fleet.runs()] == ["j"]
 
 
-def walk(seed, steps):
+def walk(seed, steps, level):
     """Send random commands. Return after how many of them a backoff kept work waiting."""
     rng = random.Random(seed)
-    fleet = Fleet(attempts=3).sicken()
+    fleet = Fleet(level, attempts=3).sicken()
     fleet.define_scheduled("j3", 3_000)
     sessions = [fleet.good, fleet.sick, fleet.join(jobs=("j*", "j2"))]
-    served = [("j*",), ("j*", "other"), ("j*", "j2"), ("*", "j*")]
+    served = [("j*",), ("j*", "other"), ("j*", "j2"), ("*", "j*"), *[("j", "j2", "j3", "other")] * 4 * (level > 6)]
 
     def end(session):
         if fleet.runs(session):
@@ -264,7 +264,7 @@ def walk(seed, steps):
         fleet.claim: 2,
         lambda _: fleet.add(rng.choice(("j", "j2", "j3", "other"))): 5,
         lambda _: fleet.add_due("j3"): 1,
-        lambda _: fleet.wait(rng.choice((100, 600, 2_000))): 4,
+        lambda _: fleet.wait(rng.choice((100, 600, 2_000, *[20_000] * (level > 6)))): 4,
         lambda _: fleet.define("j2", **fleet.spec | {"retry": Retry(attempts_max=rng.randint(1, 4))}): 0.5,
         lambda _: fleet.do(c.SetLimits(limits=c.Limits(starts_per_second_max=rng.choice((2, 200))))): 0.5,
         lambda session: fleet.serve(session, jobs=rng.choice(served), slots=rng.randint(0, 3)): 1,
@@ -278,5 +278,6 @@ def walk(seed, steps):
 
 
 @pytest.mark.gate
-def test_random_fleets_agree_with_their_twins():
-    assert sum(walk(seed, 250) for seed in range(8)) > 500
+@pytest.mark.parametrize("level", [6, 7])
+def test_random_fleets_agree_with_their_twins(level):
+    assert sum(walk(seed, 250, level) for seed in range(8 if level == 6 else 16)) > 500

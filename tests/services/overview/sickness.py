@@ -35,16 +35,20 @@ async def report_stall(stubs: Stubs, session: str, **stall: Any) -> None:
     await stubs.session.ReportStalls(request, timeout=DEADLINE_S)
 
 
+async def start_worker(cluster: Cluster, host: str = "web-1") -> Agent:
+    stubs, session = await start_replica(cluster, host)
+    return Agent(stubs.job, session, "default", stubs.dedup)
+
+
 async def fail_on_one_replica(cluster: Cluster, error: str) -> None:
-    """Let a handler succeed on web-2, and then fail three jobs on web-1."""
-    for host, names in (("web-2", ["sync-a"]), ("web-1", ["sync-b", "sync-c", "sync-d"])):
-        stubs, session = await start_replica(cluster, host)
-        agent = Agent(stubs.job, session, "default", stubs.dedup)
-        for name in names:
-            await apply(stubs, definition(name, retry={"attempts_max": 1}))
-            await trigger(stubs, name)
-            run = await agent.claim("sync-*")
-            await (agent.complete(run) if host == "web-2" else agent.fail(run, error, retryable=True))
+    """Fail three jobs on web-1, and let their retries succeed on web-2."""
+    stubs = cluster.stubs(cluster.leader, local=True)
+    broken, healthy = await start_worker(cluster), await start_worker(cluster, "web-2")
+    for name in ("sync-b", "sync-c", "sync-d"):
+        await apply(stubs, definition(name, retry={"attempts_max": 2, "initial_ms": 1}))
+        await trigger(stubs, name)
+        await broken.fail(await broken.claim("sync-*"), error, retryable=True)
+        await healthy.complete(await healthy.claim("sync-*"))
 
 
 async def fail_terms(cluster: Cluster, name: str, error: str, owner: str = "") -> None:

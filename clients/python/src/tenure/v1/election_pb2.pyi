@@ -311,7 +311,9 @@ Global___Election: _TypeAlias = Election  # noqa: Y015
 
 @_typing.final
 class SickReplica(_message.Message):
-    """A replica that keeps failing at a handler, or that has a stall which no election shows as its problem."""
+    """A replica that keeps failing, or that has a stall which no election shows as its problem. For an agent whose replicas
+    keep dying in runs, it is the latest of them.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -324,17 +326,20 @@ class SickReplica(_message.Message):
     JOB_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     BACKING_OFF_FIELD_NUMBER: _builtins.int
+    DIED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     explanation: _builtins.str
     """One sentence with the work, the replica and the cause. It contains no error text."""
     since_wall_ms: _builtins.int
     handler: _builtins.str
-    """Set if the replica keeps failing: the handler's job name or pattern, and the job of its latest failure."""
+    """Set if the replica keeps failing: the first such handler's job name or pattern, and the job of its latest failure."""
     job: _builtins.str
     error: _builtins.str
     """The start of that failure's error. Hidden from viewers."""
     backing_off: _builtins.bool
     """True if the replica gets less of the handler's work, because another one can do it."""
+    died: _builtins.bool
+    """True if the agent's replicas keep dying. `job` is then a job that the latest one was running."""
     @_builtins.property
     def replica(self) -> Global___Replica: ...
     @_builtins.property
@@ -353,10 +358,11 @@ class SickReplica(_message.Message):
         job: _builtins.str = ...,
         error: _builtins.str = ...,
         backing_off: _builtins.bool = ...,
+        died: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replica", b"replica", "stall", b"stall"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backing_off", b"backing_off", "error", b"error", "explanation", b"explanation", "handler", b"handler", "job", b"job", "replica", b"replica", "since_wall_ms", b"since_wall_ms", "stall", b"stall", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backing_off", b"backing_off", "died", b"died", "error", b"error", "explanation", b"explanation", "handler", b"handler", "job", b"job", "replica", b"replica", "since_wall_ms", b"since_wall_ms", "stall", b"stall", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1447,6 +1447,7 @@ class OccurrenceStep(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     CLUSTER_MS_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
+    PID_FIELD_NUMBER: _builtins.int
     wall_ms: _builtins.int
     what: _builtins.str
     """The kind of event, such as created, assigned, checkpointed, interrupted, acknowledged, run_ended, ended,
@@ -1464,6 +1465,8 @@ class OccurrenceStep(_message.Message):
     cluster_ms: _builtins.int
     identity: _builtins.str
     """The authenticated identity behind the unverified `actor`. Empty if none was recorded, as below feature level 3."""
+    pid: _builtins.int
+    """The process to which an attempt was assigned, or 0 if that is unknown."""
     def __init__(
         self,
         *,
@@ -1479,10 +1482,11 @@ class OccurrenceStep(_message.Message):
         reason: _builtins.str = ...,
         cluster_ms: _builtins.int = ...,
         identity: _builtins.str = ...,
+        pid: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "attempt", b"attempt", "cause", b"cause", "cluster_ms", b"cluster_ms", "host", b"host", "identity", b"identity", "reason", b"reason", "run_id", b"run_id", "session_id", b"session_id", "wall_ms", b"wall_ms", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "attempt", b"attempt", "cause", b"cause", "cluster_ms", b"cluster_ms", "host", b"host", "identity", b"identity", "pid", b"pid", "reason", b"reason", "run_id", b"run_id", "session_id", b"session_id", "wall_ms", b"wall_ms", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
