@@ -58,19 +58,22 @@ async def test_broken_replica_loses_no_job_and_is_named(tmp_path: Path) -> None:
         await eventually(lambda: len(failures) >= 5)
 
         overview = await overviews.GetOverview(overview_pb2.GetOverviewRequest(), timeout=30)
-        [sick] = overview.sick_replicas
-        assert (sick.replica.agent, sick.handler, sick.backing_off) == ("broken", "customer-*", True)
-        assert "No space" in sick.error and "No space" not in sick.explanation
-        assert [each.text for each in overview.attention] == ["1 replica failing or stuck"]
-        waiting = await jobs.ExplainOccurrence(
-            job_pb2.ExplainOccurrenceRequest(tenant="default", job=JOBS[-1]), timeout=30
-        )
-        assert "are backing off" in waiting.explanation and waiting.explanation.count(sick.explanation) == 1
-        unrelated = await jobs.ExplainOccurrence(
-            job_pb2.ExplainOccurrenceRequest(tenant="default", job=JOBS[-1], due_wall_ms=1_000), timeout=30
-        )
-        assert f"{sick.explanation} (latest error: {sick.error})" in unrelated.explanation
+        assert not overview.sick_replicas, "no failed work has succeeded elsewhere yet"
+        request = job_pb2.ExplainOccurrenceRequest(tenant="default", job=JOBS[-1])
+        assert "are backing off" in (await jobs.ExplainOccurrence(request, timeout=30)).explanation
 
         may_finish.set()
         await eventually(lambda: done == set(JOBS), timeout_s=90)
         assert failures.total() < len(JOBS) / 2
+
+        async def is_named() -> bool:
+            overview.CopyFrom(await overviews.GetOverview(overview_pb2.GetOverviewRequest(), timeout=30))
+            return [each.text for each in overview.attention] == ["1 replica failing or stuck"]
+
+        await eventually(is_named)
+        [sick] = overview.sick_replicas
+        assert (sick.replica.agent, sick.handler, sick.backing_off) == ("broken", "customer-*", True)
+        assert "No space" in sick.error and "No space" not in sick.explanation
+        request.due_wall_ms = 1_000
+        unrelated = await jobs.ExplainOccurrence(request, timeout=30)
+        assert f"{sick.explanation} (latest error: {sick.error})" in unrelated.explanation

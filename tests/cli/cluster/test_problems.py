@@ -11,6 +11,7 @@ import pytest
 from tenure.v1 import budget_pb2, budget_pb2_grpc, dedup_pb2, election_pb2, job_pb2, overview_pb2, switch_pb2
 
 from sidecar.cli.app import run
+from sidecar.core.jobs.runs import ends
 from sidecar.core.jobs.runs.progress import UNRECORDED
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.services.overview import health, operations
@@ -59,6 +60,10 @@ CASES = {
     "no_leader": ("there is no leader", "tenure lease retire", "ELECTION_PROBLEM_NO_LEADER"),
     "stalled": ("its leader is stalled", GONE, "ELECTION_PROBLEM_STALLED"),
     "failing_replica": ("keeps failing", "disk full", "ATTENTION_KIND_REPLICAS"),
+    "unproven_replica": ("all 2 failures were on one replica, inbox on web-1 (pid 4711).", "disk full", ""),
+    "dying_agent": ("(pid 4711) was lost while running mail; that agent's replicas keep dying", "DYING", ""),
+    "losing": ("An occurrence of mail has lost 5 replicas in a row", "Its replica was lost 5 times", ""),
+    "lost_for_good": ("1 occurrence of mail may or may not have finished", "Its replica was lost", ""),
     "stuck_handler": ("is stuck", "is stuck", ""),
     "stuck_loop": ("is stuck", "mail.py:7", ""),
     "stuck_standby": ("is stuck", "mail.py:7", ""),
@@ -287,6 +292,29 @@ class Scene:
     async def failing_replica(self):
         await sickness.fail_on_one_replica(self.cluster, "disk full")
         await self.agent.complete(await self.start("sync-d"))
+
+    async def unproven_replica(self):
+        broken = await sickness.start_worker(self.cluster)
+        for _ in range(2):
+            await self.queue()
+            await broken.fail(await broken.claim("mail"), "disk full", retryable=False)
+
+    async def losing(self, times=5):
+        self.patch.setattr(ends, "DISTURBED_WAIT_MS", 0)
+        await self.define(retry={"initial_ms": 1, "max_ms": 1})
+        await self.queue()
+        for _ in range(times):
+            async with polling_agent(self.cluster.leader.address) as lost:
+                await lost.claim("mail")
+
+    async def lost_for_good(self):
+        await self.losing(ends.DISTURBED_MAX)
+        await self.succeed()
+
+    async def dying_agent(self):
+        await self.losing(0)
+        for _ in range(3):
+            await sickness.die_in_a_run(self.cluster, "mail")
 
     async def stuck_loop(self, **work):
         await sickness.report_stall(*await sickness.start_replica(self.cluster), detail="mail.py:7", **work)

@@ -37,6 +37,15 @@ async def retry(scene):
     await do("job retry '*' --state failed --since 1h --reason fixed --yes")
 
 
+async def retry_unknown(scene):
+    await do("job retry mail --all --state unknown --since 1h --reason fixed --yes")
+
+
+async def deploy_fix(scene):
+    fixed = await sickness.start_worker(scene.cluster)
+    await fixed.complete(await fixed.claim("mail"))
+
+
 async def resume(scene):
     for switch in machine(scene.cluster).switches(tenant=None, include_ended=False, after="", limit=10):
         await clear_switch(scene.stubs, switch.switch, switch.tenant)
@@ -119,7 +128,9 @@ async def outlast_history(scene):
 REPAIRS = {
     settle: "in_doubt two_in_doubt agent_lost restored held_turn left_path identical_call unrestored_state "
     "changed_call held",
-    retry: "failed failed_twice failed_jobs",
+    retry: "failed failed_twice failed_jobs unproven_replica",
+    retry_unknown: "lost_for_good",
+    deploy_fix: "dying_agent losing",
     resume: "pause drain kill many_switches",
     resume_and_retry: "paused_itself",
     fund: "no_budget lowered_cap idle_budget nearly_empty nearly_empty_with_slot dear_next_run",
@@ -130,7 +141,7 @@ REPAIRS = {
     lead: "failing_terms no_leader",
     unblock: "stalled stuck_handler stuck_standby",
     start_node: "lost_node",
-    delete: "failed missed no_budget dear_next_run no_worker no_slot overdue approval",
+    delete: "failed missed no_budget dear_next_run no_worker no_slot overdue approval losing lost_for_good",
     delete_and_resume: "paused_itself pause",
     delete_and_settle: "in_doubt held",
     outlast_history: "failed in_doubt held",

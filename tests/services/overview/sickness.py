@@ -16,7 +16,7 @@ from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import Agent
 from tests.services.api import DEADLINE_S, acquire, get_lease, open_session, release
 from tests.services.cluster import Cluster, Stubs
-from tests.services.work import apply, definition, trigger
+from tests.services.work import apply, assigned, definition, trigger, worker
 from tests.support.waiting import eventually
 
 RUNBOOK = "https://example.org/poller"
@@ -38,6 +38,14 @@ async def report_stall(stubs: Stubs, session: str, **stall: Any) -> None:
 async def start_worker(cluster: Cluster, host: str = "web-1") -> Agent:
     stubs, session = await start_replica(cluster, host)
     return Agent(stubs.job, session, "default", stubs.dedup)
+
+
+async def die_in_a_run(cluster: Cluster, job: str) -> None:
+    state = cluster.leader.runtime.proposer.machine
+    info = {"agent": "inbox", "host": "web-1", "labels": {"pid": "4711"}}
+    async with worker(cluster.stubs(local=True), [job], 1, info=info, disconnect_grace_ms=0) as stream:
+        run = await assigned(stream)
+    await eventually(lambda: state.run(run.run_id) is None)
 
 
 async def fail_on_one_replica(cluster: Cluster, error: str) -> None:

@@ -15,7 +15,12 @@ import {
   type TenureError,
   Unavailable,
 } from "../../base/errors.js";
-import { JobService, type Occurrence as OccurrenceMessage, OccurrenceState, ResultType } from "../../base/generated/tenure/v1/job_pb.js";
+import {
+  JobService,
+  type Occurrence as OccurrenceMessage,
+  OccurrenceState,
+  ResultType,
+} from "../../base/generated/tenure/v1/job_pb.js";
 import type { Connection } from "../../session/connection/types.js";
 import { type Occurrence, toOccurrence } from "./listing.js";
 
