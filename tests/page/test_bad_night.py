@@ -73,7 +73,7 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         await confirm(page, "Raise", "the summaries are wanted")
         await expect(page.locator("#notice")).to_contain_text("models is raised.")
         await night.reaches(succeeded=84)
-        await expect(page.locator("h1")).to_have_text("1 node unavailable")
+        await expect(page.locator("h1")).to_have_text("1 problem needs attention")
         await expect(rows).to_contain_text(["Node n3"])
         night.nodes["n3"].start()
         await night.nodes["n3"].ready()

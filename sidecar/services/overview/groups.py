@@ -95,7 +95,9 @@ class Group(NamedTuple):
         if first.doubt is not None:
             message.example_error = error_with_remedy(without_advice(first.error))
             detail = excerpt_of(first.effect_detail.encode())
-            message.example_detail = "" if detail in example.payload_excerpt else detail
+            # A payload is enough for one example among many.
+            if not example.payload_excerpt or (message.occurrences == 1 and detail not in example.payload_excerpt):
+                message.example_detail = detail
             message.doubt.function = first.doubt.function
             message.doubt.cause = first.doubt.cause
             if first.doubt.cause in OF_ONE_CALL:
