@@ -115,7 +115,8 @@ async def _find_by_words(
         and (job := jobs.pop())
         and (exact := await _find_whole(target, channel, request.tenant, job, key))
     ):
-        return exact
+        is_in_history = len(found) > COUNTED_MAX or any(each.sequence == exact.sequence for each in found)
+        return exact if exact.state and is_in_history else _as_removed(exact)
     if len(found) == 1:
         return found[0]
     if not found:
@@ -140,12 +141,17 @@ async def _find_whole(target: Target, channel: Channel, tenant: str, job: str, k
     with suppress(grpc.RpcError):
         request = job_pb2.GetOccurrenceRequest(tenant=tenant, job=job, key=key)
         exact: job_pb2.Occurrence = (await calls.send(target, request, channel)).occurrence
-        if exact.state or exact.HasField("remembered"):
-            return exact
-        known = job_pb2.RememberedKey(tenant=tenant, job=job, due_wall_ms=exact.due_wall_ms, sequence=exact.sequence)
-        known.outcome = "end unknown (a sidecar before 0.7.0 does not keep it)"
-        return as_occurrence(known)
+        return exact
     return None
+
+
+def _as_removed(exact: job_pb2.Occurrence) -> job_pb2.Occurrence:
+    """Convert an older sidecar's answer. It has a state for a minute after the occurrence has left the history."""
+    facts = ("tenant", "job", "due_wall_ms", "sequence", "state", "ended_wall_ms")
+    known = job_pb2.RememberedKey(**{name: getattr(exact, name) for name in facts})
+    known.outcome = job_helpers.format_outcome(exact) if exact.state else "end unknown (the sidecar predates 0.7.0)"
+    known.in_history = 0 < exact.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED  # It was triggered during the search.
+    return as_occurrence(known)
 
 
 async def match_lines(target: Target, channel: Channel, match: job_pb2.Occurrence, key: str) -> list[str]:

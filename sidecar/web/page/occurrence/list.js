@@ -54,7 +54,7 @@ export function show({ filter, page, rows, remembered, next, problem }) {
     problem ? h('p', { class: 'wrong pages' }, problem) : !rows.length && !unlisted.length && h('p', { class: 'pages' }, none),
     unlisted.length > 0 && h('p', { class: 'soft' }, `Triggered with exactly the key “${filter.key}”:`),
     unlisted.length > 0 && h('ol', { class: 'due across-jobs card remembered' }, unlisted.map(renderRemembered)),
-    rows.length > 0 && filter.key && h('p', { class: 'soft' }, `These have “${filter.key}” in their trigger key.`),
+    rows.length > 0 && filter.key && h('p', { class: unlisted.length ? 'soft pages' : 'soft' }, `These have “${filter.key}” in their trigger key.`),
     rows.length > 0 && h('ol', { class: 'due across-jobs card' }, rows.map(row => h('li', { 'data-key': occurrenceUrl(row) },
       outcome(row), summarize(row), h('div', null, jobLink({ tenant: row.tenant, name: row.job })), dueTime(row)))),
     h('p', { class: 'acts pages' }, page && h('a', { href: listUrl(filter) }, 'Newest'), next && h('a', { href: listUrl(filter, next) }, 'Older'))]
@@ -63,10 +63,11 @@ export function show({ filter, page, rows, remembered, next, problem }) {
 // Render what a key shows of its work. The occurrence is on a later page, or has left the history.
 function renderRemembered(key) {
   const isDoubtful = Boolean(key.effectsNotDone || key.notices?.length)
+  const hasRemark = isDoubtful || Boolean(key.reason) || !key.state
   const ended = Number(key.endedWallMs) > 0 && `Ended ${dayAndTime(key.endedWallMs)}. `
   return h('li', { 'data-key': occurrenceUrl(key) },
     outcome({ state: key.state ?? 'UNKNOWN', effectsMerged: isDoubtful }),
-    h('div', { class: 'story' }, key.inHistory ? workLink(key) : h('b', { class: isDoubtful ? 'late' : '' }, key.outcome),
+    h('div', { class: 'story' }, key.inHistory ? workLink(key) : hasRemark && h('b', { class: isDoubtful ? 'late' : '' }, key.outcome),
       h('p', { class: 'soft' }, ended, !key.inHistory && 'It has left the history, so its details are no longer kept.')),
     h('div', null, jobLink({ tenant: key.tenant, name: key.job })), dueTime(key))
 }
