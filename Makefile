@@ -268,8 +268,9 @@ test-oldest-deps: $(VENV)/.dev  ## the client with the lowest versions of its de
 test-newest-python: $(VENV)/.run  ## import every module, and try the client and a sidecar, on conda-forge's newest Python (NEWEST=--python=PATH)
 	@$(BIN)/python scripts/check_newest.py $(NEWEST)
 
-test-alerts:  ## promtool tests the alert rules; it comes with Prometheus
-	@promtool test rules deploy/alerts/tenure.test.yaml
+test-alerts: $(VENV)/.dev  ## cause the problem of each alert rule in virtual time; promtool, from Prometheus, judges the metrics
+	@promtool check rules deploy/alerts/tenure.rules.yaml
+	@$(pytest) -n 2 tests/deploy/alerts
 
 test-chart: $(VENV)/.dev $(VENV)/chart/.installed  ## render the Helm chart, and check it against the schemas; helm must be on PATH
 	@$(BIN)/python -m pytest -q $(or $(TESTS),tests/deploy/chart/test_rendered.py)

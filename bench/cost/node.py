@@ -76,7 +76,7 @@ class Node:
         self._proposer.on_role_change.clear()  # the background tasks run only through ``poll``
         self._proposer.role_changed(Role.LEADER, 1, assembly.settings.node_id)
         self.api = Api(runtime)
-        self._before_scrape = runtime.metrics.before_scrape
+        self._metrics = runtime.metrics
         self.sampler = Sampler(runtime, assembly.store, assembly.transport.counters, partial(disk_space, folder))
         self.scheduler = Scheduler(self._proposer, self, clock)
         # Every notification counts as delivered, and none is sent.
@@ -123,8 +123,7 @@ class Node:
                 await asyncio.sleep(0)
 
     def sample_metrics(self) -> None:
-        for refresh in self._before_scrape:
-            refresh()
+        list(self._metrics.refresh())
 
     @contextlib.contextmanager
     def _measuring(self, name: str, case: str) -> Iterator[None]:

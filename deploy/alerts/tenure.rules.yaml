@@ -1,4 +1,4 @@
-# Alert rules for Prometheus, to be copied as they are. `promtool test rules tenure.test.yaml` tries each of them.
+# Alert rules for Prometheus, to be copied as they are. `make test-alerts` causes each problem, and sees its alert fire and clear.
 #
 # Every node says the same of jobs, so the rules take the highest value, and count nothing twice. Alerts about a job carry its
 # tenant, name, owner, and its own runbook as the label `runbook_url`. The annotation `runbook_url` says what to do about the alert
@@ -7,110 +7,132 @@
 #
 # The annotation `next` is the command to start with, and `repair` is the command to run once the cause is fixed. Both quote the
 # job name for a shell.
+#
+# Jobs beyond `metrics_jobs_max` share one alert for each tenant, without a name or an owner. Its `next` finds them.
 groups:
   - name: tenure-jobs
     rules:
+      # A node that replays its log or is partitioned reports an outdated state. Without a majority, there is no newer one.
+      # The rules that depend on this at once are in its group, so that they are evaluated after it.
+      - record: tenure:node_behind
+        expr: >-
+          tenure_raft_leader_contact_seconds < 0
+          or (tenure_raft_leader_contact_seconds > 30 and on () (tenure_raft_leader_contact_seconds >= 0 <= 30))
+
       - record: tenure:job_runbook
-        expr: topk by (tenant, job_name, owner) (1, max by (tenant, job_name, owner, runbook_url) (tenure_job_info))
+        expr: topk by (tenant, job_name, owner) (1, max by (tenant, job_name, owner, runbook_url) (tenure_job_info unless on (instance) tenure:node_behind))
 
       - alert: TenureJobMissed
         expr: >-
-          (max by (tenant, job_name, owner) (increase(tenure_job_due_times_total{outcome="missed"}[10m])) > 0)
+          (time() - max by (tenant, job_name, owner)
+          (tenure_job_last_failure_timestamp_seconds{outcome="missed"} unless on (instance) tenure:node_behind) < 600)
           * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job_name }} of {{ $labels.owner }} did not run when it was due"
+          summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} did not run when it was due"
           next: >-
+            {{ if $labels.job_name -}}
             tenure job occurrences '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}' --state missed
+            {{- else }}tenure job occurrences --tenant {{ $labels.tenant }} --since 1h --state missed{{ end }}
           repair: >-
+            {{ if $labels.job_name -}}
             tenure job retry '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}' --reason 'the cause is fixed'
-          page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
+            {{- end }}
+          page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobMissed"
 
       - alert: TenureJobFailed
         expr: >-
-          (max by (tenant, job_name, owner) (increase(tenure_job_due_times_total{outcome="failed"}[10m])) > 0)
+          (time() - max by (tenant, job_name, owner, outcome)
+          (tenure_job_last_failure_timestamp_seconds{outcome!="missed"} unless on (instance) tenure:node_behind) < 600)
           * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job_name }} of {{ $labels.owner }} has failed, retries included"
+          summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} {{ if eq $labels.outcome `failed` }}has failed, retries included{{ else }}ended without a known outcome{{ end }}"
           next: >-
-            tenure job occurrences '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}' --state failed
+            {{ if $labels.job_name -}}
+            tenure job occurrences '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}' --state {{ $labels.outcome }}
+            {{- else }}tenure job occurrences --tenant {{ $labels.tenant }} --since 1h --state {{ $labels.outcome }}{{ end }}
           repair: >-
+            {{ if and $labels.job_name (eq $labels.outcome `failed`) -}}
             tenure job retry '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}' --reason 'the cause is fixed'
-          page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
+            {{- end }}
+          page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobFailed"
 
       - alert: TenureJobWithoutWorker
         expr: >-
-          (max by (tenant, job_name, owner) (tenure_job_workers) == 0
-          and max by (tenant, job_name, owner) (tenure_job_next_due_timestamp_seconds) > 0
-          and max by (tenant, job_name, owner) (tenure_job_stopped) == 0)
+          (max by (tenant, job_name, owner) (tenure_job_workers unless on (instance) tenure:node_behind) == 0
+          and max by (tenant, job_name, owner) (tenure_job_next_due_timestamp_seconds unless on (instance) tenure:node_behind) > 0
+          and max by (tenant, job_name, owner) (tenure_job_stopped unless on (instance) tenure:node_behind) == 0)
           + on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "no agent works for {{ $labels.job_name }} of {{ $labels.owner }}"
-          next: "tenure session ls --tenant {{ $labels.tenant }}"
-          page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
+          summary: "no agent works for {{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }}"
+          next: "tenure {{ if $labels.job_name }}session ls{{ else }}status{{ end }} --tenant {{ $labels.tenant }}"
+          page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobWithoutWorker"
 
       - alert: TenureJobLate
         expr: >-
-          (time() - (max by (tenant, job_name, owner) (tenure_job_waiting_since_timestamp_seconds) > 0) > 300)
+          (time() - (max by (tenant, job_name, owner) (tenure_job_waiting_since_timestamp_seconds unless on (instance) tenure:node_behind) > 0) > 180)
           * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
+        for: 2m  # Five minutes in all. A long run that is handed over in a deploy keeps its old place in the queue.
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job_name }} of {{ $labels.owner }} has waited {{ $value | humanizeDuration }} for a run"
+          summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} has waited {{ $value | humanizeDuration }} for a run"
           next: >-
+            {{ if $labels.job_name -}}
             tenure explain '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}'
-          page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
+            {{- else }}tenure status --tenant {{ $labels.tenant }}{{ end }}
+          page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobLate"
 
       - alert: TenureJobNotDoneInTime
         expr: >-
-          ((time() - (max by (tenant, job_name, owner) (tenure_job_expected_by_timestamp_seconds) > 0) > 0)
-          and max by (tenant, job_name, owner) (tenure_job_stopped) == 0)
+          ((time() - (max by (tenant, job_name, owner) (tenure_job_expected_by_timestamp_seconds unless on (instance) tenure:node_behind) > 0) > 0)
+          and max by (tenant, job_name, owner) (tenure_job_stopped unless on (instance) tenure:node_behind) == 0)
           * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job_name }} of {{ $labels.owner }} should have succeeded {{ $value | humanizeDuration }} ago"
+          summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} should have succeeded {{ $value | humanizeDuration }} ago"
           next: >-
+            {{ if $labels.job_name -}}
             tenure explain '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}'
-          page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
+            {{- else }}tenure status --tenant {{ $labels.tenant }}{{ end }}
+          page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobNotDoneInTime"
 
       - alert: TenureJobHeld
         expr: >-
-          (max by (tenant, job_name, owner) (tenure_job_unknown) > 0)
+          (max by (tenant, job_name, owner) (tenure_job_unknown unless on (instance) tenure:node_behind) > 0)
           * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job_name }} of {{ $labels.owner }} has occurrences held for review or without a known outcome"
+          summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} has occurrences held for review"
           next: "tenure job held --tenant {{ $labels.tenant }}"
-          page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
+          page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobHeld"
 
       # The objective: 99 of 100 due times that were not skipped on purpose succeed.
       - record: tenure:due_times_kept:ratio1d
         expr: >-
-          sum by (tenant, owner) (max by (tenant, job_name, owner) (increase(tenure_job_due_times_total{outcome="succeeded"}[1d])))
-          / (sum by (tenant, owner) (max by (tenant, job_name, owner, outcome) (increase(tenure_job_due_times_total{outcome=~"succeeded|failed|missed"}[1d]))) > 0)
+          max by (tenant, owner) (increase(tenure_owner_due_times_total{outcome="succeeded"}[1d]))
+          / (sum by (tenant, owner) (max by (tenant, owner, outcome) (increase(tenure_owner_due_times_total{outcome=~"succeeded|failed|missed"}[1d]))) > 0)
 
       - alert: TenureObjectiveMissed
         expr: tenure:due_times_kept:ratio1d < 0.99
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "only {{ $value | humanizePercentage }} of the due times of {{ $labels.owner }} succeeded in a day"
+          summary: "only {{ $value | humanizePercentage }} of the due times of {{ or $labels.owner `other owners` }} succeeded in a day"
           next: "tenure job ls --tenant {{ $labels.tenant }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureObjectiveMissed"
 
-  - name: tenure-elections
-    rules:
       # The sidecars decide what alerts: only an election with an owner does, and "no_leader" only after five minutes.
       - alert: TenureElectionUnhealthy
-        expr: max by (tenant, election, owner, runbook_url, problem) (tenure_election_alerting) > 0
+        expr: max by (tenant, election, owner, runbook_url, problem) (tenure_election_alerting unless on (instance) tenure:node_behind) > 0
         labels: {severity: critical}
         annotations:
           summary: 'election {{ $labels.election }} of {{ $labels.owner }}: {{ $labels.problem | reReplaceAll "_" " " }}'
@@ -119,11 +141,9 @@ groups:
           page: "http://127.0.0.1:8322/#/election/{{ $labels.tenant }}/{{ $labels.election }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureElectionUnhealthy"
 
-  - name: tenure-spending
-    rules:
       - alert: TenureBudgetNearlySpent
         expr: >-
-          max by (tenant, budget, owner) (tenure_budget_spent / (tenure_budget_allowed > 0)) >= 0.8
+          max by (tenant, budget, owner) (tenure_budget_spent / (tenure_budget_allowed > 0) unless on (instance) tenure:node_behind) >= 0.8
         labels: {severity: warning}
         annotations:
           summary: "budget {{ $labels.budget }} is {{ $value | humanizePercentage }} spent"
@@ -131,10 +151,14 @@ groups:
           page: "http://127.0.0.1:8322/#/budgets"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureBudgetNearlySpent"
 
+      - record: tenure:budget_skipped
+        expr: max by (tenant, budget, owner) (tenure_budget_skipped_total unless on (instance) tenure:node_behind)
+
       - alert: TenureBudgetSpent
         expr: >-
-          max by (tenant, budget, owner) (min_over_time(tenure_budget_waiting[5m])) > 0
-          or max by (tenant, budget, owner) (increase(tenure_budget_skipped_total[10m])) > 0
+          max by (tenant, budget, owner) (min_over_time(tenure_budget_waiting[5m])
+          and tenure_budget_waiting and tenure_budget_waiting offset 5m unless on (instance) tenure:node_behind) > 0
+          or tenure:budget_skipped - min_over_time(tenure:budget_skipped[10m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "jobs are blocked because budget {{ $labels.budget }} is exhausted"
@@ -144,34 +168,38 @@ groups:
 
       - alert: TenureCostNotReported
         expr: >-
-          (max by (tenant, job_name, owner) (tenure_job_unreported_runs) >= 3)
+          (max by (tenant, job_name, owner) (tenure_job_unreported_runs unless on (instance) tenure:node_behind) >= 3)
           * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job_name }} of {{ $labels.owner }} has a budget and reports no cost"
-          next: "tenure job show {{ $labels.job_name }} --tenant {{ $labels.tenant }}"
-          page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
+          summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} has a budget and reports no cost"
+          next: >-
+            {{ if $labels.job_name -}}
+            tenure job show '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}'
+            {{- else }}tenure job ls --tenant {{ $labels.tenant }}{{ end }}
+          page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureCostNotReported"
 
       - alert: TenureApprovalWaits
         expr: >-
-          (max by (tenant, job_name, owner) (tenure_job_approvals) > 0)
+          (time() - max by (tenant, job_name, owner) (tenure_job_approval_asked_timestamp_seconds unless on (instance) tenure:node_behind) > 900)
           * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
-        for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job_name }} of {{ $labels.owner }} waits for an approval"
+          summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} waits for an approval"
           next: "tenure approval ls --tenant {{ $labels.tenant }}"
-          page: "http://127.0.0.1:8322/#/job/{{ $labels.tenant }}/{{ $labels.job_name }}"
+          page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureApprovalWaits"
 
+      # Some limits have a series only during a hold, so this divides by the number of scrapes.
       - alert: TenureSharedLimitHeld
         expr: >-
-          max by (tenant, limit) (avg_over_time(tenure_shared_limit_held[10m])) > 0.5
+          max by (tenant, limit) (sum_over_time(tenure_shared_limit_held[10m])
+          / on (instance) group_left () max by (instance) (count_over_time(tenure_ready[10m])) unless on (instance) tenure:node_behind) > 0.5
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "limit {{ $labels.limit }} is backing off most of the time"
+          summary: "{{ with $labels.limit }}limit {{ . }}{{ else }}a limit without a maximum{{ end }} is backing off most of the time"
           next: "tenure limit ls{{ with $labels.tenant }} --tenant {{ . }}{{ end }}"
           page: "http://127.0.0.1:8322/#/budgets"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureSharedLimitHeld"
@@ -233,16 +261,19 @@ groups:
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureDiskNearlyFull"
 
       - alert: TenureLimitNearlyReached
-        expr: max by (limit) (tenure_limit_used_ratio) > 0.8
+        expr: >-
+          max by (limit) (tenure_limit_used_ratio unless on (instance) tenure:node_behind) > 0.8
+          or max by (tenant, limit) (tenure_quota_used_ratio unless on (instance) tenure:node_behind) > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the limit of {{ $labels.limit }} is {{ $value | humanizePercentage }} full"
-          next: "tenure tenant ls"
+          summary: "the limit of {{ $labels.limit }}{{ with $labels.tenant }} for tenant {{ . }}{{ end }} is {{ $value | humanizePercentage }} full"
+          next: "tenure status"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureLimitNearlyReached"
 
+      # A tenant's request quota is the remedy, so its rejections do not count.
       - alert: TenureOverloaded
-        expr: sum by (instance) (rate(tenure_shed_total[5m])) > 0
+        expr: sum by (instance) (rate(tenure_shed_total{cause!="share"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -250,8 +281,9 @@ groups:
           next: "tenure status"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureOverloaded"
 
+      # A short-lived certificate alerts only in the last third of its life.
       - alert: TenureCertificateEnds
-        expr: (tenure_certificate_expires_timestamp_seconds > 0) - time() < 30 * 86400
+        expr: (tenure_certificate_expires_timestamp_seconds > 0) - time() < 30 * 86400 unless tenure_certificate_expiring == 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.setting }} of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"

@@ -1,7 +1,7 @@
 """The Prometheus metrics of a voter, in a dedicated registry.
 
 To bound cardinality, no label value comes from a request. Names of leases, keys and sessions belong in events and logs.
-The labels for jobs, tenants and owners are capped in ``server.job_metrics``.
+The labels for jobs, tenants and owners are capped in ``server.job_metrics`` and ``server.outcome_metrics``.
 
 Metrics that describe current state are updated at scrape time by the callbacks in ``before_scrape``.
 """
@@ -54,7 +54,8 @@ class Metrics:
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry(auto_describe=True)
-        self.before_scrape: list[Callable[[], None]] = []
+        # A long callback is a generator, which yields whenever other work should get a turn.
+        self.before_scrape: list[Callable[[], Iterator[None] | None]] = []
         self.counts: dict[str, Gauge] = {}  # by the key in ``Machine.counts`` whose value the gauge shows
         ProcessCollector(registry=self.registry)
         self.build = Info("tenure_build", "version of this sidecar", registry=self.registry)
@@ -165,6 +166,9 @@ class Metrics:
             "expiry time of each certificate in use, by the setting that names its file",
             "setting",
         )
+        self.certificates_expiring = self._gauge(
+            "certificate_expiring", "1 while the certificate should be renewed", "setting"
+        )
         self.backup_made = self._gauge(
             "backup_last_success_timestamp_seconds", "time of this node's last scheduled backup; 0 if there is none"
         )
@@ -221,11 +225,17 @@ class Metrics:
 
     # ---- Exposition ----
 
+    def refresh(self) -> Iterator[None]:
+        """Update the metrics that describe current state, in short steps."""
+        for callback in self.before_scrape:
+            yield from callback() or ()
+            yield
+
     async def render_async(self) -> bytes:
         """Render the metrics in a worker thread.
 
         With many jobs, rendering on the event loop would take long enough to delay Raft heartbeats.
         """
-        for refresh in self.before_scrape:
-            refresh()
+        for _ in self.refresh():
+            await asyncio.sleep(0)
         return await asyncio.to_thread(generate_latest, self.registry)

@@ -1,7 +1,7 @@
 """Metrics for shared limits. They come from the replicated state, so all voters report the same values.
 
-A limit has series only if it has a configured maximum. A limit without a maximum has none, even while an agent has put
-that limit on hold.
+Beyond ``LIMITS_MAX``, a limit has a series only while it is on hold. Agents choose the names of limits that have no
+maximum, so a tenant's holds on those share one series with an empty name.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector
 
 from sidecar.core.jobs.limits.shared_limits import used_in_minute
 from sidecar.core.machine import Machine
-from sidecar.server.fairness import take_fairly
+from sidecar.observability.fairness import take_fairly
 
 LIMITS_MAX = 200
 LABELS = ("tenant", "limit")
@@ -38,6 +38,7 @@ class LimitMetrics(Collector):
         """Read the current values. Call this on the event loop, because ``collect`` may run in another thread."""
         machine = self._machine()
         rows = []
+        held = set()
         now_ms = machine.stamp.cluster_ms
         for row, running in machine.shared_limits(None):
             used = {
@@ -47,10 +48,14 @@ class LimitMetrics(Collector):
                 "tokens": (used_in_minute(row.spent, now_ms), row.tokens_max),
             }
             ratios = {kind: count / most for kind, (count, most) in used.items() if most}
+            if row.held_until_ms > now_ms:
+                held.add((row.tenant, row.name if row.is_configured else ""))
             if ratios:
                 rows.append(LimitSample((row.tenant, row.name), ratios, row.held_until_ms > now_ms))
         # The first label is the tenant. Tenants alternate, so that one of them cannot use up all series.
-        self._rows = take_fairly(rows, lambda row: row.labels[0], LIMITS_MAX)
+        rows = take_fairly(rows, lambda row: row.labels[0], LIMITS_MAX)
+        held -= {row.labels for row in rows}
+        self._rows = rows + [LimitSample(labels, {}, held=True) for labels in sorted(held)]
 
     def describe(self) -> Iterator[Metric]:
         """Return no metrics. Prometheus calls this at registration, before any state exists."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import datetime
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
@@ -24,6 +25,7 @@ from sidecar.server.cert_reload import CertReload, find_expiring
 from sidecar.server.election_metrics import ElectionMetrics
 from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
+from sidecar.server.outcome_metrics import OutcomeMetrics
 from sidecar.version import VERSION
 
 PROBE_S = 0.1
@@ -62,6 +64,7 @@ class Sampler:
         # The time of each unacknowledged interrupt, in cluster milliseconds, by run id.
         self._interrupts: OrderedDict[str, int] = OrderedDict()
         self._has_other_rules = False  # True while this node's time zone rules differ from the cluster's
+        self._quotas: set[tuple[str, str]] = set()  # the labels of the quotas that have a series
         self._low_disk_reason = ""
         runtime.readiness_checks.append(lambda: self._low_disk_reason)
         self._disk_warnings: list[str] = []
@@ -77,22 +80,27 @@ class Sampler:
     def _register_collectors(self) -> None:
         """Register the series of each job, election, shared limit and budget."""
         runtime = self._runtime
-        jobs = JobMetrics(
-            runtime.metrics.registry,
-            lambda: runtime.proposer.machine,
-            runtime.settings.metrics_jobs_max,
-            since_ms=runtime.clock.wall_ms(),
+        jobs_max = runtime.settings.metrics_jobs_max
+        jobs = JobMetrics(runtime.metrics.registry, lambda: runtime.proposer.machine, jobs_max)
+        outcomes = OutcomeMetrics(
+            runtime.metrics.registry, lambda: runtime.proposer.machine, jobs_max, since_ms=runtime.clock.wall_ms()
         )
         elections = ElectionMetrics(runtime.metrics.registry, lambda: runtime.proposer.machine)
         limits = LimitMetrics(runtime.metrics.registry, lambda: runtime.proposer.machine)
         budgets = BudgetMetrics(
-            runtime.metrics.registry,
-            lambda: runtime.proposer.machine,
-            runtime.clock.wall_ms,
-            runtime.settings.metrics_jobs_max,
+            runtime.metrics.registry, lambda: runtime.proposer.machine, runtime.clock.wall_ms, jobs_max
         )
-        runtime.metrics.before_scrape += [jobs.refresh, elections.refresh, limits.refresh, budgets.refresh]
-        runtime.proposer.subscribe(jobs.count, kinds=_JOB_EVENT_KINDS)
+        runtime.metrics.before_scrape += [
+            jobs.scan,
+            outcomes.refresh,
+            elections.refresh,
+            limits.refresh,
+            budgets.refresh,
+        ]
+        runtime.proposer.subscribe(outcomes.count, kinds=_JOB_EVENT_KINDS)
+        endings = (Kind.OCCURRENCE_ENDED, Kind.OCCURRENCE_MISSED, Kind.JOB_DELETED)
+        runtime.proposer.subscribe(jobs.note_failures, jobs.recall_failures, endings)
+        jobs.recall_failures()
 
     def _register_peer_counters(self, peers: TransportCounters) -> None:
         show = self._runtime.metrics.add_external_counter
@@ -216,8 +224,10 @@ class Sampler:
         """Reload renewed certificates, and publish their expiry times."""
         for reload in self._cert_reloads:
             reload.check()
+            now = datetime.datetime.fromtimestamp(self._runtime.clock.wall_ms() / 1000, datetime.UTC)
             for setting, validity in reload.validities.items():
                 self._runtime.metrics.certificates_expire.labels(setting).set(validity.ends.timestamp())
+                self._runtime.metrics.certificates_expiring.labels(setting).set(bool(validity.warning(now)))
         ends = [validity.ends.timestamp() for reload in self._cert_reloads for validity in reload.validities.values()]
         self._runtime.certificate_ends_wall_ms = int(min(ends, default=0) * 1000)
 
@@ -308,10 +318,7 @@ class Sampler:
         counts = machine.counts()
         for key, gauge in metrics.counts.items():
             gauge.set(counts[key])
-        metrics.quotas_used.clear()
-        for kind, used, limit, tenant, is_quota in machine.fullness(self._runtime.clock.wall_ms()):
-            gauge = metrics.quotas_used.labels(tenant, kind) if is_quota else metrics.limits_used.labels(kind)
-            gauge.set(used / max(1, limit))
+        self._refresh_limits()
         metrics.revision.set(machine.revision)
         metrics.cluster_time.set(proposer.cluster_now_ms() / 1000)
         metrics.in_flight.set(proposer.in_flight)
@@ -319,6 +326,17 @@ class Sampler:
         metrics.watchers.set(self._runtime.hub.count)
         metrics.streams.set(len(self._runtime.streams))
         self._refresh_jobs()
+
+    def _refresh_limits(self) -> None:
+        metrics = self._runtime.metrics
+        measured = self._runtime.proposer.machine.fullness(self._runtime.clock.wall_ms())
+        for kind, used, limit, tenant, is_quota in measured:
+            gauge = metrics.quotas_used.labels(tenant, kind) if is_quota else metrics.limits_used.labels(kind)
+            gauge.set(used / max(1, limit))
+        quotas = {(each.tenant, each.kind) for each in measured if each.is_quota}
+        for labels in self._quotas - quotas:
+            metrics.quotas_used.remove(*labels)
+        self._quotas = quotas
 
     def _refresh_jobs(self) -> None:
         metrics = self._runtime.metrics

@@ -59,7 +59,7 @@ PROPORTIONAL = {
     ("holds", ".*", "GetOverview, .*"): "that scan also groups the open holds",
     ("jobs", ".*", "ListOccurrences, across jobs.*"): "it looks up one row of each job",
     ("jobs", ".*", "GetStatus, first in a minute"): "its warnings cover all jobs",
-    ("jobs", ".*", "metrics sampler|notifier"): "they list all jobs, to pick a limited number of them",
+    ("jobs", ".*", "metrics sampler|notifier"): "they look at every job",
 }
 NOT_MEASURED = {
     "Connect": "its operations are the unary calls",

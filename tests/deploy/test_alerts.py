@@ -20,6 +20,7 @@ from sidecar.server.budget_metrics import BudgetMetrics
 from sidecar.server.election_metrics import ElectionMetrics
 from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
+from sidecar.server.outcome_metrics import OutcomeMetrics
 from tests.services.work import definition
 from tests.support.sidecars import ROOT, Process, all_ready, three
 from tests.support.waiting import eventually
@@ -68,6 +69,7 @@ async def measured(nodes: list[Process]) -> None:
         await eventually(lambda: all(missed in of_jobs(node) for node in nodes))
         assert of_jobs(first)[missed] == of_jobs(first)[succeeded] == 0
         assert of_jobs(first)["tenure_job_workers", "invoice", "billing", ""] == 0
+        await eventually(lambda: ("tenure_job_info", "", "", "") in of_jobs(first))
         assert "tenure_jobs_without_series 1.0" in first.get("metrics")[1]
 
         ran: list[str] = []
@@ -90,7 +92,8 @@ async def measured(nodes: list[Process]) -> None:
 
 def test_rules_and_grafana_dashboard_use_existing_metrics() -> None:
     registry = Metrics().registry
-    JobMetrics(registry, lambda: Machine(Limits()), jobs_max=1, since_ms=0)
+    JobMetrics(registry, lambda: Machine(Limits()), jobs_max=1)
+    OutcomeMetrics(registry, Machine, jobs_max=1, since_ms=0)
     ElectionMetrics(registry, Machine)
     LimitMetrics(registry, Machine)
     BudgetMetrics(registry, Machine, lambda: 0, jobs_max=1).refresh()

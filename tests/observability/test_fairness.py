@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sidecar.server.fairness import take_fairly
+from sidecar.observability.fairness import take_fairly
 
 
 def test_tenants_alternate_and_unused_slots_go_to_the_others() -> None:
