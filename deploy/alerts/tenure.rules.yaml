@@ -176,7 +176,7 @@ groups:
           next: >-
             {{ if $labels.job_name -}}
             tenure job show '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}'
-            {{- else }}tenure job ls --tenant {{ $labels.tenant }}{{ end }}
+            {{- else }}tenure job ls --tenant {{ $labels.tenant }} --json{{ end }}
           page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureCostNotReported"
 

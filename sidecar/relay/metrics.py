@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 from collections.abc import Iterator
 
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector, generate_latest
@@ -40,6 +41,11 @@ class RelayMetrics(Collector):
             "expiry time of each certificate in use",
             labels=("setting",),
         )
+        expiring = GaugeMetricFamily(
+            "tenure_certificate_expiring", "1 while the certificate should be renewed", labels=("setting",)
+        )
         for setting, validity in self._identity.renewal.validities.items():
             expiry.add_metric((setting,), validity.ends.timestamp())
+            expiring.add_metric((setting,), bool(validity.warning(datetime.datetime.now(datetime.UTC))))
         yield expiry
+        yield expiring

@@ -98,7 +98,7 @@ class JobSample:
         if switch is None or (switch.job and switch.actor == CLUSTER_ACTOR and switch.role is not Role.AGENT):
             since_ms = machine.ready_since_wall_ms(job.tenant, job.name)
             self.waiting_since_timestamp_seconds = _earlier(self.waiting_since_timestamp_seconds, since_ms)
-        if first := next(machine.approvals([job.tenant], job.name), None):
+        if first := machine.first_approval(job.tenant, job.name):
             _, request = first.approval_request()
             self.approval_asked_timestamp_seconds = _earlier(self.approval_asked_timestamp_seconds, request.wall_ms)
             if self.job is not None:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 import tempfile
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 import tenure
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
-from tenure.v1 import job_pb2, job_pb2_grpc
+from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2, job_pb2_grpc
 
 from sidecar.core.commands import Limits
 from sidecar.core.machine import Machine
@@ -22,7 +24,7 @@ from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
 from sidecar.server.outcome_metrics import OutcomeMetrics
 from tests.services.work import definition
-from tests.support.sidecars import ROOT, Process, all_ready, three
+from tests.support.sidecars import ROOT, Process, all_ready, one, three
 from tests.support.waiting import eventually
 
 RULES = ROOT / "deploy/alerts/tenure.rules.yaml"
@@ -88,6 +90,56 @@ async def measured(nodes: list[Process]) -> None:
     rest = [node for node in nodes if node is not old]
     await eventually(lambda: leader(rest) is not None)
     assert of_jobs(rest[0]) == of_jobs(rest[1]) == before
+
+
+@pytest.mark.process
+async def test_alert_commands_find_jobs_beyond_the_cap() -> None:
+    with tempfile.TemporaryDirectory(prefix="t-") as folder:
+        node = one(Path(folder), metrics_jobs_max=0)
+        try:
+            node.start()
+            await node.ready()
+            await find_unnamed_jobs(node)
+        finally:
+            node.kill()
+
+
+async def find_unnamed_jobs(node: Process) -> None:
+    async def follow(command: str) -> str:
+        arguments = (*command.split()[1:], "--address", f"unix:{node.socket}")
+        process = await asyncio.create_subprocess_exec(
+            Path(sys.executable).with_name("tenure"), *arguments, stdout=PIPE
+        )
+        output, _ = await process.communicate()
+        assert not process.returncode
+        return output.decode()
+
+    async def follow_alert(name: str) -> str:
+        command = re.findall(rf"alert: {name}\n.*?{{{{- else }}}}(.*?){{{{ end", RULES.read_text(), re.S)[0]
+        return await follow(
+            command.replace("{{ $labels.tenant }}", "default").replace("{{ $labels.outcome }}", "failed")
+        )
+
+    jobs = [definition("broken", retry={"attempts_max": 1}), definition("silent", budget="models"), definition("alone")]
+    async with node.channel() as channel, tenure.connect(f"unix:{node.socket}") as client:
+        cap = {"unit": "BUDGET_UNIT_TOKENS", "window": "BUDGET_WINDOW_DAY", "amount": 1_000}
+        budget = budget_pb2.SetBudgetRequest(tenant="default", name="models", spec={"caps": [cap]}, actor="ann")
+        await budget_pb2_grpc.BudgetServiceStub(channel).SetBudget(budget, timeout=10)
+        stub = job_pb2_grpc.JobServiceStub(channel)
+        await stub.ApplyJobs(job_pb2.ApplyJobsRequest(jobs=jobs, actor="ann"), timeout=10)
+        client.job("broken")(lambda run: 1 / 0)
+        client.job("silent")(lambda run: None)
+        working = asyncio.create_task(client.work())
+        for name in ("alone", "broken", "silent", "silent", "silent"):
+            await client.trigger(name, payload=b"{}")
+        await eventually(lambda: ("tenure_job_last_failure_timestamp_seconds", "", "", "failed") in of_jobs(node))
+        await eventually(lambda: of_jobs(node).get(("tenure_job_unreported_runs", "", "", "")) == 3)
+        working.cancel()
+        await asyncio.gather(working, return_exceptions=True)
+    assert of_jobs(node)["tenure_job_waiting_since_timestamp_seconds", "", "", ""] > 0
+    assert "broken" in await follow_alert("TenureJobFailed")
+    assert "alone" in await follow_alert("TenureJobLate")
+    assert re.search(r'"unreported": "?3', await follow_alert("TenureCostNotReported"))
 
 
 def test_rules_and_grafana_dashboard_use_existing_metrics() -> None:

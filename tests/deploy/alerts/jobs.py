@@ -241,10 +241,14 @@ def budget_is_missing(fleet):
 def automatic_pause_blocks_work(fleet):
     succeed_often(fleet)
     fleet.expect(after=1)
-    fail_once(fleet, pause_after_failures=1)
+    fleet.define(pause_after_failures=1)
     fleet.trigger()
+    fleet.trigger()
+    fleet.handlers[JOB] = fail
+    fleet.join()
     fleet.expect(failed(fleet.has_series), after=1)
     fleet.expect(late(fleet.has_series, "11m 0s"), after=10)
+    fleet.handlers.clear()
     fleet.resume()
     fleet.expect(after=1)
 
@@ -343,11 +347,13 @@ def healthy_fleet(fleet):
     fleet.handlers[JOB] = keep_running
     fleet.define("healthy-jitter", every(20), jitter_ms=19 * MINUTE_MS)
     fleet.define("healthy-paused", every(1), expected_within_ms=2 * MINUTE_MS)
-    fleet.pause("healthy-paused")
     fleet.trigger("healthy-paused")
+    fleet.trigger("healthy-paused")
+    fleet.pause("healthy-paused")
     for number in range(12):
         fleet.remind(f"healthy-reminder-{number}")
         fleet.wait(1)
+    assert fleet.machine.first_waiting("t", "healthy-paused") and fleet.machine.counts()["jobs"] == 10
     fleet.resume("healthy-paused")
 
     # A deploy hands over a long run, with a gap.

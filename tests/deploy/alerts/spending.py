@@ -89,7 +89,12 @@ def new_budget_skips_work(fleet):
 def runs_report_no_cost(fleet):
     summary = "{} has a budget and reports no cost"
     firing = job_alert(
-        fleet.has_series, "CostNotReported", "warning", summary, f"tenure job show {QUOTED}", "tenure job ls --tenant t"
+        fleet.has_series,
+        "CostNotReported",
+        "warning",
+        summary,
+        f"tenure job show {QUOTED}",
+        "tenure job ls --tenant t --json",
     )
     set_budget(fleet)
     fleet.join()
