@@ -131,7 +131,8 @@ async def find_unnamed_jobs(node: Process) -> None:
         client.job("silent")(lambda run: None)
         working = asyncio.create_task(client.work())
         for name in ("alone", "broken", "silent", "silent", "silent"):
-            await client.trigger(name, payload=b"{}")
+            trigger = job_pb2.TriggerJobRequest(tenant="default", name=name, payload=b"{}", actor="ann", reason="test")
+            await stub.TriggerJob(trigger, timeout=10)
         await eventually(lambda: ("tenure_job_last_failure_timestamp_seconds", "", "", "failed") in of_jobs(node))
         await eventually(lambda: of_jobs(node).get(("tenure_job_unreported_runs", "", "", "")) == 3)
         working.cancel()

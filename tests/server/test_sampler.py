@@ -18,6 +18,7 @@ async def test_idle_node_samples_loop_lag_less_often_but_runs_all_checks(monkeyp
     runtime.ready = lambda: "no leader is known" if why == "not ready" else ""
     runtime.proposer.in_flight = int(why == "waiting")
     runtime.proposer.machine.revision = 0
+    runtime.settings.metrics_jobs_max = 1
 
     async def sleep(seconds):
         nonlocal now_s
