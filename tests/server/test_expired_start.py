@@ -109,7 +109,7 @@ def test_single_node_serves_and_listens_after_renewal(node, days_ago):
         tls = ["--tls-ca=ca.pem", "--tls-cert=ann.pem", "--tls-key=ann.key"]
         assert run(["cluster", "members", f"--address=127.0.0.1:{node.ports[1]}", *tls]) == 0
     assert node.count_open_ports() == 2
-    assert not re.search("is closed|expired at", node.cli("status -o wide")[1])
+    wait_until(lambda: not re.search("is closed|expired at", node.cli("status -o wide")[1]))
     assert add_member(node)[0] == 0
 
 

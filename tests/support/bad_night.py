@@ -79,6 +79,8 @@ class Night:
     def __init__(self, directory: Path, page_port: int, cleanup: AsyncExitStack) -> None:
         self.port = page_port
         self.nodes = sidecars.three(directory, cluster_id="shop", **sidecars.DEFAULT_TIMING)
+        for node in self.nodes.values():  # The single socket of release 0.1.0 would add a warning.
+            node.settings |= {"socket": None, "operator_socket": node.socket, "agent_socket": f"{node.socket}a"}
         self.nodes["n1"].settings["page_listen"] = f"127.0.0.1:{page_port}"
         self.receiver = Receiver(directory / "receivers")
         self.stubs = Stubs(self.nodes["n1"].address)
