@@ -8,6 +8,7 @@ from sidecar.core.extensions.budgets import budgets, estimates
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.extensions.notifications import budget_alerts, webhooks
 from sidecar.core.jobs import occurrences, tombstones
+from sidecar.core.jobs.runs import deaths
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Schedule, ScheduleKind
 from sidecar.core.kernel.costs import Cost, Unit
 from sidecar.core.kernel.identity import Role
@@ -16,6 +17,7 @@ from sidecar.core.kernel.results import Reason
 from tests.core.budget_world import BudgetWorld
 from tests.core.coordination.campaign import Campaign
 from tests.core.job_world import EPOCH_MS, WHO, World
+from tests.core.jobs.test_standings import Fleet
 
 PAGER = f"https://events.pagerduty.com/v2/enqueue?routing_key={'0' * 32}"
 
@@ -175,3 +177,29 @@ def test_recovery_of_election_is_bounded() -> None:
         e.wait(1)
         assert e.row.failed_terms == 0
         e.release()
+
+
+def test_deaths_are_forgotten(monkeypatch):
+    monkeypatch.setattr(deaths, "AGENTS_MAX", 2)
+    fleet = Fleet(LEVEL)
+    fleet.leave(fleet.sick)
+
+    def die(agent):
+        fleet.add()
+        fleet.claim(fleet.do(c.OpenSession(tenant="t", suffix="x", agent=agent, ttl_ms=1_000)).session)
+        fleet.wait(2_000)
+        return [(row.agent, row.count) for row in fleet.machine.collect_state()[deaths.DEATHS]]
+
+    assert [die(agent) for agent in "abac"][-1] == [("a", 2), ("c", 1)]
+    fleet.wait(deaths.GAP_MS)
+    assert die("a") == [("a", 1)]
+
+
+def test_backoff_without_evidence_ends():
+    fleet = Fleet(LEVEL, attempts=2)
+    fleet.serve(fleet.good, jobs=("j*", "other"))
+    fleet.serve(fleet.sick, jobs=("other",), slots=3)
+    fleet.add("other", 3)
+    for _ in range(3):
+        fleet.end()
+    assert fleet.wait_for_run() == 30

@@ -32,7 +32,7 @@ NOT_DRAWN = {
         *.snapshot._DIGEST_BYTES *.requests._FINGERPRINT_BYTES *.occurrence_rows.KEY_NAME_MAX *.restored._STEP
         *.snapshot._LAST_ALWAYS_IN_FULL
     """,
-    "a documented count, which small states reach": "*.standings.FAILURES_MIN",
+    "a documented count, which small states reach": "*.standings.FAILURES_MIN *.deaths.DEATHS_MIN *.LOSSES_SHOWN",
     "a guard against overflow": "*.costs.SUM_MAX *.restored._NUMBER_MAX *DOUBLINGS_MAX",
     "a weight or a fraction, which applies at every size": """
         *_OVERHEAD_BYTES *.ROW_BYTES *.records.OUTCOME_RESERVE_BYTES *.step_space.HEADROOM_PART *.tenants.RESERVE_PART
@@ -44,16 +44,22 @@ NOT_DRAWN = {
         *.BACKOFF_MIN_MS *.BACKOFF_MAX_MS *.deferrals.DELAY_MIN_MS *.deferrals.POLL_MIN_MS *.STEP_MS *.WINDOW_STEPS
         *.RAMP_UP_MS *.REPORT_WAIT_MAX_MS *.NOT_NOW_SPREAD_MAX_MS *.DISTURBED_WAIT_MS *.RECORD_BUSY_MS
         *.standings.DELAY_M??_MS *.sweeps.SLICE_MS machine._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
+        *.standings.START_SLACK_MS
     """,
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
     "a part of each profile's shape": "starts_per_second_max",
 }
 # Tests and golden scenarios, with the thresholds that their requests cross. Seeds must cross all others.
 NAMED = {
+    "chaos/sim/test_rare_thresholds.py::test_backoff_without_evidence_ends": ["jobs.runs.standings.UNPROVEN_MAX_MS"],
     "chaos/sim/test_rare_thresholds.py::test_budget_alerts_latest_spenders": [
         "extensions.notifications.budget_alerts.SPENDERS_MAX"
     ],
     "chaos/sim/test_rare_thresholds.py::test_budgets_are_bounded": ["extensions.budgets.budgets.BUDGETS_MAX"],
+    "chaos/sim/test_rare_thresholds.py::test_deaths_are_forgotten": [
+        "jobs.runs.deaths.AGENTS_MAX",
+        "jobs.runs.deaths.GAP_MS",
+    ],
     "chaos/sim/test_rare_thresholds.py::test_effect_keeps_latest_doubts": ["coordination.records.PAST_DOUBTS_MAX"],
     "chaos/sim/test_rare_thresholds.py::test_estimate_forgets_old_runs": ["extensions.budgets.estimates.RECENT_MAX"],
     "chaos/sim/test_rare_thresholds.py::test_full_outbox_spares_few_resolutions": [
