@@ -264,6 +264,18 @@ _RECONNECTING = replace(
     gap_us=(2 * SECOND, 6 * SECOND),
 )
 
+_SICK_WORKERS = replace(
+    _JOBS,
+    agents=0,
+    sick_workers=True,
+    workers=3,
+    job_count=5,
+    starts_per_second=200,
+    occurrences=500,
+    faults=(("kill", 2), ("snapshot", 20)),
+    gap_us=(2 * SECOND, 6 * SECOND),
+)
+
 _UPGRADE = replace(
     _JOBS,
     release=LATEST_OF_LOWER_LEVEL,
@@ -640,18 +652,8 @@ PROFILES: dict[str, Profile] = {
         seconds=(18, 28),
     ),
     "workers-sick": Profile(
-        "connected workers block, wait forever, ignore a cancellation, fail at once or return at once",
-        replace(
-            _JOBS,
-            agents=0,
-            sick_workers=True,
-            workers=3,
-            job_count=3,
-            starts_per_second=200,
-            occurrences=500,
-            faults=(("kill", 2), ("snapshot", 20)),
-            gap_us=(2 * SECOND, 6 * SECOND),
-        ),
+        "workers block, wait forever, ignore a cancellation, fail at once, return at once or keep dying",
+        _SICK_WORKERS,
         nodes=(1, 1, 1, 3),
         seconds=(25, 35),
     ),
@@ -809,6 +811,14 @@ PROFILES: dict[str, Profile] = {
         "like upgrade, but from the first release, skipping the releases in between",
         replace(_UPGRADE, release=next(iter(RELEASES))),
         seconds=(14, 24),
+    ),
+    "upgrade-sick": Profile(
+        "like workers-sick, while hosts are upgraded by one feature level and rolled back",
+        replace(
+            _SICK_WORKERS, release=LATEST_OF_LOWER_LEVEL, upgrade_after_ms=3_000, faults=(("kill", 1), ("snapshot", 1))
+        ),
+        nodes=(3,),
+        seconds=(25, 35),
     ),
     "members-upgrade": Profile(
         "members are added, promoted and removed while hosts are upgraded by one feature level and rolled back",

@@ -100,7 +100,7 @@ CONSTANTS = {
     "jobs.runs.ends.RESTARTS_MAX": 3,
     "jobs.runs.ends.TIMELINE_ERROR_MAX": 10,
     "jobs.runs.spent_effects.SHORTENED_PER_APPLY_MAX": 2,
-    "jobs.runs.standings.HANDLERS_MAX": 3,
+    "jobs.runs.standings.HANDLERS_MAX": 8,
     "jobs.runs.standings.UNPROVEN_MAX_MS": 5_000,
     "jobs.sweeps.ROWS_PER_SLICE": 4,
     "jobs.tombstones.DEFINITIONS_MAX": 2,

@@ -17,7 +17,7 @@ from chaos.sim.checkers.budgets import TEAM
 from chaos.sim.checkers.due_times import due_times
 from chaos.sim.checkers.jobs import JobKey
 from chaos.sim.checkers.leases import HistoryChecker
-from chaos.sim.checkers.sick_workers import SCHEDULED, SERVED
+from chaos.sim.checkers.sick_workers import SCHEDULED, SERVED, SINGLE
 from chaos.sim.nodes.sidecar import TENANT, TENANTS, CoreProcess
 from chaos.sim.profiles import MILLISECOND, SECOND
 from chaos.sim.world.world import World
@@ -169,7 +169,7 @@ class SpecMaker:
             concurrent_max=20,
             timeout_ms=1_500,
             interrupt_grace_ms=300,
-            retry=Retry(attempts_max=self._world.between(2, 4), initial_ms=200, max_ms=1_000),
+            retry=Retry(attempts_max=1 if name == SINGLE else self._world.between(2, 4), initial_ms=200, max_ms=1_000),
             history_count=3,
             history_age_ms=60_000,
         )

@@ -1,16 +1,18 @@
-"""Workers that stay connected while their handlers misbehave. They report stalls as the real clients do."""
+"""Workers whose handlers misbehave or end the process. They report stalls as the real clients do."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from chaos.sim.actors.agents import Step
+from msgspec.structs import replace
+
+from chaos.sim.actors.agents import SessionOver, Step
 from chaos.sim.actors.workers import Work, Worker
 from chaos.sim.checkers.jobs import PARTS
 from chaos.sim.profiles import MILLISECOND, SECOND
-from sidecar.core.commands import FailRun, ReportedStall, ReportStalls, StallCause
+from sidecar.core.commands import FailRun, OpenSession, ReportedStall, ReportStalls, StallCause
 
-_SICKNESSES = (*["fails at once"] * 4, "blocks", "waits forever", "ignores a cancellation", "returns at once")
+_SICKNESSES = (*["fails at once"] * 8, "blocks", "waits forever", "ignores a cancellation", "returns at once")
 _SLOTS = 2
 _STEP_US = 200 * MILLISECOND
 
@@ -19,14 +21,20 @@ class SickWorker(Worker):
     """A worker that falls sick and recovers without a new session. All recover when the faults end."""
 
     _sickness = ""
+    _deaths_left = 0  # This many processes in a row die in their next run.
+
+    def _open_command(self, connection: str, labels: tuple[tuple[str, str], ...] = ()) -> OpenSession:
+        return replace(super()._open_command(connection, labels), host=self._world.rng.choice(("h1", "h2")))
 
     def _live(self) -> Step:
         world = self._world
         yield from self._open()
         polls = world.chance(200)
         while not self.leaving:
-            self._sickness = world.rng.choice(_SICKNESSES) if world.chance(550) and not world.calm else ""
+            self._sickness = world.rng.choice(_SICKNESSES) if world.chance(500) and not world.calm else ""
             world.reach(f"worker {self._sickness or 'is healthy'}")
+            if not self._deaths_left and world.chance(80):
+                self._deaths_left = world.between(3, 7)
             is_blocked = self._sickness == "blocks"
             slots = 0 if is_blocked or world.chance(100) else _SLOTS
             yield from self._report_stalls(*[ReportedStall(StallCause.BLOCKED_LOOP)] * is_blocked)
@@ -47,6 +55,11 @@ class SickWorker(Worker):
 
     def _execute(self, work: Work) -> Step:
         sickness = self._sickness
+        if self._deaths_left and not self._world.calm:
+            yield self._sleep(_STEP_US)
+            self._deaths_left -= 1
+            self._crash()
+            raise SessionOver
         if sickness == "fails at once":
             yield from self._fail(work)
         elif sickness == "waits forever":

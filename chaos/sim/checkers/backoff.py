@@ -39,9 +39,11 @@ def is_backing_off(machine: Machine, session: str, row: Occurrence) -> bool:
     rank = 0  # 1 for a retry, and 2 for the last one
     if row.state is OccurrenceState.RETRYING and not is_single:
         rank = 2 if row.attempts_counted and spec.retry.attempts_max - row.attempts_counted <= 1 else 1
-    failing = (each for each in (table[session].get(WHOLE), own) if each and _has_streak(each))
-    binding = [each for each in failing if _is_binding(machine, each, rank, is_single)]
-    if not any(_must_wait(machine, each, rank) for each in (binding if is_single else binding[:1])):
+    failing = [each for each in (table[session].get(WHOLE), own) if each and _has_streak(each)]
+    waiting = [each for each in failing if _must_wait(machine, each, rank)]
+    if not any(_is_binding(machine, each, rank, is_single) for each in waiting):
+        return False
+    if not is_single and failing[0] not in waiting:
         return False
     if any(_is_urgent(machine, each) for each in machine._occurrences.unfinished((row.tenant, row.job))):
         return False
@@ -74,6 +76,10 @@ def _is_binding(machine: Machine, own: standings.Standing, rank: int, is_single:
 def _is_evidence(machine: Machine, other: standings.Standing, own: standings.Standing) -> bool:
     runs = [run for run in machine._runs.table.values() if run.session == other.session]
     if own.handler == WHOLE:
+        worker = machine.worker(other.session)
+        known = {*_table(machine)[other.session], *(worker.jobs if worker else ())}
+        if known.isdisjoint(handler for handler, _, _ in own.failed):
+            return False
         tries = any(own.since_ms - run.started_ms <= standings.START_SLACK_MS for run in runs)
     else:
         tries = _is_running(machine, other)

@@ -265,7 +265,7 @@ class JobChecker:
             specs = {key: model.spec for key, model in self.jobs.items()}
             self.budgets.on_apply(host, stamp.wall_ms, request, result, events, specs)
         if self._world.shape.sick_workers and self.tables is not None:
-            self._sick_workers.on_apply(host, command, events, self.tables)
+            self._sick_workers.on_apply(host, stamp.cluster_ms, command, events, self.tables)
         self._check_invariants(host)
 
     def may_back_off(self, session: str, job: str) -> bool:

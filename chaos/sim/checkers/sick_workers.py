@@ -1,138 +1,175 @@
-"""The checker for sick workers: while a healthy replica exists, work moves to it, and the overview names the sick one.
+"""The checker for sick workers: work is kept from a failing replica exactly by the rules, and the overview names it.
 
-It counts failures from commands and events. It relies on its profile, where all workers serve ``SERVED`` and no job has
-a selector or a hold. The twin checks the opposite direction: that a backoff keeps no work waiting without cause.
+It counts failures and deaths from commands and events (streaks.py, deaths.py). It relies on its profile, where all
+workers serve ``SERVED`` and no job has a selector or a hold.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
 
 from chaos.sim.checkers.backoff import find_handler
+from chaos.sim.checkers.deaths import DyingAgents
 from chaos.sim.checkers.rotation import Queues
-from sidecar.core.commands import FailRun
-from sidecar.core.jobs.runs import standings
+from chaos.sim.checkers.streaks import WHOLE, Attempt, Started, Streak, Streaks
+from chaos.sim.checkers.twin import list_unblocked
+from sidecar.core.commands import FailRun, OpenSession
+from sidecar.core.jobs import occurrence_rows
+from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
 from sidecar.services.translate import replica_views
 
-SERVED = ("batch0", "*")
+SERVED = ("batch0", "batch3", "batch4", "*")
 # Only this job has a schedule, and so deadlines that can suspend a backoff.
 SCHEDULED = "batch2"
-
-
-@dataclass
-class _Replica:
-    """One session's record at one handler."""
-
-    failed: set[tuple[str, int, int]] = field(default_factory=set)
-    has_succeeded: bool = False
-    failed_ms: int = 0
-    least_delay_ms: int = 1_000
-
-    @property
-    def is_failing(self) -> bool:
-        return len(self.failed) >= 3
+SINGLE = "batch4"  # the job without retries
 
 
 class SickWorkerChecker:
     def __init__(self, jobs: Queues) -> None:
         self._jobs = jobs
-        self._replicas: dict[str, dict[str, _Replica]] = defaultdict(dict)  # by session and handler
-        self._starts: dict[str, Event] = {}  # of the active runs
-        self._failures: set[tuple[str, tuple[str, int, int]]] = set()  # (session, occurrence)
+        self._streaks = Streaks()
+        self._dying = DyingAgents()
+        # When each occurrence has last failed in each session, and whether that counted against the replica.
+        self._failures: dict[tuple[str, int, int], dict[str, tuple[int, bool]]] = defaultdict(dict)
+        self._forgetful: set[str] = set()  # the runs whose occurrence may have a full timeline
 
-    def on_apply(self, host: str, command: object, events: Sequence[Event], machine: Machine) -> None:
+    def on_apply(self, host: str, now_ms: int, command: object, events: Sequence[Event], machine: Machine) -> None:
         """Check an applied request. ``machine`` has the state after it."""
         for event in events:
             if event.kind is Kind.RUN_ASSIGNED and machine.level >= 6:
+                self._read_workers(machine)
                 self._on_start(host, event, machine)
-            elif event.kind is Kind.RUN_ENDED and event.run in self._starts:
-                self._on_end(command, event, machine)
+            elif event.kind is Kind.RUN_ENDED and event.run in self._streaks.runs:
+                self._on_end(command, event)
+            elif event.kind is Kind.SESSION_OPENED and isinstance(command, OpenSession):
+                self._dying.open(event.session, command, event.cluster_ms)
             elif event.kind in (Kind.SESSION_CLOSED, Kind.SESSION_EXPIRED):
-                self._replicas.pop(event.session, None)
-        self._check_names(host, machine)
+                self._streaks.table.pop(event.session, None)
+                runs = [run for run in self._streaks.runs.values() if run.session == event.session]
+                if runs and event.kind is Kind.SESSION_EXPIRED and self._streaks.level >= 7:
+                    self._dying.expire(event.session, runs[-1].handler, event.cluster_ms)
+        self._read_workers(machine)
+        self._check_waits(host, now_ms, machine)
+        self._check_names(host, now_ms, machine)
+
+    def _read_workers(self, machine: Machine) -> None:
+        streaks = self._streaks
+        workers = [each for each in machine._workers.table.values() if each.jobs]
+        streaks.level = machine.level
+        streaks.stuck = {name for name, stalls in machine.stalls.items() if not all(each.lease for each in stalls)}
+        streaks.serving = {each.session for each in workers}
+        with_slots = (each.session for each in workers if each.slots)
+        streaks.available = set(filter(machine._sessions.can_be_given_work, with_slots))
+
+    def _attempt_of(self, row: Occurrence) -> Attempt:
+        """Classify the attempt that an occurrence is running or waiting for."""
+        attempts_max = self._jobs.jobs[row.tenant, row.job].spec.retry.attempts_max
+        upcoming = row.state is not occurrence_rows.OccurrenceState.RUNNING
+        if attempts_max == 1 and self._streaks.level >= 7:
+            return "only"
+        if row.attempt + upcoming == 1:
+            return "first"
+        return "last" if row.attempts_counted + upcoming >= max(attempts_max, 2) else "retry"
 
     def _on_start(self, host: str, event: Event, machine: Machine) -> None:
-        handler = find_handler(SERVED, event.subject)
-        handlers = self._replicas[event.session]
-        replica = handlers.setdefault(handler, _Replica())
-        healthy = self._find_healthy(handler, machine)
-        if replica.is_failing and healthy and event.subject != SCHEDULED:
-            self._jobs.reach("failing replica tried again")
-            waited_ms = event.cluster_ms - replica.failed_ms
-            running = [each.subject for each in self._starts.values() if each.session == event.session]
-            is_second = any(find_handler(SERVED, job) == handler for job in running)
-            if is_second or waited_ms < replica.least_delay_ms * min(event.attempt, 2):
-                text = f"{event.session} gets {event.run} {waited_ms} ms after a failure, and runs {running}"
-                self._jobs.violation("sick-worker", host, f"{text}; {healthy[0]} is healthy")
-        self._starts[event.run] = event
-        self._check_retry(host, event, healthy, machine)
+        streaks = self._streaks
+        row = machine.occurrence(event.tenant, event.subject, event.due_ms, event.sequence)
+        assert row is not None
+        session, handler, attempt = event.session, find_handler(SERVED, row.job), self._attempt_of(row)
+        if streaks.failing(session, handler) and row.job != SCHEDULED:
+            if why := streaks.why_held(session, handler, attempt, event.cluster_ms):
+                self._jobs.violation("sick-worker", host, f"{session} gets {event.run} during its backoff ({why})")
+            elif streaks.delaying(session, handler, attempt, event.cluster_ms):
+                self._jobs.reach("failing replica released without evidence")
+            elif streaks.has_failed(session, handler):
+                self._jobs.reach("failing replica tried again")
+            else:
+                self._jobs.reach("failing replica tried another handler")
+        claimed = self._jobs.runs[event.run].claimed
+        streaks.start(event.run, Started(session, handler, event.cluster_ms, row.job != SINGLE), claimed=claimed)
+        if len(row.steps) >= occurrence_rows.TIMELINE_MAX:
+            self._forgetful.add(event.run)
+        if not claimed:
+            self._check_retry(host, event, row, handler)
 
-    def _check_retry(self, host: str, event: Event, healthy: list[str], machine: Machine) -> None:
-        occurrence = (event.subject, event.due_ms, event.sequence)
-        row = machine.occurrence(event.tenant, *occurrence)
+    def _check_retry(self, host: str, event: Event, row: Occurrence, handler: str) -> None:
         # A full timeline forgets where the occurrence has failed.
-        is_known = row is not None and any(
-            each.what == "run_ended" and each.session == event.session and each.cause == "failed" for each in row.steps
-        )
-        if is_known and not self._jobs.runs[event.run].claimed:
-            for other in healthy:
-                if (other, occurrence) not in self._failures and self._jobs.has_slot(other, event.subject):
-                    self._jobs.violation(
-                        "sick-worker", host, f"{event.run} returns to {event.session}; {other} is free"
-                    )
+        if ("run_ended", event.session, "failed") not in [(each.what, each.session, each.cause) for each in row.steps]:
+            return
+        for other in sorted(self._streaks.available.difference(self._failures[row.job, row.due_ms, row.sequence])):
+            if not self._streaks.failing(other, handler) and self._jobs.has_slot(other, row.job):
+                self._jobs.violation("sick-worker", host, f"{event.run} returns to {event.session}; {other} is free")
 
-    def _on_end(self, command: object, event: Event, machine: Machine) -> None:
-        start = self._starts.pop(event.run)
+    def _on_end(self, command: object, event: Event) -> None:
+        started = self._streaks.end(event.run)
         occurrence = (event.subject, event.due_ms, event.sequence)
         if event.cause in ("failed", "timeout"):
-            self._failures.add((event.session, occurrence))
-        handler = find_handler(SERVED, event.subject)
-        handlers = self._replicas[event.session]
-        if len(handlers) > standings.HANDLERS_MAX:
-            del handlers[next(iter(handlers))]
-        replica = handlers.get(handler)
-        if replica is None:
-            return
-        is_ordinary = isinstance(command, FailRun) and command.retryable and not command.worker_stopped
-        if event.cause == "succeeded":
-            self._replicas[event.session][handler] = _Replica(has_succeeded=True)
-        elif event.cause == "timeout" or (event.cause == "failed" and is_ordinary):
-            # A start without a substitute may have skipped the delay, so only the first doubling is certain.
-            has_waited = event.cause == "failed" and start.cluster_ms >= replica.failed_ms + 1_000
-            if replica.is_failing and has_waited and self._find_healthy(handler, machine):
-                replica.least_delay_ms = 2_000
-            replica.failed.add(occurrence)
-            replica.failed_ms = event.cluster_ms
+            is_ordinary = isinstance(command, FailRun) and command.retryable and not command.worker_stopped
+            counts = is_ordinary or event.cause == "timeout"
+            self._failures[occurrence][event.session] = (event.cluster_ms, counts)
+            if counts:
+                self._streaks.fail(started, occurrence, event.cluster_ms)
+        elif event.cause == "succeeded":
+            self._streaks.succeed(started, event.cluster_ms)
+            self._dying.succeed(event.session, started.handler)
+            for session, (failed_ms, counts) in self._failures[occurrence].items():
+                for own in self._streaks.of(session, started.handler):
+                    if own.failures and own.since_ms <= failed_ms and self._streaks.level >= 7:
+                        own.may_be_redone = True
+                        own.is_redone |= counts and event.run not in self._forgetful
 
-    def _find_healthy(self, handler: str, machine: Machine) -> list[str]:
-        """Return the available workers whose latest run of the handler has succeeded."""
-        records = ((session, handlers.get(handler)) for session, handlers in self._replicas.items())
-        proven = (session for session, each in records if each and each.has_succeeded and not each.failed)
-        return [session for session in proven if session not in machine.stalls and _is_available(machine, session)]
+    def _check_waits(self, host: str, now_ms: int, machine: Machine) -> None:
+        """Check that work waits beside a free slot only for a reason that lasts until the machine's next tick."""
+        for row in () if machine._starts.held_back else list_unblocked(machine):
+            for session in sorted(self._streaks.available):
+                if not self._jobs.has_slot(session, row.job):
+                    continue
+                until_ms = max(now_ms, (machine.next_deadline_ms() or 0) - 1)
+                if why := self._streaks.why_held(
+                    session, find_handler(SERVED, row.job), self._attempt_of(row), until_ms
+                ):
+                    self._jobs.reach(f"failing replica held back: {why}")
+                else:
+                    text = f"{row.job} waits until {until_ms} ms, although {session} may run it"
+                    self._jobs.violation("sick-worker-held", host, text)
 
-    def _check_names(self, host: str, machine: Machine) -> None:
+    def _list_suspects(self) -> Iterator[tuple[Streak, Streak]]:
+        """Yield each failing streak that a witness has outdone, with the streak of each handler that it concerns."""
+        streaks = self._streaks
+        for session, rows in streaks.table.items():
+            for own in rows.values():
+                if own.delay_ms and streaks.is_outdone(own):
+                    for each in rows.values() if own.handler == WHOLE else (own,):
+                        is_part = each.handler != WHOLE and each.failures and each.failed_ms >= own.since_ms
+                        if is_part and (each.polls or session in streaks.available):
+                            yield own, each
+
+    def _check_names(self, host: str, now_ms: int, machine: Machine) -> None:
         tenants = {tenant for tenant, _ in self._jobs.jobs}
-        listed = replica_views.list_sick(machine, tenants, 0, int)
-        named = {(each.replica.session_id, each.handler) for each in listed if not each.stall.lease}
-        stuck = [session for session, stalls in machine.stalls.items() if not all(each.lease for each in stalls)]
-        required = {(session, "") for session in stuck if machine._sessions.table[session].tenant in tenants}
-        allowed = set(required)
-        records = [(name, *each) for name, handlers in self._replicas.items() for each in handlers.items()]
-        working = {handler for _, handler, replica in records if not replica.failed}
-        for session, handler, replica in records:
-            if replica.is_failing and handler in working:
-                allowed.add((session, handler))
-                if _is_available(machine, session) and self._find_healthy(handler, machine):
-                    required.add((session, handler))
-        if not required <= named <= allowed:
-            text = f"the overview omits {sorted(required - named)}, and blames {sorted(named - allowed)}"
-            self._jobs.violation("sick-worker-named", host, text)
-
-
-def _is_available(machine: Machine, session: str) -> bool:
-    worker = machine.worker(session)
-    return worker is not None and worker.slots > 0 and machine._sessions.can_be_given_work(session)
+        listed = [each for each in replica_views.list_sick(machine, tenants, now_ms, int) if not each.stall.lease]
+        suspects = list(self._list_suspects())
+        named = {(each.replica.session_id, each.handler) for each in listed if each.handler}
+        # An entry states only one of a replica's handlers.
+        allowed = named & {
+            (each.session, each.handler) for own, each in suspects if own.may_be_redone or machine.level < 7
+        }
+        required = {own.session for own, _ in suspects if own.is_redone or machine.level < 7}
+        expected = {
+            "failing": required | {session for session, _ in allowed},
+            "stuck": {name for name in self._streaks.stuck if machine._sessions.table[name].tenant in tenants},
+            "dying": set(self._dying.list_named(now_ms)),
+        }
+        found: dict[str, set[str]] = {sign: set() for sign in expected}
+        for each in listed:
+            sign = "dying" if each.died else "failing" if each.handler else "stuck"
+            found[sign].add(each.replica.session_id)
+            self._jobs.reach(f"{sign} replica named")
+        for sign, sessions in expected.items():
+            if found[sign] != sessions:
+                text = f"the overview names {sorted(found[sign])} as {sign}, instead of {sorted(sessions)}"
+                self._jobs.violation("sick-worker-named", host, text)
+        if named != allowed:
+            self._jobs.violation("sick-worker-named", host, f"nothing proves the blame of {sorted(named - allowed)}")

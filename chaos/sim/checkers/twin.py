@@ -59,6 +59,7 @@ NOT_COMPARED = {
     "Occurrences.changed": "a load marks every job, and ``find_startable`` shows a missing mark",
     "SharedLimits.opened": "``find_startable`` shows a missing mark",
     "Runs._by_key": "it is a cache that is built on demand",
+    "Standings._likely_witness": "it only orders a search for any witness",
     "Tenants._ranks": "a load renumbers the ranks, and the digest covers their order",
     "Tenants._last_rank": "it numbers the ranks",
     "LimitQueues._arrivals": "it numbers the requests, and the digest covers their order",
@@ -82,7 +83,7 @@ UNORDERED = {
     "RunCosts._rankings", "Runs._by_job", "ScopeIndex._borrowers", "ScopeIndex._borrowers[]", "ScopeIndex._by_scope",
     "ScopeIndex._scopes", "SharedLimits._runs", "StepSpace._by_age", "StepSpace._cohorts", "StepSpace._sizes",
     "Switches._active", "Switches._kills", "Workers._busy", "Workers.outdated",
-    "Elections._by_tenant", "Usage.evictable", "SpentEffects._extended",
+    "Elections._by_tenant", "Standings.served", "Usage.evictable", "SpentEffects._extended",
     # Commands sort or count their entries, or take an extreme without ties.
     "Backlog.groups", "CallLog._used", "Claims._by_scope[]", "Definitions._waiting", "EventHistory._evicted",
     "EventHistory._older", "JobIndex.counted", "JobIndex.special", "Leases._queues", "Leases.held[]",
@@ -264,7 +265,7 @@ def _expect_equal(what: str, live: object, twin: object) -> None:
 
 def find_startable(machine: Machine) -> list[Occurrence]:
     """Return the occurrences that a free worker could start. This uses neither the marks nor the queues of changes."""
-    matched = [row for row in _unblocked(machine) if _has_free_worker(machine, row)]
+    matched = [row for row in list_unblocked(machine) if _has_free_worker(machine, row)]
     rate = machine._context.part(StartRate)
     # All wait behind an occurrence that the start rate holds back, and the machine then asks for a tick.
     if machine._starts.held_back and any(not rate.allowance(row.tenant) for row in matched):
@@ -272,7 +273,7 @@ def find_startable(machine: Machine) -> list[Occurrence]:
     return matched
 
 
-def _unblocked(machine: Machine) -> Iterator[Occurrence]:
+def list_unblocked(machine: Machine) -> Iterator[Occurrence]:
     """Yield the first occurrence of each lane, if the switches and its job's concurrency limit let it start."""
     occurrences = machine._occurrences
     for key in occurrences.ready_order:
@@ -313,7 +314,7 @@ def _has_frozen_fault(machine: Machine) -> bool:
             return True
     if machine.level < Feature.SWEEPS:
         return False
-    for row in _unblocked(machine):
+    for row in list_unblocked(machine):
         switch = machine.effective_switch(row.tenant, row.job)
         if row.state is OccurrenceState.RETRYING and switch is not None and switch.mode is SwitchMode.DRAIN:
             return True

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
 
 from msgspec.structs import replace
 
 from chaos.sim.mutants.registry import Patches, register_mutant
-from sidecar.core.jobs.runs import assignment
+from sidecar.core.coordination.sessions import Session
+from sidecar.core.jobs.runs import assignment, standings
 from sidecar.core.jobs.runs.assignment import Assignment
 from sidecar.core.jobs.runs.commands import FailRun
+from sidecar.core.jobs.runs.deaths import Deaths
 from sidecar.core.jobs.runs.ends import RunEnds
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.standings import Stake, Standing, Standings
@@ -17,6 +19,7 @@ from sidecar.core.reads import Reads
 
 _gives_work = register_mutant("workers-sick", breaks="sick-worker")
 _keeps_work = register_mutant("workers-sick", breaks="restart")
+_holds_work = register_mutant("workers-sick", breaks="sick-worker-held")
 _misnames = register_mutant("workers-sick", breaks="sick-worker-named")
 
 
@@ -54,6 +57,53 @@ def retry_on_the_same_replica() -> Patches:
 def poll_despite_backoff() -> Patches:
     """Let a failing replica claim any run."""
     yield Assignment, "_head_for", lambda self, session, group, demand: self._head(group, demand)
+
+
+@_gives_work
+def overlook_evidence() -> Patches:
+    """Release a failing replica although another one does its work."""
+    yield Standings, "has_evidence", lambda self, row: False
+
+
+@_gives_work
+def judge_each_handler_alone() -> Patches:
+    """Do not hold back a replica that fails at one handler after another."""
+    against = Standings.against
+    yield Standings, "against", lambda self, *where: [row for row in against(self, *where) if row.handler]
+
+
+@_gives_work
+def risk_single_attempts() -> Patches:
+    """Give a failing replica a job's only attempt unless there is evidence."""
+    yield standings, "_has_single_attempt", lambda job: False
+
+
+@_holds_work
+def back_off_without_evidence() -> Patches:
+    """Keep work from a failing replica although nobody else has tried."""
+    yield Standings, "backs_off", lambda self, row, stake: True
+
+
+@_holds_work
+def believe_a_failed_witness() -> Patches:
+    """Take evidence from a replica that has failed too."""
+    yield standings, "_is_witness", lambda other, row: True
+
+
+@_holds_work
+def hold_back_every_handler() -> Patches:
+    """Keep even the handlers that have not failed from a replica that fails as a whole."""
+    yield Standings, "against", lambda self, *where: [row for row in self._of_handler(*where) if row.delay_ms]
+
+
+@_holds_work
+def oversleep_an_unproven_backoff() -> Patches:
+    """Ask for no tick at the end of a backoff without evidence."""
+
+    def list_wakeups_ms(self: Standings, tenant: str, handler: str, stake: Stake) -> Iterator[int]:
+        return (self.next_run_ms(row, stake) for row in self.failing_at(tenant, handler))
+
+    yield Standings, "list_wakeups_ms", list_wakeups_ms
 
 
 @_keeps_work
@@ -122,6 +172,36 @@ def blame_every_replica() -> Patches:
     """Name each failing replica, also when all fail alike."""
 
     def failing_replicas(self: Reads, tenants: Container[str]) -> list[Standing]:
-        return [row for rows in self._context.part(Standings).failing.values() for row in rows.values()]
+        return [row for rows in self._context.part(Standings).failing.values() for row in rows.values() if row.handler]
 
     yield Reads, "failing_replicas", failing_replicas
+
+
+@_misnames
+def blame_for_bad_inputs() -> Patches:
+    """Name a failing replica before its work has succeeded elsewhere."""
+    is_to_blame = Standings.is_to_blame
+    yield Standings, "is_to_blame", lambda self, row: is_to_blame(self, replace(row, redone=True))
+
+
+@_misnames
+def overlook_redone_work() -> Patches:
+    """Do not notice that failed work has succeeded elsewhere."""
+    yield Standings, "_mark_redone", lambda self, run: None
+
+
+@_misnames
+def count_deaths_of_older_sessions() -> Patches:
+    """Count the death of a replica that started before the previous death."""
+    count = Deaths.count
+
+    def count_as_new(self: Deaths, session: Session) -> None:
+        count(self, replace(session, opened_ms=self._context.now_ms))
+
+    yield Deaths, "count", count_as_new
+
+
+@_misnames
+def keep_dying_after_success() -> Patches:
+    """Name a dying agent although a newer replica has succeeded."""
+    yield Deaths, "on_run_ended", lambda self, run, end: None

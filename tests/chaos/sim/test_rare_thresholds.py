@@ -190,9 +190,9 @@ def test_deaths_are_forgotten(monkeypatch):
         fleet.wait(2_000)
         return [(row.agent, row.count) for row in fleet.machine.collect_state()[deaths.DEATHS]]
 
-    assert [die(agent) for agent in "abac"][-1] == [("a", 2), ("c", 1)]
+    die("a")
     fleet.wait(deaths.GAP_MS)
-    assert die("a") == [("a", 1)]
+    assert [die(agent) for agent in "abac"][-1] == [("a", 2), ("c", 1)]
 
 
 def test_backoff_without_evidence_ends():
