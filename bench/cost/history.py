@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from bench.command import EXIT_FAILED, at_least
 from bench.cost.node import Meter, Node, running_node
 from bench.cost.scenes import SCENES, Agent, wind_up
@@ -20,6 +22,7 @@ from bench.cost.states import GROWN, WHO, open_session, prepare, specification
 from bench.cost.timing import BLOCK_MAX_S, Stopwatch
 from bench.figures import format_plain
 from sidecar.core import commands as c
+from sidecar.core.jobs.occurrence_rows import row_key
 from sidecar.core.jobs.specification import DAY_MS
 from sidecar.core.kernel.costs import Cost
 from sidecar.server.process import GARBAGE_AFTER
@@ -34,18 +37,26 @@ def _definition(**changes: Any) -> c.ApplyJobs:
 
 
 def _complete_tickets(node: Node, count: int, result: bytes) -> None:
+    """Run one ticket, and store copies of its occurrence, key and cost. Running them all would take minutes."""
     tenant, job = GROWN
-    for first in range(0, count, 1_000):
-        session = open_session(node, tenant)  # A single one would expire.
-        for number in range(first, min(count, first + 1_000)):
-            text = f"ticket-{number}"
-            key = trigger_record_key(job, hash_trigger_key(text))
-            node.apply(c.TriggerJob(tenant=tenant, name=job, key=key, key_words=words_to_store(text), **WHO))
-            node.apply(c.ClaimRun(tenant=tenant, session=session, jobs=(job,)))
-            (run,) = node.machine.session_runs(session)
-            holder: dict[str, Any] = {"tenant": tenant, "session": session, "run": run.run, "token": run.token}
-            node.apply(c.CompleteRun(**holder, result=result, spent=Cost(tokens=10)))
-        node.apply(c.CloseSession(tenant=tenant, session=session))
+    machine = node.machine
+    session = open_session(node, tenant)
+    node.apply(c.TriggerJob(tenant=tenant, name=job, payload=b"work", **WHO))
+    node.apply(c.ClaimRun(tenant=tenant, session=session, jobs=(job,)))
+    (run,) = machine.session_runs(session)
+    holder: dict[str, Any] = {"tenant": tenant, "session": session, "run": run.run, "token": run.token}
+    node.apply(c.CompleteRun(**holder, result=result, spent=Cost(tokens=10)))
+    (first,) = machine.walk_occurrences(tenant, job)
+    # After a deletion the rows expire before their keys, whose removal does not depend on the history.
+    first = replace(first, expires_ms=first.ended_ms + DAY_MS)
+    cost = machine.run_costs.table[run.run]
+    for number in range(count - 1):
+        text = f"ticket-{number}"
+        row = replace(first, due_ms=first.due_ms - count + number, key_words=words_to_store(text))
+        machine._occurrences.put(replace(row, first_due_ms=row.due_ms))
+        machine._records.add_trigger_key(trigger_record_key(job, hash_trigger_key(text)), b"", row_key(row))
+        machine.run_costs.put(replace(cost, run=text, occurrence=row_key(row)))
+    node.apply(c.CloseSession(tenant=tenant, session=session))
 
 
 async def measure(size: int, result_bytes: int, page_size: int, meter: Meter) -> None:
@@ -83,7 +94,7 @@ async def _shrink(agent: Agent, size: int) -> None:
     await node.command(c.Tick(), "lower age")
     node.apply(_definition(history_count=size))
     await wind_up(agent)
-    node.clock.now_ms += 31 * DAY_MS
+    node.clock.now_ms += 2 * DAY_MS
     node.apply(c.Tick())
     await node.command(c.Tick(), "expiry after the deletion")
 

@@ -11,7 +11,6 @@ from tests.bench.test_cost import BOUNDS, NOISE_LINES, PAGE_SIZE, LineCounter
 LOWERED = {
     "jobs.long_histories.ORDINARY_ROWS": 10,
     "jobs.long_histories.REMOVED_PER_TICK_MAX": 3,
-    "coordination.records.FORGOTTEN_PER_TICK_MAX": 3,
 }
 
 

@@ -23,7 +23,7 @@ ORDINARY_ROWS = 1_000
 # The rest is headroom for bursts, and for what extensions store beside extra rows.
 FULL_PERCENT = 75
 REMOVED_PER_REQUEST_MAX = 2
-REMOVED_PER_TICK_MAX = 250
+REMOVED_PER_TICK_MAX = 50
 
 History = tuple[str, str, OccurrenceState]  # tenant, job and outcome
 
