@@ -120,6 +120,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.text.display",
             "sidecar.text.durations",
             "sidecar.text.elections",
+            "sidecar.text.replicas",
             "sidecar.text.money",
             "sidecar.text.reasons",
             "sidecar.text.sentences",

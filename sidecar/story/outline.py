@@ -14,6 +14,7 @@ from sidecar.core.jobs.reasons import EndCause
 from sidecar.story.periods import ENDS, EVENTS
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration, shorten
+from sidecar.text.replicas import with_facts
 
 LATEST_MAX = 3
 NAMES_MAX = 4
@@ -70,10 +71,10 @@ def _describe_row(row: Sequence[Period]) -> str:
     if last.kind != PERIOD_KIND_ATTEMPT:
         return f"{last.text},{times}" if times else last.text
     which = f"Attempts {first.attempt}-{last.attempt}" if times else f"Attempt {last.attempt}"
-    lasted = ""
+    replicas = _join(each.replica for each in row)
     if last.open or (last.duration_ms >= 1_000 and not times):
-        lasted = f" ({rounded_duration(last.duration_ms)}{' so far' if last.open else ''})"
-    return f"{which}, {_join(each.replica for each in row)}{lasted}. {last.text.partition(': ')[0]}{times}"
+        replicas = with_facts(replicas, f"{rounded_duration(last.duration_ms)}{' so far' if last.open else ''}")
+    return f"{which}, {replicas}. {last.text.partition(': ')[0]}{times}"
 
 
 def _count_calls(row: Sequence[Period]) -> str:

@@ -71,7 +71,7 @@ def test_running_occurrence_shows_interrupt_command() -> None:
         wall_ms=DUE + 250, what="assigned", attempt=1, run_id="r9", session_id="s1", agent="crawler", host="host-3"
     )
     lines = story(response)
-    assert "  07:00:00.250Z  Attempt 1, crawler on host-3 (run r9, 1.0 s so far). Running" in lines
+    assert "  07:00:00.250Z  Attempt 1, crawler on host-3 (session s1, run r9, 1.0 s so far). Running" in lines
     assert "now       crawler on host-3 works on it" in lines
     assert "tenure interrupt r9 --tenant acme --reason" in lines
 
@@ -209,3 +209,11 @@ def test_kill_report_counts_ended_and_unacknowledged_runs() -> None:
     assert "1 of them WITHOUT an acknowledgement" in lines[1]
     assert lines[2:] == ["  1 run not ended yet", "    acme/bill r1: crawler on host-3, session s1"]
     assert kills.effect_lines(switch_pb2.Switch(), [], waited=True) == ["  no runs were in progress"]
+
+
+def test_replicas_on_one_host_have_different_names() -> None:
+    response = told(state=job_pb2.OCCURRENCE_STATE_RUNNING, run_id="r3", attempt=3)
+    for attempt, pid in enumerate((7, 8, 8), 1):
+        ids = {"attempt": attempt, "run_id": f"r{attempt}", "session_id": f"s{attempt}", "pid": pid}
+        response.occurrences[0].steps.add(wall_ms=DUE, what="assigned", agent="shop", host="vm", **ids)
+    assert all(f"shop on vm ({each}, run" in story(response) for each in ("pid 7", "pid 8", "session s3"))

@@ -7,6 +7,7 @@ from sidecar.cli.terminal.job_helpers import format_cost, format_unconfirmed, la
 from sidecar.cli.terminal.stubs import job_pb2, story_pb2
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration, shorten
+from sidecar.text.replicas import with_facts
 
 DATE_LENGTH = len("2026-03-29")
 DEPTH_MAX = 8
@@ -64,7 +65,7 @@ def _describe_period(period: story_pb2.Period, explanation: str) -> str:
     facts = ", ".join(filter(None, (f"run {period.run_id}", lasted, _cost(period.cost))))
     facts += format_unconfirmed(period.in_doubt, "; ")
     error = f": {display.one_line(shorten(period.detail))}" if period.detail else ""
-    return f"Attempt {period.attempt}, {display.one_line(period.replica)} ({facts}). {text}{error}"
+    return f"Attempt {period.attempt}, {with_facts(display.one_line(period.replica), facts)}. {text}{error}"
 
 
 def _format_call(call: job_pb2.Call) -> str:

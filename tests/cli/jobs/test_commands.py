@@ -207,7 +207,7 @@ async def test_a_triggered_run_is_followed_to_its_outcome_and_explained(run: Run
     told = ok(await asyncio.to_thread(run, "explain", "hand", "-o", "wide"))
     for text in (
         "default/hand: succeeded", 'Triggered by "on-call": try it',
-        f"Attempt 1, crawler on host-7 (run {first.run_id}, ", "). Failed: no connection",
+        f"Attempt 1, crawler on host-7 (session {worker.session}, run {first.run_id}, ", "). Failed: no connection",
         "Attempt 2, crawler on host-7", "result    42 rows", "attempts  2",
         "owner     team-a", "runbook   https://example.org/runbook",
     ):  # fmt: skip
