@@ -33,6 +33,7 @@ from bench.schedulers import NotMeasured
 from bench.snapshots import catch_up, disk_writes
 from bench.targets import check_targets
 from bench.workloads import QUICK, Context, Size, Workload
+from bench.year import command as year
 
 EXIT_USAGE = 2
 REPORT = Path("bench-report")
@@ -50,6 +51,7 @@ STANDALONE = {
     "snapshot": catch_up.main,
     "soak": soak.main,
     "spending": spending.main,
+    "year": year.main,
 }
 STANDALONE_HELP = """
 Standalone benchmarks, each with its own options (see its --help):
@@ -66,6 +68,7 @@ spending     the overhead of budgets
 cost         how the cost of each command and read grows with the state
 history      how long commands and reads block the event loop beside a long history
 kill         how long a kill, deletion, pause or resume of many queued occurrences blocks the event loop
+year         whether the state levels off, keys last and warnings are true, over months of virtual time
 """
 PRODUCTS = ("tenure", "etcd", "redis")
 WORKLOADS: dict[str, Workload] = {

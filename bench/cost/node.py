@@ -21,6 +21,7 @@ from sidecar.consensus.files import disk_space
 from sidecar.consensus.ports import Role
 from sidecar.core import commands as c
 from sidecar.core.jobs.sweeps import SLICE_MS
+from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.kernel.results import Rejected
 from sidecar.dev.ports import free_ports
@@ -62,7 +63,7 @@ class Node:
 
     leader_contact_ms = 0
 
-    def __init__(self, assembly: Assembly, clock: ManualClock) -> None:
+    def __init__(self, assembly: Assembly, clock: ManualClock, level: int = LEVEL) -> None:
         runtime = assembly.runtime
         folder = assembly.settings.data_dir
         self.clock = clock
@@ -81,13 +82,13 @@ class Node:
         self.scheduler = Scheduler(self._proposer, self, clock)
         # Every notification counts as delivered, and none is sent.
         self.notifier = Notifier(self._proposer, self, clock, lambda message, done: done(Attempt()))
-        self.apply(c.SetLevel(level=LEVEL, release=RELEASES[LEVEL], actor="bench"))
+        self.apply(c.SetLevel(level=level, release=RELEASES[level], actor="bench"))
 
-    def apply(self, command: c.Command) -> Any:
+    def apply(self, command: c.Command, by: Author | None = None) -> Any:
         """Apply a command without measuring it, and return its result."""
         self.clock.now_ms += COMMAND_MS
         stamp = c.Stamp(self._proposer.cluster_now_ms(), self.clock.wall_ms())
-        result, _ = self.machine.apply(stamp, c.Request(command=command))
+        result, _ = self.machine.apply(stamp, c.Request(command=command, by=by))
         assert not isinstance(result, Rejected), f"{command} was rejected: {result}"
         return result
 
@@ -185,7 +186,7 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def running_node(folder: Path, **settings: Any) -> AsyncIterator[Node]:
+async def running_node(folder: Path, level: int = LEVEL, **settings: Any) -> AsyncIterator[Node]:
     """Yield an empty node whose data directory is ``folder``. It has no peers, so it opens no port."""
     peers = {"n1": f"127.0.0.1:{free_ports(1)[0]}"}
     alone: dict[str, Any] = {"node_id": "n1", "peers": peers, "bootstrap": True, "insecure": True}
@@ -196,4 +197,4 @@ async def running_node(folder: Path, **settings: Any) -> AsyncIterator[Node]:
         assembly.build()
         await assembly.transport.stop()  # its timer follows the real clock, and would fire during an arbitrary call
         cleanup.callback(assembly.runtime.proposer.stop)
-        yield Node(assembly, clock)
+        yield Node(assembly, clock, level)

@@ -1,0 +1,1 @@
+"""Months of ordinary use in virtual time."""

@@ -1,0 +1,136 @@
+"""Compares a node's state and status with the customer's ledger. It shares no arithmetic with the product."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import Any, get_args
+
+import msgspec
+from tenure.v1 import overview_pb2
+
+from bench.year.driver import DAY_MS, MONTH_MS, ROUND_MS, TENANT, Customer, Key
+from sidecar.core import commands as c
+from sidecar.core.kernel.snapshot import Table
+from sidecar.services.translate.remembered_keys import describe_key
+
+# A daily job's history is full after 30 days, and its list of forgotten due times nine days later.
+SETTLED_DAY = 40
+# After that day and half of all days, a table may exceed its earlier peak by this much. Counters get longer.
+GROWTH_MAX = 1.05
+SLACK_BYTES = 500
+KEYS_PER_SEARCH = 97  # The API also scans the history, so the other keys get only its lookup.
+DAYS_MIN = 45  # with fewer, a steady growth could stay within that
+
+
+class Checker:
+    def __init__(self, customer: Customer) -> None:
+        self._customer = customer
+        self._node = customer.node
+        self.faults = Counter[str]()
+        self.keys_checked = 0
+        self.keys_shortened = 0
+        self.warned_days: list[int] = []
+        self.quarter_day = 0  # the first on which records use a quarter of their bytes
+        self.table_bytes: dict[str, list[int]] = defaultdict(list)  # for each day, without the rows of holds
+        self.held_bytes = 0
+
+    async def check_keys(self, *, everything: bool = False) -> None:
+        """Check the keys whose month ends before the next check."""
+        keys = self._customer.keys
+        while keys and (everything or keys[0].written_ms + MONTH_MS < self._node.clock.now_ms + 2 * ROUND_MS):
+            key = keys.popleft()
+            self.keys_checked += 1
+            if not self._customer.lasts_month(key.record):
+                self.keys_shortened += 1
+            if key.ticket:
+                await self._check_end(key)
+
+    async def _check_end(self, key: Key) -> None:
+        machine = self._node.machine
+        if self.keys_checked % KEYS_PER_SEARCH == 0:
+            found = (await self._customer.call("ListOccurrences", job="ticket", trigger_key=key.ticket)).remembered
+        else:
+            record = machine.record(TENANT, key.record)
+            found = [] if record is None else [describe_key(machine, record)]
+        if [(each.state, each.ended_wall_ms) for each in found] != [self._customer.ends.pop(key.ticket)]:
+            self.faults["the end of a ticket is unknown or wrong"] += 1
+
+    async def check_status(self, day: int, *, with_overview: bool) -> None:
+        if with_overview:
+            overview = await self._customer.call("GetOverview")
+            self._check_problems(overview)
+            warnings = overview.verdict.warnings
+        else:
+            warnings = (await self._node.call("GetStatus")).warnings
+        about_keys = [each for each in warnings if "1 day instead of 30" in each]
+        # Any rejection ends the benchmark, and no customer has another cause for a warning.
+        self.faults.update(f"false warning: {each}" for each in warnings if each not in about_keys)
+
+        since_shortened_ms = self._node.clock.now_ms - self._customer.last_shortened_ms
+        is_shortening = not await self._probe()
+        if any(each.startswith("new keys") for each in about_keys) != is_shortening:
+            self.faults["the status is wrong about the retention of new keys"] += 1
+        elif bool(about_keys) != (is_shortening or since_shortened_ms < DAY_MS):
+            self.faults["the status is wrong about the keys of the last day"] += 1
+        if about_keys and day not in self.warned_days:
+            self.warned_days.append(day)
+        machine = self._node.machine
+        if not self.quarter_day and 4 * machine.counts()["record_bytes"] >= machine.limits.record_bytes_max:
+            self.quarter_day = day
+
+    def _check_problems(self, overview: overview_pb2.GetOverviewResponse) -> None:
+        customer = self._customer
+        counts = {each.kind: each.count for each in overview.attention}
+        counts.pop(overview_pb2.ATTENTION_KIND_NODES, None)  # This node runs without Raft, so it is never ready.
+        if counts.pop(overview_pb2.ATTENTION_KIND_HELD, 0) != len(customer.held):
+            self.faults["the status miscounts the holds"] += 1
+        has_failed = self._node.clock.now_ms - customer.last_failed_ms < DAY_MS
+        if bool(counts.pop(overview_pb2.ATTENTION_KIND_FAILED, 0)) != has_failed:
+            self.faults["the status is wrong about the failures of the last day"] += 1
+        self.faults.update(f"false problem: {each.text}" for each in overview.attention if each.kind in counts)
+
+    async def _probe(self) -> bool:
+        """Return whether a key that is written now lasts a month."""
+        await self._customer.write("probe", self._customer.sessions[0], "probe", b"")
+        lasts_month = self._customer.lasts_month("probe")
+        forget = c.Resolution.FORGET
+        self._node.apply(
+            c.ResolveRecord(tenant=TENANT, key="probe", attempt=1, resolution=forget, actor="a", reason="b")
+        )
+        return lasts_month
+
+    def measure_tables(self) -> None:
+        self.held_bytes = 0
+        values = []
+        for table, content in self._node.machine.collect_state().items():
+            if not isinstance(table, Table):
+                values.append(content)
+                continue
+            held = [row for row in content if _occurrence_of(row) in self._customer.held] if self._customer.held else []
+            held_bytes = sum(len(msgspec.msgpack.encode(row)) for row in held)
+            self.held_bytes += held_bytes
+            name = f"{table.place} ({get_args(table.rows)[0].__name__})"
+            self.table_bytes[name].append(len(msgspec.msgpack.encode(list(content))) - held_bytes)
+        self.table_bytes["of single values"].append(len(msgspec.msgpack.encode(values)))
+
+    async def finish(self) -> None:
+        await self.check_keys(everything=True)
+        if self._customer.OUTGROWS_RECORDS:
+            if not self.warned_days:
+                self.faults["the customer was never warned"] += 1
+        elif self.keys_shortened:
+            self.faults["a key was forgotten early"] = self.keys_shortened
+        for name, sizes in self.table_bytes.items():
+            middle = max(SETTLED_DAY, len(sizes) // 2)
+            before, after = max(sizes[:middle]), max(sizes[middle:])
+            if after > before * GROWTH_MAX + SLACK_BYTES:
+                self.faults[f"table {name} grows from {before:,} to {after:,} bytes after day {middle}"] += 1
+
+
+def _occurrence_of(row: Any) -> object:
+    """Return the key of the occurrence that a row of any table belongs to, or None."""
+    if hasattr(row, "triggered"):
+        return row.triggered if row.effect is None else row.effect.occurrence
+    if hasattr(row, "held"):
+        return row.tenant, row.job, row.due_ms, row.sequence
+    return getattr(row, "occurrence", None)

@@ -1,0 +1,76 @@
+"""Drive ordinary customers through one node's real core for months of virtual time, with default limits.
+
+The exit status is 1 if a table keeps growing apart from unsettled holds, if a key is forgotten early or lacks the end
+of its work, or if a warning is false or missing. Only the customer "digests" may lose keys, and it must be warned.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from bench.command import EXIT_FAILED, at_least, comma_separated
+from bench.cost.node import running_node
+from bench.year.checks import DAYS_MIN, SETTLED_DAY, Checker
+from bench.year.customers import CUSTOMERS
+from bench.year.driver import ROUND_MS, ROUNDS_PER_DAY
+from sidecar.core import commands as c
+from sidecar.core.kernel.levels import LEVEL
+from sidecar.server.process import GARBAGE_AFTER
+
+SCALED_LIMITS = ("records_max", "record_bytes_max", "jobs_max", "job_bytes_max", "occurrences_max", "events_max")
+ROUNDS_PER_STATUS = 12
+
+
+async def simulate(name: str, days: int = 0, scale: int = 1, level: int = LEVEL) -> tuple[int, Checker]:
+    """Return a customer's number of runs, and its checks. Both load and limits are divided by ``scale``."""
+    limits = {f"limits_{each}": getattr(c.Limits(), each) // scale for each in SCALED_LIMITS}
+    with tempfile.TemporaryDirectory() as folder:
+        async with running_node(Path(folder), level, **limits) as node:
+            await node.command(c.SetClusterName(cluster="bench"))
+            customer = CUSTOMERS[name](node, scale)
+            checker = Checker(customer)
+            for day in range(days or customer.DAYS):
+                for number in range(day * ROUNDS_PER_DAY, (day + 1) * ROUNDS_PER_DAY):
+                    await customer.live(number)
+                    await checker.check_keys()
+                    if (number + 1) % ROUNDS_PER_STATUS == 0:
+                        node.clock.now_ms += ROUND_MS // 2  # Nothing starts or expires between two rounds.
+                        await checker.check_status(day + 1, with_overview=(number + 1) % ROUNDS_PER_DAY == 0)
+                checker.measure_tables()
+            await checker.finish()
+    return customer.runs, checker
+
+
+def report(name: str, runs: int, checker: Checker) -> None:
+    totals_mb = [sum(sizes) / 1e6 for sizes in zip(*checker.table_bytes.values(), strict=True)]
+    print(f"{name}: {len(totals_mb)} days, {runs:,} runs")
+    print(f"  state: {totals_mb[SETTLED_DAY - 1]:.2f} MB on day {SETTLED_DAY}, {totals_mb[-1]:.2f} MB at the end")
+    print(f"  unsettled holds: another {checker.held_bytes / 1e6:.2f} MB")
+    print(f"  records first use a quarter of their bytes on day: {checker.quarter_day or 'none'}")
+    print(f"  shortened keys: {checker.keys_shortened:,} of {checker.keys_checked:,}")
+    print(f"  warned on days: {', '.join(map(str, checker.warned_days)) or 'none'}", flush=True)
+    for fault, times in checker.faults.items():
+        print(f"  FAILED ({times:,} times): {fault}", flush=True)
+
+
+def main(arguments: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench year", description=__doc__)
+    add = parser.add_argument
+    known = list(CUSTOMERS)
+    usual = ["crons", "support", "digests"]
+    add("--customers", type=comma_separated(known), default=usual, metavar="A,B", help=f"of {', '.join(known)}")
+    add("--days", type=at_least(DAYS_MIN), default=0, help="[400 for crons, otherwise 45]")
+    add("--level", type=int, choices=range(6, LEVEL + 1), default=LEVEL, help=f"the feature level [{LEVEL}]")
+    options = parser.parse_args(arguments)
+    gc.set_threshold(GARBAGE_AFTER)  # as in a sidecar
+    has_failed = False
+    for name in options.customers:
+        runs, checker = asyncio.run(simulate(name, options.days, level=options.level))
+        report(name, runs, checker)
+        has_failed |= bool(checker.faults)
+    return EXIT_FAILED if has_failed else 0
