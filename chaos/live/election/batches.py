@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 
 import grpc.aio
 import tenure
-from tenure.v1 import election_pb2, overview_pb2, overview_pb2_grpc
+from tenure.v1 import election_pb2, job_pb2, job_pb2_grpc, overview_pb2, overview_pb2_grpc
 
 from chaos.history import SickWorker, Writer
 from chaos.sickness import Sickness
@@ -54,4 +55,15 @@ async def _find_explanation(address: str, replica: str, job: str, sickness: Sick
         is_blocked = sickness is Sickness.BLOCKS and each.stall.cause == election_pb2.STALL_CAUSE_BLOCKED_LOOP
         if each.replica.agent == replica and (is_blocked or job in (each.job, each.stall.job)):
             return str(each.explanation)
+    # The overview states only the first of a replica's failing handlers, which may be that of an earlier fault.
+    if any(each.replica.agent == replica and each.handler for each in overview.sick_replicas):
+        return await _ask_about_job(address, replica, job)
     return ""
+
+
+async def _ask_about_job(address: str, replica: str, job: str) -> str:
+    async with grpc.aio.insecure_channel(address) as channel:
+        request = job_pb2.ExplainOccurrenceRequest(job=job)
+        response = await job_pb2_grpc.JobServiceStub(channel).ExplainOccurrence(request, timeout=LIMIT_S)
+    found = re.search(rf"\b{re.escape(replica)} [^;]*keeps failing at {job} [^;]*", response.explanation)
+    return found[0] if found else ""

@@ -36,7 +36,10 @@ class SickWorker(Worker):
             if not self._deaths_left and world.chance(80):
                 self._deaths_left = world.between(3, 7)
             is_blocked = self._sickness == "blocks"
-            slots = 0 if is_blocked or world.chance(100) else _SLOTS
+            # Healthy workers are mostly busy, so that work has to wait for a backoff.
+            slots = _SLOTS if self._sickness or world.calm or world.chance(300) else 1
+            if is_blocked or world.chance(100):
+                slots = 0
             yield from self._report_stalls(*[ReportedStall(StallCause.BLOCKED_LOOP)] * is_blocked)
             if not polls:
                 yield from self._serve(self._jobs, slots)

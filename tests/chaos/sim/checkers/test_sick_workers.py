@@ -1,0 +1,34 @@
+"""The profiles with sick workers reach each rule that their checker knows."""
+
+import pytest
+
+from chaos.sim.simulation import simulate
+
+WANTED = {
+    "workers-sick": {
+        "dying replica named",
+        "failing replica held back: a single attempt",
+        "failing replica held back: evidence against the handler",
+        "failing replica held back: evidence against the replica",
+        "failing replica held back: its failures are recent",
+        "failing replica named",
+        "failing replica released without evidence",
+        "failing replica tried again",
+        "failing replica tried another handler",
+        "stuck replica named",
+    },
+    "upgrade-sick": {"failing replica held back: level 6 needs no evidence"},
+}
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("profile", WANTED)
+def test_profile_reaches_each_rule(profile: str) -> None:
+    wanted = set(WANTED[profile])
+    for seed in range(60):  # any change of the core deals the seeds anew
+        outcome = simulate(profile, seed)
+        assert outcome.violations == []
+        wanted -= set(outcome.reached)
+        if not wanted:
+            return
+    pytest.fail(f"60 seeds never came to: {wanted}")
