@@ -56,14 +56,15 @@ async def _find_explanation(address: str, replica: str, job: str, sickness: Sick
         if each.replica.agent == replica and (is_blocked or job in (each.job, each.stall.job)):
             return str(each.explanation)
     # The overview states only the first of a replica's failing handlers, which may be that of an earlier fault.
-    if any(each.replica.agent == replica and each.handler for each in overview.sick_replicas):
-        return await _ask_about_job(address, replica, job)
+    for each in overview.sick_replicas:
+        if each.replica.agent == replica and each.handler:
+            return await _ask_about_job(address, replica, each.tenant, job)
     return ""
 
 
-async def _ask_about_job(address: str, replica: str, job: str) -> str:
+async def _ask_about_job(address: str, replica: str, tenant: str, job: str) -> str:
     async with grpc.aio.insecure_channel(address) as channel:
-        request = job_pb2.ExplainOccurrenceRequest(job=job)
+        request = job_pb2.ExplainOccurrenceRequest(tenant=tenant, job=job)
         response = await job_pb2_grpc.JobServiceStub(channel).ExplainOccurrence(request, timeout=LIMIT_S)
     found = re.search(rf"\b{re.escape(replica)} [^;]*keeps failing at {job} [^;]*", response.explanation)
     return found[0] if found else ""
