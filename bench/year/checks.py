@@ -122,7 +122,8 @@ class Checker:
             self.faults["a key was forgotten early"] = self.keys_shortened
         for name, sizes in self.table_bytes.items():
             middle = max(SETTLED_DAY, len(sizes) // 2)
-            before, after = max(sizes[:middle]), max(sizes[middle:])
+            before = max(sizes[:middle])
+            after = max(sizes[middle:])
             if after > before * GROWTH_MAX + SLACK_BYTES:
                 self.faults[f"table {name} grows from {before:,} to {after:,} bytes after day {middle}"] += 1
 

@@ -66,7 +66,8 @@ class Support(Customer):
         assert row is not None and row.payload is not None
         ticket = row.payload.decode()
         item = ticket.removeprefix("ticket-")
-        is_held, fails = int(item) % 500 == 77, int(item) % 200 == 33
+        is_held = int(item) % 500 == 77
+        fails = int(item) % 200 == 33
 
         step = f"{node.machine.idempotency_key(run)}-step-{'h' * 32}"
         node.apply(c.SaveStep(**holder, key=step, name="draft", detail=item, result=bytes(2_000)))
