@@ -139,3 +139,10 @@ def test_large_results_give_way_to_definitions_or_count(level):
     assert isinstance(store.machine.find_rejection(command, by, {}), Rejected) == is_full
     assert isinstance(store.do(command), Rejected) == is_full
     check_derived(store.machine)
+
+
+def test_definition_that_cannot_fit_drops_nothing():
+    store = Store("job_bytes", 20_000)
+    store.retry_input(finish=True)
+    assert isinstance(store.define("large", payload=bytes(30_000)), Rejected)
+    assert store.row.payload

@@ -783,6 +783,11 @@ class Jobs(Part):
             if not fits_after_eviction:
                 return refusal
         if self._context.has(Feature.DEFINITIONS_EVICT) and used_bytes.refusal_of(sizes) is not None:
+            emptied = used_bytes.copy()
+            for tenant, size in self._bytes.evictable.items():
+                emptied.add(tenant, -size)
+            if emptied.refusal_of(sizes) is not None:  # Dropping results would be in vain.
+                return used_bytes.refusal_of(sizes)
             # Each tenant's growth counts while the next one frees its bytes, because all must fit together.
             for tenant, size in sizes.items():
                 free_bytes(tenant, size)
