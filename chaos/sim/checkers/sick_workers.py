@@ -78,7 +78,9 @@ class SickWorkerChecker:
         streaks = self._streaks
         row = machine.occurrence(event.tenant, event.subject, event.due_ms, event.sequence)
         assert row is not None
-        session, handler, attempt = event.session, find_handler(SERVED, row.job), self._attempt_of(row)
+        session = event.session
+        handler = find_handler(SERVED, row.job)
+        attempt = self._attempt_of(row)
         if streaks.failing(session, handler) and row.job != SCHEDULED:
             if why := streaks.why_held(session, handler, attempt, event.cluster_ms):
                 self._jobs.violation("sick-worker", host, f"{session} gets {event.run} during its backoff ({why})")

@@ -68,7 +68,8 @@ class Streaks:
         for own in self.of(started.session, started.handler):
             fresh = Streak(own.session, own.handler, own.polls, has_succeeded=True)
             if self.level >= 7:
-                fresh.failed_ms, fresh.succeeded_ms = own.failed_ms, now_ms
+                fresh.failed_ms = own.failed_ms
+                fresh.succeeded_ms = now_ms
                 fresh.recovered_ms = now_ms if own.failures else own.recovered_ms
             self.table[own.session][own.handler] = fresh
 
