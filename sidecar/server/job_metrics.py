@@ -34,6 +34,7 @@ FAILURES = ("failed", "missed", "unknown")
 FAILURES_MAX = 20_000
 FAILURE_SHOWN_MS = 3_600_000
 JOBS_PER_SLICE = 500
+_ENDS = (Kind.OCCURRENCE_ENDED, Kind.OCCURRENCE_MISSED)
 
 # The help text of each gauge. ``JobSample`` has a field of the same name for its value.
 GAUGES = {
@@ -123,7 +124,7 @@ class JobMetrics(Collector):
 
     def note_failures(self, events: Iterable[Event]) -> None:
         for event in events:
-            if outcome := self._failure_of(event):
+            if event.kind in _ENDS and (outcome := self._failure_of(event)):
                 key = (event.tenant, event.subject, outcome)
                 self._failures[key] = event.wall_ms
                 self._failures.move_to_end(key)
@@ -143,7 +144,7 @@ class JobMetrics(Collector):
     def _failure_of(self, event: Event) -> str:
         if event.kind is Kind.OCCURRENCE_MISSED:
             return "missed"
-        if event.kind is not Kind.OCCURRENCE_ENDED or event.cause not in FAILURES:
+        if event.cause not in FAILURES:
             return ""
         if event.cause == "unknown":
             row = self._machine().occurrence(event.tenant, event.subject, event.due_ms, event.sequence)

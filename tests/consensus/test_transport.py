@@ -1038,7 +1038,7 @@ def test_certificate_of_another_node_or_cluster_is_rejected(
     assert key is not None
     authority = issue.CertificateAuthority(issue.load_certificates(ours / "ca.pem")[0], key, ())
     theirs = issue.Member(issue._names(contexts.identity_uri("cluster-b", "n2")), issue._OF_NODES)
-    issue._member(tmp_path, authority, "n2", theirs, 90, datetime.datetime.now(datetime.UTC))
+    issue._member(tmp_path, authority, "n2", theirs, 90, 30, datetime.datetime.now(datetime.UTC))
     (tmp_path / "ca.pem").write_bytes((ours / "ca.pem").read_bytes())
 
     async def scenario() -> None:

@@ -51,6 +51,7 @@ from sidecar.core.wiring import CLUSTER_ACTOR
 
 NOT_COMPARED = {
     "Context._parts": "the parts are compared one by one",
+    "Context._overriding": "it is a cache of ``_parts``",
     "Context.nodes_served": "it describes this process, and no command reads it",
     "Agenda._kinds": "it holds only callbacks",
     "EventHistory._recent": "it is trimmed in batches, and the digest covers the events that count",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container
 
 from msgspec.structs import replace
 
@@ -94,16 +94,6 @@ def believe_a_failed_witness() -> Patches:
 def hold_back_every_handler() -> Patches:
     """Keep even the handlers that have not failed from a replica that fails as a whole."""
     yield Standings, "against", lambda self, *where: [row for row in self._of_handler(*where) if row.delay_ms]
-
-
-@_holds_work
-def oversleep_an_unproven_backoff() -> Patches:
-    """Ask for no tick at the end of a backoff without evidence."""
-
-    def list_wakeups_ms(self: Standings, tenant: str, handler: str, stake: Stake) -> Iterator[int]:
-        return (self.next_run_ms(row, stake) for row in self.failing_at(tenant, handler))
-
-    yield Standings, "list_wakeups_ms", list_wakeups_ms
 
 
 @_keeps_work

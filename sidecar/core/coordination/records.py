@@ -41,7 +41,6 @@ from __future__ import annotations
 
 import heapq
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Container
 from enum import IntEnum, unique
 from itertools import islice
 from typing import Annotated, Any, Protocol
@@ -273,6 +272,10 @@ class RecordFollower(Protocol):
     def needs(self, record: Record) -> bool: ...
 
 
+class TriggerHistory(Protocol):
+    def keeps_key(self, key: ProgressKey) -> bool: ...
+
+
 class OldDoubts(ABC):
     """The seam for older clients, which report an effect in doubt as a final failure. legacy/ implements it."""
 
@@ -310,8 +313,7 @@ class Records(Part):
         self._decorated: dict[ProgressKey, dict[RecordKey, None]] = {}
         self._path_holds: dict[ProgressKey, dict[RecordKey, None]] = {}
         self.retained: dict[ProgressKey, int] = {}
-        self.occurrences: Container[ProgressKey] = ()  # the table of occurrences, once it is constructed
-        self.is_extra: Callable[[ProgressKey], bool] = lambda _: False  # for a row of that table (long_histories.py)
+        self.occurrences: TriggerHistory | None = None  # the table of occurrences, once it is constructed
         self.trigger_keys: dict[tuple[str, str], dict[ProgressKey, RecordKey]] = {}  # by tenant and job
         self.followers: list[RecordFollower] = []
         self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
@@ -689,7 +691,7 @@ class Records(Part):
         if record.effect is None:
             # A trigger's key lasts as long as the occurrence that it created. Other records have no ``triggered``.
             triggered = record.triggered
-            return triggered is not None and triggered in self.occurrences and not self.is_extra(triggered)
+            return triggered is not None and self.occurrences is not None and self.occurrences.keeps_key(triggered)
         if record.effect.occurrence in self.retained:  # The occurrence may run again.
             return True
         return any(follower.needs(record) for follower in self.followers)

@@ -121,8 +121,7 @@ class OccurrenceTable(Part, ABC):
         self._start_by = context.agenda.kind(Rank.OCCURRENCE_START, self._start_due_ms, self._on_start_deadline)
         self._becomes_ready = context.agenda.kind(Rank.OCCURRENCE_READY, self._ready_due_ms, self._become_ready)
         self.table: dict[OccurrenceKey, Occurrence] = {}
-        self._records.occurrences = self.table
-        self._records.is_extra = self._is_extra
+        self._records.occurrences = self
         self.trimmed = Trimmed()
         # The jobs that have sweeps, in round-robin order. Each list is shared with the job's ``backlog``.
         self.sweeps: dict[Key, list[Sweep]] = {}
@@ -652,6 +651,10 @@ class OccurrenceTable(Part, ABC):
 
     def _is_long(self, rows: int) -> bool:
         return rows > ORDINARY_ROWS and self._context.has(Feature.LONG_HISTORIES)
+
+    def keeps_key(self, key: OccurrenceKey) -> bool:
+        """Return whether an occurrence keeps its trigger's key past the key's retention."""
+        return key in self.table and not self._is_extra(key)
 
     def _is_extra(self, key: OccurrenceKey) -> bool:
         row = self.table[key]

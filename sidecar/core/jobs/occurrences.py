@@ -170,7 +170,6 @@ class Occurrences(OccurrenceTable):
     def __init__(self, context: Context, callbacks: OccurrenceCallbacks) -> None:
         super().__init__(context)
         self._callbacks = callbacks
-        self._listeners = context.parts(JobListener)
         self._switches = context.part(Switches)
         self._repeats = context.part(Repeats)
         self._restoration = context.part(Restoration)
@@ -213,7 +212,7 @@ class Occurrences(OccurrenceTable):
             if job is None:
                 continue
             if settlement.failed:
-                for listener in self._listeners:
+                for listener in self._context.overriding(JobListener, "on_schedule_failed"):
                     listener.on_schedule_failed(job)
             for missed in settlement.missed:
                 self._miss(job, missed.first_due_ms, missed.last_due_ms, missed.count, missed.reason)
@@ -484,7 +483,7 @@ class Occurrences(OccurrenceTable):
     def queue(self, row: Occurrence) -> None:
         """Store an occurrence that is new, or that is to run again after an outcome or after decisions on actions."""
         self.put(row)
-        for listener in self._listeners:
+        for listener in self._context.overriding(JobListener, "on_occurrence_queued"):
             listener.on_occurrence_queued(self._jobs.table[(row.tenant, row.job)], row)
 
     def _new_row(
@@ -711,7 +710,7 @@ class Occurrences(OccurrenceTable):
         self.put(row)
         self._jobs.count((job.tenant, job.name), "missed", count)
         self.emit(Kind.OCCURRENCE_MISSED, row, reason=reason, count=count)
-        for listener in self._listeners:
+        for listener in self._context.overriding(JobListener, "on_occurrence_ended"):
             listener.on_occurrence_ended(row)
         self.trim_history((job.tenant, job.name))
 
@@ -761,7 +760,7 @@ class Occurrences(OccurrenceTable):
         reason = row.reason
         ended = self.put_ended(row, row.state, reason, decided)
         self._count_failures(ended)
-        for listener in self._listeners:
+        for listener in self._context.overriding(JobListener, "on_occurrence_ended"):
             listener.on_occurrence_ended(ended)
         revision = self.emit(
             Kind.OCCURRENCE_ENDED, ended, cause=cause, reason=reason, session=session, run=run, attempt=row.attempt
@@ -1039,7 +1038,7 @@ class Occurrences(OccurrenceTable):
     def _on_removed(self, row: Occurrence) -> None:
         self._callbacks.keep_trigger_end(row)
         key = row_key(row)
-        for listener in self._listeners:
+        for listener in self._context.overriding(JobListener, "on_occurrence_removed"):
             listener.on_occurrence_removed(key)
         self._mark_forgotten(row)
 

@@ -47,6 +47,7 @@ class Context:
         # The ids of the nodes to which this process has seen a session connect. This is not replicated state.
         self.nodes_served: dict[str, None] = {}
         self._parts: dict[type[Any], list[Any]] = {}
+        self._overriding: dict[str, list[Any]] = {}
 
     def collect_state(self) -> Saved:
         return {
@@ -68,6 +69,13 @@ class Context:
         """Return the parts that are instances of a class. Parts that are constructed later are added to the list."""
         return self._parts.setdefault(kind, [])
 
+    def overriding(self, kind: type[P], hook: str) -> list[P]:
+        """Return the parts that override a hook of their base class. No constructor may call this."""
+        if hook not in self._overriding:
+            default = getattr(kind, hook)
+            self._overriding[hook] = [part for part in self.parts(kind) if getattr(type(part), hook) is not default]
+        return self._overriding[hook]
+
     def part(self, kind: type[P]) -> P:
         """Return the part of the given class. Raise ``KeyError`` if it has not been constructed."""
         found: P = self._parts[kind][0]
@@ -86,7 +94,7 @@ class Context:
 
     def has(self, feature: Feature) -> bool:
         """Return whether the cluster's level includes a feature. Without it, an older rule applies (legacy/)."""
-        return self.level >= feature
+        return self.feature.level >= feature
 
     @property
     def caller_identity(self) -> str:

@@ -33,7 +33,6 @@ class Runs(Part):
         self._switches = context.part(Switches)
         self._shared_limits = context.part(SharedLimits)
         self._occurrences = context.part(Occurrences)
-        self._listeners = context.parts(JobListener)
         self.table: dict[str, Run] = {}
         # Derived indexes, which map fencing tokens to run ids.
         self.by_session: dict[str, dict[int, str]] = {}
@@ -50,7 +49,7 @@ class Runs(Part):
 
     def start(self, run: Run) -> None:
         self._add(run)
-        for listener in self._listeners:
+        for listener in self._context.overriding(JobListener, "on_run_started"):
             listener.on_run_started(run)
         self.emit(Kind.RUN_ASSIGNED, run)
 
@@ -63,7 +62,7 @@ class Runs(Part):
         """Remove the run. The caller must then update the occurrence."""
         self._remove(run)
         self.emit(Kind.RUN_ENDED, run, cause=end.cause.value, reason=reason)
-        for listener in self._listeners:
+        for listener in self._context.overriding(JobListener, "on_run_ended"):
             listener.on_run_ended(run, end)
         if run.interrupt_switch:
             self._switches.run_ended(run.interrupt_switch, acknowledged=end.acknowledged)
