@@ -287,5 +287,5 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.setting }} of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          next: "tenure certs --renew"
+          next: "tenure certs --renew --out ./"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureCertificateEnds"

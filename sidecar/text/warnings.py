@@ -79,5 +79,5 @@ def _warn_of_limit(limit: LimitUse) -> str:
         is_fixed = not limit.tenant or limit.limit in ("budgets", "shared_limits")
         remedy = "remove those that are unused" if is_fixed else "see docs/operate/access.md#tenant-quotas"
         return f"{scope} uses {percent} % of its quota of {limit.limit}; {remedy}"
-    most = f", most of it by {limit.tenant}" if limit.tenant else ""
+    most = f", most of it by tenant {limit.tenant}" if limit.tenant else ""
     return f"the limit of {limit.limit} is {percent} % full{most}; see docs/operate/runbook-sidecars.md#memory-and-disk"

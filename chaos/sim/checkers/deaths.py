@@ -27,7 +27,7 @@ class DyingAgents:
         self._succeeded.add(session)
         opened_ms, command = self._opened[session]
         series = self._series.get(command.agent)
-        if series and series[-1].at_ms < opened_ms and series[-1].place == (command.host, handler):
+        if series and series[0].at_ms < opened_ms and series[-1].place == (command.host, handler):
             del self._series[command.agent]
 
     def expire(self, session: str, handler: str, now_ms: int) -> None:

@@ -89,6 +89,7 @@ class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, 
     reason: str = ""
     identity: Annotated[str, Since(Feature.AUTHORS)] = ""  # authenticated, unlike ``actor``
     pid: Annotated[str, Since(Feature.TIMELINE_PIDS)] = ""
+    session_opened_ms: Annotated[int, Since(Feature.DEATHS)] = 0  # only for a start after a lost or stopped run
 
 
 # The order in which snapshots store the fields of ``Occurrence``. A new field goes last, and none is moved or removed.

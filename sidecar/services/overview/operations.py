@@ -398,6 +398,8 @@ class Overviews(Resource):
         if about is not None and about.state is OccurrenceState.PENDING:
             outcome = "is held for review" if self._machine.is_accepted(about) else "counts as missed"
             return f"it {outcome} in {duration(about.start_by_ms - self._views.now_ms())}"
+        if about is not None and about.state in (OccurrenceState.RETRYING, OccurrenceState.RUNNING):
+            return "it keeps trying until it succeeds or gives up"
         if job.next_due_ms > 0:
             return f"it is due again at {utc(job.next_due_ms)}"
         return "it is not scheduled to run again"

@@ -16,7 +16,7 @@ class Crashes(World):
 
     def start(self, agent="app", host="h1"):
         self.wait(2_000)
-        about = {"agent": agent, "host": host, "labels": (("pid", "7"),), "disconnect_grace_ms": 0}
+        about = {"agent": agent, "host": host, "labels": (("pid", "7"),), "ttl_ms": 600_000, "disconnect_grace_ms": 0}
         self.session = self.do(c.OpenSession(tenant="t", suffix="x", connection="c", node="n1", **about)).session
         self.serve(self.session, plain_keys=True, follows_paths=True)
 
@@ -93,3 +93,39 @@ def test_graceful_stops_are_no_losses():
         world.fail(worker_stopped=True)
         world.leave()
     assert world.row.disturbed_in_a_row == 5 and not world.losing
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_run_that_a_deploy_chases_is_named_only_with_a_new_victim(is_replaced):
+    world = Crashes()
+    pause = world.switch(c.SwitchMode.PAUSE)
+    for _ in range(6):
+        world.start()
+    world.clear(pause)
+
+    def kill_holder():
+        world.wait(2_000)
+        world.session = world.holder["session"]
+        world.kill()
+
+    for _ in range(6):
+        kill_holder()
+    if is_replaced:
+        world.start()
+        assert not world.losing and not world.dying()
+        kill_holder()
+        world.start()
+    assert world.losing
+
+
+def test_replica_from_before_the_last_death_can_end_the_series():
+    world = Crashes().crash(2)
+    world.start()
+    doomed = world.session
+    world.start()
+    world.session = doomed
+    world.kill()
+    assert world.dying()
+    world.wait(2_000)
+    world.complete()
+    assert not world.dying()

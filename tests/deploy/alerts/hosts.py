@@ -177,7 +177,9 @@ def use_certificates(fleet, scrape_days, **options):
 
 def ends(fleet, setting, days):
     summary = f"{setting} of {{}} ends in {days}d 0h 0m 0s"
-    return node_alert(fleet["n1"], "CertificateEnds", "warning", summary, "tenure certs --renew", setting=setting)
+    return node_alert(
+        fleet["n1"], "CertificateEnds", "warning", summary, "tenure certs --renew --out ./", setting=setting
+    )
 
 
 @scenario("CertificateEnds")

@@ -5,17 +5,20 @@ Rules
   * A death extends a series only if the session was opened after the series' latest death. So a deploy by SIGKILL or
     an outage counts once, however many replicas it takes, and its rollback once more.
   * An agent is *dying* from ``DEATHS_MIN`` deaths in a series.
-  * A series ends ``GAP_MS`` after its latest death, or when a newer replica on that host succeeds at that handler.
+  * A series ends ``GAP_MS`` after its latest death, or when a replica that is newer than its first death succeeds
+    on that host at that handler.
+  * A rolling deploy can also chase one run through old replicas. ``is_deploy`` tells that from work that crashes them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 import msgspec
 
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.reasons import EndCause
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.runs.standings import Standings
@@ -94,10 +97,18 @@ class Deaths(JobListener):
             return
         session = self._sessions.table[run.session]
         row = self._by_tenant[run.tenant].get(session.agent)
-        if row and session.opened_ms > row.died_ms and (session.host, run.handler) == (row.host, row.handler):
+        if row and session.opened_ms > row.since_ms and (session.host, run.handler) == (row.host, row.handler):
             unindex(self._by_tenant, run.tenant, session.agent)
 
     def dying(self, tenants: Container[str], now_ms: int) -> Iterator[DeathSeries]:
         for tenant, rows in self._by_tenant.items():
             if tenant in tenants:
                 yield from (row for row in rows.values() if row.count >= DEATHS_MIN and now_ms < row.died_ms + GAP_MS)
+
+
+def is_deploy(row: Occurrence, workers: Iterable[Session]) -> bool:
+    """Return whether new workers have appeared since the first of the row's lost runs, and it has lost none of them."""
+    starts = [entry for entry in row.steps if entry.what == "assigned" and entry.run != row.run]
+    first, *later = starts[-row.lost_in_a_row :]
+    were_all_old = all(0 < entry.session_opened_ms <= first.cluster_ms for entry in later)
+    return were_all_old and any(worker.opened_ms > first.cluster_ms for worker in workers)

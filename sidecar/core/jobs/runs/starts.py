@@ -37,7 +37,7 @@ from sidecar.core.jobs.interfaces import start_checks
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
-from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, Origin, progress_key
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, Origin, append_to_timeline, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import WaitCause, Waiting, Why
 from sidecar.core.jobs.runs.commands import ClaimRun, DeliverRun
@@ -244,11 +244,11 @@ class RunStarts(Part):
         row = self._occurrences.without_report_wait(row, job)
         row = self._as_running(row, run)
         pid = session.pid if context.has(Feature.TIMELINE_PIDS) else ""
-        self._occurrences.put(
-            self._occurrences.with_timeline_entry(
-                row, "assigned", run=run.run, session=session.session, agent=session.agent, host=session.host, pid=pid
-            )
-        )
+        replica = {"session": session.session, "agent": session.agent, "host": session.host, "pid": pid}
+        entry = self._occurrences.new_timeline_entry("assigned", row.attempt, run=run.run, **replica)
+        if row.disturbed and context.has(Feature.DEATHS):
+            entry = replace(entry, session_opened_ms=session.opened_ms)
+        self._occurrences.put(replace(row, steps=append_to_timeline(row.steps, entry)))
         self._runs.start(run)
         return run
 
