@@ -71,9 +71,10 @@ def _describe_row(row: Sequence[Period]) -> str:
     if last.kind != PERIOD_KIND_ATTEMPT:
         return f"{last.text},{times}" if times else last.text
     which = f"Attempts {first.attempt}-{last.attempt}" if times else f"Attempt {last.attempt}"
-    replicas = _join(each.replica for each in row)
+    lasted = ""
     if last.open or (last.duration_ms >= 1_000 and not times):
-        replicas = with_facts(replicas, f"{rounded_duration(last.duration_ms)}{' so far' if last.open else ''}")
+        lasted = f"{rounded_duration(last.duration_ms)}{' so far' if last.open else ''}"
+    replicas = _join(with_facts(each.replica, each.process, lasted if each is last else "") for each in row)
     return f"{which}, {replicas}. {last.text.partition(': ')[0]}{times}"
 
 

@@ -15,7 +15,7 @@ from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import EndCause, Why
 from sidecar.text import display, sentences
 from sidecar.text.reasons import describe
-from sidecar.text.replicas import name_replica
+from sidecar.text.replicas import name_process, name_replica
 
 # A wait in the queue that has ended within this time is not worth a row.
 SHORT_WAIT_MS = 1_000
@@ -147,7 +147,8 @@ class _Timeline:
             attempt.run_id = step.run_id
             # Containers on one host's network can all have the same process id.
             is_unique = self._sessions.setdefault((step.host, step.pid), step.session_id) == step.session_id
-            attempt.replica = name_replica(step.agent, step.host, step.pid if is_unique else 0, step.session_id)
+            attempt.replica = name_replica(step.agent, step.host)
+            attempt.process = name_process(step.pid if is_unique else 0, step.session_id)
 
     def _end_attempt(self, attempt: Period, step: job_pb2.OccurrenceStep) -> None:
         """Close the attempt. Its text is the occurrence's outcome if that ends too, or else why the run ended."""

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 
-def name_replica(agent: str, host: str, pid: int | str, session: str) -> str:
+def name_process(pid: int | str, session: str) -> str:
+    return f"pid {pid}" if pid else f"session {session}" if session else ""
+
+
+def name_replica(agent: str, host: str, pid: int | str = 0, session: str = "") -> str:
     """Return a name such as "shop on vm (pid 4711)". The session stands in for an unknown process id."""
     place = f" on {host}" if host else ""
-    process = f" (pid {pid})" if pid else f" (session {session})" if session else ""
-    return f"{agent or 'an agent'}{place}{process}"
+    return with_facts(f"{agent or 'an agent'}{place}", name_process(pid, session))
 
 
-def with_facts(name: str, facts: str) -> str:
-    """Add facts to a replica's name, in the same parentheses as its process id."""
-    return f"{name[:-1]}, {facts})" if name.endswith(")") else f"{name} ({facts})"
+def with_facts(name: str, *facts: str) -> str:
+    """Return the name, followed in parentheses by the facts that are not empty."""
+    known = ", ".join(filter(None, facts))
+    return f"{name} ({known})" if known else name

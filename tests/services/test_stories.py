@@ -79,7 +79,7 @@ async def test_story_names_replicas_reuse_cost_and_the_failed_call(scene):
         await two.fail(run, "KeyError: 'id'", retryable=False)
     story = await scene.story()
     first, second = attempts(story)
-    assert first.replica == f"first on host-7 (session {one.session})"
+    assert (first.replica, first.process) == ("first on host-7", f"session {one.session}")
     assert (first.text, first.failed) == ("Its replica was lost", True)
     assert (calls(first), first.cost.tokens) == ([("draft", "done"), ("check", "unfinished")], 90)
     assert (second.text, second.detail) == ("Failed: the error is not retryable", "KeyError: 'id'")

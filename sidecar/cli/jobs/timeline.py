@@ -65,7 +65,8 @@ def _describe_period(period: story_pb2.Period, explanation: str) -> str:
     facts = ", ".join(filter(None, (f"run {period.run_id}", lasted, _cost(period.cost))))
     facts += format_unconfirmed(period.in_doubt, "; ")
     error = f": {display.one_line(shorten(period.detail))}" if period.detail else ""
-    return f"Attempt {period.attempt}, {with_facts(display.one_line(period.replica), facts)}. {text}{error}"
+    replica = with_facts(display.one_line(period.replica), period.process, facts)
+    return f"Attempt {period.attempt}, {replica}. {text}{error}"
 
 
 def _format_call(call: job_pb2.Call) -> str:

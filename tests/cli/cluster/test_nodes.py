@@ -95,6 +95,7 @@ def test_slow_disks_are_only_warnings(hosts, tmp_path):
         (tmp_path / f"{node}.slow").touch()
     for node in hosts.nodes:
         hosts.wait_for("n2", f"the disk of {node} takes", hosts.write)
-    assert hosts.wait_for("n2", "is ready, but there are warnings").count("WARNING") == 3
+    text = hosts.wait_for("n2", "is ready, but there are warnings")
+    assert text.replace("WARNING anyone who can reach", "").count("WARNING") == 3  # These nodes have open sockets.
     hosts.cli("n2", "status --all --json")
     assert all("the disk of" in node["warnings"][0] for node in json.loads(hosts.text)["nodes"])

@@ -253,3 +253,13 @@ async def test_list_marks_new_and_unapproved_jobs(scene):
     _, fresh, mail = (await do("job ls")).splitlines()
     assert "none yet" in fresh and "1 awaiting approval; last succeeded" in mail
     assert "1 awaiting approval" in await do("job show mail")
+
+
+async def test_backoff_after_lost_replicas_is_no_problem(scene):
+    scene.patch.setattr(health, "LATE_MS", 0)
+    await scene.define(retry={"initial_ms": 600_000, "max_ms": 600_000})
+    await scene.queue()
+    for _ in range(2):
+        await sickness.die_in_a_run(scene.cluster, "mail")
+    await scene.serve()
+    assert count_in(await do("status")) == 0

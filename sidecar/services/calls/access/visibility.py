@@ -146,7 +146,7 @@ _TABLE: Mapping[Visibility, str] = {
         OccurrenceStep what run_id session_id agent host actor identity
         OperatorHold identity actor
         PeerStatus node_id address problem
-        Period run_id replica
+        Period run_id replica process
         Placement stands_for
         PreviewJobResponse schedule_text tzdata_version
         ProgressEntry name key

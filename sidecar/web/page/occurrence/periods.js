@@ -45,7 +45,7 @@ export function periods(all, view) {
     // The milliseconds that a full bar stands for. It is a divisor, so it must not be 0.
     const span = calls.reduce((most, call) => Math.max(most, endOf(call)), number(period.durationMs) || 1)
     const groups = isLong ? fold(period, period === last, view) : calls.map(call => [call])
-    const heading = attempt && [h('h3', null, `Attempt ${attempt}`), h('span', { class: 'soft' }, ` ${period.replica ?? ''} · `)]
+    const heading = attempt && [h('h3', null, `Attempt ${attempt}`), h('span', { class: 'soft' }, ` ${period.replica ?? ''}${period.process ? ` (${period.process})` : ''} · `)]
     const notes = [period.detail, unconfirmed(period.inDoubt)].map(line => line && h('p', { class: 'soft' }, line))
     const text = h('span', { class: period.failed && 'wrong' }, renderTimes(period.text))
     return h('li', { class: attempt && 'attempt', 'data-key': period.runId ?? attempt }, clockTime(period.startedWallMs), icon(shape),

@@ -193,6 +193,7 @@ class Period(_message.Message):
     ATTEMPT_FIELD_NUMBER: _builtins.int
     RUN_ID_FIELD_NUMBER: _builtins.int
     REPLICA_FIELD_NUMBER: _builtins.int
+    PROCESS_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
     CALLS_FIELD_NUMBER: _builtins.int
     CALLS_OMITTED_FIELD_NUMBER: _builtins.int
@@ -211,6 +212,8 @@ class Period(_message.Message):
     run_id: _builtins.str
     replica: _builtins.str
     """The agent and its host, such as "crawler on host-3"."""
+    process: _builtins.str
+    """Tells the replicas of one host apart, such as "pid 4711". It names the session if the process id is not enough."""
     failed: _builtins.bool
     """True if the attempt failed, timed out or was lost."""
     calls_omitted: _builtins.int
@@ -239,6 +242,7 @@ class Period(_message.Message):
         attempt: _builtins.int = ...,
         run_id: _builtins.str = ...,
         replica: _builtins.str = ...,
+        process: _builtins.str = ...,
         failed: _builtins.bool = ...,
         calls: _abc.Iterable[_job_pb2.Call] | None = ...,
         calls_omitted: _builtins.int = ...,
@@ -247,7 +251,7 @@ class Period(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "in_doubt", b"in_doubt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "calls", b"calls", "calls_omitted", b"calls_omitted", "cost", b"cost", "detail", b"detail", "duration_ms", b"duration_ms", "failed", b"failed", "in_doubt", b"in_doubt", "kind", b"kind", "open", b"open", "replica", b"replica", "run_id", b"run_id", "started_wall_ms", b"started_wall_ms", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "calls", b"calls", "calls_omitted", b"calls_omitted", "cost", b"cost", "detail", b"detail", "duration_ms", b"duration_ms", "failed", b"failed", "in_doubt", b"in_doubt", "kind", b"kind", "open", b"open", "process", b"process", "replica", b"replica", "run_id", b"run_id", "started_wall_ms", b"started_wall_ms", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
