@@ -26,7 +26,7 @@ _FINISHED = {
     story_pb2.CAUSE_REJECTED: "A reviewer rejected it, so nothing needs to be done.",
 }
 _UNFINISHED = {
-    story_pb2.CAUSE_RUNNING: "It continues by itself. Interrupt the run if it must stop.",
+    story_pb2.CAUSE_RUNNING: "Nothing needs to be done. Interrupt the run if it must stop.",
     story_pb2.CAUSE_QUEUED: "It continues by itself.",
     story_pb2.CAUSE_AWAITS_APPROVAL: "Approve or reject the request.",
     story_pb2.CAUSE_AWAITS_BUDGET: "Raise the budget, or wait.",
