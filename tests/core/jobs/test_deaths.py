@@ -98,10 +98,8 @@ def test_graceful_stops_are_no_losses():
 @pytest.mark.parametrize("is_replaced", [True, False])
 def test_run_that_a_deploy_chases_is_named_only_with_a_new_victim(is_replaced):
     world = Crashes()
-    pause = world.switch(c.SwitchMode.PAUSE)
     for _ in range(6):
         world.start()
-    world.clear(pause)
 
     def kill_holder():
         world.wait(2_000)

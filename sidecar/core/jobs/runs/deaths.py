@@ -107,8 +107,9 @@ class Deaths(JobListener):
 
 
 def is_deploy(row: Occurrence, workers: Iterable[Session]) -> bool:
-    """Return whether new workers have appeared since the first of the row's lost runs, and it has lost none of them."""
+    """Return whether the row has lost only replicas from before its first loss, while new workers have appeared."""
     starts = [entry for entry in row.steps if entry.what == "assigned" and entry.run != row.run]
     first, *later = starts[-row.lost_in_a_row :]
-    were_all_old = all(0 < entry.session_opened_ms <= first.cluster_ms for entry in later)
+    lost_ms = max(entry.cluster_ms for entry in row.steps if entry.run == first.run)
+    were_all_old = all(0 < entry.session_opened_ms <= lost_ms for entry in later)
     return were_all_old and any(worker.opened_ms > first.cluster_ms for worker in workers)
