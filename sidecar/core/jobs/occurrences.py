@@ -1259,7 +1259,7 @@ class Occurrences(OccurrenceTable):
 
     # ---- timeline and events -----------------------------------------------------------------------------------------
 
-    def new_timeline_entry(self, what: str, attempt: int, **facts: str) -> TimelineEntry:
+    def new_timeline_entry(self, what: str, attempt: int, **facts: Any) -> TimelineEntry:
         context = self._context
         if facts.get("actor"):
             facts["identity"] = context.caller_identity
