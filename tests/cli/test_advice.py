@@ -21,7 +21,13 @@ from tests.support.sidecars import ROOT
 # Stands for an interpolated value. It is valid as a name, an id, a number and a duration.
 VALUE = "1"
 # Placeholders for the variables that need a different value.
-NAMED_VALUES = {"state": "failed", "format_states(group)": "failed", "REASON": "--reason why", "lease_verb": "get"}
+NAMED_VALUES = {
+    "state": "failed",
+    "format_states(group)": "failed",
+    "REASON": "--reason why",
+    "lease_verb": "get",
+    "role": "viewer",
+}
 # A command in quotes or backticks, or one that starts a line or follows a colon and continues to the end of the line.
 COMMAND = re.compile(r"'(tenure [a-z][^']*)'|`(tenure [a-z][^`]*)`|(?:^ *|: )(tenure [a-z].*)$", re.MULTILINE)
 # The prefix of a log line, such as "tenure worker: no new runs".

@@ -48,7 +48,7 @@ async def test_crash_loop_is_named_until_its_fix(tmp_path, monkeypatch, kind):
                 assert await asyncio.wait_for((await start("broken")).wait(), 90) == -signal.SIGKILL
             await eventually(lambda: shows("replicas keep dying", "resize has lost 5 replicas in a row", "image=huge"))
             story = (await paste("tenure explain resize -o wide")).text
-            assert all(f"(pid {each.pid})" in story for each in replicas)
+            assert all(f"(pid {each.pid}, run " in story for each in replicas)
             await start("fixed")
             await eventually(lambda: shows("Nothing needs attention"), timeout_s=90)
         finally:

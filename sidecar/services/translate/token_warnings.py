@@ -49,9 +49,14 @@ def _advise(peer: Peer, row: Token) -> str:
         return f"Ask an {needed.name.lower()} to replace it"
     life_ms = row.expires_wall_ms - row.made_wall_ms
     life = f"{life_ms // 1_000}s" if life_ms % DAY_MS else f"{life_ms // DAY_MS}d"
-    flags = f"{f'--tenant {pasteable(row.tenant)}' if row.tenant else '--all-tenants'} --reason expiry"
-    create = _format_command("create", _name_successor(row), f"--role {row.role.name.lower()} --for {life} {flags}")
-    return f"Give its users a new one from `{create}`, then run `{_format_command('revoke', row.name, flags)}`"
+    flags = f"--tenant {pasteable(row.tenant)}" if row.tenant else "--all-tenants"
+    if row.name.startswith("-"):
+        flags += " --"
+    role = row.role.name.lower()
+    successor = pasteable(_name_successor(row))
+    create = f"tenure auth token create --role {role} --for {life} --reason expiry {flags} {successor}"
+    revoke = f"tenure auth token revoke --reason expiry {flags} {pasteable(row.name)}"
+    return f"Give its users a new one from `{create}`, then run `{revoke}`"
 
 
 def _name_successor(row: Token) -> str:
@@ -59,8 +64,3 @@ def _name_successor(row: Token) -> str:
     suffix = f"-{row.id[:6]}"
     stem = re.sub(r"-[0-9a-f]{6}$", "", row.name).encode()[: INFO_FIELD_BYTES_MAX - len(suffix)]
     return stem.decode(errors="ignore") + suffix
-
-
-def _format_command(verb: str, name: str, flags: str) -> str:
-    words = f"{flags} -- {pasteable(name)}" if name.startswith("-") else f"{pasteable(name)} {flags}"
-    return f"tenure auth token {verb} {words}"
