@@ -95,7 +95,7 @@ class Support(Customer):
 
 
 class SupportWithHistory(Support):
-    """The same tickets, with a month of them in the history."""
+    """A support agent that keeps a month of tickets in its history."""
 
     OPTIONS: ClassVar[dict[str, int]] = {"history_count": 60_000}
 

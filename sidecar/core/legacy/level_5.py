@@ -24,7 +24,7 @@ from sidecar.core.kernel.context import Context
 
 
 def recheck_ready_jobs(context: Context) -> None:
-    """At the upgrade to level 6, start the retries that a drain has left stuck."""
+    """Offer all ready work again. At the upgrade to level 6, that starts the retries that a drain has left stuck."""
     occurrences = context.part(Occurrences)
     occurrences.changed.update(dict.fromkeys(occurrences.ready_order))
 

@@ -1,4 +1,4 @@
-"""Who can give evidence against a replica that fails as a whole, and what the search for it costs."""
+"""The witnesses against a replica that fails as a whole, and the cost of finding one."""
 
 from unittest import mock
 

@@ -1,4 +1,4 @@
-"""What the collectors record in some scenarios. These checks need no promtool."""
+"""The series that the collectors record in some scenarios. These checks need no promtool."""
 
 from itertools import groupby
 

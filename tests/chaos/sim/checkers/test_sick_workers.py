@@ -25,7 +25,7 @@ WANTED = {
 @pytest.mark.parametrize("profile", WANTED)
 def test_profile_reaches_each_rule(profile: str) -> None:
     wanted = set(WANTED[profile])
-    for seed in range(60):  # any change of the core deals the seeds anew
+    for seed in range(60):  # A change to the core changes what each seed reaches.
         outcome = simulate(profile, seed)
         assert outcome.violations == []
         wanted -= set(outcome.reached)
