@@ -1,4 +1,4 @@
-"""Finds the development cluster of the current directory. Every command loads this module, so it imports little.
+"""Finds the development cluster of the current directory or a parent. Every command loads this, so it imports little.
 
 Files alone prove nothing, because a state directory can be stale, copied or committed. The running ``tenure dev`` must
 confirm that the directory is its own.
@@ -10,6 +10,8 @@ import json
 import os
 import socket
 import stat
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from sidecar.dev.errors import DevError
 from sidecar.dev.state_dir import DEFAULT, StateDir
 
 REPLY_BYTES_MAX = 65_536
+LOCATE_TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -27,17 +30,64 @@ class Location:
     agent_addresses: list[str]
 
 
-def find_own_cluster(timeout_s: float) -> Location | None:
-    """Return the cluster that this user runs in the current directory, or None if none is running.
+class UnusableCluster(DevError):
+    """A state directory whose cluster cannot be trusted or reached. The message is the reason."""
 
-    Raise DevError with the reason if there may be a cluster that cannot be trusted or reached.
+    def __init__(self, root: Path, why: str) -> None:
+        super().__init__(why)
+        self.root = root
+
+
+def find_own_cluster(timeout_s: float) -> Location | None:
+    """Return the nearest cluster that this user runs in the current directory or a parent, or None.
+
+    Raise UnusableCluster if there may be a nearer one, because the command is probably meant for that.
     """
-    if not os.path.lexists(DEFAULT):
-        return None
+    for default in _list_state_dirs():
+        root = default
+        try:
+            if found := _confirm(root, timeout_s):
+                return found
+            for root in StateDir(default).kept():
+                if found := _confirm(root, timeout_s):
+                    return found
+        except DevError as error:
+            raise UnusableCluster(root, str(error)) from error
+    return None
+
+
+def find_control_socket(state_dir: Path | None) -> Path:
+    """Return the control socket for a subcommand of ``tenure dev``. ``state_dir`` is --state-dir, if it was given."""
+    if state_dir is None:
+        try:
+            if found := find_own_cluster(LOCATE_TIMEOUT_S):
+                state_dir = found.root
+        except UnusableCluster as error:
+            # These commands cannot be meant for production, so the current directory's cluster needs no proof.
+            if error.root != DEFAULT:
+                raise DevError(
+                    f"the development cluster in {error.root} was not used, because {error}: select it with --state-dir"
+                ) from error
+    return StateDir(state_dir or DEFAULT).find_control_socket()
+
+
+def _list_state_dirs() -> Iterator[Path]:
+    """Yield the default state directories, nearest first. Another user's, as in /tmp, counts only right here."""
+    if os.path.lexists(DEFAULT):
+        yield DEFAULT
+    with suppress(OSError):  # The current directory was deleted.
+        for parent in Path.cwd().parents:
+            root = parent / DEFAULT
+            if os.path.lexists(root) and root.parent.lstat().st_uid == os.geteuid():
+                yield root
+
+
+def _confirm(root: Path, timeout_s: float) -> Location | None:
+    """Return the cluster that runs in a state directory, or None. Raise DevError with the reason if it is unusable."""
     try:
-        _require_own(DEFAULT.parent)
-        _require_private(DEFAULT)
-        state = StateDir(DEFAULT)
+        _require_own(root.parent)
+        _require_private(root)
+        state = StateDir(root)
         try:
             control = state.find_control_socket()
         except DevError:

@@ -1,16 +1,21 @@
-"""The state directory of a development cluster. It has one owner at a time, and by default is emptied at each start.
+"""The state directory of a development cluster. It has one owner at a time, and by default each start is fresh.
 
-A lock file next to the directory makes a second ``tenure dev`` in the same place fail with a clear message. The kernel
-releases the lock when its owner dies, so the next start can wipe a stale directory.
-
-A *marker* file shows that ``tenure dev`` created the directory. A directory without it is never emptied.
+Rules:
+1. A *marker* file shows that ``tenure dev`` created the directory. A directory without it is never emptied.
+2. The owner locks the marker. The kernel releases the lock when the owner dies.
+3. A fresh start deletes only data that its run has recorded as disposable. Any other moves to a new subdirectory,
+   ``kept-N``, which is a state directory itself. The next start undoes a move that was interrupted.
+4. Only the cluster's own files are moved, deleted or hidden from git.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
+import re
+import shlex
 from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO
 
@@ -20,7 +25,13 @@ from sidecar.lock_files import record_owner
 # A Unix socket's path is limited to 108 bytes on Linux and 104 elsewhere. The longest socket name here has 13 bytes.
 SOCKET_DIR_BYTES_MAX = 80
 MARKER = ".tenure-dev"
-_OWN_NAMES = ("certs", "logs", "histories", "sockets", "ledger.db*", "*.sock", "*.sock.lock", "*.sock.new")
+_DISPOSABLE = ".tenure-disposable"
+_MOVING = ".tenure-moving"
+_IGNORE = ".gitignore"
+_IGNORE_HEADING = "# Written by Tenure. Remove this line before you edit the file.\n"
+_BOOKKEEPING = (MARKER, _DISPOSABLE, _MOVING, _IGNORE)
+_DATA_NAMES = ("certs", "logs", "histories", "ledger.db*")
+_SOCKET_NAMES = ("sockets", "*.sock", "*.sock.lock", "*.sock.new")
 DEFAULT = Path(".tenure/dev")
 
 
@@ -29,11 +40,12 @@ class StateDir:
 
     def __init__(self, root: Path, nodes: Sequence[str] = ("*",)) -> None:
         """``nodes`` names the data directories that a wipe deletes. With the default, a wipe deletes every file."""
-        self._own_names = (*_OWN_NAMES, *nodes)
-        self._owns_lock_file = False
+        self._own_names = (*_DATA_NAMES, *_SOCKET_NAMES, *nodes)
         self.root = root.absolute()
         self.sockets = self.root
-        self._lock: IO[str] | None = None
+        self._locks = ExitStack()
+        self._has_moved = False
+        self._found_nothing_to_keep = False
 
     @property
     def ledger(self) -> Path:
@@ -66,26 +78,86 @@ class StateDir:
     def agent_socket(self, name: str) -> Path:
         return self.sockets / f"{name}-agent.sock"
 
-    @property
-    def _lock_path(self) -> Path:
-        return self.root.with_name(self.root.name + ".lock")
+    def kept(self) -> list[Path]:
+        """Return the directories with data that was moved aside, newest first."""
+        found = (path for path in self.root.glob("kept-*") if re.fullmatch(r"kept-[0-9]+", path.name))
+        return sorted((path for path in found if os.path.exists(path / MARKER)), key=_number, reverse=True)
+
+    def notice(self, program: str = "tenure", arguments: Sequence[str] = ()) -> list[str]:
+        """Return lines that say where kept data is, if this start moved it or missed it. Otherwise return none.
+
+        The last line ends with the command that runs on that data. ``arguments`` are its other options.
+        """
+        if not (self._has_moved or self._found_nothing_to_keep) or not (kept := self.kept()):
+            return []
+        why = "without --keep this cluster starts empty" if self._has_moved else "this cluster starts empty"
+        command = shlex.join([program, "dev", "--keep", "--state-dir", str(kept[0]), *arguments])
+        return [f"{why}; the kept data was moved to {kept[0]}", f"to get it back, stop this cluster and run: {command}"]
 
     def open(self, *, keep: bool) -> None:
-        """Lock the directory, empty it unless ``keep``, and create its subdirectories. Raise DevError if in use."""
-        self.root.parent.mkdir(parents=True, exist_ok=True)
-        self._lock = self._take_lock()
-        try:
-            # Check even with ``keep``. The marker that is written below would let a later start wipe foreign files.
-            self._check_own()
-            if not keep:
-                self._wipe()
-            for folder in (self.root, self.certificates, self.root / "logs", self.root / "histories"):
-                folder.mkdir(exist_ok=True, mode=0o700)
-            (self.root / MARKER).touch()
-            self._choose_sockets()
-        except BaseException:
-            self._give_up_lock()
-            raise
+        """Lock the directory, clear it unless ``keep``, and create its subdirectories. Raise DevError if in use."""
+        with ExitStack() as locks:
+            try:
+                self._lock_beside(locks)
+                self._prepare(locks.enter_context(self._lock_marker()), keep=keep)
+            except OSError as error:
+                raise DevError(f"cannot use {self.root} ({error}): choose another with --state-dir") from error
+            self._locks = locks.pop_all()
+
+    def _prepare(self, marker: IO[str], *, keep: bool) -> None:
+        disposable = self.root / _DISPOSABLE
+        is_disposable = disposable.exists() and disposable.read_bytes() == self._identify_run()
+        disposable.unlink(missing_ok=True)
+        record_owner(marker.fileno())
+        os.fsync(marker.fileno())
+        self._ignore_own_files(self.root)
+        self._undo_move()
+
+        data = self._find(self._own_names) - self._find(_SOCKET_NAMES)
+        self._found_nothing_to_keep = keep and not data
+        self._has_moved = bool(data) and not keep and not is_disposable
+        if self._has_moved:
+            (self.root / _MOVING).mkdir(mode=0o700)
+            for path in data:
+                path.rename(self.root / _MOVING / path.name)
+            self._finish_move()
+        if not keep:
+            disposable.write_bytes(self._identify_run())
+            self._wipe()
+        for folder in (self.certificates, self.root / "logs", self.root / "histories"):
+            folder.mkdir(exist_ok=True, mode=0o700)
+        self._choose_sockets()
+
+    def _identify_run(self) -> bytes:
+        """Return the marker's time. Every start changes it, even under a release that records nothing else."""
+        return b"%d\n" % (self.root / MARKER).stat().st_mtime_ns
+
+    def _ignore_own_files(self, directory: Path) -> None:
+        _write_ignore_file(directory, (*_BOOKKEEPING, *self._own_names))
+
+    def _finish_move(self) -> None:
+        moving = self.root / _MOVING
+        (moving / MARKER).touch()
+        self._ignore_own_files(moving)
+        number = max(map(_number, self.kept()), default=0) + 1
+        while os.path.lexists(self.root / f"kept-{number}"):
+            number += 1
+        moving.rename(self.root / f"kept-{number}")
+
+    def _undo_move(self) -> None:
+        """Put back the files of an interrupted move, so that no cluster starts on a part of its data."""
+        moving = self.root / _MOVING
+        if not moving.exists():
+            return
+        for name in (MARKER, _IGNORE):
+            (moving / name).unlink(missing_ok=True)
+        names = os.listdir(moving)
+        if any(os.path.lexists(self.root / name) for name in names):  # An older release has run here since.
+            self._finish_move()
+            return
+        for name in names:
+            (moving / name).rename(self.root / name)
+        moving.rmdir()
 
     def close(self, *, keep: bool) -> None:
         """Remove the sockets and, unless ``keep``, all other files. Then release the lock."""
@@ -97,17 +169,18 @@ class StateDir:
 
             shutil.rmtree(self.sockets, ignore_errors=True)
             (self.root / "sockets").unlink(missing_ok=True)
-        if not keep:
-            self._wipe()
-        self._give_up_lock()
-        if not keep:
-            self._remove_default_parent()
+        with self._locks:
+            if not keep and (self.root / MARKER).exists():
+                self._wipe()
+                (self.root / _DISPOSABLE).unlink(missing_ok=True)
+                # If other files remain, so does the marker, and the next start still accepts the directory.
+                _remove_if_unused(self.root)
+        if not keep and self._is_in_default_parent:
+            _remove_if_unused(self.root.parent)
 
-    def _remove_default_parent(self) -> None:
-        """Remove the parent directory if it is the default one, .tenure, and is empty."""
-        parent = self.root.parent
-        if parent.name == DEFAULT.parent.name and not any(parent.iterdir()):
-            parent.rmdir()
+    @property
+    def _is_in_default_parent(self) -> bool:
+        return self.root.parent.name == DEFAULT.parent.name
 
     def find_control_socket(self) -> Path:
         """Return the control socket of the cluster running in this directory. Raise DevError if there is none."""
@@ -119,9 +192,26 @@ class StateDir:
             raise DevError(f"no development cluster runs in {self.root}: start one with 'tenure dev'")
         return path
 
-    def _take_lock(self) -> IO[str]:
+    def _lock_marker(self) -> IO[str]:
+        # Check even with ``keep``. The marker would let a later start wipe foreign files.
+        self._check_own()
+        self.root.mkdir(parents=True, exist_ok=True, mode=0o700)
+        return self._take_lock(self.root / MARKER)
+
+    def _lock_beside(self, locks: ExitStack) -> None:
+        """Lock the file beside the directory, as releases up to 0.6.0 do. Create it only where git can ignore it."""
+        path = self.root.parent / f"{self.root.name}.lock"
+        if self._is_in_default_parent:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            _write_ignore_file(path.parent, (_IGNORE, "*.lock"))
+        elif not path.is_file():
+            return
+        if record_owner(locks.enter_context(self._take_lock(path)).fileno()):
+            locks.callback(path.unlink, missing_ok=True)  # Before unlocking, while no other process can own it.
+
+    def _take_lock(self, path: Path) -> IO[str]:
         while True:
-            lock = self._lock_path.open("a+")
+            lock = path.open("a+")
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -134,17 +224,9 @@ class StateDir:
                 ) from None
             # The previous owner may have deleted the lock file after this process opened it. A lock on a deleted file
             # excludes nobody, so in that case open the file and lock it again.
-            if self._lock_path.exists() and os.path.samestat(os.fstat(lock.fileno()), self._lock_path.stat()):
-                self._owns_lock_file = record_owner(lock.fileno())
+            if path.exists() and os.path.samestat(os.fstat(lock.fileno()), path.stat()):
                 return lock
             lock.close()
-
-    def _give_up_lock(self) -> None:
-        assert self._lock is not None
-        if self._owns_lock_file:  # Delete the file before unlocking, while no other process can own it.
-            self._lock_path.unlink(missing_ok=True)
-        self._lock.close()
-        self._lock = None
 
     def _check_own(self) -> None:
         """Raise DevError unless the directory is missing, empty, or was created by ``tenure dev``."""
@@ -153,24 +235,19 @@ class StateDir:
         if not self.root.is_dir() or any(self.root.iterdir()):
             raise DevError(f"{self.root} is not a development cluster's directory: choose another with --state-dir")
 
+    def _find(self, patterns: Sequence[str]) -> set[Path]:
+        found = {path for pattern in patterns for path in self.root.glob(pattern) if path.name not in _BOOKKEEPING}
+        return found - set(self.kept())
+
     def _wipe(self) -> None:
-        """Delete the cluster's files, and the directory if nothing else is in it."""
-        marker = self.root / MARKER
-        if not marker.exists():
-            return
-        own_paths = {path for pattern in self._own_names for path in self.root.glob(pattern)}
-        for path in own_paths - {marker}:
+        """Delete the cluster's files."""
+        for path in self._find(self._own_names):
             if path.is_dir() and not path.is_symlink():
                 import shutil  # Imported late because every command loads this module.
 
                 shutil.rmtree(path)
             else:
                 path.unlink()
-        # If other files remain, keep the marker, so that the next start still accepts the directory.
-        if list(self.root.iterdir()) == [marker]:
-            marker.unlink()
-            if not self.root.is_symlink():
-                self.root.rmdir()
 
     def _choose_sockets(self) -> None:
         """Put the sockets in a temporary directory if the state directory's path is too long for a Unix socket.
@@ -187,3 +264,28 @@ class StateDir:
             short = len(os.fsencode(tempfile.gettempdir())) <= SOCKET_DIR_BYTES_MAX // 2
             self.sockets = Path(tempfile.mkdtemp(prefix="tenure-", dir=None if short else "/tmp"))
             pointer.symlink_to(self.sockets)
+
+
+def _number(kept: Path) -> int:
+    return int(kept.name.removeprefix("kept-"))
+
+
+def _is_own_ignore_file(path: Path) -> bool:
+    return path.is_file() and not path.is_symlink() and path.read_bytes().startswith(_IGNORE_HEADING.encode())
+
+
+def _write_ignore_file(directory: Path, patterns: Sequence[str]) -> None:
+    """Hide these entries of a directory from git, unless the user has an ignore file there."""
+    path = directory / _IGNORE
+    if not os.path.lexists(path) or _is_own_ignore_file(path):
+        path.write_text(_IGNORE_HEADING + "".join(f"/{pattern}\n" for pattern in patterns))
+
+
+def _remove_if_unused(directory: Path) -> None:
+    """Remove a directory that holds at most a marker and Tenure's ignore file."""
+    with suppress(OSError):  # It is a link or a mount point, or another cluster is starting or stopping in it.
+        own = [_IGNORE, MARKER] if _is_own_ignore_file(directory / _IGNORE) else [MARKER]
+        if set(os.listdir(directory)) <= set(own):
+            for name in own:
+                (directory / name).unlink(missing_ok=True)
+            directory.rmdir()

@@ -1,4 +1,4 @@
-"""Decides whether a command uses the development cluster of the current directory.
+"""Decides whether a command uses the development cluster of the current directory or a parent.
 
 Rules:
 1. A command that may be meant for another sidecar never uses it, even while that sidecar is down. Otherwise an
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import sys
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -24,8 +25,7 @@ from sidecar.cli.terminal.failures import UNREACHABLE, CliError
 from sidecar.cli.terminal.options import DEFAULT_SOCKET
 from sidecar.cli.terminal.target import CONNECTION_OPTIONS, Target
 from sidecar.data_dirs import default_data_dirs
-from sidecar.dev.discovery import find_own_cluster
-from sidecar.dev.errors import DevError
+from sidecar.dev.discovery import UnusableCluster, find_own_cluster
 from sidecar.dev.state_dir import DEFAULT
 from sidecar.text import display
 
@@ -53,7 +53,7 @@ class DevTarget(Target):
 def choose_target(target: Target, context: click.Context) -> Target:
     """Return the development cluster if the rules allow it, and otherwise ``target``."""
     if not _is_agent(context) and not _find_other_sidecar(context):
-        with suppress(DevError):  # ``advise`` reports it.
+        with suppress(UnusableCluster):  # ``advise`` reports it.
             if found := find_own_cluster(target.timeout):
                 return DevTarget(**asdict(target) | {"address": ",".join(found.operator_addresses)}, root=found.root)
     return target
@@ -81,23 +81,27 @@ def advise(target: Target, context: click.Context, failure: CliError) -> str:
 
 def _explain_unused(target: Target, context: click.Context) -> str:
     """Return why the command does not use this directory's cluster and how it can, or "" if that does not apply."""
+    dev = "tenure dev"
     try:
         found = find_own_cluster(target.timeout)
-    except DevError as error:
+    except UnusableCluster as error:
         if _find_other_sidecar(context):
             return ""  # The cluster may not be running, or may be the one that the user has selected.
-        why = str(error)
+        root, why = error.root, str(error)
+        if root != DEFAULT:
+            dev += f" --state-dir {shlex.quote(str(root))}"
     else:
         if found is None or {*found.operator_addresses, *found.agent_addresses} & set(target.address.split(",")):
             return ""
+        root = Path(os.path.relpath(found.root))
         why = "an agent needs its address" if _is_agent(context) else _find_other_sidecar(context)
 
-    command = 'eval "$(tenure dev env --agent)"' if _is_agent(context) else 'eval "$(tenure dev env)"'
+    command = f'eval "$({dev} env --agent)"' if _is_agent(context) else f'eval "$({dev} env)"'
     if credentials := [name for name in _CREDENTIALS if name in os.environ]:
         command = f"unset {' '.join(credentials)}; {command}"
     omit = f"omit {', '.join(flags)} and " if (flags := _given_flags(context)) else ""
     return (
-        f"the development cluster in {DEFAULT} was not used, because {why or 'it was still starting'}\n"
+        f"the development cluster in {root} was not used, because {why or 'it was still starting'}\n"
         f"to use it, {omit}run: {command}"
     )
 
