@@ -247,6 +247,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.files",
             "sidecar.lock_files",
             "sidecar.text",
+            "sidecar.story.statuses",
             "sidecar.dev",
             "sidecar.stop_signals",
             "sidecar.core.kernel.levels",

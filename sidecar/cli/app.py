@@ -155,6 +155,7 @@ DEV = ProgramGroup(
     {
         "": {
             "env": "sidecar.cli.dev:env",
+            "redeploy": "sidecar.cli.dev:redeploy",
             "kill": "sidecar.cli.dev:kill",
             "partition": "sidecar.cli.dev:partition",
             "heal": "sidecar.cli.dev:heal",

@@ -23,9 +23,12 @@ HELP = """Run three sidecars on this machine, with three replicas of your comman
 
 tenure dev -- python poller.py
 
-The replicas run in this directory and environment, each connected to its own sidecar. Their output is labelled agent-1
-to agent-3. With --no-agents only the sidecars start. Run eval "$(tenure dev env --agent)" in the terminal of an agent
-that you start yourself. Other 'tenure' commands find the cluster from this directory, or after
+The replicas run in this directory and environment, and connect to the sidecars in turn. Their output is labelled
+agent-1, agent-2 and so on. After an edit, the key d or 'tenure dev redeploy' restarts them, and the cluster keeps its
+data. To debug, use --replicas 1.
+
+With --no-agents only the sidecars start. Run eval "$(tenure dev env --agent)" in the terminal of an agent that you start
+yourself. Other 'tenure' commands find the cluster from this directory and its subdirectories, or after
 eval "$(tenure dev env)".
 
 Inject faults with the keys on the screen, or from a second terminal. 'elected' is the agent that leads an election,
@@ -43,6 +46,7 @@ StateDirOption = Annotated[
 ]
 Words = Annotated[list[str], Argument("elected | holder | leader | node N | agent N", help="The process to kill.")]
 DEFAULT_STATE_DIR = Path(".tenure/dev")
+REPLICAS_MAX = 100
 # The examples are inside the package in an installation, and at the repository root in a checkout.
 PACKAGED, CHECKOUT = (Path(__file__).resolve().parents[number] for number in (1, 2))
 EXAMPLES = max((PACKAGED / "packaged" / "examples", CHECKOUT / "examples"), key=Path.exists)
@@ -63,6 +67,18 @@ def dev(
     agents: Annotated[
         bool, Option("--agents/--no-agents", help="Start the example agents, or only the sidecars.")
     ] = True,
+    replicas: Annotated[
+        int | None,
+        Option(
+            "--replicas",
+            metavar="N",
+            min=1,
+            max=REPLICAS_MAX,
+            show_default="3",
+            help="The number of replicas. A single replica of your command gets the terminal, so breakpoint() works; "
+            "press Ctrl-T before each key of the cluster.",
+        ),
+    ] = None,
     keep: Annotated[bool, Option("--keep", help="Reuse the data of the last run, and keep it on exit.")] = False,
     plain: Annotated[bool, Option("--plain", help="Print lines instead of drawing a screen.")] = False,
 ) -> None:
@@ -72,6 +88,8 @@ def dev(
         return
     command = context.meta.get("program")
     settings = inherited_settings()
+    if replicas and not agents:
+        raise UsageError("--replicas cannot be combined with --no-agents", todo="leave out one of them")
     if command is not None:
         if not agents or examples != EXAMPLES:
             flag = "--examples" if agents else "--no-agents"
@@ -92,6 +110,7 @@ def dev(
         plain=plain,
         settings=settings,
         command=command or (),
+        replicas=replicas or Options.replicas,
         hint=f'eval "$({shlex.join(this_command(state_dir))} env)"',
     )
     raise SystemExit(asyncio.run(run(options)))
@@ -148,6 +167,15 @@ def env(
     here = Path(sys.argv[0]).absolute().parent
     if shutil.which("tenure") is None and (here / "tenure").exists():
         print(f"export PATH={shlex.quote(str(here))}:$PATH")
+
+
+def redeploy(context: click.Context, json: Json = False) -> None:
+    """Restart the replicas with the edited code. The cluster keeps its data.
+
+    All replicas get SIGTERM and 30 seconds to stop, and then the new ones start. The command waits up to 15 seconds
+    for them to connect, and fails if one exits instead.
+    """
+    report(send_order(context, {"order": "redeploy"}), json)
 
 
 def kill(context: click.Context, target: Words, json: Json = False) -> None:
@@ -231,7 +259,7 @@ def job_row(job: dict[str, Any]) -> tuple[object, ...]:
     totals = job["totals"]
     switch = f"{job['mode']} {job['switch']}" if job["switch"] else "-"
     now = ", ".join(run["agent"] for run in job["runs"]) or "-"
-    last = job["last"][0]["outcome"] if job["last"] else "-"
+    last = next((each.get("status", each["outcome"]) for each in job["last"]), "-")  # An older cluster has no status.
     schedule = textwrap.shorten(job["schedule"], SCHEDULE_MAX, placeholder=" ...")
     return (job["name"], schedule, switch, now, totals["succeeded"], totals["failed"], last)
 

@@ -2,7 +2,7 @@
 
 Rules:
 1. A killed node stays down until ``restart``, so that the user can watch the cluster run without it.
-2. An agent that exits is restarted after ``AGENT_RESTART_S``, with exponential backoff if it keeps failing.
+2. Agents are assigned to the nodes in turn. supervisor.py restarts them.
 3. Nodes reach each other only through the TCP proxies in links.py. An agent connects only to its own node.
 4. ``stop`` stops the agents before the nodes, so that the agents can release their leases.
 5. The user's own command starts once the nodes are ready, because it may not retry.
@@ -15,7 +15,7 @@ import contextlib
 import signal
 import socket
 import sys
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from tenure.v1.session_pb2 import Session
@@ -29,6 +29,7 @@ from sidecar.dev.processes import Process, last_error
 from sidecar.dev.replicas import Replica
 from sidecar.dev.sidecars import Sidecar
 from sidecar.dev.state_dir import StateDir
+from sidecar.dev.supervisor import Supervisor, describe_unexpected_exit
 
 CLUSTER_ID = "dev"
 ACTOR = "tenure dev"
@@ -36,10 +37,6 @@ NODES = ("n1", "n2", "n3")
 # The agents' module and their job file, both in the examples directory.
 AGENT = "digest_agent"
 JOBS = "jobs.yaml"
-AGENT_RESTART_S = 2.0
-AGENT_RESTART_MAX_S = 15.0
-# An agent that exits within this time of starting counts as failing, which doubles the delay before its restart.
-HEALTHY_S = 10.0
 AGENT_STOP_S = 3.0
 REPLICA_STOP_S = 10.0
 NODE_STOP_S = 5.0
@@ -57,11 +54,14 @@ class DevCluster:
         note: Callable[[str], None],
         settings: Mapping[str, str] | None = None,
         command: Sequence[str] = (),
+        count: int = len(NODES),
+        screen: Callable[[bytes], None] | None = None,
     ) -> None:
         """Prepare the cluster without starting it.
 
         ``examples`` is the examples directory, or None for a cluster without agents and jobs. ``settings`` holds
         environment variables for all nodes. ``command`` is the user's own agent, for a cluster without examples.
+        ``count`` is the number of agents. ``screen`` shows the output of a replica that gets the terminal.
         """
         if examples and not (examples / f"{AGENT}.py").is_file():
             raise DevError(f"no {AGENT}.py in {examples}: set the examples directory with --examples")
@@ -71,14 +71,13 @@ class DevCluster:
         self.mesh = Mesh(dict(zip(NODES, free_ports(len(NODES)), strict=True)))
         self.page_ports = dict(zip(NODES, free_ports(len(NODES)), strict=True))
         self.nodes = {name: self._node(name) for name in NODES}
-        self.agents = {agent_of(name): self._agent(name, self.examples) for name in NODES} if self.examples else {}
+        names = [f"agent-{number + 1}" for number in range(count)]
+        self.agents = {name: self._agent(name, self.examples) for name in names} if self.examples else {}
         self.tenant = "default" if examples else agent_tenant(settings or {})
-        self.replicas = [self._replica(name, command) for name in NODES] if command else []
+        self.replicas = [self._replica(name, command, count == 1, screen) for name in names] if command else []
         self.agents.update({replica.name: replica for replica in self.replicas})
         self._note = note
-        self._starting = asyncio.Lock()
-        self._pauses_s = dict.fromkeys(self.agents, AGENT_RESTART_S)
-        self._starts: set[asyncio.Task[None]] = set()
+        self.supervisor = Supervisor(list(self.agents.values()), note)
         self._stopping = False
 
     async def start(self) -> None:
@@ -89,35 +88,20 @@ class DevCluster:
         await self.mesh.start()
         for node in self.nodes.values():
             await node.start()
-        if self.replicas:
-            self._start_later(self._start_replicas())
-        else:
-            for agent in self.agents.values():
-                await agent.start()
+        self.supervisor.start(self._until_agents_may_start)
 
-    async def _start_replicas(self) -> None:
+    async def _until_agents_may_start(self) -> None:
+        if not self.replicas:
+            return
         with contextlib.suppress(TimeoutError, DevError):  # ``_on_exit`` reports a node that has failed.
             async with asyncio.timeout(NODES_READY_S):
                 for node in self.nodes.values():
                     await node.until_ready(LEVEL)
-        async with self._starting:
-            for replica in self.replicas:
-                await replica.start()
-
-    def _start_later(self, start: Coroutine[None, None, None]) -> None:
-        task = asyncio.create_task(start)
-        self._starts.add(task)
-        task.add_done_callback(self._starts.discard)
 
     async def stop_agents(self) -> None:
         """Stop the agents gracefully, and do not restart them."""
         self._stopping = True
-        async with self._starting:  # A start that is cancelled halfway would lose track of its process.
-            for start in self._starts:
-                start.cancel()
-        await asyncio.gather(*self._starts, return_exceptions=True)
-        grace_s = REPLICA_STOP_S if self.replicas else AGENT_STOP_S
-        await asyncio.gather(*(agent.stop(grace_s) for agent in self.agents.values()))
+        await self.supervisor.stop(REPLICA_STOP_S if self.replicas else AGENT_STOP_S)
         for replica in self.replicas:
             replica.output.drain()
 
@@ -135,7 +119,8 @@ class DevCluster:
         label = session.info.labels.get("pid", "")
         pid = int(label) if label.isdecimal() and session.info.host in ("", socket.gethostname()) else 0
         if not parent_of(pid):
-            return agent_of(session.node_id) if session.node_id and self.agents else ""
+            on_node = [name for name in self.agents if node_of(name) == session.node_id]
+            return on_node[0] if len(on_node) == 1 else ""
         own = (name for name, agent in self.agents.items() if agent.includes(pid))
         return next(own, f"{session.info.agent} (pid {pid})")
 
@@ -157,6 +142,8 @@ class DevCluster:
 
     async def restart(self, name: str = "") -> list[str]:
         """Restart the named node, or start all stopped nodes if no name is given. Return the nodes' names."""
+        if name in self.agents:
+            raise DevError(f"no node is called {name}: 'tenure dev redeploy' restarts the agents")
         if name and name not in self.nodes:
             raise DevError(f"no node is called {name}: there are {', '.join(self.nodes)}")
         stopped = [node for node, process in self.nodes.items() if not process.running]
@@ -212,8 +199,7 @@ class DevCluster:
         }
         return Sidecar(name, CLUSTER_ID, self.mesh.peers(name), self.folder, self._on_exit, settings)
 
-    def _agent(self, node: str, examples: Path) -> Process:
-        name = agent_of(node)
+    def _agent(self, name: str, examples: Path) -> Process:
         command = [
             sys.executable, "-m", f"{examples.name}.{AGENT}",
             "--name", name,
@@ -222,37 +208,18 @@ class DevCluster:
             # --step-ms makes each run last longer than the job's interval, so the user always has a run to kill.
             "--ttl-ms", "5000", "--step-ms", "800",
         ]  # fmt: skip
-        environment = {"TENURE_ADDRESS": self.agent_address(node), "DIGEST_ELECTION": "editor"}
-        return Process(name, command, environment, self.folder.log(name), self._on_exit, folder=examples.parent)
+        environment = {"TENURE_ADDRESS": self.agent_address(node_of(name)), "DIGEST_ELECTION": "editor"}
+        return Process(name, command, environment, self.folder.log(name), folder=examples.parent)
 
-    def _replica(self, node: str, command: Sequence[str]) -> Replica:
-        name = agent_of(node)
-        return Replica(name, command, self.agent_address(node), self.tenant, self.folder.log(name), self._on_exit)
+    def _replica(
+        self, name: str, command: Sequence[str], is_single: bool, screen: Callable[[bytes], None] | None
+    ) -> Replica:
+        address = self.agent_address(node_of(name))
+        return Replica(name, command, address, self.tenant, self.folder.log(name), gets_input=is_single, screen=screen)
 
-    def _on_exit(self, process: Process) -> None:
-        """Report an unexpected exit, and restart the process if it is an agent (rules 1 and 2)."""
-        if self._stopping:
-            return
-        if isinstance(process, Replica) and not process.killed:
-            process.output.drain()  # The view then shows its error above this note.
-            hint = "" if process.exit_status else "; an agent must keep running, as in agent.run()"
-            self._note(f"{process.name} exited with status {process.exit_status}, and will start again{hint}")
-        elif not process.killed:
-            why = last_error(process.log_tail(100))
-            self._note(f"{process.name} exited unexpectedly, status {process.exit_status}: {why}")
-        if process.name in self.agents:
-            self._start_later(self._restart_agent(process))
-
-    async def _restart_agent(self, agent: Process) -> None:
-        """Restart an agent after a delay, which doubles each time the agent fails at startup."""
-        lived_s = asyncio.get_running_loop().time() - agent.started_at
-        failing = not agent.killed and lived_s < HEALTHY_S
-        pause_s = min(2 * self._pauses_s[agent.name], AGENT_RESTART_MAX_S) if failing else AGENT_RESTART_S
-        self._pauses_s[agent.name] = pause_s
-        await asyncio.sleep(pause_s)
-        async with self._starting:
-            await agent.start()
-        self._note(f"started {agent.name} again")
+    def _on_exit(self, node: Process) -> None:
+        if not self._stopping and not node.killed:
+            self._note(describe_unexpected_exit(node))
 
 
 def agent_tenant(settings: Mapping[str, str]) -> str:
@@ -261,9 +228,9 @@ def agent_tenant(settings: Mapping[str, str]) -> str:
 
 
 def agent_of(node: str) -> str:
-    """Return the name of a node's agent: ``agent-1`` for ``n1``."""
+    """Return the name of a node's first agent: ``agent-1`` for ``n1``."""
     return f"agent-{node.removeprefix('n')}"
 
 
 def node_of(agent: str) -> str:
-    return f"n{agent.removeprefix('agent-')}"
+    return NODES[(int(agent.removeprefix("agent-")) - 1) % len(NODES)]

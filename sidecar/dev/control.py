@@ -19,9 +19,11 @@ from tenure.v1.switch_pb2 import SwitchMode
 
 from sidecar.dev.cluster import AGENT, DevCluster, node_of
 from sidecar.dev.errors import DevError
-from sidecar.dev.jobs import outcome_of, state_of
-from sidecar.dev.observer import LEADER, Observed, Observer
+from sidecar.dev.jobs import format_reason, state_of
+from sidecar.dev.observer import LEADER, POLL_S, Observed, Observer
+from sidecar.dev.supervisor import REDEPLOY_STOP_S
 from sidecar.files import times
+from sidecar.story.statuses import describe_status
 
 REPLY_TIMEOUT_S = 15.0
 ROLES = {"leader": "Raft leader", "holder": "holder", "elected": "elected agent"}
@@ -31,7 +33,10 @@ RESOLVE_TIMEOUT_S = 8.0
 # How long to wait for a restarted node to be ready. A node needs longer only if it is partitioned, or if a majority of
 # the nodes is down.
 READY_S = 10.0
-LINE_BYTES_MAX = 65_536
+# How long a redeploy waits for the new agents' sessions. A program may open one late, or never.
+CONNECT_S = 15.0
+REDEPLOY_REPLY_S = REDEPLOY_STOP_S + CONNECT_S + REPLY_TIMEOUT_S
+LINE_BYTES_MAX = 2**24
 ELECTIONS_MAX = 20
 
 
@@ -77,7 +82,7 @@ class Controller:
     async def trigger(self, job: str = "") -> str:
         name = self._job(job)
         occurrence = await self._observer.jobs().trigger(name)
-        return self._announce(f"triggered {name}: {outcome_of(occurrence)}")
+        return self._announce(f"triggered {name}: {describe_status(occurrence)}{format_reason(occurrence.reason)}")
 
     async def switch(self, mode: str, job: str = "") -> str:
         """Set a ``pause``, ``drain`` or ``kill`` switch on a job."""
@@ -113,6 +118,7 @@ class Controller:
         else:
             names = await self._cluster.restart(await self._resolve(target))
         if not names:
+            self._announce("no node is down" + ("; d redeploys the agents" if self._cluster.agents else ""))
             return "no node is down"
         try:
             async with asyncio.timeout(READY_S):
@@ -120,6 +126,26 @@ class Controller:
         except TimeoutError:
             return f"started {', '.join(names)}; not ready yet"
         return f"started {', '.join(names)}"
+
+    async def redeploy(self) -> str:
+        """Restart all agents gracefully, and wait until they have connected. Raise DevError if one exits instead."""
+        killed = await self._cluster.supervisor.redeploy()
+        agents = self._cluster.agents
+        forced = f"; {', '.join(killed)} had to be killed after {REDEPLOY_STOP_S:g} s" if killed else ""
+        waiting = set(agents)
+        deadline = asyncio.get_running_loop().time() + CONNECT_S
+        while waiting and asyncio.get_running_loop().time() < deadline:
+            await asyncio.sleep(POLL_S)
+            for name, agent in agents.items():
+                if not agent.running and not agent.killed:
+                    raise DevError(
+                        f"the new {name} exited with status {agent.exit_status}{forced}. "
+                        f"Its output is in {self._cluster.folder.log(name)}; fix it, and redeploy"
+                    )
+            seen = await self._observer.refresh()
+            waiting -= {self._cluster.identify(each) for each in seen.sessions if each.connected}
+        late = f"; not connected yet: {', '.join(name for name in agents if name in waiting)}" if waiting else ""
+        return self._announce(f"redeployed {', '.join(agents)}{forced}{late}")
 
     async def execute(self, command: dict[str, Any]) -> dict[str, Any]:
         """Execute a command from the control socket and return the response."""
@@ -134,6 +160,8 @@ class Controller:
                     "operator_addresses": list(map(self._cluster.address, self._cluster.nodes)),
                     "agent_addresses": list(map(self._cluster.agent_address, self._cluster.nodes)),
                 }
+            case {"order": "redeploy"}:
+                return {"said": await self.redeploy()}
             case {"order": "heal"}:
                 return {"said": await self.heal()}
             case {"order": "restart", "target": str(target)}:
@@ -252,7 +280,7 @@ def describe_job(job: job_pb2.Job, seen: Observed) -> dict[str, Any]:
         "mode": SwitchMode.Name(job.switch_mode).removeprefix("SWITCH_MODE_").lower() if job.switch_id else "",
         "last": [
             {"due_ms": each.due_wall_ms, "outcome": state_of(each), "reason": each.reason, "attempt": each.attempt,
-             "held": each.held}
+             "held": each.held, "sequence": each.sequence, "status": describe_status(each)}
             for each in job.recent
         ],
         "totals": {
@@ -316,7 +344,8 @@ async def send(path: str, command: dict[str, Any]) -> dict[str, Any]:
         ) from error
     try:
         writer.write(json.dumps(command).encode() + b"\n")
-        line = await asyncio.wait_for(reader.readline(), REPLY_TIMEOUT_S)
+        timeout_s = REDEPLOY_REPLY_S if command.get("order") == "redeploy" else REPLY_TIMEOUT_S
+        line = await asyncio.wait_for(reader.readline(), timeout_s)
         answer: dict[str, Any] = json.loads(line)
     except (OSError, ValueError) as error:  # TimeoutError is an OSError
         raise DevError("the development cluster ended, or took too long to answer") from error

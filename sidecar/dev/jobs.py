@@ -17,6 +17,7 @@ from sidecar.dev.cluster import ACTOR
 from sidecar.dev.effects import Due, RecordedOutcomes
 from sidecar.dev.errors import DevError
 from sidecar.files import job_files
+from sidecar.text.reasons import in_words
 
 T = TypeVar("T")
 
@@ -144,6 +145,12 @@ def state_of(occurrence: job_pb2.Occurrence) -> str:
 def outcome_of(occurrence: job_pb2.Occurrence) -> str:
     """Format an occurrence's state, followed by the reason if it has one."""
     return f"{state_of(occurrence)}: {occurrence.reason}".removesuffix(": ")
+
+
+def format_reason(reason: str) -> str:
+    """Format an occurrence's reason to follow its status, which already counts the effects that are not done."""
+    why = in_words(reasons.split_not_done(reason)[0].rstrip("; "))
+    return f" ({why})" if why else ""
 
 
 def may_have_been_killed(occurrence: job_pb2.Occurrence) -> bool:

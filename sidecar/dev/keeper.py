@@ -1,19 +1,21 @@
 """Runs a command, and kills all its descendants when it exits or when ``tenure dev`` dies.
 
-Run as ``python -I -S keeper.py <program> <arguments>``. The keeper prints the command's process id, and the command
-writes all its output to the keeper's standard error. Each byte of standard input is a signal for the command's process
-group. The end of that input counts as SIGKILL.
+Run as ``python -I -S keeper.py <descriptor> <program> <arguments>``, in a new session. The keeper prints the command's
+process id. The command reads from the descriptor, and writes all its output to the keeper's standard error. Each byte of
+the keeper's standard input is a signal for the command's process group. The end of that input counts as SIGKILL.
 
 On Linux the keeper adopts orphans, so it also finds those that have left the process group.
 """
 
 import contextlib
 import ctypes
+import fcntl
 import os
 import select
 import signal
 import subprocess
 import sys
+import termios
 from pathlib import Path
 
 PR_SET_PDEATHSIG = 1
@@ -72,6 +74,21 @@ def kill_children() -> bool:
     return bool(killed)
 
 
+def start(command: list[str], source: int) -> subprocess.Popen[bytes]:
+    """Start the command in its own process group, and in the foreground if ``source`` is a terminal."""
+    if not os.isatty(source):
+        return subprocess.Popen(command, stdin=source, stdout=2, start_new_session=True)
+    # The keeper leads the session. If a wrapping shell did, its exit would send SIGHUP to the program behind it.
+    fcntl.ioctl(source, termios.TIOCSCTTY, 0)
+
+    def enter_foreground() -> None:
+        previous = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+        os.tcsetpgrp(0, os.getpid())
+        signal.signal(signal.SIGTTOU, previous)
+
+    return subprocess.Popen(command, stdin=source, stdout=2, process_group=0, preexec_fn=enter_foreground)
+
+
 def main() -> int:
     if sys.platform == "linux":
         prctl = ctypes.CDLL(None).prctl
@@ -83,9 +100,9 @@ def main() -> int:
     for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, lambda *_: None)
     try:
-        command = subprocess.Popen(sys.argv[1:], stdin=subprocess.DEVNULL, stdout=2, start_new_session=True)
+        command = start(sys.argv[2:], int(sys.argv[1]))
     except OSError as error:
-        sys.stderr.write(f"cannot start {sys.argv[1]}: {error.strerror}. Check the file, and its '#!' line.\n")
+        sys.stderr.write(f"cannot start {sys.argv[2]}: {error.strerror}. Check the file, and its '#!' line.\n")
         return CANNOT_START
     try:
         os.write(1, b"%d\n" % command.pid)

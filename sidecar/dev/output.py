@@ -10,7 +10,7 @@ import shutil
 import termios
 import time
 import tty
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from sidecar.text import display
@@ -29,7 +29,10 @@ ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(?:\x07
 class Output:
     """The output that has not been shown yet. ``since`` is the monotonic time at which its first byte arrived."""
 
-    def __init__(self, log: Path) -> None:
+    def __init__(self, log: Path, screen: Callable[[bytes], None] | None = None) -> None:
+        """``screen`` receives the output at once and unchanged, in place of ``take``, and no bytes at its end."""
+        self.has_screen = screen is not None
+        self._show = screen or self._collect
         self.since = 0.0
         self._log = log
         self._pending = b""
@@ -44,16 +47,29 @@ class Output:
         except OSError:  # Some containers have no pseudo-terminals.
             source, sink = os.pipe()
         else:
-            tty.setraw(sink)
-            size = shutil.get_terminal_size()
-            termios.tcsetwinsize(sink, (size.lines, size.columns))
+            mode = termios.tcgetattr(sink)
+            mode[tty.OFLAG] &= ~termios.OPOST  # The user's terminal adds the carriage returns.
+            termios.tcsetattr(sink, termios.TCSANOW, mode)
         os.set_blocking(source, False)
         self._sources.add(source)
+        self.resize()
         asyncio.get_running_loop().add_reader(source, self._read, source)
         try:
             yield sink
         finally:
             os.close(sink)
+
+    def resize(self) -> None:
+        """Give the replica's terminal the size of the user's."""
+        size = shutil.get_terminal_size()
+        for source in filter(os.isatty, self._sources):
+            termios.tcsetwinsize(source, (size.lines, size.columns))
+
+    def type(self, keys: bytes) -> None:
+        """Type into the replica's terminal. Keys are dropped while it is down, or its unread input is full."""
+        for source in self._sources:
+            with contextlib.suppress(OSError):
+                os.write(source, keys)
 
     def drain(self) -> None:
         """Read the last output of a replica that has exited."""
@@ -74,16 +90,20 @@ class Output:
             asyncio.get_running_loop().remove_reader(source)
             self._sources.remove(source)
             os.close(source)
+            self._show(b"")
             return False
         with contextlib.suppress(OSError), self._log.open("ab") as log:
             if log.tell() > LOG_BYTES_MAX:
                 log.truncate(0)
             log.write(data)
+        self._show(data)
+        return True
+
+    def _collect(self, data: bytes) -> None:
         if not self._pending:
             self.since = time.monotonic()
         self._skipped |= len(self._pending) + len(data) > BYTES_MAX
         self._pending = (self._pending + data)[-BYTES_MAX:]
-        return True
 
     def take(self) -> list[str]:
         """Return the lines that have arrived since the last call."""

@@ -31,7 +31,7 @@ class Process:
         command: Sequence[str],
         environment: Mapping[str, str],
         log: Path,
-        on_end: Callable[[Process], None],
+        on_end: Callable[[Process], None] = lambda _: None,
         folder: Path | None = None,
     ) -> None:
         self.name = name
@@ -113,10 +113,15 @@ class Process:
         if self._process:
             await self._process.wait()
 
-    async def stop(self, grace_s: float) -> None:
-        """Send SIGTERM, then SIGKILL if the process has not exited within ``grace_s`` seconds."""
+    async def until_ended(self) -> None:
+        """Wait until the process has exited, and its descendants have been killed."""
+        if self._reaper:
+            await asyncio.shield(self._reaper)
+
+    async def stop(self, grace_s: float) -> bool:
+        """Send SIGTERM. If the process has not exited within ``grace_s`` seconds, kill it and return False."""
         if not self.running:
-            return
+            return True
         # Mark the exit as intended, so that it is not reported as a failure.
         self.killed = True
         self.signal(signal.SIGTERM)
@@ -125,6 +130,8 @@ class Process:
             await asyncio.wait_for(self._process.wait(), grace_s)
         except TimeoutError:
             await self.kill()
+            return False
+        return True
 
     def log_tail(self, lines: int = 5) -> str:
         """Return the last lines of the process's output."""

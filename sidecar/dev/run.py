@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import shlex
 import signal
 import sys
-import termios
-import tty
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -18,11 +15,12 @@ from rich.console import Console
 from rich.live import Live
 from rich.segment import Segments
 
-from sidecar.dev import view
+from sidecar.dev import terminal, view
 from sidecar.dev.cluster import NODES, REPLICA_STOP_S, DevCluster
 from sidecar.dev.control import Controller, ControlServer
 from sidecar.dev.dashboard import announce_dashboard
 from sidecar.dev.errors import DevError
+from sidecar.dev.keys import Keys
 from sidecar.dev.observer import Observed, Observer
 from sidecar.dev.state_dir import StateDir
 from sidecar.stop_signals import StopSignals
@@ -39,7 +37,8 @@ class Options:
     plain: bool = False
     settings: Mapping[str, str] = field(default_factory=dict)  # Environment variables for all sidecars.
     hint: str = ""  # How to connect to the cluster. Shown in the title of the live view.
-    command: Sequence[str] = ()  # The user's own agent, which runs beside each sidecar.
+    command: Sequence[str] = ()  # The user's own agent, which runs in place of the examples.
+    replicas: int = len(NODES)
 
 
 @dataclass
@@ -50,6 +49,7 @@ class RunningCluster:
     cluster: DevCluster
     observer: Observer
     controller: Controller
+    screen: terminal.SharedScreen | None  # Set if a replica has the terminal.
 
 
 @contextlib.asynccontextmanager
@@ -62,8 +62,19 @@ async def running(options: Options) -> AsyncIterator[RunningCluster]:
     folder.open(keep=options.keep)
     keep = options.keep
     seen = Observed()
+    screen = None
+    if options.command and options.replicas == 1 and terminal.is_in_foreground():
+        screen = terminal.SharedScreen(sys.stdout.buffer.write, can_erase=sys.stdout.isatty() and not options.plain)
     try:
-        cluster = DevCluster(folder, options.examples, seen.note, options.settings, options.command)
+        cluster = DevCluster(
+            folder,
+            options.examples,
+            seen.note,
+            options.settings,
+            options.command,
+            options.replicas,
+            screen.show if screen else None,
+        )
         observer = Observer(cluster, seen)
         controller = Controller(cluster, observer)
         control = ControlServer(controller, str(folder.control_socket))
@@ -74,7 +85,7 @@ async def running(options: Options) -> AsyncIterator[RunningCluster]:
             observer.start()
             await control.start()
             announcement = asyncio.create_task(announce_dashboard(cluster, seen))
-            yield RunningCluster(folder, cluster, observer, controller)
+            yield RunningCluster(folder, cluster, observer, controller, screen)
             keep = keep or bool(cluster.failure())
         finally:
             announcement.cancel()
@@ -99,15 +110,17 @@ async def run(options: Options) -> int:
     is_interactive = console.is_terminal and sys.stdin.isatty() and not options.plain
     with StopSignals((signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT), on_request):
         async with running(options) as dev:
-            async with handling_keys(dev, stop) if is_interactive else contextlib.nullcontext():
+            async with reading_input(dev, stop, with_keys=is_interactive):
                 if is_interactive and not options.command:
                     await show_screen(dev, console, stop, options.hint)
                 else:
-                    await show_lines(dev, console, stop, with_footer=is_interactive)
+                    await show_lines(dev, console, stop, with_footer=is_interactive and not dev.screen)
             failure = dev.cluster.failure()
+            if dev.screen:
+                dev.screen.end_line()
             print_line(console, "stopping: agents release their leases, then the nodes shut down")
             if options.command:
-                await stop_replicas(dev.cluster, console)
+                await stop_replicas(dev, console)
     if failure:
         raise DevError(f"{failure}\nThe logs are in {dev.folder.root / 'logs'}.")
     left = f"the data is kept in {dev.folder.root}" if options.keep else "all data was removed"
@@ -118,37 +131,43 @@ async def run(options: Options) -> int:
 async def show_lines(dev: RunningCluster, console: Console, stop: asyncio.Event, *, with_footer: bool) -> None:
     """Print the replicas' output and the cluster's changes as lines."""
     lines = view.PlainView()
-    agents = " and three agents" if dev.cluster.agents else ""
+    count = len(dev.cluster.agents)
+    agents = {0: "", 1: " and one agent", 3: " and three agents"}.get(count, f" and {count} agents")
     print_line(console, f"three sidecars{agents}, state in {dev.folder.root}; Ctrl-C stops them all")
     if not dev.cluster.replicas:
         print_line(console, f"in another terminal: {export('TENURE_ADDRESS', dev.cluster.addresses)}")
+    elif dev.screen:
+        print_line(console, "agent-1 has this terminal, so breakpoint() works. Press Ctrl-T before each of these keys:")
+        console.print("\n".join(f"  {line}" for line in view.KEYS), highlight=False, soft_wrap=True)
     elif not with_footer:
+        print_line(console, "after an edit, run 'tenure dev redeploy' in another terminal")
         print_line(console, "to kill the agent that leads, run 'tenure dev kill elected' in another terminal")
     footer = Live(console=console, auto_refresh=False, transient=True, redirect_stderr=False)
     with footer if with_footer else contextlib.nullcontext():
         while not stop.is_set() and not dev.cluster.failure():
             dev.observer.raise_if_failed()
-            print_output(dev.cluster, console)
+            print_output(dev, console)
             for line in lines.updates(dev.cluster, dev.observer.seen):
-                print_line(console, line)
+                with dev.screen.above_prompt() if dev.screen else contextlib.nullcontext():
+                    print_line(console, line)
             if with_footer:
                 footer.update(view.status_footer(dev.cluster, dev.observer.seen, console.width), refresh=True)
             await wait_for(stop, FRAME_S)
 
 
-async def stop_replicas(cluster: DevCluster, console: Console) -> None:
+async def stop_replicas(dev: RunningCluster, console: Console) -> None:
     """Stop the replicas, and show their last output."""
     print_line(console, f"agents that still run after {REPLICA_STOP_S:g} s are killed; Ctrl-C kills them now")
-    cluster.mesh.heal()
-    stopping = asyncio.create_task(cluster.stop_agents())
+    dev.cluster.mesh.heal()
+    stopping = asyncio.create_task(dev.cluster.stop_agents())
     while not stopping.done():
         await asyncio.wait([stopping], timeout=FRAME_S)
-        print_output(cluster, console)
+        print_output(dev, console)
     await stopping
 
 
-def print_output(cluster: DevCluster, console: Console) -> None:
-    if segments := list(view.take_output(cluster)):
+def print_output(dev: RunningCluster, console: Console) -> None:
+    if segments := list(view.take_output(dev.cluster, dev.observer.seen)):
         console.print(Segments(segments), crop=False)
 
 
@@ -173,74 +192,17 @@ async def show_screen(dev: RunningCluster, console: Console, stop: asyncio.Event
 
 
 @contextlib.asynccontextmanager
-async def handling_keys(dev: RunningCluster, stop: asyncio.Event) -> AsyncIterator[None]:
-    """Execute the command of each key that is pressed during the ``async with`` block."""
-    actions = _actions_by_key(dev)
-    tasks: set[asyncio.Task[None]] = set()
-
-    async def act(key: str) -> None:
-        try:
-            await actions[key]()
-        except DevError as error:
-            dev.observer.seen.note(str(error))
-
-    def on_key(key: str) -> None:
-        # "\x03" is Ctrl-C.
-        if key in ("q", "\x03"):
-            stop.set()
-        elif key == "j":
-            dev.observer.seen.choose_next()
-        elif key in actions:
-            task = asyncio.get_running_loop().create_task(act(key))
-            tasks.add(task)
-            task.add_done_callback(tasks.discard)
-
-    with keyboard(on_key):
+async def reading_input(dev: RunningCluster, stop: asyncio.Event, *, with_keys: bool) -> AsyncIterator[None]:
+    """Execute the keys that are pressed during the block, and pass input to a replica that has the terminal."""
+    forward = None
+    if dev.screen:
+        output = dev.cluster.replicas[0].output
+        forward = output.type
+        asyncio.get_running_loop().add_signal_handler(signal.SIGWINCH, output.resize)
+    keys = Keys(dev.controller, dev.observer.seen, stop.set, forward)
+    with terminal.keyboard(keys.receive, stop.set) if with_keys or forward else contextlib.nullcontext():
         yield
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def _actions_by_key(dev: RunningCluster) -> dict[str, Callable[[], Awaitable[str]]]:
-    return {
-        "k": lambda: dev.controller.kill("leader"),
-        "l": lambda: dev.controller.kill("elected"),
-        "h": lambda: dev.controller.kill("holder"),
-        "p": lambda: dev.controller.partition("leader", one_way=False),
-        "e": dev.controller.heal,
-        "r": lambda: dev.controller.restart("all"),
-        "t": dev.controller.trigger,
-        "u": lambda: dev.controller.switch("pause"),
-        "x": lambda: dev.controller.switch("kill"),
-        "c": dev.controller.resume,
-    }
-
-
-@contextlib.contextmanager
-def keyboard(on_key: Callable[[str], None]) -> Iterator[None]:
-    """Pass each key to ``on_key`` without waiting for Enter, and restore the terminal afterwards."""
-    descriptor = sys.stdin.fileno()
-    before = termios.tcgetattr(descriptor)
-    loop = asyncio.get_running_loop()
-    tty.setcbreak(descriptor)
-
-    def readable() -> None:
-        keys = ""
-        with contextlib.suppress(OSError):
-            keys = os.read(descriptor, 64).decode(errors="replace")
-        if not keys:  # End of input means that the terminal has closed, so quit.
-            keys = "q"
-        for key in keys:
-            on_key(key)
-
-    loop.add_reader(descriptor, readable)
-    try:
-        yield
-    finally:
-        loop.remove_reader(descriptor)
-        with contextlib.suppress(termios.error):  # The terminal has closed.
-            termios.tcsetattr(descriptor, termios.TCSANOW, before)
+    await keys.cancel()
 
 
 async def wait_for(stop: asyncio.Event, timeout_s: float) -> None:

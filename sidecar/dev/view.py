@@ -8,6 +8,7 @@ The user's own command always gets lines, so that its output can be scrolled. A 
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -21,16 +22,17 @@ from rich.table import Table
 from rich.text import Text
 from tenure.v1 import session_pb2, watch_pb2
 
-from sidecar.dev.cluster import DevCluster, agent_of
+from sidecar.dev.cluster import DevCluster, node_of
 from sidecar.dev.control import describe
+from sidecar.dev.jobs import format_reason
 from sidecar.dev.observer import Observed
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
-from sidecar.text.reasons import describe_event, in_words
+from sidecar.text.reasons import describe_event
 from sidecar.text.wrapping import shorten, width
 
 KEYS = (
-    "agents: [b]l[/] kill the elected leader  [b]h[/] kill the job's holder",
+    "agents: [b]d[/] redeploy  [b]l[/] kill the elected leader  [b]h[/] kill the job's holder",
     "sidecars: [b]k[/] kill Raft's leader  [b]p[/] partition it  [b]e[/] heal  [b]r[/] restart  [b]q[/] quit",
     "jobs: [b]j[/] next  [b]t[/] trigger  [b]u[/] pause  [b]x[/] kill switch  [b]c[/] clear switch",
 )
@@ -53,7 +55,7 @@ COUNTS = ("twice", "never", "partial")
 LAST = {
     "succeeded": ("ok", "green"),
     "failed": ("failed", "red"),
-    "unknown": ("unknown", "red"),
+    "unknown": ("outcome unknown", "red"),
     "missed": ("missed", "red"),
 }
 
@@ -97,12 +99,17 @@ def status_footer(cluster: DevCluster, seen: Observed, columns: int) -> Renderab
     return Group(*rows)
 
 
-def take_output(cluster: DevCluster) -> Iterator[Segment]:
+def take_output(cluster: DevCluster, seen: Observed) -> Iterator[Segment]:
     """Yield the replicas' new lines with their labels, starting with the replica that wrote first."""
     for replica in sorted(cluster.replicas, key=lambda each: each.output.since):
-        label = Segment(f"{replica.name} | ", Style(color=LABEL_COLOURS[cluster.replicas.index(replica)]))
-        for line in replica.output.take():
+        colour = LABEL_COLOURS[cluster.replicas.index(replica) % len(LABEL_COLOURS)]
+        label = Segment(f"{replica.name} | ", Style(color=colour))
+        lines = replica.output.take()
+        for line in lines:
             yield from (label, Segment(f"{line}\n"))
+        if len(cluster.replicas) > 1:
+            for hint in replica.take_hints(lines):
+                seen.note(hint)
 
 
 def elections(facts: dict[str, Any], columns: int) -> Text:
@@ -145,10 +152,10 @@ def nodes_table(facts: dict[str, Any], seen: Observed) -> Table:
     table = Table(box=None, expand=True, pad_edge=False, header_style="dim")
     for heading in ("node", "Raft", "term", "applied", "health", "links", "agent", "ttl left"):
         table.add_column(heading, no_wrap=True)
-    running = {agent["name"]: agent["running"] for agent in facts["agents"]}
     for node in facts["nodes"]:
         name = node["name"]
         sessions = [session for session in seen.sessions if session.node_id == name]
+        own = {agent["name"]: agent["running"] for agent in facts["agents"] if node_of(agent["name"]) == name}
         links = f"cut ({node['cut_off']})" if node["cut_off"] else "ok"
         ttl_left = rounded_duration(min(session.remaining_ms for session in sessions)) if sessions else "-"
         table.add_row(
@@ -158,7 +165,7 @@ def nodes_table(facts: dict[str, Any], seen: Observed) -> Table:
             str(node["applied"] or "-"),
             good_or_bad(node["health"], node["health"] == "ready"),
             good_or_bad(links, not node["cut_off"]),
-            agent_cell(sessions, agent_of(name), running.get(agent_of(name), True), facts["holder"]),
+            agent_cell(sessions, own, facts["holder"]),
             ttl_left,
         )
     return table
@@ -168,13 +175,13 @@ def good_or_bad(text: str, good: bool) -> Text:
     return Text(text, style="green" if good else "red")
 
 
-def agent_cell(sessions: Iterable[session_pb2.Session], own: str, running: bool, holder: str) -> Text:
-    """Render the agents that have a session on a node. ``own`` is the example agent started for that node."""
-    if not running:
-        return Text(f"{own} (down)", style="red")
+def agent_cell(sessions: Iterable[session_pb2.Session], own: dict[str, bool], holder: str) -> Text:
+    """Render the agents that have a session on a node. ``own`` tells which of its example agents run."""
+    if down := [name for name, running in own.items() if not running]:
+        return Text(f"{shorten(', '.join(down), AGENT_COLUMNS)} (down)", style="red")
     names = ", ".join(session.info.agent or session.session_id for session in sessions) or "-"
     names = shorten(display.one_line(names), AGENT_COLUMNS)
-    return Text(f"{names} (holder)", style="bold green") if own == holder else Text(names)
+    return Text(f"{names} (holder)", style="bold green") if holder in own else Text(names)
 
 
 def jobs_lines(facts: dict[str, Any]) -> int:
@@ -336,12 +343,13 @@ class PlainView:
     """The plain-text view: reports the changes since the last call, and a summary every few seconds."""
 
     SUMMARY_S = 5.0
+    OUTCOMES_MAX = 100  # per job. While an occurrence is retried, an older one returns among the latest.
 
     def __init__(self) -> None:
         self._printed: dict[str, Any] = {"switches": []}
         self._summary_at = 0.0
         self._noted = 0
-        self._last_due: dict[str, int] = {}
+        self._outcomes: dict[str, deque[tuple[object, ...]]] = {}
 
     def updates(self, cluster: DevCluster, seen: Observed) -> Iterator[str]:
         """Yield a line for each note and each change since the last call."""
@@ -381,15 +389,16 @@ class PlainView:
             yield work + display.pluralize(facts["sessions"], "session")
 
     def _job_changes(self, facts: dict[str, Any]) -> Iterator[str]:
-        """Yield a line for each newly finished occurrence, oldest first. Also yield a line if the switches changed."""
+        """Yield a line for each new outcome, even of a retry, oldest first. Also yield a line if the switches changed."""
         for job in facts["jobs"]:
-            printed_until_ms = self._last_due.get(job["name"], 0)
+            printed = self._outcomes.setdefault(job["name"], deque(maxlen=self.OUTCOMES_MAX))
             for each in reversed(job["last"]):
-                if each["due_ms"] > printed_until_ms:
-                    why = f" ({in_words(each['reason'])})" if each["reason"] else ""
+                outcome = tuple(each[field] for field in ("due_ms", "sequence", "attempt", "outcome", "held"))
+                if outcome not in printed:
+                    printed.append(outcome)
+                    why = format_reason(each["reason"])
                     tried = f", attempt {each['attempt']}" if each["attempt"] > 1 else ""
-                    yield f"{job['name']} due {clock(each['due_ms'])}: {each['outcome']}{why}{tried}"
-            self._last_due[job["name"]] = max([printed_until_ms, *(each["due_ms"] for each in job["last"])])
+                    yield f"{job['name']} due {clock(each['due_ms'])}: {each['status']}{why}{tried}"
         if self._changed("switches", [(each["id"], each["mode"]) for each in facts["switches"]]):
             yield switch_line(facts["switches"]) or "no switch is active"
 

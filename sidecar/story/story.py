@@ -11,11 +11,9 @@ from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import without_advice
 from sidecar.story import advice, calls, causes, effect_lists, facts, path_holds, tracebacks
 from sidecar.story.periods import list_periods
-from sidecar.text import display, sentences
+from sidecar.story.statuses import describe_status
+from sidecar.text import sentences
 from sidecar.text.brief_errors import error_with_remedy
-from sidecar.text.reasons import EFFECTS_MERGED
-
-_STATUSES = {"pending": "queued", "retrying": "waiting for its next attempt", "unknown": "outcome unknown"}
 
 
 def build_story(
@@ -41,7 +39,7 @@ def build_story(
     steps = path_holds.rename_answers(occurrence)
     periods = list_periods(steps, now_ms, undecided=bool(occurrence.approval_id), held=occurrence.held)
     story = story_pb2.Story(
-        status=_describe_status(occurrence).capitalize(),
+        status=describe_status(occurrence).capitalize(),
         periods=periods,
         settle_command=settle_command,
         later_effects=later_effects,
@@ -134,20 +132,3 @@ def _add_failed_call(
         # A step with the failed call's name is only the previous item of a loop.
         if step and step.name != story.failed_call.name:
             story.last_input.CopyFrom(step)
-
-
-def _describe_status(occurrence: Occurrence) -> str:
-    state = display.enum(occurrence, "state")
-    if not_done := facts.count_not_done(occurrence):
-        return f"{state} ({display.pluralize(not_done, 'effect')} not known to be done)"
-    if occurrence.held:
-        return "held for review"
-    if state == "succeeded" and occurrence.effects_merged:
-        return f"{state} ({EFFECTS_MERGED})"
-    if occurrence.approval_id:
-        return "waiting for approval"
-    if causes.waits_for_budget(occurrence):
-        return "waiting for its budget"
-    if state == "retrying" and reasons.parse(occurrence.reason).why is reasons.Why.DEFERRED:
-        return "deferred"
-    return _STATUSES.get(state, state)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
 
@@ -17,11 +18,9 @@ pytestmark = pytest.mark.process
 
 
 async def run(folder: Path, *command: str) -> list[str]:
-    ended: list[object] = []
-    replica = Replica("agent-1", command, "unix:own", "default", folder / "log", ended.append)
+    replica = Replica("agent-1", command, "unix:own", "default", folder / "log")
     await replica.start()
-    await eventually(lambda: bool(ended), 30)
-    replica.output.drain()
+    await asyncio.wait_for(replica.until_ended(), 30)
     return replica.output.take()
 
 
@@ -56,7 +55,7 @@ async def test_missing_interpreter_is_reported(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("script", ["(echo up; sleep 600) | grep up", "printf up; sleep 600"])
 async def test_unflushed_or_unfinished_line_appears(tmp_path: Path, script: str) -> None:
-    replica = Replica("agent-1", ["sh", "-c", script], "", "", tmp_path / "log", lambda _: None)
+    replica = Replica("agent-1", ["sh", "-c", script], "", "", tmp_path / "log")
     await replica.start()
     try:
         await eventually(lambda: replica.output.take() == ["up"])

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from tenure._base.runtime.host_process.inspection import current_line
+from tenure._base.runtime.host_process.inspection import current_line, is_at_breakpoint
 
 __all__ = ["StallDetector"]
 
@@ -24,7 +24,10 @@ STALL_WARNING = (
 
 
 class StallDetector:
-    """Detects a blocked event loop by pinging it from the I/O thread. Warns then, and when the loop resumes."""
+    """Detects a blocked event loop by pinging it from the I/O thread. Warns then, and when the loop resumes.
+
+    A breakpoint gets no warning, which would overwrite the debugger's prompt. The loop still counts as blocked.
+    """
 
     def __init__(self, post: Callable[[Callable[[], None]], object]) -> None:
         """Create a detector in the loop's own thread. ``post`` schedules a function in that loop."""
@@ -32,6 +35,7 @@ class StallDetector:
         self._pinged_at: float | None = None
         self._thread = threading.get_ident()
         self._has_warned = False
+        self._is_debugged = False
 
     @property
     def blocked_s(self) -> float:
@@ -45,17 +49,20 @@ class StallDetector:
     def ping(self) -> None:
         """Send a ping, or warn if the last one is overdue. Runs on the I/O thread."""
         if self._pinged_at is None:
-            self._has_warned = False
+            self._has_warned = self._is_debugged = False
             self._pinged_at = time.monotonic()
             self._post(self._pong)
         elif not self._has_warned and (blocked_s := self.blocked_s) >= STALL_THRESHOLD_S:
             self._has_warned = True
-            line = self.find_line()
-            log.warning(STALL_WARNING, blocked_s, f" in {line}" if line else "")
+            self._is_debugged = is_at_breakpoint(self._thread)
+            if not self._is_debugged:
+                line = self.find_line()
+                log.warning(STALL_WARNING, blocked_s, f" in {line}" if line else "")
 
     def _pong(self) -> None:
         """Answer a ping in the application's event loop, and warn if it has waited too long."""
         blocked_s = self.blocked_s
+        is_debugged = self._is_debugged
         self._pinged_at = None
-        if blocked_s >= STALL_THRESHOLD_S:
+        if blocked_s >= STALL_THRESHOLD_S and not is_debugged:
             log.warning("the application's event loop was blocked for %.1f s, and is running again", blocked_s)

@@ -21,6 +21,7 @@ __all__ = [
     "current_line",
     "find_in_callers",
     "find_main_task",
+    "is_at_breakpoint",
     "list_instances",
     "list_names",
     "list_referents",
@@ -135,6 +136,14 @@ def current_line(thread_id: int) -> str:
             return line
         frame = frame.f_back
     return ""
+
+
+def is_at_breakpoint(thread_id: int) -> bool:
+    """Return whether pdb, or a debugger that is built on it, waits for commands in a thread."""
+    frame = sys._current_frames().get(thread_id) if enabled("inspection") else None
+    while frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) != ("pdb", "interaction"):
+        frame = frame.f_back
+    return frame is not None
 
 
 def awaiting_line(task: asyncio.Task[Any]) -> str:
