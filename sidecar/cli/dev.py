@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import click
+from click.core import ParameterSource
 
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.commands import Argument, Option
@@ -27,8 +28,8 @@ The replicas run in this directory and environment, and connect to the sidecars 
 agent-1, agent-2 and so on. After an edit, the key d or 'tenure dev redeploy' restarts them, and the cluster keeps its
 data. To debug, use --replicas 1.
 
-With --no-agents only the sidecars start. Run eval "$(tenure dev env --agent)" in the terminal of an agent that you start
-yourself. Other 'tenure' commands find the cluster from this directory and its subdirectories, or after
+With --no-agents only the sidecars start. Run eval "$(tenure dev env --agent)" in the terminal of an agent that you
+start yourself. Other 'tenure' commands find the cluster from this directory and its subdirectories, or after
 eval "$(tenure dev env)".
 
 Inject faults with the keys on the screen, or from a second terminal. 'elected' is the agent that leads an election,
@@ -79,11 +80,17 @@ def dev(
             "press Ctrl-T before each key of the cluster.",
         ),
     ] = None,
-    keep: Annotated[bool, Option("--keep", help="Reuse the data of the last run, and keep it on exit.")] = False,
+    keep: Annotated[
+        bool,
+        Option(
+            "--keep",
+            help="Reuse the data of the last run, and keep it on exit. Without this, kept data is moved aside.",
+        ),
+    ] = False,
     plain: Annotated[bool, Option("--plain", help="Print lines instead of drawing a screen.")] = False,
 ) -> None:
     # Click also calls this function before each subcommand, which needs only the directory.
-    context.obj = state_dir
+    context.obj = None if context.get_parameter_source("state_dir") is ParameterSource.DEFAULT else state_dir
     if context.invoked_subcommand is not None:
         return
     command = context.meta.get("program")
@@ -103,6 +110,13 @@ def dev(
     # This process forwards the traffic between nodes. If it blocked on its output, the cluster would stall.
     replace_standard_output()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # shut down gracefully on Ctrl-C, even during startup
+    arguments = [
+        *([] if agents else ["--no-agents"]),
+        *([] if examples == EXAMPLES else ["--examples", str(examples)]),
+        *(["--replicas", str(replicas)] if replicas else []),
+        *(["--plain"] if plain else []),
+        *(["--", *command] if command else []),
+    ]
     options = Options(
         state=state_dir,
         examples=examples if agents and not command else None,
@@ -111,6 +125,8 @@ def dev(
         settings=settings,
         command=command or (),
         replicas=replicas or Options.replicas,
+        program=this_command(state_dir)[0],
+        arguments=arguments,
         hint=f'eval "$({shlex.join(this_command(state_dir))} env)"',
     )
     raise SystemExit(asyncio.run(run(options)))
@@ -279,9 +295,9 @@ def parse_target(words: list[str]) -> str:
 def send_order(context: click.Context, what: dict[str, Any]) -> dict[str, Any]:
     """Send a request to the running 'tenure dev' through its control socket, and return the response."""
     from sidecar.dev.control import send
-    from sidecar.dev.state_dir import StateDir
+    from sidecar.dev.discovery import find_control_socket
 
-    return asyncio.run(send(str(StateDir(context.obj).find_control_socket()), what))
+    return asyncio.run(send(str(find_control_socket(context.obj)), what))
 
 
 def report(answer: dict[str, Any], json: bool) -> None:

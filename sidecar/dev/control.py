@@ -133,6 +133,7 @@ class Controller:
         agents = self._cluster.agents
         forced = f"; {', '.join(killed)} had to be killed after {REDEPLOY_STOP_S:g} s" if killed else ""
         waiting = set(agents)
+        earlier = set(self._observer.seen.agents)
         deadline = asyncio.get_running_loop().time() + CONNECT_S
         while waiting and asyncio.get_running_loop().time() < deadline:
             await asyncio.sleep(POLL_S)
@@ -143,7 +144,7 @@ class Controller:
                         f"Its output is in {self._cluster.folder.log(name)}; fix it, and redeploy"
                     )
             seen = await self._observer.refresh()
-            waiting -= {self._cluster.identify(each) for each in seen.sessions if each.connected}
+            waiting -= {name for session, name in seen.agents.items() if session not in earlier}
         late = f"; not connected yet: {', '.join(name for name in agents if name in waiting)}" if waiting else ""
         return self._announce(f"redeployed {', '.join(agents)}{forced}{late}")
 

@@ -1,8 +1,8 @@
 """Runs a command, and kills all its descendants when it exits or when ``tenure dev`` dies.
 
 Run as ``python -I -S keeper.py <descriptor> <program> <arguments>``, in a new session. The keeper prints the command's
-process id. The command reads from the descriptor, and writes all its output to the keeper's standard error. Each byte of
-the keeper's standard input is a signal for the command's process group. The end of that input counts as SIGKILL.
+process id. The command reads from the descriptor, and writes all its output to the keeper's standard error. Each byte
+of the keeper's standard input is a signal for the command's process group. The end of that input counts as SIGKILL.
 
 On Linux the keeper adopts orphans, so it also finds those that have left the process group.
 """
@@ -86,7 +86,7 @@ def start(command: list[str], source: int) -> subprocess.Popen[bytes]:
         os.tcsetpgrp(0, os.getpid())
         signal.signal(signal.SIGTTOU, previous)
 
-    return subprocess.Popen(command, stdin=source, stdout=2, process_group=0, preexec_fn=enter_foreground)
+    return subprocess.Popen(command, stdin=source, stdout=2, process_group=0, preexec_fn=enter_foreground)  # noqa: PLW1509  no threads
 
 
 def main() -> int:

@@ -39,6 +39,9 @@ class Options:
     hint: str = ""  # How to connect to the cluster. Shown in the title of the live view.
     command: Sequence[str] = ()  # The user's own agent, which runs in place of the examples.
     replicas: int = len(NODES)
+    # The command line that repeats this start, without 'dev', --keep and --state-dir.
+    program: str = "tenure"
+    arguments: Sequence[str] = ()
 
 
 @dataclass
@@ -53,13 +56,15 @@ class RunningCluster:
 
 
 @contextlib.asynccontextmanager
-async def running(options: Options) -> AsyncIterator[RunningCluster]:
+async def running(options: Options, console: Console) -> AsyncIterator[RunningCluster]:
     """Run a cluster for the duration of the ``async with`` block.
 
     Its files are removed afterwards, unless ``keep`` is set or all nodes failed.
     """
     folder = StateDir(options.state, NODES)
     folder.open(keep=options.keep)
+    for line in folder.notice(options.program, options.arguments):
+        print_line(console, line)
     keep = options.keep
     seen = Observed()
     screen = None
@@ -109,10 +114,10 @@ async def run(options: Options) -> int:
     console = Console()
     is_interactive = console.is_terminal and sys.stdin.isatty() and not options.plain
     with StopSignals((signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT), on_request):
-        async with running(options) as dev:
+        async with running(options, console) as dev:
             async with reading_input(dev, stop, with_keys=is_interactive):
                 if is_interactive and not options.command:
-                    await show_screen(dev, console, stop, options.hint)
+                    await show_screen(dev, console, stop, options)
                 else:
                     await show_lines(dev, console, stop, with_footer=is_interactive and not dev.screen)
             failure = dev.cluster.failure()
@@ -123,7 +128,11 @@ async def run(options: Options) -> int:
                 await stop_replicas(dev, console)
     if failure:
         raise DevError(f"{failure}\nThe logs are in {dev.folder.root / 'logs'}.")
-    left = f"the data is kept in {dev.folder.root}" if options.keep else "all data was removed"
+    left = "all data was removed"
+    if options.keep:
+        left = f"the data is kept in {dev.folder.root}"
+    elif kept := dev.folder.kept():
+        left = f"this run's data was removed, and earlier data is kept in {kept[0]}"
     print_line(console, f"stopped; {left}")
     return 0
 
@@ -182,12 +191,15 @@ def print_line(console: Console, line: str) -> None:
     console.file.flush()
 
 
-async def show_screen(dev: RunningCluster, console: Console, stop: asyncio.Event, hint: str) -> None:
+async def show_screen(dev: RunningCluster, console: Console, stop: asyncio.Event, options: Options) -> None:
     """Show the live view."""
+    if dev.folder.notice():  # The view covers the whole notice until it ends.
+        kept = options.state / dev.folder.kept()[0].name
+        dev.observer.seen.note(f"the kept data was moved to {kept}")
     with Live(console=console, screen=True, auto_refresh=False, redirect_stderr=False) as live:
         while not stop.is_set() and not dev.cluster.failure():
             dev.observer.raise_if_failed()
-            live.update(view.screen(dev.cluster, dev.observer.seen, console.size, hint), refresh=True)
+            live.update(view.screen(dev.cluster, dev.observer.seen, console.size, options.hint), refresh=True)
             await wait_for(stop, FRAME_S)
 
 

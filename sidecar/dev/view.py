@@ -26,6 +26,7 @@ from sidecar.dev.cluster import DevCluster, node_of
 from sidecar.dev.control import describe
 from sidecar.dev.jobs import format_reason
 from sidecar.dev.observer import Observed
+from sidecar.story.statuses import STATUSES
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
 from sidecar.text.reasons import describe_event
@@ -55,7 +56,7 @@ COUNTS = ("twice", "never", "partial")
 LAST = {
     "succeeded": ("ok", "green"),
     "failed": ("failed", "red"),
-    "unknown": ("outcome unknown", "red"),
+    "unknown": (STATUSES["unknown"], "red"),
     "missed": ("missed", "red"),
 }
 
@@ -329,7 +330,8 @@ def event_line(event: watch_pb2.Event) -> str:
         details.append(f"attempt {event.attempt}")
     if event.count > 1:
         details.append(f"{event.count} occurrences")
-    details += filter(None, describe_event(kind, event.cause, event.reason))
+    cause = STATUSES.get(event.cause, event.cause) if kind == "occurrence ended" else event.cause
+    details += filter(None, describe_event(kind, cause, event.reason))
     more = f"  ({', '.join(details)})" if details else ""
     return display.one_line(f"{clock(event.wall_ms)}  {kind:<18} {event.subject}{more}")
 
@@ -389,7 +391,7 @@ class PlainView:
             yield work + display.pluralize(facts["sessions"], "session")
 
     def _job_changes(self, facts: dict[str, Any]) -> Iterator[str]:
-        """Yield a line for each new outcome, even of a retry, oldest first. Also yield a line if the switches changed."""
+        """Yield a line for each new outcome, even of a retry, oldest first. Also yield one if the switches changed."""
         for job in facts["jobs"]:
             printed = self._outcomes.setdefault(job["name"], deque(maxlen=self.OUTCOMES_MAX))
             for each in reversed(job["last"]):

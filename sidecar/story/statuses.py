@@ -9,7 +9,7 @@ from sidecar.story import causes, facts
 from sidecar.text import display
 from sidecar.text.reasons import EFFECTS_MERGED
 
-_STATUSES = {"pending": "queued", "retrying": "waiting for its next attempt", "unknown": "outcome unknown"}
+STATUSES = {"pending": "queued", "retrying": "waiting for its next attempt", "unknown": "outcome unknown"}
 
 
 def describe_status(occurrence: Occurrence) -> str:
@@ -26,4 +26,4 @@ def describe_status(occurrence: Occurrence) -> str:
         return "waiting for its budget"
     if state == "retrying" and reasons.parse(occurrence.reason).why is reasons.Why.DEFERRED:
         return "deferred"
-    return _STATUSES.get(state, state)
+    return STATUSES.get(state, state)

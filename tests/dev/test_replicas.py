@@ -68,3 +68,26 @@ def test_outside_agent_gets_no_replicas_label(cluster: DevCluster) -> None:
     info = AgentInfo(agent="shop", labels={"pid": str(os.getpid())})
     assert cluster.identify(Session(node_id="n2", info=info)) == f"shop (pid {os.getpid()})"
     assert cluster.identify(Session(node_id="n2", info=AgentInfo(agent="shop"))) == "agent-2"
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("OSError: [Errno 98] Address already in use", "port"),
+        ("OSError: [Errno 98] Address in use", "port"),
+        ("ERROR:    [Errno 48] error while attempting to bind on address ('::1', 80): address already in use", "port"),
+        ("Address already in use", "port"),
+        ("Error: That port is already in use.", "port"),
+        ("Port 8501 is already in use", "port"),
+        ("  code: 'EADDRINUSE',", "port"),
+        ("listen tcp :8080: bind: address already in use", "port"),
+        ("(Pdb) ", "breakpoint"),
+        ("rejected: email address already in use", None),
+        ("this report is already in use", None),
+        ("Port 5173 is in use, trying another one...", None),
+    ],
+)
+def test_output_gets_its_hint_once(tmp_path, line, hint):
+    replica = Replica("agent-2", ["true"], "", "", tmp_path / "log")
+    assert [hint in each and "--replicas 1" in each for each in replica.take_hints([line])] == [True] * bool(hint)
+    assert replica.take_hints([line]) == []

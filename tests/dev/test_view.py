@@ -153,3 +153,20 @@ def test_selection_cycles_through_jobs(seen: Observed) -> None:
     seen.work.jobs["digest"].runs[0].session_id = "s1"
     assert seen.holder_agent == "agent-1", "whatever it calls itself"
     assert Observed().choose_next() == ""
+
+
+def test_each_outcome_is_printed_once_as_in_explain(cluster, seen):
+    news = News(cluster, seen)
+    news()
+    occurrences = seen.work.jobs["digest"].recent
+    due = f"digest due {view.clock(DUE_MS)}"
+    occurrences.add(due_wall_ms=DUE_MS, sequence=1, state=job_pb2.OCCURRENCE_STATE_UNKNOWN, held=True, attempt=1)
+    assert news() == [f"{due}: held for review"]
+    occurrences[-1].held = False
+    assert news() == [f"{due}: outcome unknown"]
+    occurrences[-1].MergeFrom(job_pb2.Occurrence(state=SUCCEEDED, attempt=2))
+    assert news() == [f"{due}: succeeded, attempt 2"]
+    succeeded = occurrences.pop()
+    assert news() == []
+    occurrences.append(succeeded)
+    assert news() == []

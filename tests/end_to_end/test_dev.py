@@ -12,95 +12,16 @@ import sys
 import urllib.request
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 import tenure
 
-from sidecar.dev import control
 from sidecar.dev.errors import DevError
-from sidecar.dev.state_dir import StateDir
-from tests.support.processes import alive
+from tests.support.dev_process import READY_S, Dev, running
 from tests.support.stops import signal_until_exit
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
-
-READY_S = 60.0
-
-
-class Dev:
-    """A development cluster in a process of its own."""
-
-    def __init__(self, state: Path, output: str = "output.txt", terminal: int | None = None, options=()) -> None:
-        """``terminal``: a descriptor that it writes to instead of the file."""
-        self.state = state
-        self.folder = StateDir(state)
-        self.output = state.with_name(output)
-        command = [sys.executable, "-m", "sidecar", "dev", "--plain", "--state-dir", str(state), *options]
-        with self.output.open("w") as written:
-            shown = written.fileno() if terminal is None else terminal
-            self.process = subprocess.Popen(command, stdout=shown, stderr=written, stdin=subprocess.DEVNULL)
-        self.children: set[int] = set()
-
-    async def order(self, **order: Any) -> dict[str, Any]:
-        return await control.send(str(self.folder.find_control_socket()), order)
-
-    async def status(self) -> dict[str, Any]:
-        status: dict[str, Any] = (await self.order(order="status"))["status"]
-        self.children |= {each["pid"] for each in (*status["nodes"], *status["agents"])} - {0}
-        return status
-
-    async def working(self) -> bool:
-        """Whether all nodes are ready, all agents are there, and a run has posted a document."""
-        try:
-            status = await self.status()
-        except DevError:
-            assert self.process.poll() is None, self.output.read_text()
-            return False
-        ready = all(node["health"] == "ready" for node in status["nodes"])
-        return ready and status["sessions"] == 3 and (status["work"]["posted"] or 0) > 0
-
-    async def goes_on(self) -> None:
-        """Wait until something more is posted."""
-        before = (await self.status())["work"]["posted"]
-
-        async def more() -> bool:
-            return bool((await self.status())["work"]["posted"] > before)
-
-        await eventually(more, 20)
-
-    async def job(self, name: str) -> dict[str, Any]:
-        jobs: list[dict[str, Any]] = (await self.status())["jobs"]
-        return next(job for job in jobs if job["name"] == name)
-
-    async def says(self, pattern: str) -> re.Match[str]:
-        with contextlib.suppress(AssertionError):
-            await eventually(lambda: re.search(pattern, self.output.read_text()), READY_S)
-        found = re.search(pattern, self.output.read_text())
-        assert found, self.output.read_text()
-        return found
-
-    def started(self) -> bool:
-        return self.state.exists()
-
-    async def ended(self) -> None:
-        try:
-            await eventually(lambda: self.process.poll() is not None, 20)
-        except AssertionError:
-            raise AssertionError(f"it did not end: {self.output.read_text()}") from None
-        await eventually(lambda: not any(map(alive, self.children)))
-
-
-@contextlib.asynccontextmanager
-async def running(folder: Path, *options: str) -> AsyncIterator[Dev]:
-    dev = Dev(folder / "dev", options=options)
-    try:
-        yield dev
-    finally:
-        if dev.process.poll() is None:
-            dev.process.terminate()
-            await dev.ended()
 
 
 @pytest.fixture
@@ -300,6 +221,9 @@ async def test_failing_replica_shows_error_and_restarts(tmp_path: Path) -> None:
         (["--", __file__], "put its interpreter before it"),
         (["--", "A=1", "true"], "no shell reads the command"),
         (["--no-agents", "--", "true"], "leave out --no-agents"),
+        (["--replicas", "0", "--", "true"], "--replicas"),
+        (["--replicas", "1000000", "--", "true"], "100"),
+        (["--replicas", "2", "--no-agents"], "leave out one of them"),
         (["python", "poller.py"], "put '--' before it"),
     ],
 )
