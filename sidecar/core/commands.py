@@ -43,7 +43,8 @@ class ApplyFile(Command, frozen=True, tag=111):
     jobs: ApplyJobs | RollbackJob | None = None
 
     def normalized(self) -> Self:
-        return replace(self, budgets=tuple(each.normalized() for each in self.budgets))
+        jobs = self.jobs.normalized() if self.jobs else None
+        return replace(self, budgets=tuple(each.normalized() for each in self.budgets), jobs=jobs)
 
     def problem(self) -> str | None:
         if len(self.limits) + len(self.budgets) > bounds.APPLY_JOBS_MAX or not all(each.spec for each in self.budgets):

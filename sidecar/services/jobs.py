@@ -11,7 +11,6 @@ from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import RequestKey
-from sidecar.core.jobs import protection
 from sidecar.core.jobs.jobs import BY_CODE, Growth, Job
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel import field_bounds, results
@@ -28,7 +27,7 @@ from sidecar.services.calls.errors import ApiError, Problem, problem, rejection
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import BuildResponse, Resource, respond_to_outcome
 from sidecar.services.calls.waiting import Running
-from sidecar.services.translate import job_specs
+from sidecar.services.translate import job_specs, option_warnings
 from sidecar.services.translate.job_views import Views
 from sidecar.text import durations
 
@@ -64,7 +63,7 @@ class Jobs(Resource):
         self, request: job_pb2.ApplyJobsRequest, caller: Caller
     ) -> tuple[commands.ApplyJobs, BuildResponse]:
         """Return the ApplyJobs command and the function that builds its response."""
-        jobs = _definitions(request, caller)
+        jobs = _definitions(request, caller, self._machine.level)
         # Feature level 1 does not support ``remove_when_over`` and ``source``. Drop these fields instead of rejecting
         # the request, because a client may set them without the user asking for them.
         if self._machine.level < Feature.JOB_POLICIES:
@@ -82,12 +81,9 @@ class Jobs(Resource):
         return command, build_response
 
     def _as_applied(self, command: commands.ApplyJobs, caller: Caller) -> commands.ApplyJobs:
-        """Return the command with the specs that the core stores. A protected job stays so if an agent applies it."""
+        """Return the command with the specs that the core stores."""
         by = caller.author("")
-        jobs = []
-        for each in command.jobs:
-            row = self._machine.job(each.tenant, each.name)
-            jobs.append(replace(each, spec=protection.effective_spec(row.spec if row else None, each.spec, by)))
+        jobs = (replace(each, spec=self._machine.spec_to_apply(each, by)) for each in command.jobs)
         return replace(command, jobs=tuple(jobs))
 
     def _define(
@@ -111,14 +107,16 @@ class Jobs(Resource):
             # An unconditional definition (-1) also overwrites changes that were made outside of the code.
             replaces=wanted.expected_revision < 0,
             identity=caller.peer.access.identity if self._machine.level >= Feature.AUTHORS else "",
+            omits_deadline=wanted.omits_deadline,
         )
 
         def build_response(result: results.JobsApplied) -> Message:
-            shown = self._views.applied_job(wanted, result.jobs[0])
+            spec = replace(self._machine.spec_to_define(command), free=wanted.spec.free)
             job = self._machine.job(wanted.tenant, wanted.name)
+            shown = self._views.applied_job(replace(wanted, spec=spec), result.jobs[0], job.spec if job else None)
             if job is not None:
                 shown.after.CopyFrom(job_specs.spec_message(job.spec))
-                shown.differences.extend(_explain_differences(wanted.spec, job.spec, drops_free=drops_free))
+                shown.differences.extend(_explain_differences(spec, job.spec, drops_free=drops_free))
             return job_pb2.ApplyJobsResponse(jobs=[shown], revision=result.revision)
 
         return self._change_with_retry(command, request, caller, answer, build_response)
@@ -282,7 +280,11 @@ class Jobs(Resource):
         if request.HasField("schedule"):
             schedule = job_specs.schedule_of(request.schedule, "schedule")
             text = job_specs.schedule_text(schedule)
-            answer(_build_preview(schedules.compile_schedule(schedule), text, from_ms, count))
+            response = _build_preview(schedules.compile_schedule(schedule), text, from_ms, count)
+            if request.HasField("definition"):
+                spec = self._spec_to_preview(request.definition, caller)
+                _describe_options(response, spec, job_specs.policies_text(spec))
+            answer(response)
             return
         name = check.job_name(request.name)
 
@@ -291,9 +293,29 @@ class Jobs(Resource):
             # Unless the request gives a start time, omit the due times that the scheduler has already processed. Those
             # due times can lie in the future if a node's clock was ahead.
             start_ms = from_ms if request.from_wall_ms else max(from_ms, row.settled_ms + 1)
-            return _build_preview(schedule_in(row.spec), job_specs.text_of(row.spec), start_ms, count)
+            response = _build_preview(schedule_in(row.spec), job_specs.text_of(row.spec), start_ms, count)
+            _describe_options(response, row.spec)
+            return response
 
         self._read(request, caller, answer, produce)
+
+    def _spec_to_preview(self, message: job_pb2.JobDefinition, caller: Caller) -> JobSpec:
+        """Return the options that a job would have after an apply of this definition."""
+        wanted = _definition(message, "definition", message.tenant or caller.tenant, self._machine.level)
+        row = self._machine.job(wanted.tenant, wanted.name)
+        if row is None or caller.peer.access.tenant not in ("", wanted.tenant):
+            return wanted.spec
+        compared = wanted.spec
+        if caller.peer.access.role < Role.AGENT:  # The response must not confirm a viewer's guess of a secret.
+            stored = row.spec
+            compared = replace(compared, payload=stored.payload, approval=stored.approval, **stored.hooks._asdict())
+        applied = self._machine.spec_to_apply(replace(wanted, spec=compared), caller.author(""))
+        return replace(wanted.spec, starting_deadline_ms=applied.starting_deadline_ms)
+
+
+def _describe_options(response: job_pb2.PreviewJobResponse, spec: JobSpec, policies: str = "") -> None:
+    response.options_text = "; ".join(filter(None, (policies, job_specs.deadline_text(spec))))
+    response.warnings.extend(option_warnings.warnings(spec))
 
 
 def _explain_differences(wanted: JobSpec, stored: JobSpec, *, drops_free: bool) -> list[str]:
@@ -320,7 +342,7 @@ def growth_in(request: job_pb2.ApplyJobsRequest) -> Growth:
     }
 
 
-def _definitions(request: job_pb2.ApplyJobsRequest, caller: Caller) -> tuple[commands.JobDefinition, ...]:
+def _definitions(request: job_pb2.ApplyJobsRequest, caller: Caller, level: int) -> tuple[commands.JobDefinition, ...]:
     """Validate and return the request's job definitions. Each job may appear only once."""
     check.number(len(request.jobs), "jobs", 1, field_bounds.APPLY_JOBS_MAX)
     # Only dry runs carry earlier_growth, so it must not count towards the size.
@@ -329,7 +351,7 @@ def _definitions(request: job_pb2.ApplyJobsRequest, caller: Caller) -> tuple[com
         raise check.too_large("jobs", size, APPLY_BYTES_MAX)
     definitions: dict[tuple[str, str], commands.JobDefinition] = {}
     for index, (tenant, message) in enumerate(zip(caller.tenants, request.jobs, strict=True)):
-        definition = _definition(message, f"jobs[{index}]", tenant)
+        definition = _definition(message, f"jobs[{index}]", tenant, level)
         named = (tenant, definition.name)
         if named in definitions:
             first = list(definitions).index(named)
@@ -339,14 +361,15 @@ def _definitions(request: job_pb2.ApplyJobsRequest, caller: Caller) -> tuple[com
     return tuple(definitions.values())
 
 
-def _definition(message: job_pb2.JobDefinition, at: str, tenant: str) -> commands.JobDefinition:
+def _definition(message: job_pb2.JobDefinition, at: str, tenant: str, level: int) -> commands.JobDefinition:
     expected = -1  # any revision
     if message.HasField("expected_revision"):
         expected = check.number(message.expected_revision, f"{at}.expected_revision", 0, field_bounds.COUNT_MAX)
     return commands.JobDefinition(
         tenant=tenant,
         name=check.job_name(message.name, f"{at}.name"),
-        spec=job_specs.spec_of(message.spec, f"{at}.spec"),
+        spec=job_specs.spec_of(message.spec, f"{at}.spec", level),
+        omits_deadline=job_specs.omits_deadline(message.spec, level),
         expected_revision=expected,
         source=check.text(message.source, f"{at}.source", field_bounds.NAME_BYTES_MAX),
     )
@@ -424,7 +447,7 @@ def schedule_in(spec: JobSpec) -> schedules.Compiled:
         raise problem(Problem.FIELD_INVALID, f"this node cannot compute the schedule: {error}", field="name") from None
 
 
-def _build_preview(compiled: schedules.Compiled, text: str, from_ms: int, count: int) -> Message:
+def _build_preview(compiled: schedules.Compiled, text: str, from_ms: int, count: int) -> job_pb2.PreviewJobResponse:
     response = job_pb2.PreviewJobResponse(schedule_text=text, tzdata_version=zones.tzdata_version())
     at_ms = from_ms - 1  # includes a due time at exactly ``from_ms``
     while len(response.due) < count:

@@ -7,7 +7,7 @@ import { JobSpecSchema } from "../src/base/generated/tenure/v1/job_pb.js";
 import { toJobSpec } from "../src/jobs/definitions/definitions.js";
 import { LONGEST_MS } from "../src/jobs/definitions/generated/ranges.js";
 import type { JobOptions } from "../src/jobs/definitions/options.js";
-import { buildSpec, OPTIONS } from "../src/jobs/definitions/spec.js";
+import { buildSpec, OPTIONS, rewordWarning } from "../src/jobs/definitions/spec.js";
 
 const vectors: { name: string; typescript: JobOptions; spec: JsonValue }[] = JSON.parse(
   readFileSync(resolve(__dirname, "../../../conformance/vectors.json"), "utf8"),
@@ -19,6 +19,13 @@ for (const { name, typescript, spec } of vectors) {
     assert.deepEqual(toJson(JobSpecSchema, buildSpec(typescript)), spec);
   });
 }
+
+test("a warning names options as the code spells them", () => {
+  assert.equal(
+    rewordWarning("retry.initial_ms: retry_max is 1m. Set overlap_policy to buffer_all, or raise starting_deadline"),
+    "retryInitial: retryMax is 1m. Set overlapPolicy to buffer_all, or raise startingDeadline",
+  );
+});
 
 test("the declared options match the fields of JobSpec", () => {
   const source = readFileSync(resolve(__dirname, "../../src/jobs/definitions/options.ts"), "utf8");

@@ -33,7 +33,7 @@ from sidecar.cli.terminal.options import Actor, AllTenants, Limit, OneOf, Output
 from sidecar.cli.terminal.stubs import Channel, access_pb2, job_pb2, limit_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
-from sidecar.text import display, sentences
+from sidecar.text import display, durations, sentences
 from sidecar.text.durations import rounded_duration
 
 # Maximum number of concurrent preview requests.
@@ -372,6 +372,8 @@ def _print_schedule(job: job_pb2.Job, flags: str) -> None:
     now_ms = times.now_ms()
     for number, text in enumerate(sentences.clauses(job.schedule_text)):
         output.line(f"{line('' if number else 'schedule')}{text}")
+    if job.spec.schedule.WhichOneof("kind") in ("cron", "interval"):
+        output.line(f"{line('')}the starting deadline is {durations.duration(job.spec.starting_deadline_ms)}")
     due = f"{format_zoned_time(job.next_due_wall_ms, zone)}, {format_relative(job.next_due_wall_ms, now_ms)}"
     output.line(f"{line('next due')}{due if job.next_due_wall_ms else 'not scheduled'}")
     if job.expected_wall_ms:
@@ -455,7 +457,7 @@ async def preview(
     count: Annotated[int, Option("-n", "--count", min=1, max=1_000, help="Number of due times to show.")] = 10,
     from_: Annotated[str, Option("--from", metavar="TIME", help="Start at this time.", show_default="now")] = "",
 ) -> None:
-    """Show the next due times in UTC and in local time. Those affected by a clock change are marked."""
+    """Show the effective options, and the next due times in UTC and in local time. Clock changes are marked."""
     from sidecar.scheduling import zones
 
     # Each entry is (title, time zone, request).
@@ -467,8 +469,8 @@ async def preview(
             tenant, name = job_helpers.split_name(target, job)
             job_zone = (await job_helpers.get_job(target, channel, tenant, name)).spec.schedule.zone
             requests.append((job, job_zone, job_pb2.PreviewJobRequest(tenant=tenant, name=name)))
-        for title, schedule in collect_schedules(target, file or [], cron, zone, dst):
-            new_request = job_pb2.PreviewJobRequest(tenant=target.tenant, schedule=schedule)
+        for title, schedule, definition in collect_schedules(target, file or [], cron, zone, dst):
+            new_request = job_pb2.PreviewJobRequest(tenant=target.tenant, schedule=schedule, definition=definition)
             requests.append((title, schedule.zone, new_request))
 
         for message in filter(None, map(zones.warning, sorted({job_zone for _, job_zone, _ in requests}))):
@@ -507,28 +509,33 @@ async def _fetch_previews(
 
 def collect_schedules(
     target: Target, files: Sequence[str], cron: str, zone: str, dst: str
-) -> list[tuple[str, job_pb2.Schedule]]:
-    """Return (title, schedule) for the --cron expression, or else for each job in the files."""
+) -> list[tuple[str, job_pb2.Schedule, job_pb2.JobDefinition | None]]:
+    """Return (title, schedule, definition) for the --cron expression, or else for each job in the files."""
     from sidecar.files import job_files
     from sidecar.files.job_fields import words_of
 
     if not cron:
         if not files:
             return []
-        return [(each.name, each.definition.spec.schedule) for each in job_files.load(files, target.tenant)]
+        return [
+            (each.name, each.definition.spec.schedule, each.definition) for each in job_files.load(files, target.tenant)
+        ]
     policies = words_of(job_pb2.DstPolicy.DESCRIPTOR)
     if dst and dst not in policies:
         raise UsageError(f"--dst-policy is {dst!r}; it must be one of {', '.join(policies)}")
     policy = job_pb2.DstPolicy.ValueType(policies.get(dst, 0))
-    return [(cron, job_pb2.Schedule(cron=cron, zone=zone, dst_policy=policy))]
+    return [(cron, job_pb2.Schedule(cron=cron, zone=zone, dst_policy=policy), None)]
 
 
 def print_preview(target: Target, title: str, preview: job_pb2.PreviewJobResponse, *, first: bool) -> None:
+    from sidecar.files.job_files import to_file_notation
+
     if not first:
         print()
     print(f"{title}:")
-    for text in sentences.clauses(preview.schedule_text):
-        output.line(f"  {text}")
+    for text in filter(None, (preview.schedule_text, preview.options_text)):
+        output.lines(f"  {clause}" for clause in sentences.clauses(text))
+    output.lines(f"  warning: {to_file_notation(warning)}" for warning in preview.warnings)
     if not preview.due:
         print("  no further due times")
         return

@@ -37,6 +37,12 @@ class JobDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     expected_revision: int = -1
     # The file that defines the job.
     source: Annotated[str, Since(Feature.CODE_DEFINITIONS)] = ""
+    # True if the author gave no starting deadline, so that ``spec`` has the default.
+    omits_deadline: Annotated[bool, Since(Feature.CATCH_UP_DEADLINES)] = False
+
+    def normalized(self) -> JobDefinition:
+        """Return the definition as every feature level reads it, because the level can rise before a retry."""
+        return replace(self, spec=self.spec.with_old_deadline(), omits_deadline=False) if self.omits_deadline else self
 
 
 class ApplyJobs(Command, frozen=True, tag=40):
@@ -47,6 +53,9 @@ class ApplyJobs(Command, frozen=True, tag=40):
 
     actor: Actor
     reason: ReasonText = ""
+
+    def normalized(self) -> ApplyJobs:
+        return replace(self, jobs=tuple(job.normalized() for job in self.jobs))
 
     def problem(self) -> str | None:
         if not 1 <= len(self.jobs) <= bounds.APPLY_JOBS_MAX:
@@ -101,6 +110,10 @@ class DefineJob(Command, frozen=True, tag=47):
     replaces: bool = False
     # The authenticated identity of the caller, which approvers see.
     identity: Annotated[ReasonText, Since(Feature.AUTHORS)] = ""
+    omits_deadline: Annotated[bool, Since(Feature.CATCH_UP_DEADLINES)] = False  # as in JobDefinition
+
+    def normalized(self) -> DefineJob:
+        return replace(self, spec=self.spec.with_old_deadline(), omits_deadline=False) if self.omits_deadline else self
 
     def problem(self) -> str | None:
         return job_name_problem(self.name) or specification_problem(self.spec)

@@ -14,6 +14,8 @@ Rules
   * A definition never changes a protected job. It becomes active without an effect, so it does not take effect later
     when the protection is removed.
   * A job that was not created by code stays unchanged until the code changes.
+  * A definition from before CATCH_UP_DEADLINES is still recognized, although its omitted starting deadline now has
+    another default. A default that follows the catch-up window does not overwrite an edited deadline.
   * A definition stays pending while its job has past due times that the leader has not processed, or while there is no
     capacity for the definition.
 
@@ -35,7 +37,7 @@ from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs import protection
 from sidecar.core.jobs.commands import ApplyJobs, DefineJob, DeleteJob, JobDefinition
 from sidecar.core.jobs.jobs import BY_CODE, Job, Jobs, size_of
-from sidecar.core.jobs.specification import JobSpec, Retry
+from sidecar.core.jobs.specification import HOUR_MS, JobSpec, Retry
 from sidecar.core.jobs.specification_checks import specification_problem
 from sidecar.core.jobs.tombstones import Tombstones
 from sidecar.core.kernel.context import Context
@@ -60,6 +62,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # The fields, such as "retry.attempts_max", that were edited outside of the code after the cluster first saw this
     # definition. Sorted.
     edited: Annotated[tuple[str, ...], Since(Feature.TOMBSTONES)] = ()
+    chose_old_deadline: Annotated[bool, Since(Feature.CATCH_UP_DEADLINES)] = False  # as in JobRevision
 
 
 class SessionDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -118,15 +121,13 @@ class Definitions(Part):
         if command.spec.protected:
             return protection.reject_option(command.name, "protected")
         key = (command.tenant, command.name)
+        spec = self.wanted_spec(command)
         if key not in self._jobs.table:
-            refusal = self._tombstones.reject_if_blocked(key, command.spec)
+            refusal = self._tombstones.reject_if_blocked(key, spec)
             if refusal is not None:
                 return refusal
 
-        known = self._known.get(key, {})
-        received = next((row for row in known.values() if row.spec == command.spec), None)
-        if received is None:
-            received = self._new_definition(key, command.spec)
+        received = self._find(key, spec) or self._new_definition(key, spec, omits_deadline=command.omits_deadline)
         definer = SessionDefinition(
             session=session.session,
             tenant=command.tenant,
@@ -137,6 +138,29 @@ class Definitions(Part):
             identity=command.identity,
         )
         return self._register(key, definer, received)
+
+    def wanted_spec(self, command: DefineJob) -> JobSpec:
+        """Return the command's specification, with the old default deadline if the cluster knows it in that form."""
+        key = (command.tenant, command.name)
+        spec = command.spec
+        old = spec.with_old_deadline()
+        if not command.omits_deadline or old == spec:
+            return spec
+        known = self._find(key, old)
+        # If both forms are known, the code has had the longer deadline, and must not lose it by omitting it.
+        if self._find(key, spec) and not (known and known.counts):
+            return spec
+        if known:
+            return spec if known.chose_old_deadline else old
+        job = self._jobs.table.get(key)
+        is_stored = job and self._jobs.keeps_old_deadline(key, replace(spec, protected=job.spec.protected))
+        return old if is_stored or self._tombstones.number_of(key, old) else spec
+
+    def _find(self, key: Key, spec: JobSpec) -> Definition | None:
+        return next((row for row in self._known.get(key, {}).values() if row.spec == spec), None)
+
+    def _active(self, key: Key) -> Definition | None:
+        return next((row for row in self._known.get(key, {}).values() if row.counts), None)
 
     def _register(self, key: Key, definer: SessionDefinition, received: Definition) -> JobsApplied | Rejected:
         """Apply the newest definition among ``received`` and those of the other sessions, then store ``received``."""
@@ -156,7 +180,7 @@ class Definitions(Part):
         self._activate(key, newest.number)
         return applied
 
-    def _new_definition(self, key: Key, spec: JobSpec) -> Definition:
+    def _new_definition(self, key: Key, spec: JobSpec, *, omits_deadline: bool) -> Definition:
         """Return a numbered row for a definition that is not stored yet.
 
         If the job's tombstone lists the definition, the definition gets its old number back.
@@ -167,8 +191,28 @@ class Definitions(Part):
         # as edited, so that this old definition does not overwrite them.
         if old_number and not self._is_from_code(key):
             edited = sorted(_changed_fields(spec, self._jobs.table[key].spec))
-        number = old_number or self._next_number(key)
-        return Definition(tenant=key[0], name=key[1], number=number, spec=spec, edited=tuple(edited))
+        elif omits_deadline and self._default_would_undo_edit(key, spec):
+            edited = ["starting_deadline_ms"]
+        states_deadline = not omits_deadline and self._context.has(Feature.CATCH_UP_DEADLINES)
+        return Definition(
+            tenant=key[0],
+            name=key[1],
+            number=old_number or self._next_number(key),
+            spec=spec,
+            edited=tuple(edited),
+            chose_old_deadline=states_deadline and spec.has_old_deadline,
+        )
+
+    def _default_would_undo_edit(self, key: Key, spec: JobSpec) -> bool:
+        """Return whether the code moves from one default deadline to another, while the job has a chosen one."""
+        active = self._active(key)
+        if active is None:
+            return False
+        before_ms = active.spec.starting_deadline_ms
+        if before_ms not in (HOUR_MS, active.spec.default_deadline_ms) or before_ms == spec.starting_deadline_ms:
+            return False
+        present = self._jobs.table[key].spec
+        return present.starting_deadline_ms not in (before_ms, present.default_deadline_ms)
 
     def _next_number(self, key: Key) -> int:
         last_deleted = self._tombstones.last_number(key)
@@ -210,7 +254,7 @@ class Definitions(Part):
         if replaces:
             return spec
         # Only the fields in which the definition differs from ``base`` change, so edits of other fields survive.
-        active = next((row for row in self._known.get(key, {}).values() if row.counts), None)
+        active = self._active(key)
         if active is not None:
             base = active.spec
         elif self._is_from_code(key):

@@ -18,6 +18,8 @@ Rules
     killed, because skipped due times are recorded. A change that keeps the schedule does not affect due times.
   * ``ApplyJobs`` is atomic. A specification that equals the current one changes nothing, whatever revision was
     expected. A rollback creates a new revision with an old specification.
+  * An omitted starting deadline covers the catch-up window. A revision from before CATCH_UP_DEADLINES has an hour
+    instead, and does not show whether its author chose that. It keeps the hour until something else in it changes.
   * A job with ``remove_when_over`` is deleted once it will never be due again and its history has expired. It is
     deleted before its history expires if a new job needs the capacity, unless it is protected (protection.py).
   * A job can be expected to succeed within some time after each due time. The success of that occurrence, or of a later
@@ -159,6 +161,8 @@ class JobRevision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     identity: Annotated[str, Since(Feature.AUTHORS)] = ""
     # True if an operator has chosen this revision's ``approval.notify``.
     notify_trusted: Annotated[bool, Since(Feature.STRICT_APPROVALS)] = False
+    # True if the starting deadline is an hour although the default was longer, so that omitting it is a change.
+    chose_old_deadline: Annotated[bool, Since(Feature.CATCH_UP_DEADLINES)] = False
 
 
 # Snapshots store this placeholder instead of the specification of a job's current revision. The job's own row holds the
@@ -381,9 +385,21 @@ class Jobs(Part):
         return None if job is None else job.spec
 
     def _resolve(self, definition: JobDefinition, by: Author | None) -> JobDefinition:
-        """Return the definition to store. Its time becomes absolute, and an agent cannot remove its protection."""
+        """Return the definition to store. Its time becomes absolute."""
+        return self._with_absolute_time(replace(definition, spec=self.wanted_spec(definition, by)))
+
+    def wanted_spec(self, definition: JobDefinition, by: Author | None) -> JobSpec:
+        """Return what a definition asks of the present job, which may keep its protection and its old deadline."""
         spec = protection.effective_spec(self._spec_of(definition), definition.spec, by)
-        return self._with_absolute_time(replace(definition, spec=spec))
+        if definition.omits_deadline and self.keeps_old_deadline((definition.tenant, definition.name), spec):
+            return spec.with_old_deadline()
+        return spec
+
+    def keeps_old_deadline(self, key: Key, spec: JobSpec) -> bool:
+        """Return whether the job differs from ``spec`` only by the default deadline from before CATCH_UP_DEADLINES."""
+        if key not in self.table or self.revisions[key][-1].chose_old_deadline:
+            return False
+        return self.table[key].spec == spec.with_old_deadline()
 
     def _check_definition(self, definition: JobDefinition, by: Author | None) -> Rejected | None:
         if mismatch := self._check_revision(definition):
@@ -526,9 +542,7 @@ class Jobs(Part):
         marked = self._review.before_rollback(job, target.revision)
         changed = self._change(marked, target.spec, command.actor)
         updated = self._review.after_change(changed, job, from_code=False)
-        revision = self._keep_revision(
-            updated, command.actor, command.reason, cause="rolled_back", rolled_back_to=target.revision
-        )
+        revision = self._keep_revision(updated, command.actor, command.reason, cause="rolled_back", restored=target)
         return JobRolledBack(from_revision=job.revision, job_revision=updated.revision, revision=revision)
 
     def find_deletable(self, command: DeleteJob) -> Job | Rejected:
@@ -705,7 +719,7 @@ class Jobs(Part):
                 del self._due_of[job.tenant]
 
     def _keep_revision(
-        self, job: Job, actor: str, reason: str, *, cause: str, rolled_back_to: int = 0, identity: str = ""
+        self, job: Job, actor: str, reason: str, *, cause: str, restored: JobRevision | None = None, identity: str = ""
     ) -> int:
         """Store and announce the job's new revision. Return the revision of the event."""
         key = (job.tenant, job.name)
@@ -714,6 +728,7 @@ class Jobs(Part):
             identity = ""
         elif not identity:
             identity = self._context.caller_identity
+        chose_old_deadline = job.spec.has_old_deadline and self._context.has(Feature.CATCH_UP_DEADLINES)
         revision = JobRevision(
             tenant=job.tenant,
             name=job.name,
@@ -722,7 +737,8 @@ class Jobs(Part):
             wall_ms=job.changed_wall_ms,
             actor=actor,
             reason=reason,
-            rolled_back_to=rolled_back_to,
+            rolled_back_to=restored.revision if restored else 0,
+            chose_old_deadline=restored.chose_old_deadline if restored else chose_old_deadline,
             identity=identity,
             notify_trusted=bool(job.trusted_notify) and job.trusted_notify == notify_of(job.spec),
         )

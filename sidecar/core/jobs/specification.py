@@ -31,6 +31,7 @@ from sidecar.core.kernel.field_bounds import (
 )
 from sidecar.core.kernel.levels import Feature, Since
 
+HOUR_MS = 3_600_000
 DAY_MS = 86_400_000
 TEXT_BYTES_MAX = 256  # for the owner, the time zone and the cron expression
 URL_BYTES_MAX = 1_024
@@ -210,7 +211,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     catch_up_max: Annotated[int, Bound(0, CATCH_UP_MAX)] = 0  # required for Misfire.ALL
     # Due times older than this are recorded as missed.
     catch_up_window_ms: Annotated[int, Bound(0, 31 * DAY_MS)] = 3_600_000
-    starting_deadline_ms: Deadline = 3_600_000  # an occurrence is missed unless it starts this soon after its due time
+    starting_deadline_ms: Deadline = HOUR_MS  # an occurrence is missed unless it starts this soon after its due time
     overlap: Overlap = Overlap.SKIP
     buffer_max: Annotated[int, Bound(1, 1_000)] = 100
     concurrent_max: Annotated[int, Bound(1, CONCURRENT_MAX)] = 1
@@ -265,6 +266,20 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     def is_expected(self) -> bool:
         """True if the job has a deadline for success, after which it is reported as late."""
         return bool(self.expected_by or self.expected_within_ms)
+
+    @property
+    def default_deadline_ms(self) -> int:
+        """The starting deadline of a new definition that omits it."""
+        return max(HOUR_MS, self.catch_up_window_ms)
+
+    @property
+    def has_old_deadline(self) -> bool:
+        """True if the starting deadline would be the default only without CATCH_UP_DEADLINES."""
+        return self.starting_deadline_ms == HOUR_MS < self.default_deadline_ms
+
+    def with_old_deadline(self) -> JobSpec:
+        """Return the specification with the default starting deadline from before CATCH_UP_DEADLINES."""
+        return msgspec.structs.replace(self, starting_deadline_ms=HOUR_MS)
 
 
 @cache

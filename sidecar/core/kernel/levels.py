@@ -128,6 +128,7 @@ class Feature(IntEnum):
     STALLS = 6
     # Release 0.7.0
     BACKOFF_EVIDENCE = 7
+    CATCH_UP_DEADLINES = 7
     DEATHS = 7
     DEFINITIONS_EVICT = 7
     DOUBTFUL_SUCCESSES = 7

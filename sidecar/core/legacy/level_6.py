@@ -3,6 +3,7 @@
 Features that level 6 lacks
   * BACKOFF_EVIDENCE: failures count only per handler. A failing replica backs off and is blamed whenever another one
     has ever succeeded at the handler or is running it, and only such a replica is a substitute.
+  * CATCH_UP_DEADLINES: an omitted starting deadline is an hour, whatever the catch-up window.
   * DEATHS: nothing counts the replicas that an agent loses during runs.
   * DEFINITIONS_EVICT: at ``job_bytes_max``, a job definition is rejected although large results could give way.
   * DOUBTFUL_SUCCESSES: the notices of a success are only in the call log, and the overview shows none.

@@ -22,7 +22,7 @@ from tenure.v1 import job_pb2
 from sidecar.core.jobs import specification as s
 from sidecar.core.jobs.specification import JobSpec, Retry, Schedule, ScheduleKind
 from sidecar.core.kernel import field_bounds
-from sidecar.core.kernel.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL, Feature
 from sidecar.scheduling import expected, schedules, zones
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import ApiError, Problem, problem, shorten
@@ -48,15 +48,22 @@ Reader = Callable[[Any, str], object]  # validates a field's value, given its pa
 # ---- from a message -----------------------------------------------------------------------------------------------
 
 
-def spec_of(message: job_pb2.JobSpec, at: str) -> JobSpec:
+def spec_of(message: job_pb2.JobSpec, at: str, level: int = LEVEL) -> JobSpec:
     """Validate a job specification and fill in its defaults. Raise ApiError for the first invalid field."""
     webhooks.reject_placeholder(message.payload, f"{at}.payload")
     spec = _read(JobSpec, message, at)
+    if omits_deadline(message, level):
+        spec = replace(spec, starting_deadline_ms=spec.default_deadline_ms)
     if spec.delivery is s.Delivery.AT_MOST_ONCE:
         spec = _at_most_once(spec, message, at)
     _check_together(spec, at)
     _check_estimates(spec, at)
     return spec
+
+
+def omits_deadline(message: job_pb2.JobSpec, level: int) -> bool:
+    """Return whether the starting deadline is omitted, at a feature level at which it then follows the window."""
+    return level >= Feature.CATCH_UP_DEADLINES and not message.HasField("starting_deadline_ms")
 
 
 def _read(kind: Callable[..., T], message: Message, at: str) -> T:
@@ -363,13 +370,17 @@ def brief(schedule: Schedule) -> str:
 
 def text_of(spec: JobSpec) -> str:
     """Describe a job's schedule together with its misfire and overlap policies."""
+    return f"{schedule_text(spec.schedule)}; {policies_text(spec)}"
+
+
+def policies_text(spec: JobSpec) -> str:
     late = {
         s.Misfire.SKIP: "missed occurrences do not run",
         s.Misfire.LATEST: "the latest missed occurrence runs",
         s.Misfire.ALL: f"the latest {spec.catch_up_max} missed occurrences run, one after another",
     }[spec.misfire]
     if spec.misfire is not s.Misfire.SKIP:
-        late += f", if not older than {durations.duration(spec.catch_up_window_ms)}"
+        late += f", if not older than {durations.duration(min(spec.catch_up_window_ms, spec.starting_deadline_ms))}"
     queued = "triggers with a payload or key are queued"
     overlap = {
         s.Overlap.SKIP: f"one runs at a time, then {queued} and others are skipped",
@@ -378,9 +389,16 @@ def text_of(spec: JobSpec) -> str:
         s.Overlap.CANCEL_RUNNING: "a new occurrence interrupts the unfinished one",
         s.Overlap.ALLOW: f"up to {spec.concurrent_max} run at once, then {queued} and others are skipped",
     }[spec.overlap]
-    spread = f"; spread over {durations.duration(spec.jitter_ms)}" if spec.jitter_ms else ""
-    late = "" if spec.schedule.kind is ScheduleKind.MANUAL else f"; {late}"
-    return f"{schedule_text(spec.schedule)}{spread}{late}; {overlap}"
+    spread = f"spread over {durations.duration(spec.jitter_ms)}; " if spec.jitter_ms else ""
+    late = "" if spec.schedule.kind is ScheduleKind.MANUAL else f"{late}; "
+    return f"{spread}{late}{overlap}"
+
+
+def deadline_text(spec: JobSpec) -> str:
+    """Describe the starting deadline, or return "" for a job whose occurrences are never missed."""
+    if spec.schedule.kind not in (ScheduleKind.CRON, ScheduleKind.INTERVAL):
+        return ""
+    return f"the starting deadline is {durations.duration(spec.starting_deadline_ms)}"
 
 
 def differences(wanted: JobSpec | Schedule | Retry, there: JobSpec | Schedule | Retry, at: str = "") -> list[str]:

@@ -16,7 +16,15 @@ from sidecar.runtime import Runtime
 from sidecar.scheduling import zones
 from sidecar.scheduling.expected import expected_ms
 from sidecar.services.progress import count_progress, describe_loss
-from sidecar.services.translate import budget_views, history_warnings, job_specs, limit_warnings, traces, webhooks
+from sidecar.services.translate import (
+    budget_views,
+    history_warnings,
+    job_specs,
+    limit_warnings,
+    option_warnings,
+    traces,
+    webhooks,
+)
 from sidecar.services.translate.budget_specs import cost_message
 from sidecar.services.translate.caveats import describe_caveat, has_merged_effects
 from sidecar.services.translate.excerpts import excerpt_of
@@ -91,6 +99,7 @@ class Views:
             caveat=describe_caveat(machine, row, recent, self.now_ms()),
             warnings=[
                 *job_specs.warnings_of(row.spec, wall_ms, row.flag_since_ms),
+                *(() if listed else option_warnings.warnings(row.spec)),
                 *budget_views.warnings(machine, row.tenant, row.name, row.spec),
                 *(() if listed else webhooks.job_warnings(self._runtime, row.tenant, row.name, row.spec)),
                 *webhooks.link_warnings(row, row.spec),
@@ -125,8 +134,13 @@ class Views:
             rolled_back_to=row.rolled_back_to,
         )
 
-    def applied_job(self, definition: JobDefinition, done: AppliedJob) -> job_pb2.AppliedJob:
-        """Build the message that reports the result of applying a job definition."""
+    def applied_job(
+        self, definition: JobDefinition, done: AppliedJob, merged: JobSpec | None = None
+    ) -> job_pb2.AppliedJob:
+        """Build the message that reports the result of applying a job definition.
+
+        ``merged`` is the stored result of a definition from code, which includes the edits of operators.
+        """
         before = self._spec_before(done)
         job = self._machine.job(done.tenant, done.name)
         flag_since_ms = job.flag_since_ms if job is not None else 0
@@ -141,6 +155,7 @@ class Views:
                 *job_specs.warnings_of(
                     definition.spec, self.wall_ms(), flag_since_ms, applied=done.change is not JobChange.UNCHANGED
                 ),
+                *option_warnings.warnings(merged or definition.spec),
                 *webhooks.job_warnings(self._runtime, done.tenant, done.name, definition.spec),
                 *webhooks.link_warnings(job, definition.spec),
                 *budget_views.warnings(self._machine, done.tenant, done.name, definition.spec),

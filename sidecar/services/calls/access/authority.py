@@ -138,7 +138,7 @@ UNRESTRICTED: Mapping[str, str] = {
         GetJob: name
         ListJobs: prefix
         ListJobRevisions: name
-        PreviewJob: name schedule count from_wall_ms
+        PreviewJob: name schedule count from_wall_ms definition
         ListOccurrences: job state held_only job_prefix ended_since_wall_ms doubt trigger_key newest_first
             omit_plain_successes
         DoubtKind: function cause call_hold

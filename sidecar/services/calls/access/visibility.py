@@ -148,7 +148,7 @@ _TABLE: Mapping[Visibility, str] = {
         PeerStatus node_id address problem
         Period run_id replica process
         Placement stands_for
-        PreviewJobResponse schedule_text tzdata_version
+        PreviewJobResponse schedule_text tzdata_version options_text warnings
         ProgressEntry name key
         Question heading text notes remark
         Record tenant key owner_session_id job name

@@ -1081,7 +1081,9 @@ class JobSpec(_message.Message):
     catch_up_window_ms: _builtins.int
     """Defaults to 3,600,000."""
     starting_deadline_ms: _builtins.int
-    """Defaults to 3,600,000."""
+    """Defaults to 3,600,000, or from feature level 7 to `catch_up_window_ms` if that is longer. A definition from before
+    that level keeps its deadline until it changes.
+    """
     overlap_policy: Global___OverlapPolicy.ValueType
     buffer_max: _builtins.int
     """Defaults to 100."""
@@ -2664,6 +2666,7 @@ class PreviewJobRequest(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     FROM_WALL_MS_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    DEFINITION_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     """Set either the name of a job or a schedule."""
@@ -2675,6 +2678,10 @@ class PreviewJobRequest(_message.Message):
     """Used only with `name`."""
     @_builtins.property
     def schedule(self) -> Global___Schedule: ...
+    @_builtins.property
+    def definition(self) -> Global___JobDefinition:
+        """Used only with `schedule`: the job that has this schedule. Its options are described as if it were applied."""
+
     def __init__(
         self,
         *,
@@ -2684,10 +2691,11 @@ class PreviewJobRequest(_message.Message):
         count: _builtins.int = ...,
         from_wall_ms: _builtins.int = ...,
         consistency: _lease_pb2.Consistency.ValueType = ...,
+        definition: Global___JobDefinition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "count", b"count", "from_wall_ms", b"from_wall_ms", "name", b"name", "schedule", b"schedule", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "count", b"count", "definition", b"definition", "from_wall_ms", b"from_wall_ms", "name", b"name", "schedule", b"schedule", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2729,20 +2737,30 @@ class PreviewJobResponse(_message.Message):
     DUE_FIELD_NUMBER: _builtins.int
     SCHEDULE_TEXT_FIELD_NUMBER: _builtins.int
     TZDATA_VERSION_FIELD_NUMBER: _builtins.int
+    OPTIONS_TEXT_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     schedule_text: _builtins.str
     tzdata_version: _builtins.str
+    options_text: _builtins.str
+    """The effective options that `schedule_text` does not describe."""
     @_builtins.property
     def due(self) -> _containers.RepeatedCompositeFieldContainer[Global___DueTime]: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The options that another option or a default overrules, each with its effective value and the remedy."""
+
     def __init__(
         self,
         *,
         due: _abc.Iterable[Global___DueTime] | None = ...,
         schedule_text: _builtins.str = ...,
         tzdata_version: _builtins.str = ...,
+        options_text: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due", b"due", "schedule_text", b"schedule_text", "tzdata_version", b"tzdata_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due", b"due", "options_text", b"options_text", "schedule_text", b"schedule_text", "tzdata_version", b"tzdata_version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

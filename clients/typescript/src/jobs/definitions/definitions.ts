@@ -8,7 +8,7 @@ import type { AppliedJob, JobDefinitionSchema, JobSpec } from "../../base/genera
 import { type Logger, warnOnce } from "../../base/log.js";
 import type { CallOptions, Connection, Session } from "../../session/connection/types.js";
 import type { AppliedOptions, JobOptions } from "./options.js";
-import { buildSpec, inOptionTerms } from "./spec.js";
+import { buildSpec, inOptionTerms, rewordWarning } from "./spec.js";
 
 interface Definition {
   readonly name: string;
@@ -54,8 +54,7 @@ export async function applyDefinition(
     const applied = response.jobs[0] as AppliedJob;
     for (const warning of applied.warnings) {
       if (others.some(({ name }) => warning.endsWith(`: there is no job ${name} yet`))) continue;
-      // A warning starts with the path of a field, which the user knows by its option's name.
-      const message = `job ${JSON.stringify(job.name)}: ${warning.replace(/^[\w.]+(?=: )/, inOptionTerms)}`;
+      const message = `job ${JSON.stringify(job.name)}: ${rewordWarning(warning)}`;
       warnOnce(log, `${job.tenant} ${message}`, message);
     }
     return applied;

@@ -28,13 +28,13 @@ export interface SpecOptions {
   end?: Date;
   /** The largest offset that is added to each due time to spread load. */
   jitter?: Duration;
-  /** The due times to catch up after a period in which no agent could run them. "all" needs `catchUpMax`. */
+  /** The due times to catch up after an outage of the sidecars. "all" needs `catchUpMax`. */
   misfirePolicy?: "skip" | "latest" | "all";
   /** The maximum number of due times to catch up, from 1 to 1,000. */
   catchUpMax?: number;
   /** Due times older than this are not caught up. Defaults to one hour. */
   catchUpWindow?: Duration;
-  /** An occurrence that has not started within this time is missed. Defaults to one hour. */
+  /** The time to start before an occurrence is missed. Defaults to one hour, or a longer `catchUpWindow`. */
   startingDeadline?: Duration;
   /** The handling of a due time while a run is unfinished. "allow" needs `concurrentMax`. */
   overlapPolicy?: "skip" | "buffer_one" | "buffer_all" | "cancel_running" | "allow";

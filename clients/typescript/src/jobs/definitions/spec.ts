@@ -181,6 +181,14 @@ const OPTION_OF_FIELD = new Map([
 const ENUM_NAME = /'?\b(?:[A-Z_]+_POLICY|DELIVERY|JOB_MODE|APPROVAL_REQUIRED)_([A-Z_]+)\b'?/g;
 const QUOTED_OR_PATH = /(?<!\w)'[^']*'|"[^"]*"|(?:jobs\[0\]\.(?:spec\.)?)?(\w+(?:\.\w+)*)/g;
 
+/** Rewords a sidecar's warning, which starts with a field's path and names other options in snake case. */
+export function rewordWarning(warning: string): string {
+  return warning.replace(/^[\w.]+(?=: )/, inOptionTerms).replace(/(?<= )[a-z]+(?:_[a-z]+)+(?![\w-])/g, (word) => {
+    const option = word.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
+    return OPTIONS.some(({ name }) => name === option) ? option : word;
+  });
+}
+
 /** Replaces the API's field paths and enum names with those of the options. Other quoted text stays as it is. */
 export function inOptionTerms(message: string): string {
   return message

@@ -267,7 +267,7 @@ def _check_deadlines(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     for field in ("expected_by", "expected_within_ms"):
         if getattr(spec, field) and spec.schedule.HasField("manual"):
             yield Problem(field, f"{option_of(field)} needs a schedule, because it counts from a due time")
-    deadline_ms = spec.starting_deadline_ms or HOUR_MS  # the sidecar's default
+    deadline_ms = spec.starting_deadline_ms or max(HOUR_MS, spec.catch_up_window_ms)  # the sidecar's default
     if spec.jitter_ms >= deadline_ms:
         allowed = f"less than starting_deadline ({format_duration(deadline_ms)!r})"
         yield _wrong("jitter_ms", format_duration(spec.jitter_ms), allowed)

@@ -100,13 +100,13 @@ class JobOptions(TypedDict, total=False):
     jitter: Seconds
     """The maximum offset added to each due time to spread load. The offset is deterministic."""
     misfire_policy: Literal["skip", "latest", "all"]
-    """The due times to catch up after a period in which no agent could run them. ``all`` requires ``catch_up_max``."""
+    """The due times to catch up after an outage of the sidecars. ``all`` requires ``catch_up_max``."""
     catch_up_max: int
     """The maximum number of due times to catch up, from 1 to 1,000. Only for ``misfire_policy="all"``."""
     catch_up_window: Seconds
     """Due times older than this are not caught up. Defaults to one hour."""
     starting_deadline: Seconds
-    """An occurrence that has not started within this time is missed. Defaults to one hour."""
+    """The time to start before an occurrence is missed. Defaults to one hour, or a longer ``catch_up_window``."""
     overlap_policy: Literal["skip", "buffer_one", "buffer_all", "cancel_running", "allow"]
     """The handling of a due time that arrives while a run of the job is unfinished.
 
