@@ -14,6 +14,7 @@ from tenure.v1 import job_pb2, session_pb2, switch_pb2
 
 from sidecar.config.settings import Settings
 from sidecar.core import commands as c
+from sidecar.core.jobs.specification import Schedule, ScheduleKind
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.relay.process import Relay
 from sidecar.services.calls.access import authority
@@ -259,3 +260,25 @@ async def test_pause_override_and_audit_visibility_are_enforced_below_level_3():
         assert proposer.commands == [c.TriggerJob(tenant="t", name="j", despite_pause=True, **WHO)]
     with mock.patch.object(Reads, "read", lambda _, produce, answer, **options: answer(produce(None))):
         assert [len(serve("ListChanges", Role.VIEWER, each, tenant="")[0].changes) for each in ("", "u")] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("role", "tenant", "deadlines"),
+    [(Role.AGENT, "t", ["1 h", "1 d"]), (Role.VIEWER, "t", ["1 h", "1 h"]), (Role.AGENT, "u", ["1 d", "1 d"])],
+)
+async def test_preview_compares_only_what_the_caller_can_read(role, tenant, deadlines):
+    options = {"catch_up_window_ms": 86_400_000}
+    world = World(level=6, payload=b"stored", schedule=Schedule(kind=ScheduleKind.CRON, cron="@daily"), **options)
+    world.upgrade(7)
+    proposer = Noting()
+    proposer.machine = world.machine
+    api = api_with(proposer, tenants=("t", "u"))
+    operation = api.operations["PreviewJob"]
+    options |= {"owner": "a", "runbook_url": "https://a.example", "schedule": {"cron": "@daily"}}
+    answers = []
+    for payload in (b"stored", b"other"):
+        job = definition("j", "t", payload=payload, **options)
+        request = build("PreviewJob", tenant=tenant, schedule=job.spec.schedule, definition=job)
+        caller = api.admission.admit(operation, request, Peer("unix:", Access("me", role, tenant)), 1_000)
+        operation.serve(request, caller, answers.append)
+    assert [each.options_text.rpartition("deadline is ")[2] for each in answers] == deadlines
