@@ -14,7 +14,7 @@ from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, ResultType
 from sidecar.core.jobs.reasons import OVERLAPPED, WaitCause, Waiting, Why, without_advice
 from sidecar.core.jobs.runs.rows import Run, Worker
 from sidecar.core.jobs.specification import Decision, JobSpec, ScheduleKind
@@ -209,6 +209,7 @@ class Explainer:
         if row.count > 1:
             text += f", with {row.count - 1} other consecutive occurrences since {utc(row.first_due_ms)}"
         text += self._describe_end_reason(job, row, reason)
+        text += _explain_missing_result(row, reason)
         text += _quote_error(row, "; the last attempt ended")
         return f"{text}; {_describe_hold(row, reason)}" if row.held else text
 
@@ -406,6 +407,16 @@ def _describe_last_attempt(job: Job, row: Occurrence) -> str:
     if every_attempt_counted and row.attempt <= job.spec.retry.attempts_max:
         return f"attempt {row.attempt} of {job.spec.retry.attempts_max} ended{_quote_error(row)}"
     return f"attempt {row.attempt} ended{_quote_error(row)}; {_describe_attempt_counts(job, row)}"
+
+
+def _explain_missing_result(row: Occurrence, reason: reasons.ParsedReason) -> str:
+    """Return a clause for a success that lost its result to a full store, or else ""."""
+    if row.state is not OccurrenceState.SUCCEEDED:
+        return ""
+    full = "the store of job data was full: return less, or raise limits_job_bytes_max"
+    if row.result_type is ResultType.NOT_KEPT:  # Only an eviction stores this type. It keeps an earlier reason.
+        return f"; its result was evicted because {full}"
+    return f"; {full}" if reason.why is Why.RESULT_NOT_KEPT and reasons.STORE_FULL in reason.detail else ""
 
 
 def _describe_hold(row: Occurrence, reason: reasons.ParsedReason) -> str:

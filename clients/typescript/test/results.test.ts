@@ -71,9 +71,39 @@ for (const kind of ["fake", "real"]) {
     assert.equal(await result("late"), 2);
     await assert.rejects(result("fail"), { name: "OccurrenceFailed", message: /no such customer/ });
     await assert.rejects(result("doubt"), { name: "OccurrenceUnknown", reason: "HELD" });
-    await assert.rejects(result("function"), { name: "ResultNotKept" });
+    await assert.rejects(result("function"), { name: "ResultNotKept", message: /not plain data \(function\)/ });
+  });
+
+  test(`${kind}: a date becomes text, and a missing result is explained`, async (t) => {
+    const at = new Date(0);
+    const values = [at, { big: 2n ** 70n }, { rows: new Map() }, [new Date(Number.NaN)], "x".repeat(900_001)];
+    const web = await webServer(t, "dates", async ({ payload }: { payload: unknown }) =>
+      typeof payload === "number" ? values[payload] : payload,
+    );
+    const result = async (payload: unknown) => web.waitForResult(await web.triggerJob("dates", { payload }));
+    assert.deepEqual(await result({ at }), { at: at.toISOString() });
+    assert.equal(await result(0), at.toISOString());
+    assert.deepEqual(await result(1), values[1]);
+    await assert.rejects(result(2), /its result was not kept \(result\.rows is not plain data \(Map\)/);
+    await assert.rejects(result(3), /result\[0\] is not plain data \(Date\)/);
+    await assert.rejects(result(4), /it has 900001 bytes/);
+    await assert.rejects(result({ rows: new Map() }), /payload\.rows is not plain data/);
   });
 }
+
+test("a parent keeps its slot while it waits", async (t) => {
+  const worker = agent(t);
+  worker.job("family-*", async ({ payload }) => {
+    if (!payload) return "done";
+    const child = await worker.triggerJob("family-child", { key: "a" });
+    return worker.waitForResult(child, { timeout: 200 }).catch(String);
+  });
+  for (const job of ["family-parent", "family-child"]) await worker.applyJob(job, JOB);
+  void worker.run({ handleSignals: false });
+  const error = await worker.waitForResult<string>(await worker.triggerJob("family-parent", { payload: 1 }));
+  assert.match(error, /ResultTimeout.*keeps its slot.*raise slots/);
+  assert.equal(await worker.waitForResult("family-child", { key: "a" }), "done");
+});
 
 test("a wait reports a skip, a cancellation and a forgotten occurrence", async (t) => {
   const web = agent(t);

@@ -131,6 +131,8 @@ class Outcome:
     later: str | None = None
     # True if the program declared that it has had no effect yet.
     nothing_done: bool = False
+    # The reason why the result file of a success is unusable. Usually empty.
+    not_kept: str = ""
 
     @property
     def succeeded(self) -> bool:
@@ -307,9 +309,6 @@ class RunProcess:
 
         if status == 0:
             result, problem = read_bounded(self._result, RESULT_BYTES_MAX)
-            # If the result file is unusable, report the warning as the result. Otherwise the run would seem to have
-            # returned nothing.
-            result = result or problem.encode()
         else:
             found, problem = read_bounded(self._state, CHECKPOINT_BYTES_MAX)
             if found and found != self._details.checkpoint:
@@ -328,6 +327,7 @@ class RunProcess:
             status=status,
             error=error,
             result=result,
+            not_kept="" if status else problem,
             state=checkpoint,
             remark=remark,
             still_running=bool(self.child.stuck),

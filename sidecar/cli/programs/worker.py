@@ -33,6 +33,7 @@ from sidecar.files import times
 
 if TYPE_CHECKING:
     import tenure
+    from tenure._base.job_values.results import EncodedResult
 
 log = logging.getLogger("tenure")
 
@@ -152,16 +153,17 @@ class CommandWorker:
         self._keep = keep_background
         self._stopping = asyncio.Event()
 
-    async def run(self, run: tenure.Run) -> bytes:
+    async def run(self, run: tenure.Run) -> bytes | EncodedResult:
         """Handle one run. Return its result, or raise an error that determines whether it is retried."""
         from tenure.run import state_of
 
         async with RunDeadline(state_of(run)) as deadline:
             return await self._run_command(run, deadline)
 
-    async def _run_command(self, run: tenure.Run, deadline: RunDeadline) -> bytes:
+    async def _run_command(self, run: tenure.Run, deadline: RunDeadline) -> bytes | EncodedResult:
         """Run the command to its end. Return its result, or save its checkpoint and raise the error to report."""
         import tenure
+        from tenure._base.job_values.results import EncodedResult
         from tenure.run import state_of
 
         details = details_of(run)
@@ -185,7 +187,7 @@ class CommandWorker:
             raise tenure.Retry(f"the command was not started: {error}") from error
 
         if ended.succeeded:
-            return ended.result
+            return EncodedResult(not_kept=ended.not_kept) if ended.not_kept else ended.result
         if ended.state is not None and not run.interrupted_by_sidecar:
             # If the checkpoint cannot be saved, the next attempt starts from the previous one.
             with contextlib.suppress(tenure.TenureError, asyncio.CancelledError):

@@ -102,6 +102,7 @@ class WaitCause(StrEnum):
 SWITCHED = (Why.PAUSED, Why.DRAINING, Why.KILLED)
 OVERLAPPED = (Why.OVERLAP, Why.OVERLAP_BUFFER_FULL)
 NO_ACKNOWLEDGEMENT = "no acknowledgement"
+STORE_FULL = "bytes, and there is no room"  # follows the size of a result that was not kept
 _KEYWORDS = {why.value: why for why in Why}
 
 

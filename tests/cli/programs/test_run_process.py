@@ -74,7 +74,7 @@ async def test_result_is_read_from_result_file() -> None:
     large = await ended('head -c 900001 /dev/zero > "$TENURE_RESULT_FILE"')
     assert large.status == 0
     assert "more than 900000 bytes" in large.remark
-    assert large.result == large.remark.encode()
+    assert (large.result, large.not_kept) == (b"", large.remark)
 
 
 @pytest.mark.parametrize(

@@ -111,6 +111,13 @@ def explained(run: Callable[..., Done], name: str) -> dict[str, Any]:
     return found
 
 
+def test_oversized_result_file_is_not_kept(run: Callable[..., Done], address: str) -> None:
+    applied(run, "wordy")
+    with worker(address, "acme/wordy", 'head -c 900001 /dev/zero > "$TENURE_RESULT_FILE"'):
+        ended = triggered(run, "wordy")
+    assert "RESULT_TYPE_NOT_KEPT" in ended.values() and "more than 900000 bytes" in ended["reason"]
+
+
 def test_script_serves_a_job(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     applied(run, "echo")
     script = f'cat > {tmp_path}/in; printf "%s %s" "$TENURE_JOB" "$TENURE_ATTEMPT" > "$TENURE_RESULT_FILE"; echo hello'

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, contextmanager, nullcontext, suppres
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import pydantic
 import pytest
 import tenure
 from tenure import testing
@@ -162,6 +163,55 @@ async def test_each_outcome_has_its_own_error(client: tenure.Client, name: str) 
         await waiting
     with rejected(tenure.ResultNotKept, "FORGOTTEN"):
         await client.wait_for_result(f"{name}@1.1")
+
+
+class Login(pydantic.BaseModel):
+    user_id: uuid.UUID = pydantic.Field(alias="userId")
+    password: pydantic.SecretStr | None = None
+
+
+async def test_models_travel_as_json_and_losses_are_explained(client: tenure.Client, name: str) -> None:
+    login = Login(userId=uuid.UUID(int=1))
+    secret = Login(userId=login.user_id, password=pydantic.SecretStr("hunter2"))
+    lost = {"result.password is a secret": secret, "result.a is not JSON": {"a": object()}, "900001": "x" * 900_001}
+    client.job(name)(lambda run: lost.get(run.payload.decode()) or Login(**run.json()))
+    await client.apply_job(name, payload=login, **JOB)
+    async with working(client):
+        for payload in (None, login):
+            result = await client.wait_for_result(await client.trigger_job(name, payload=payload))
+            assert result == {"userId": str(login.user_id), "password": None}
+        for why in lost:
+            with pytest.raises(tenure.ResultNotKept, match=f"its result was not kept .*{why}") as raised:
+                await client.wait_for_result(await client.trigger_job(name, payload=why))
+            assert raised.value.facts["why"].startswith("result_not_kept: ")
+    with pytest.raises(TypeError, match=r"payload\.password is a secret"):
+        await client.trigger_job(name, payload=secret)
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_waiting_parent_keeps_its_slot(client: tenure.Client, address: str, name: str, is_async: bool) -> None:
+    child = f"{name}-child"
+
+    async def parent(run: tenure.Run) -> object:
+        return await client.wait_for_result(await client.trigger_job(child, key="a"), timeout=0.2)
+
+    def plain_parent(run: tenure.SyncRun) -> object:
+        with tenure.connect_sync(address) as own:
+            return own.wait_for_result(own.trigger_job(child, key="a"), timeout=0.2)
+
+    client.job(name)(parent if is_async else plain_parent)
+    client.job(child)(lambda run: "done")
+    for job in (name, child):
+        await client.apply_job(job, attempts_max=1, **JOB)
+    queued = await client.trigger_job(name)
+    with pytest.raises(tenure.ResultTimeout) as outside:
+        await client.wait_for_result(queued, timeout=0)
+    assert "keeps its slot" not in str(outside.value)
+    async with working(client, slots=1):
+        with pytest.raises(tenure.OccurrenceFailed) as failed:
+            await client.wait_for_result(queued)
+        assert "keeps its slot while it waits. If the job lacks a free one, raise slots" in failed.value.facts["error"]
+        assert await client.wait_for_result(child, key="a") == "done"
 
 
 # ---- leases ----------------------------------------------------------------------------------------------------

@@ -319,6 +319,7 @@ export class Agent implements AsyncDisposable {
    * Waits for an occurrence, given as itself, its `ref`, or a job's name with `key`. Returns what its handler returned.
    *
    * Other outcomes reject with `OccurrenceFailed`, `OccurrenceCancelled`, `Skipped`, `OccurrenceUnknown` or `ResultNotKept`.
+   * A `Date` in a result or a payload arrives as ISO text. A handler keeps its slot while it waits, so raise `slots`.
    */
   waitForResult<T = unknown>(occurrence: listing.Occurrence | string, options?: ResultOptions): Promise<T> {
     return jobs().waitForResult(this.#connection, occurrence, options) as Promise<T>;

@@ -7,7 +7,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../base/clock.js";
-import { encodeValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
+import { encodeJobValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
 import { describe, ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten, withStack } from "../base/descriptions.js";
 import {
   ApprovalRejected,
@@ -85,8 +85,8 @@ export class Report {
   async success(value: unknown): Promise<void> {
     let problem: string;
     try {
-      const result = encodeValue(value, "result");
-      // Bytes need their type stated, or they could be read back as text or JSON. `encodeValue` returns them unchanged.
+      const result = encodeJobValue(value, "result");
+      // Bytes need their type stated, or they could be read back as text or JSON. `encodeJobValue` returns them unchanged.
       const isBytes = result === value && supports(this.attempt.message, "resultTypes");
       const report = { result, resultType: isBytes ? ResultType.BYTES : undefined };
       if (result.length <= VALUE_BYTES_MAX) return await this.#send("completeRun", report, "has succeeded");

@@ -169,7 +169,7 @@ class RunEnds(JobListener):
             freed = 0 if resumable else len(self._runs.occurrence_of(run).checkpoint)
             refusal = self._occurrences.free_bytes_for(run.tenant, len(result) - freed)
             if refusal is not None:
-                not_kept = f"it has {len(result)} bytes, and there is no room"
+                not_kept = f"it has {len(result)} {reasons.STORE_FULL}"
                 result = b""
         if not_kept:
             reason = reasons.write(Why.RESULT_NOT_KEPT, not_kept)

@@ -26,6 +26,7 @@ from tenure._api.jobs.messages import ShortTraceback
 from tenure._api.jobs.options import HandlerOptions
 from tenure._base import errors
 from tenure._base.forwarding import publish_as
+from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.runtime import forks
 from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import for_callback
@@ -168,8 +169,17 @@ def _blocking(
 
     def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
         bound: Callable[P, Coroutine[Any, Any, T]] = getattr(self._client, method.__name__)
+        is_in_run = wiring.is_in_run()
+
+        async def work() -> T:
+            wiring.called_in_run.set(is_in_run)
+            return await bound(*args, **kwargs)
+
         with ShortTraceback(only_rejections=not short_traceback):
-            return self._io_thread.run(lambda: bound(*args, **kwargs))
+            # A job's payload may run the user's serializers, which must not block the I/O thread.
+            if kwargs.get("payload") is not None:
+                kwargs["payload"] = encode_job_value(kwargs["payload"], "payload")
+            return self._io_thread.run(work)
 
     _copy_description(method, call)
     return call

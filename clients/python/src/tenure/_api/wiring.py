@@ -14,6 +14,7 @@ import inspect
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING
@@ -41,6 +42,15 @@ _MODULES = {
     "usage": "tenure._models.metering.usage",
 }
 _RUN_METHODS = {"step": "older_forms", "once": "older_forms", "reserve": "budgets", "spend": "budgets"}
+
+# True in a blocking call from a handler. Such a call runs on the I/O thread, without the handler's context.
+called_in_run = ContextVar("tenure_called_in_run", default=False)
+
+
+def is_in_run() -> bool:
+    """Return whether a job's handler has made the current call. This loads nothing."""
+    find_run = getattr(sys.modules.get("tenure._jobs.views"), "find_run", None)
+    return called_in_run.get() or (find_run is not None and find_run() is not None)
 
 
 def _load(name: str) -> ModuleType:

@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.job_values.results import prepare_result
 from tenure._base.names import normalize_name
 from tenure._base.runtime import forks
 from tenure._base.serialization import yields
@@ -182,7 +183,7 @@ async def _run_async(handler: Callable[[RunView], Awaitable[Any]], run: RunView)
             state.starting = True
             deadlines.check_start(state)
             state.started = True
-            return await handler(run)
+            return prepare_result(await handler(run))
     except asyncio.CancelledError as error:  # Its traceback shows where the handler was waiting.
         if state.started:
             state.calls.blame(error)
@@ -206,7 +207,7 @@ def _run_sync(handler: Handler, run: RunView) -> Any:
         with in_span(run):
             deadlines.check_start(state)
             state.started = True
-            return handler(run)
+            return prepare_result(handler(run))
     except SystemExit as end:  # Scripts often finish with `sys.exit(0)`, so treat that as success.
         if end.code in SUCCESS:
             return None

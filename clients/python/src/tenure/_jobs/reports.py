@@ -38,10 +38,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.job_values.results import encode_result
 from tenure._base.marks import HandedOver, Mark
 from tenure._base.notices import warn_once
 from tenure._base.raised import as_exc_info, first_error
-from tenure._base.serialization import encode_value
 from tenure._base.text import shorten
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.deferrals.deferrals import delay_source
@@ -353,13 +353,11 @@ def _explain_withheld(run: ActiveRun, why: str) -> str:
 
 def _encode_result(value: object) -> tuple[bytes, str]:
     """Return a handler's encoded result, and the problem that keeps it from being stored, or "" if there is none."""
-    try:
-        result = encode_value(value, "result")
-    except TypeError as error:
-        return b"", str(error)
+    encoded = encode_result(value)
+    result = encoded.data
     if len(result) > RESULT_BYTES_MAX:
         return result, f"it has {len(result)} bytes, at most {RESULT_BYTES_MAX} are kept"
-    return result, ""
+    return result, encoded.not_kept
 
 
 def _warn_if_only_replayed(run: ActiveRun) -> None:

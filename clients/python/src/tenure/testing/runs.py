@@ -20,6 +20,7 @@ from tenure._api.jobs.options import job_spec, wall_ms
 from tenure._api.run import Run, SyncRun
 from tenure._base import errors
 from tenure._base.amounts import NOTHING, Cost, Dollars
+from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.raised import result_of
 from tenure._base.runtime.django_connections import share_transactions
 from tenure._base.serialization import encode_value
@@ -57,7 +58,7 @@ class Given(TypedDict, total=False):
     """The keyword arguments of `run`."""
 
     payload: object
-    """The run's payload: bytes, text, or a value that can be serialized as JSON."""
+    """The run's payload: bytes, text, JSON data, or any other payload that ``trigger_job`` accepts."""
     last_checkpoint: object
     """The checkpoint that the run resumes from, as if an earlier attempt had saved it."""
     due: datetime
@@ -118,6 +119,8 @@ class Ended:
     in_doubt: tuple[str, ...] = ()
     # The effect's name and the arguments of each approval request.
     approval_requests: tuple[tuple[str, Any], ...] = ()
+    # The reason why the result was not stored, or "".
+    not_kept: str = ""
 
     def json(self) -> Any:
         """Parse the result as JSON. Return None if there is no result."""
@@ -168,7 +171,7 @@ def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
     if "delivery" in given:
         spec.delivery = job_spec({"delivery": given["delivery"]}).delivery
     if "payload" in given:
-        spec.payload = encode_value(given["payload"], "payload")
+        spec.payload = encode_job_value(given["payload"], "payload")
     return spec
 
 
@@ -380,6 +383,7 @@ class _Case:
             spent=Cost(report.spent.usd_micros, report.spent.tokens),
             in_doubt=tuple(each.name or each.key for each in history.store.effects_in_doubt(run.idempotency_key)),
             approval_requests=tuple(history.requests),
+            not_kept=getattr(report, "not_kept", ""),
         )
 
 

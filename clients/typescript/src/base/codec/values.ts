@@ -1,7 +1,7 @@
 /** Payloads, checkpoints and the results of runs: nothing, bytes, text or JSON. */
 
 import { isUtf8 } from "node:buffer";
-import { isUint8Array } from "node:util/types";
+import { isDate, isUint8Array } from "node:util/types";
 import { ResultType } from "../generated/tenure/v1/job_pb.js";
 import { readJson, writeJson } from "./json.js";
 
@@ -9,11 +9,16 @@ import { readJson, writeJson } from "./json.js";
 export const VALUE_BYTES_MAX = 900_000;
 
 /** Encodes a value as Python does, except that text which would be read back as something else is written as JSON. */
-export function encodeValue(value: unknown, what = "value"): Uint8Array {
+export function encodeValue(value: unknown, what = "value", replace?: (part: unknown) => unknown): Uint8Array {
   if (value === undefined || value === null) return new Uint8Array();
   if (isUint8Array(value)) return value;
   if (typeof value === "string" && decodeValue(Buffer.from(value)) === value) return Buffer.from(value);
-  return Buffer.from(writeJson(value, what, { ascii: true }));
+  return Buffer.from(writeJson(value, what, { ascii: true, replace }));
+}
+
+/** Encodes a job's payload or result, in which a valid `Date` becomes text. A checkpoint must come back unchanged. */
+export function encodeJobValue(value: unknown, what: "payload" | "result"): Uint8Array {
+  return encodeValue(value, what, (part) => (isDate(part) && !Number.isNaN(+part) ? part.toISOString() : part));
 }
 
 /** Returns the result of a run as its handler returned it. */

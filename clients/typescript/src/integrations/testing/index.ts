@@ -9,7 +9,7 @@ import type { Handler } from "../../api/run.js";
 import { durable, election, jobs, metering, serveJobs } from "../../api/wiring.js";
 import { checkOptions } from "../../base/arguments.js";
 import { readJson } from "../../base/codec/json.js";
-import { decodeResult, decodeValue, encodeValue } from "../../base/codec/values.js";
+import { decodeResult, decodeValue, encodeJobValue, encodeValue } from "../../base/codec/values.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument, NotFound } from "../../base/errors.js";
 import { JobSpecSchema, OccurrenceState, ResultType } from "../../base/generated/tenure/v1/job_pb.js";
@@ -119,7 +119,7 @@ function createHistory<Payload>(store: Store, handler: Handler<Payload>, options
     job: options.job ?? known?.name.replace(/\*$/, "test") ?? "test",
     dueWallMs: BigInt(options.due?.getTime() ?? Date.now()),
     zone: options.zone ?? spec.schedule?.zone,
-    payload: options.payload === undefined ? spec.payload : encodeValue(options.payload, "payload"),
+    payload: options.payload === undefined ? spec.payload : encodeJobValue(options.payload, "payload"),
     checkpoint: encodeValue(options.lastCheckpoint, "lastCheckpoint"),
   });
 }
@@ -223,6 +223,7 @@ export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>)
       held: state === "held",
       result: encodeValue(result),
       resultType: chooseResultType(result, notKept),
+      reason: notKept && `result_not_kept: ${notKept}`,
       error,
     }));
   });

@@ -11,6 +11,7 @@ import {
   type Occurrence,
   OccurrenceSchema,
   OccurrenceState,
+  ResultType,
   type TriggerJobOnceRequest,
 } from "../../base/generated/tenure/v1/job_pb.js";
 import type { CallOptions, Connection } from "../../session/connection/types.js";
@@ -27,6 +28,11 @@ function comparable(payload?: Uint8Array): unknown {
   } catch {
     return payload;
   }
+}
+
+function explain({ resultType, reason, error }: Occurrence): string {
+  if (resultType !== ResultType.NOT_KEPT) return error || "it has not ended";
+  return `succeeded: its result was not kept (${reason.replace("result_not_kept: ", "")})`;
 }
 
 /** Returns a connection that answers only the calls of `triggerJob` and `waitForResult`. */
@@ -62,7 +68,7 @@ export function connectTriggers(start: Start): Connection {
     const timer = new AbortController();
     const stop = signal ? AbortSignal.any([signal, timer.signal]) : timer.signal;
     await Promise.race([entry.ended, sleep(Number(waitMs), undefined, { signal: stop })]).finally(() => timer.abort());
-    return { occurrence: entry.occurrence, explanation: entry.occurrence.error || "it has not ended" };
+    return { occurrence: entry.occurrence, explanation: explain(entry.occurrence) };
   }
 
   const unary = async (method: unknown, request: never, options: CallOptions) =>

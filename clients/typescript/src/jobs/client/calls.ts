@@ -1,7 +1,7 @@
 /** Applying, triggering, retrying and deleting jobs. */
 
 import { checkOptions, entries, jobName, text, time, whole } from "../../base/arguments.js";
-import { encodeValue } from "../../base/codec/values.js";
+import { encodeJobValue } from "../../base/codec/values.js";
 import { InvalidArgument, NotFound, Skipped } from "../../base/errors.js";
 import { JobService, type Occurrence as OccurrenceMessage } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, standardError } from "../../base/log.js";
@@ -97,7 +97,7 @@ export async function triggerJob(
   const { payload, key, mustRun, signal } = options;
   const request = {
     name: jobName(name, connection.tenant),
-    payload: payload == null ? undefined : encodeValue(payload),
+    payload: payload == null ? undefined : encodeJobValue(payload, "payload"),
     despitePause: options.despitePause,
     traceparent,
     ...audit(options, "triggered"),

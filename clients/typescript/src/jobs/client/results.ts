@@ -22,6 +22,7 @@ import {
   ResultType,
 } from "../../base/generated/tenure/v1/job_pb.js";
 import type { Connection } from "../../session/connection/types.js";
+import { currentRun } from "../current.js";
 import { type Occurrence, toOccurrence } from "./listing.js";
 
 export interface ResultOptions {
@@ -36,6 +37,8 @@ export interface ResultOptions {
 const POLL_MS = 20_000;
 const RESPONSE_MS = 1_000;
 const PAUSE_MS = 100;
+const KEEPS_SLOT =
+  "This handler keeps its slot while it waits. If the job lacks a free one, raise slots or add replicas";
 const ERRORS: Record<string, typeof TenureError> = {
   failed: OccurrenceFailed,
   cancelled: OccurrenceCancelled,
@@ -81,7 +84,9 @@ export async function waitForResult(
     }
     if (now() >= deadline) {
       const message = `job ${JSON.stringify(request.job)} has no result after ${timeoutMs} ms, and may still get one`;
-      throw new ResultTimeout(`${message}: ${response.explanation}`, { reason: "RESULT_TIMEOUT" });
+      const isQueued = response.occurrence && response.occurrence.state !== OccurrenceState.RUNNING;
+      const advice = isQueued && currentRun.getStore() ? `. ${KEEPS_SLOT}` : "";
+      throw new ResultTimeout(`${message}: ${response.explanation}${advice}`, { reason: "RESULT_TIMEOUT" });
     }
     await sleep(PAUSE_MS);
   }
@@ -96,10 +101,10 @@ function readResult(message: OccurrenceMessage, explanation: string): unknown {
   const { ref, state, reason: why, error, held } = toOccurrence(known);
   const facts = { ref, state, why, error };
   if (message.resultType === ResultType.NOT_KEPT) {
-    throw new ResultNotKept(`occurrence ${ref} has succeeded, but its result was not kept`, {
-      reason: "RESULT_NOT_KEPT",
-      facts,
-    });
+    const text = why.startsWith("result_not_kept")
+      ? `occurrence ${ref}: ${explanation}`
+      : `occurrence ${ref} has succeeded, but its result was not kept (${explanation})`;
+    throw new ResultNotKept(text, { reason: "RESULT_NOT_KEPT", facts });
   }
   if (state !== "succeeded") {
     const reason = held ? "HELD" : state.toUpperCase();

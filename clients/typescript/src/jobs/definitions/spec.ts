@@ -14,7 +14,7 @@ import {
   ScalarType,
 } from "@bufbuild/protobuf";
 import { entries, flag, text, time, unknownOption, whole, wrongValue } from "../../base/arguments.js";
-import { encodeValue } from "../../base/codec/values.js";
+import { encodeJobValue } from "../../base/codec/values.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument } from "../../base/errors.js";
 import { type JobSpec, JobSpecSchema } from "../../base/generated/tenure/v1/job_pb.js";
@@ -81,7 +81,7 @@ const labels: Convert = (value, option) =>
 const selector: Convert = (value, option) =>
   entries(value, option).map(([key, each]) => ({ key, values: texts(each, `${option}.${key}`) }));
 
-const payload: Convert = (value) => Buffer.from(encodeValue(value)).toString("base64");
+const payload: Convert = (value) => Buffer.from(encodeJobValue(value, "payload")).toString("base64");
 
 const OWN_CONVERSIONS: Record<string, Convert> = { schedule, labels, selector, payload };
 

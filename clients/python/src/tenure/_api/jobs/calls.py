@@ -40,8 +40,8 @@ from tenure._api.jobs.options import (
 )
 from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
 from tenure._base import errors
+from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.names import job_name
-from tenure._base.serialization import encode_value
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary
@@ -394,7 +394,12 @@ class JobCalls:
     ) -> OccurrenceInfo:
         """Trigger a job now, and return the new occurrence without waiting for it to finish.
 
-        With a ``payload`` (bytes, text or a JSON-serializable value), the occurrence queues behind running ones.
+        A ``payload`` is bytes, text or a JSON-serializable value. Pydantic models (by alias), dataclasses, enums, times
+        and durations (ISO 8601), UUIDs and decimals (as text) become plain JSON, as they do in a handler's result. A
+        set in a model or dataclass becomes a sorted list. A secret, such as a ``SecretStr``, raises UnsupportedType
+        unless its field is excluded.
+
+        With a payload, the occurrence queues behind running ones.
         Without a payload, the job's overlap policy applies. A skipped occurrence logs a warning, or raises Skipped if
         ``must_run`` is true. ``despite_pause`` allows one attempt even if the job is paused.
 
@@ -405,7 +410,7 @@ class JobCalls:
         The new occurrence has new idempotency keys, so it repeats any effects that a failed occurrence had already
         completed. To avoid that, use `retry_job`.
         """
-        encoded = None if payload is None else encode_value(payload, "payload")
+        encoded = None if payload is None else encode_job_value(payload, "payload")
         tenant = self._connection.options.tenant
         fields: dict[str, Any] = {
             "name": job_name(name, tenant),
@@ -439,7 +444,8 @@ class JobCalls:
 
         Pass the occurrence, its ``ref``, or the name of a job with the ``key`` of a trigger. The wait continues through
         retries, deferrals, approvals and restarts of sidecars. After ``timeout`` seconds (None means no limit), it
-        raises ResultTimeout, which does not affect the occurrence.
+        raises ResultTimeout, which does not affect the occurrence. A handler keeps its slot while it waits, so the
+        awaited job needs another. A model or a dataclass comes back as plain JSON data.
 
         Other outcomes raise OccurrenceFailed, OccurrenceCancelled, Skipped or OccurrenceUnknown. Raises ResultNotKept
         if the result was not stored or has left the history, and NotFound if the key is unknown. While a trigger's key

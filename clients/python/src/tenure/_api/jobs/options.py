@@ -15,7 +15,7 @@ from tenure._api.jobs.zones import describe_unknown_zone, is_known_zone
 from tenure._base import errors
 from tenure._base.amounts import NOTHING, Cost
 from tenure._base.forwarding import publish_as
-from tenure._base.serialization import encode_value
+from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.text import format_value
 from tenure.durations import LONGEST, Seconds, milliseconds
 from tenure.switches import enum_name
@@ -146,7 +146,7 @@ class JobOptions(TypedDict, total=False):
     selector: Mapping[str, Sequence[str]]
     """Restricts the agents that may run the job. Maps "agent", "version", "host" or a label to the allowed values."""
     payload: object
-    """The data that each run receives: bytes, text or a JSON-serializable value."""
+    """The data that each run receives: bytes, text, JSON data, or any other payload that `trigger_job` accepts."""
     estimated_cost_micros: int
     """The cost that a run reserves until earlier runs have reported theirs, in millionths of a dollar."""
     estimated_tokens: int
@@ -263,7 +263,7 @@ def job_spec(options: JobOptions) -> job_pb2.JobSpec:
             spec.canary.CopyFrom(job_pb2.Canary(**options["canary"]))
     if "approval" in options:
         spec.approval.CopyFrom(_approval(options["approval"]))
-    spec.payload = encode_value(options.get("payload"), "payload")
+    spec.payload = encode_job_value(options.get("payload"), "payload")
     return spec
 
 

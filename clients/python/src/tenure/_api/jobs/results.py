@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc.aio
 
+from tenure._api import wiring
 from tenure._api.jobs.options import OccurrenceInfo, occurrence_info
 from tenure._base import errors
 from tenure._base.names import job_name
@@ -24,6 +25,7 @@ POLL_S = 20.0
 RESPONSE_S = 1.0
 PAUSE_S = 0.1
 _UNFINISHED = (job_pb2.OCCURRENCE_STATE_PENDING, job_pb2.OCCURRENCE_STATE_RUNNING, job_pb2.OCCURRENCE_STATE_RETRYING)
+_KEEPS_SLOT = "This handler keeps its slot while it waits. If the job lacks a free one, raise slots or add replicas"
 _ERRORS: dict[str, type[errors.TenureError]] = {
     "failed": errors.OccurrenceFailed,
     "cancelled": errors.OccurrenceCancelled,
@@ -73,6 +75,8 @@ async def wait_for_outcome(
             if response.occurrence.state not in _UNFINISHED:
                 return response
             why = response.explanation
+            if response.occurrence.state != job_pb2.OCCURRENCE_STATE_RUNNING and wiring.is_in_run():
+                why += f". {_KEEPS_SLOT}"
         except errors.TenureError as error:
             # An error without a reason comes from gRPC, for example when a sidecar stops during the call.
             is_temporary = not error.reason or isinstance(error, (errors.Unavailable, errors.Overloaded))
@@ -98,7 +102,9 @@ def read_result(response: job_pb2.GetOccurrenceResponse) -> Any:
     kind = response.occurrence.result_type
     facts = {"ref": found.ref, "state": found.state, "why": found.reason, "error": found.error}
     if kind == job_pb2.RESULT_TYPE_NOT_KEPT:
-        message = f"occurrence {found.ref} has succeeded, but its result was not kept"
+        message = f"occurrence {found.ref} has succeeded, but its result was not kept ({response.explanation})"
+        if found.reason.startswith("result_not_kept"):  # The explanation then says all of that.
+            message = f"occurrence {found.ref}: {response.explanation}"
         raise errors.ResultNotKept(message, reason="RESULT_NOT_KEPT", facts=facts)
     if found.state != "succeeded":
         message = f"occurrence {found.ref}: {response.explanation}"

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from tenure._base.job_values.parts import PRIVATE_CREDENTIAL
 from tenure._durable.codec import object_state
 from tenure._durable.codec.django_models import CustomPrefetch, is_django_model, split_model
-from tenure._durable.codec.encoder import PRIVATE_CREDENTIAL, Encoder, Unsupported, name_object
+from tenure._durable.codec.encoder import Encoder, Unsupported, name_object
 from tenure._durable.codec.loaded_classes import reference_to
 from tenure._durable.codec.orm_objects import RETURN_KEYS, find_orm_obstacle
 from tenure._durable.codec.rows import RowSplitter

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 from contextlib import suppress
 from enum import Enum
 from typing import Any
 
+from tenure._base.job_values.parts import PRIVATE_CREDENTIAL
 from tenure._durable.codec import object_state
 from tenure._durable.codec.credentials import is_credential
 from tenure._durable.codec.error_state import read_parts
@@ -28,9 +28,6 @@ VALUES_MAX = 1_000_000
 # Larger integers are not stored as decimal numbers, because Python may reject such long numbers when it parses them
 # (see its int_max_str_digits setting).
 _INT_BITS_MAX = 2000
-PRIVATE_CREDENTIAL = re.compile(
-    r"_(\w*_)?(client|requestor|api_key|secret|secret_key|password|credentials?|access_token|auth)"
-)
 
 
 class Unsupported(TypeError):

@@ -280,6 +280,8 @@ class FakeJobs(FakeRuns):
         with suppress(TimeoutError):
             await asyncio.wait_for(until(lambda: found.state not in _UNFINISHED), request.wait_ms / 1000)
         explanation = found.error or found.reason or "it has not ended"
+        if found.result_type == job_pb2.RESULT_TYPE_NOT_KEPT:
+            explanation = f"succeeded: its result was not kept ({found.reason.removeprefix('result_not_kept: ')})"
         return job_pb2.GetOccurrenceResponse(occurrence=found, explanation=explanation)
 
     def _trigger(self, tenant: str, request: Any) -> job_pb2.Occurrence:

@@ -127,7 +127,9 @@ def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
 
 def _after_success(last: Attempt) -> Outcome:
     notes = []
-    if last.cause:
+    if not_kept := getattr(last.report, "not_kept", ""):
+        notes.append(f"result_not_kept: {not_kept}")
+    elif last.cause:
         notes.append(f"after_interrupt:{last.cause}")
     if last.not_done:
         notes.append(f"effects_not_done: {last.not_done}")

@@ -1,0 +1,1 @@
+"""The encoding of the payloads and results of jobs."""
