@@ -22,6 +22,7 @@ from sidecar.config.values import (
     parse_list,
     parse_mode,
     parse_optional_path,
+    parse_otlp_endpoint,
     parse_path,
     parse_peers,
     parse_tenants,
@@ -171,7 +172,7 @@ class Settings:
         "file with the keys that sign generic webhooks, and with receivers' credentials: one per line",
     )
     otlp_endpoint: str = _setting(
-        parse_text,
+        parse_otlp_endpoint,
         "",
         "URL for traces, such as http://localhost:4318, or env for the OTEL_ endpoint variables (needs the otel extra)",
     )

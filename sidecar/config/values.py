@@ -84,11 +84,17 @@ def whole_number(value: object) -> int | None:
 
 def one_of(*choices: str) -> Callable[[object], object]:
     def read(value: object) -> object:
-        if value not in choices:
+        word = value.lower() if isinstance(value, str) else value
+        if word not in choices:
             raise ValueError(f"must be one of {', '.join(choices)}")
-        return value
+        return word
 
     return read
+
+
+def parse_otlp_endpoint(value: object) -> str:
+    text = parse_text(value)
+    return OTLP_FROM_ENV if text.lower() == OTLP_FROM_ENV else text
 
 
 def parse_path(value: object) -> Path:

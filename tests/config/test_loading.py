@@ -373,7 +373,7 @@ def test_sockets_must_have_different_paths(tmp_path: Path) -> None:
         ("peers", {"n1": "h:1"}, ("n1=h:1", {"n1": "h:1"}), (["n1=h:1"], {"n1": 1})),
         ("page_url", "https://a/b", ("https://a/b", "https://a/b/"), ("a.example", "https://a/#b", "https://u@a", 1)),
         ("hooks_key", None, ("",), (0, False, [])),
-        ("log_level", "error", ("error",), ("ERROR", 1, [])),
+        ("log_level", "error", ("error", "ERROR"), ("errors", 1, [])),
     ],
 )
 def test_equivalent_value_spellings_are_accepted(tmp_path, name, meant, spellings, refused):
@@ -408,3 +408,20 @@ def test_single_keeps_two_sockets_on_unmarked_data(tmp_path: Path) -> None:
     settings = load({"single": "true", "data_dir": str(tmp_path)}).settings
     sockets = (settings.socket, settings.agent_socket, settings.operator_socket)
     assert sockets == ("", f"{tmp_path}/tenure.sock", f"{tmp_path}/operator.sock")
+
+
+@pytest.mark.parametrize("source", ["file", "environment", "flag"])
+@pytest.mark.parametrize(
+    ("name", "word"),
+    [("log_level", "DEBUG"), ("log_format", "Console"), ("grpc_default_role", "VIEWER"), ("otlp_endpoint", "ENV")],
+)
+def test_fixed_words_may_have_any_case(
+    name: str, word: str, source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "tenure.toml"
+    file.write_text(f'{name} = "{word}"' if source == "file" else "")
+    monkeypatch.setenv("TENURE_CONFIG", str(file))
+    if source == "environment":
+        monkeypatch.setenv(f"TENURE_{name.upper()}", word)
+    loaded = load(flags(tmp_path, **({name: word} if source == "flag" else {})))
+    assert getattr(loaded.settings, name) == word.lower()

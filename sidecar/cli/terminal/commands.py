@@ -194,7 +194,11 @@ class Command(click.Command):
         self.only_json = "json" in signature.parameters and "output" not in signature.parameters
         if self.only_json:
             self.params.append(
-                click.Option(["output", "-o", "--output"], type=click.Choice(["json"]), help="Same as --json.")
+                click.Option(
+                    ["output", "-o", "--output"],
+                    type=click.Choice(["json"], case_sensitive=False),
+                    help="Same as --json.",
+                )
             )
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
