@@ -67,6 +67,7 @@ _REWORDINGS = {
     rf"{_AT} (on \w+day(?:,? (?:and |through )?\w+day)*)": r"Weekly \2 at \1",
     rf"{_AT} (on the [\w ,]+) of (?:every |the )?month": r"Monthly \2 at \1",
 }
+_ORDINALS = {"1th": "1st", "2th": "2nd", "3th": "3rd"}
 NAMES = "five fields: minute hour day-of-month month day-of-week"
 
 
@@ -207,6 +208,8 @@ class Pattern:
     def words(self) -> str:
         """The expression in English: cronsim's explanation, with shorter wording for even steps and usual schedules."""
         words = CronSim(" ".join(self.fields), ANY_DAY).explain()
+        # cronsim ends every ordinal number in "th".
+        words = re.sub(r"(?<!1)[123]th\b", lambda found: _ORDINALS[found[0]], words)
         # The patterns match cronsim's wording for a step in field 0 (minute) and field 1 (hour).
         for index, start in enumerate((r"^Every \w+ minute( of every hour)?", r"^At minute 0 past every \w+ hour")):
             step = self.fields[index].removeprefix("*/")
