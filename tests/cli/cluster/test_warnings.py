@@ -311,8 +311,12 @@ async def clock_was_ahead(site, how):
     if how == "waited":
         site.move_clock(DAY_MS)
     else:
-        await do("job delete tick --reason clock")
-        await apply(site.stubs, definition("tick", schedule=YEARLY))
+        site.patch.chdir(site.folder)
+        (commands,) = re.findall("`tenure (job export .*?)`", await do("status"))
+        for each in commands.split(" && tenure "):
+            command, _, file = each.partition(" > ")
+            (site.folder / (file or "output")).write_text(await do(command))
+        assert "tick" in await do("job ls")
 
 
 @case("in shadow mode for 31 days", "changed", "deleted")
