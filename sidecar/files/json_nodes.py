@@ -10,7 +10,18 @@ import json
 import re
 from typing import NoReturn
 
-from sidecar.files.yaml_nodes import DEPTH_MAX, NODE_WEIGHT, NODES_MAX, Entry, Items, Mapping, Node, Text, YamlError
+from sidecar.files.yaml_nodes import (
+    DEPTH_MAX,
+    NODE_WEIGHT,
+    NODES_MAX,
+    DuplicateKey,
+    Entry,
+    Items,
+    Mapping,
+    Node,
+    Text,
+    YamlError,
+)
 
 QUOTED_MAX = 20
 _SPACE = re.compile(r"[ \t\r\n]*")
@@ -100,7 +111,7 @@ class _Parser:
         entry = Entry(key.line, self.value(depth))
         first = parent.entries.setdefault(key.text, entry)
         if first is not entry:
-            self.problems.append(YamlError(key.line, f"key {key.text!r} appears twice, first on line {first.line}"))
+            self.problems.append(DuplicateKey(key, first))
 
     def _string(self) -> Text:
         try:

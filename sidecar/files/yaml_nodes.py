@@ -36,6 +36,15 @@ class YamlError(ValueError):
         self.line = line
 
 
+class DuplicateKey(YamlError):
+    """A repeated key. Parsing continues, and the mapping keeps its first value."""
+
+    def __init__(self, key: Text, first: Entry) -> None:
+        super().__init__(key.line, f"key {key.text!r} appears twice, first on line {first.line}")
+        self.key = key.text
+        self.kept = first.value
+
+
 @dataclass(slots=True)
 class Node:
     line: int
@@ -218,7 +227,7 @@ class _Composer:
         # A key may override one that was merged in with ``<<``. Any other repeat is an error.
         before = parent.entries.get(key.text)
         if before is not None and not before.merged:
-            self.problems.append(YamlError(key.line, f"key {key.text!r} appears twice, first on line {before.line}"))
+            self.problems.append(DuplicateKey(key, before))
             return
         # Remove a merged entry first, so that the entries stay in file order.
         parent.entries.pop(key.text, None)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from sidecar.files import formats, job_yaml, times, yaml_nodes
 from sidecar.files.errors import FileError
 from sidecar.files.yaml_nodes import YamlError
+from sidecar.migrate import duplicate_keys
 from sidecar.migrate.imported import Imported, Report, valid_name
 from sidecar.migrate.worker_line import build_container_command, expand_references
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 TIMEOUT_MS = times.DAY_MS
 UNLIKE_KUBERNETES = (
     "a run is a process that a worker starts, not a pod: the worker must provide the image's files, user and limits",
+    "the exit statuses 64, 65, 78, 126 and 127 are not retried, and 79 defers the run",
 )
 # The defaults of Kubernetes.
 BACKOFF_LIMIT = 6
@@ -64,10 +66,13 @@ def read(
 ) -> list[Imported]:
     """Convert the CronJobs in a file to jobs. Raise FileError if the file cannot be parsed."""
     nodes, errors = formats.documents(content, file)
-    if errors:
-        details = "\n  ".join(f"{file}:{error.line}: {error}" for error in errors)
+    unused = duplicate_keys.find_unused(nodes, errors)
+    if fatal := [error for error in errors if error not in unused]:
+        details = "\n  ".join(f"{file}:{error.line}: {error}" for error in fatal)
         todo = HELM if b"{{" in content else ""  # probably a Helm template that was not rendered
         raise FileError(f"it cannot be read\n  {details}", reason="IMPORT", todo=todo)
+    for error in errors:
+        report.note(f"{file}:{error.line}", f"{error}; the import does not use it")
 
     found = []
     for node in nodes:
