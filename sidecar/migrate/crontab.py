@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
@@ -13,14 +14,14 @@ from sidecar.files.errors import FileError
 from sidecar.migrate import accounts
 from sidecar.migrate.imported import Imported, Report, valid_name
 from sidecar.migrate.worker_line import build_cron_command
-from sidecar.text import decoding
+from sidecar.text import decoding, display
 
 if TYPE_CHECKING:
     from tenure.v1 import job_pb2
 
 # The field separators. Cron treats only these two characters as whitespace, in any combination.
 BLANKS = " \t"
-_SETTING = re.compile(r"""([A-Za-z_]\w*|"[^"]*"|'[^']*')[ \t]*=[ \t]*(.*)""", re.DOTALL)
+_SETTING = re.compile(r"""([A-Za-z_][\w.-]*|"\w[^"=]*"|'\w[^'=]*')[ \t]*=[ \t]*(.*)""", re.DOTALL)
 _ENTRY = re.compile(r"(@[^ \t]+|(?:[^ \t]+[ \t]+){4}[^ \t]+)[ \t]+(.*)", re.DOTALL)
 _USER = re.compile(r"[A-Za-z0-9_][\w.@:+\\-]*\$?")
 # A word that looks like a time field and cannot be a program: '*', '*/5', '?', '7', '1-5', 'mon-fri', '5L'.
@@ -30,6 +31,11 @@ _TIME = re.compile(rf"(?:[*?]|\d+|{_DAY}(?=[-,]|\Z))(?:[-,/#]?(?:\d+|\*|{_DAY}))
 _BSD_FLAGS = re.compile(r"(-[nqs]+)[ \t]+(.*)", re.DOTALL)
 # An anacrontab line: days or a period, a delay in minutes, the job name and the command.
 _ANACRON = re.compile(r"(?:\d+|@\w+)[ \t]+\d+[ \t]+(?!(?:L|LW)[ \t])[A-Za-z][\w.-]*[ \t]+\S.*", re.DOTALL)
+# A command, up to the first '%' that no backslash escapes.
+_COMMAND = re.compile(r"(?:[^\\%]++|\\.?)*+", re.DOTALL)
+_PERCENT = re.compile(r"(?<!\\)%")
+# The forms of a time field that Tenure has and Debian's cron lacks: '5#2', 'L', 'LW', '5L' and '5/10'.
+_EXTENSION = re.compile(r"#|(?<![a-z])L|(?<![^ ,])\w+/", re.IGNORECASE)
 # Commands that only wrap or prepare another command, and so make a poor job name.
 WRAPPERS = {
     "cd", "test", "[", "[[", "sh", "bash", "dash", "zsh", "nice", "ionice", "env", "exec", "sudo", "timeout", "flock",
@@ -46,13 +52,20 @@ TAKES_VALUE = {
 }  # fmt: skip
 TIMEOUT_MS = times.DAY_MS
 STARTING_DEADLINE_MS = 3_600_000  # the default starting deadline of a job
-# Variables that only cron itself reads. The command does not need them.
-CRON_OWN = {"CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"}
+MAIL_HEADERS = {"CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"}
+# Variables that configure cron itself. The command gets them too, but the payload omits them.
+CRON_OWN = {"CRON_TZ", "RANDOM_DELAY", "MAILTO", "MAILFROM", *MAIL_HEADERS}
 UNLIKE_CRON = (
     "cron starts a command while the last one is still running; these jobs skip that occurrence (overlap_policy: skip)",
     "cron has no time limit; these jobs are stopped after a day (timeout: 1d)",
     "cron runs a command on each machine that has the line; these jobs run on one worker each time",
     "cron emails a command's output; a worker prints it to its own output",
+    "a command gets its worker's user, umask, limits and environment, including PATH unless the crontab sets it; "
+    "HOME must exist",
+    "cron ignores the exit status; here any but 0 fails the run, or holds it for review (79), without a retry",
+    "cron skips what is due while it is down; these jobs wait up to an hour for a worker (starting_deadline)",
+    "a command outlives cron, but is killed and held for review if its worker stops (--stop-wait) or loses the cluster",
+    "background work is not part of the run, and ends if systemd or a container stops all of the worker's processes",
 )
 
 
@@ -60,7 +73,7 @@ UNLIKE_CRON = (
 class CrontabSettings:
     """The settings made by the crontab lines above the current entry."""
 
-    zone: str
+    zone: str  # unless CRON_TZ names another
     jitter_ms: int = 0
     environment: dict[str, str] = field(default_factory=dict)
 
@@ -99,15 +112,30 @@ def read(
         definition = job_pb2.JobDefinition(tenant=tenant)
         definition.spec.owner = owner
         definition.spec.runbook_url = runbook_url
-        job = Imported(definition, place)
-        if import_entry(job, stripped, settings, report, user_field=user_field):
+        job = Imported(definition, place, keeps_background=True)
+        _, stdin = split_input(stripped)
+        # Trailing blanks are part of a command's input.
+        entry = stripped if stdin is None else line.lstrip(BLANKS).removesuffix("\r")
+        if import_entry(job, entry, settings, report, user_field=user_field):
             found.append(job)
 
     if any(not each.definition.spec.schedule.zone for each in found):
         report.note(file, "cron used its machine's time zone; without --zone the jobs use UTC")
     if found:
+        _report_worker_needs(found, settings, file, report)
         report.differ(*UNLIKE_CRON)
     return found
+
+
+def _report_worker_needs(found: list[Imported], settings: CrontabSettings, file: str, report: Report) -> None:
+    """Name each user and each variable once, however many lines it applies to."""
+    users = Counter(each.definition.spec.labels.get("cron-user", "") for each in found)
+    for user in filter(None, users):
+        known = "" if accounts.is_user(user) else ", which this machine does not know"
+        lines = display.pluralize(users[user], "line")
+        report.note(file, f"{lines} ran as {user}{known} (label cron-user): run each worker as that user")
+    if names := ", ".join(sorted(settings.environment.keys() - CRON_OWN - {"SHELL", "HOME", "PATH", "LOGNAME"})):
+        report.note(file, f"the worker commands set {names}. 'ps' shows that, so move secrets to their environment")
 
 
 def trim_line(line: str) -> str:
@@ -129,29 +157,23 @@ def unquote(value: str) -> str:
 
 
 def apply_setting(settings: CrontabSettings, name: str, value: str, place: str, report: Report) -> None:
-    """Apply a NAME=value line to the entries below it. Names that cron does not use go to the environment."""
+    """Apply a NAME=value line to the entries below it. As in cron, nothing in the value is expanded."""
+    settings.environment[name] = value
     if name == "CRON_TZ":
-        settings.zone = value
         report.note(place, f"CRON_TZ={value} is applied. Debian's cron ignores it and uses its machine's time zone")
     elif name == "RANDOM_DELAY":
         if value.isascii() and value.isdigit() and len(value) < 6:
             settings.jitter_ms = int(value) * 60_000
             report.note(
-                place, f"RANDOM_DELAY={value}: jitter of {value} minutes, which is the same for each occurrence"
+                place, f"RANDOM_DELAY={value}: jitter of {value} minutes, the same each time. Debian's cron ignores it"
             )
         else:
             report.lose(place, f"RANDOM_DELAY={value}, which is not a number of minutes")
     elif name in ("MAILTO", "MAILFROM"):
         if value:
             report.lose(place, f"{name}={value}: no email is sent. Alert on failed runs, or let the command send it")
-    elif name in CRON_OWN:
+    elif name in MAIL_HEADERS:
         report.lose(place, f"{name}, which configures email")
-    else:
-        settings.environment[name] = value
-        where = "the printed worker command uses it; also " if name in ("SHELL", "HOME") else ""
-        report.note(
-            place, f"{name}={value}: {where}set it in the environment of the worker; it is in the payload's env"
-        )
 
 
 def import_entry(
@@ -184,6 +206,8 @@ def import_entry(
     if "~" in when:
         report.lose(place, f"{when!r}: random times ('~'); choose one, and set jitter to spread the runs")
         return False
+    # Every release must derive the same name, or a second import would duplicate the job.
+    name = derive_name(trim_line(_PERCENT.split(command)[0].replace("\\%", "%")))
     command, stdin = split_input(command)
     if not command:
         report.lose(place, f"{line!r} has no command")
@@ -192,14 +216,23 @@ def import_entry(
         report.note(place, "input after '%': the printed worker gives it to the command; it is in the payload's stdin")
 
     spec.schedule.cron = re.sub(r"[ \t]+", " ", when)
-    spec.schedule.zone = settings.zone
+    _report_dialects(spec.schedule.cron, command, place, report)
+    spec.schedule.zone = settings.environment.get("CRON_TZ") or settings.zone
     spec.jitter_ms = settings.jitter_ms
     set_cron_policies(spec)
     fill_payload(spec, command, stdin, settings)
-    job.definition.name = valid_name(derive_name(command))
+    job.definition.name = valid_name(name)
     job.comments.append(f"{place}: {line}")
     job.command = build_cron_command(command, stdin, settings.environment)
     return True
+
+
+def _report_dialects(schedule: str, command: str, place: str, report: Report) -> None:
+    """Report the parts of a line whose meaning depends on which cron has read it."""
+    if _EXTENSION.search(schedule):
+        report.note(place, f"Debian's cron rejects or misreads {schedule!r}: check its times with 'tenure job preview'")
+    if "\\\\" in command:
+        report.note(place, r"'\\' is kept, as in cronie. Debian's cron made it '\': if you used that, edit the command")
 
 
 def _import_command_prefix(job: Imported, command: str, report: Report, *, user_field: bool | None) -> str | None:
@@ -214,8 +247,6 @@ def _import_command_prefix(job: Imported, command: str, report: Report, *, user_
             )
             return None
         job.definition.spec.labels["cron-user"] = user
-        known = "" if accounts.is_user(user) else ", which this machine does not know"
-        report.note(place, f"it ran as {user}{known}: run its worker as that user")
     elif user_field is None:
         _reject_possible_user(command, place)
     flags = _BSD_FLAGS.fullmatch(command)
@@ -285,8 +316,8 @@ def fill_payload(spec: job_pb2.JobSpec, command: str, text: str | None, settings
     from sidecar.files.job_files import compact_json
 
     payload: dict[str, object] = {"command": command}
-    if settings.environment:
-        payload["env"] = settings.environment
+    if variables := {name: value for name, value in settings.environment.items() if name not in CRON_OWN}:
+        payload["env"] = variables
     if text is not None:
         payload["stdin"] = text
     spec.payload = compact_json(payload)
@@ -297,11 +328,13 @@ def split_input(command: str) -> tuple[str, str | None]:
 
     The input starts after the first % that is not escaped with a backslash. Each further unescaped % is a newline.
     """
-    parts = re.split(r"(?<!\\)%", command)
-    program, *input_lines = (part.replace("\\%", "%") for part in parts)
-    if not input_lines:
-        return trim_line(program), None
-    return trim_line(program), "\n".join(input_lines) + "\n"
+    found = _COMMAND.match(command)
+    assert found is not None
+    program = trim_line(found[0].replace("\\%", "%"))
+    if found.end() == len(command):
+        return program, None
+    text = _PERCENT.sub("\n", command[found.end() + 1 :]).replace("\\%", "%")
+    return program, text.removesuffix("\n") + "\n" if text else ""
 
 
 def derive_name(command: str) -> str:

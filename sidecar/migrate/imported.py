@@ -29,6 +29,8 @@ class Imported:
     comments: list[str] = field(default_factory=list)
     # The shell command that the job's worker should run.
     command: str = ""
+    # Whether processes may outlive the command, as they do under cron but not in a container.
+    keeps_background: bool = False
     # The job's YAML, which is set during validation.
     text: str = ""
 
@@ -126,7 +128,8 @@ def format_worker_hint(job: Imported) -> str:
 
     The command must be safe to paste, so it is either shown in full or replaced by a placeholder.
     """
-    start = f"its worker: tenure worker --job {job.definition.tenant}/{job.definition.name} -- "
+    flag = " --keep-background" if job.keeps_background else ""
+    start = f"its worker: tenure worker --job {job.definition.tenant}/{job.definition.name}{flag} -- "
     if all(c.isprintable() or c in "\t\xa0" for c in job.command):
         return start + job.command
     return f"{start}COMMAND   # the command has control characters, so it is only in the payload"

@@ -13,20 +13,25 @@ _REFERENCE = re.compile(r"\$\$|\$\(([A-Za-z_][\w.-]*)\)")
 
 
 def build_cron_command(command: str, text: str | None, environment: Mapping[str, str]) -> str:
-    """Return a shell command that runs ``command`` as cron would: with the crontab's SHELL, in HOME.
+    """Return a shell command that runs ``command`` as cron would: with the crontab's variables and SHELL, in HOME.
 
     The command's standard input contains only ``text``, which is the part of the crontab line after a '%'. Without this
     redirection, the command would read the worker's payload, and a command such as 'mail' would send it on.
     """
     shell = environment.get("SHELL") or "/bin/sh"
-    go_home = f"cd {shlex.quote(environment['HOME'])}" if environment.get("HOME") else "cd"
-    if text is not None:
-        lines = " ".join(map(shlex.quote, text.removesuffix("\n").split("\n")))
-        return _in_shell("/bin/sh", f"{go_home}; printf '%s\\n' {lines} | {_in_shell(shell, command)}")
-    if PurePosixPath(shell).name in POSIX_SHELLS:
-        return _in_shell(shell, f"{go_home}; exec </dev/null; {command}")
-    # Other shells may not understand the redirection, so /bin/sh does it.
-    return _in_shell("/bin/sh", f"{go_home}; exec {_in_shell(shell, command)} </dev/null")
+    # Cron always sets SHELL, which programs such as 'flock -c' use. It does not let a crontab set LOGNAME.
+    variables = {**environment, "SHELL": shell}
+    env = shlex.join(["env", *(f"{name}={value}" for name, value in variables.items() if name != "LOGNAME")])
+    if text:
+        lines = shlex.join(text.removesuffix("\n").split("\n"))
+        outer, script = "/bin/sh", f"printf '%s\\n' {lines} | {_in_shell(shell, command)}"
+    elif PurePosixPath(shell).name in POSIX_SHELLS:
+        outer, script = shell, f"exec </dev/null; {command}"
+    else:
+        # Other shells may not understand the redirection, so /bin/sh does it.
+        outer, script = "/bin/sh", f"exec {_in_shell(shell, command)} </dev/null"
+    # Like cronie, run nothing if HOME is missing. Relative paths would otherwise reach the worker's files.
+    return f"{env} {_in_shell(outer, f'cd || exit; {script}')}"
 
 
 def _in_shell(shell: str, script: str) -> str:

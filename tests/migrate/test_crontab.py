@@ -52,7 +52,7 @@ def test_home_variable_sets_working_directory(tmp_path: Path) -> None:
 @pytest.mark.parametrize("shell", ["/bin/bash", "'/bin/bash'"])
 def test_shell_variable_selects_the_shell(shell: str, tmp_path: Path) -> None:
     (job,), _ = imported(f"SHELL={shell}\n0 5 * * * [[ -d . ]] && cat < <(echo by bash)\n")
-    assert job.command.startswith("/bin/bash -c ")
+    assert job.command.startswith("env SHELL=/bin/bash /bin/bash -c ")
     assert run(job, tmp_path).stdout == "by bash\n"
 
 
@@ -177,3 +177,44 @@ def test_non_utf8_crontab_is_rejected_with_line_number() -> None:
     with pytest.raises(decoding.EncodingError, match="not UTF-8; save it as UTF-8") as caught:
         decoding.decode("a\nb\nbäckup\n".encode("cp1252"))
     assert caught.value.line == 3
+
+
+# The expected outputs were observed under Debian's cron 3.0pl1-162.
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("settings", "command", "output"),
+    [
+        ("", "cat%a%b%", "a\nb\n"),
+        ("", "cat%", ""),
+        ("", r"cat%a\\b\%c\\%d\e  ", "a\\\\b%c\\%d\\e  \n"),
+        ("", r"cat; echo x\\%y", "y\nx\\\n"),
+        ("", "printenv SHELL", "/bin/sh\n"),
+        ("A=$HOME/x:~/y\nC=v # c  \nD=''", "printenv A C D", "$HOME/x:~/y\nv # c\n\n"),
+        ("HOME=/\nCRON_TZ=UTC\nMAILTO=''", "printenv HOME CRON_TZ MAILTO", "/\nUTC\n\n"),
+        ("LOGNAME=zed\nUSER=zed", "env | grep =zed", "USER=zed\n"),
+    ],
+)
+def test_command_sees_what_cron_gave_it(settings: str, command: str, output: str, tmp_path: Path) -> None:
+    (job,), _ = imported(f"{settings}\n@daily {command}\nA=later\n")
+    assert run(job, tmp_path).stdout == output
+
+
+@pytest.mark.process
+def test_nothing_runs_without_its_home(tmp_path: Path) -> None:
+    (job,), _ = imported("@daily echo ran\n")
+    done = run(job, tmp_path / "missing")
+    assert done.returncode and not done.stdout
+
+
+@pytest.mark.parametrize(
+    ("line", "remarks"),
+    [
+        ("5/10 * * * * x", 1), ("0 0 L * * x", 1), ("0 0 * * 5#2 x", 1), ("0 0 * * 5L x", 1), (r"@daily x a\\b", 1),
+        ("*/5 1-23/2 * jul mon-fri/2 x", 0), (r"@annually date +\%F", 0), ("PATH=/bin\n@daily x &", 0),
+        ("A=1\nB=2\n@daily x\n@daily y", 1),
+    ],
+)  # fmt: skip
+def test_only_a_difference_gets_a_remark(line: str, remarks: int) -> None:
+    found, lines = imported(line)
+    assert found
+    assert len(lines) == remarks, lines

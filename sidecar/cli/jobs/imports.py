@@ -148,11 +148,9 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
 
 
 def _print_summary(report: Report, job_count: int, out: Path | None) -> None:
-    lost = (
-        f"{display.pluralize(report.lost, 'thing')} not carried over" if report.lost else "everything is carried over"
-    )
+    lost = f"; {display.pluralize(report.lost, 'thing')} not carried over" if report.lost else ""
     remarks = f", {display.pluralize(len(report.lines), 'remark')} above" if report.lines else ""
-    print(f"{display.pluralize(job_count, 'job')}; {lost}{remarks}", file=sys.stderr)
+    print(f"{display.pluralize(job_count, 'job')}{lost}{remarks}", file=sys.stderr)
     print("what is different from now on:", file=sys.stderr)
     for difference in report.differences:
         print(f"  * {difference}", file=sys.stderr)

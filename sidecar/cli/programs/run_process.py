@@ -178,9 +178,7 @@ class StderrForwarder:
         except BlockingIOError:
             return False
         if not data:  # end of file
-            self._loop.remove_reader(self._source)
-            os.close(self._source)
-            self._source = _CLOSED
+            self._close()
             return False
         self._onward.write(data)
         self.kept += data
@@ -192,6 +190,25 @@ class StderrForwarder:
         for _ in range(PIPE_READS_MAX):
             if not self._read():
                 return
+
+    def detach(self) -> None:
+        """Let `cat` forward the rest, so that background processes get no SIGPIPE when the worker exits."""
+        if self._source == _CLOSED:
+            return
+        streams = [(os.POSIX_SPAWN_DUP2, self._source, 0), (os.POSIX_SPAWN_DUP2, self._onward.fileno(), 1)]
+        os.set_blocking(self._source, True)
+        try:
+            # Its own group keeps Ctrl-C away from it. The kernel reaps it (GuardedChild.adopt_orphans).
+            os.posix_spawnp("cat", ["cat"], {}, file_actions=streams, setpgroup=0)
+        except OSError:
+            os.set_blocking(self._source, False)  # The worker forwards the output for as long as it runs.
+        else:
+            self._close()
+
+    def _close(self) -> None:
+        self._loop.remove_reader(self._source)
+        os.close(self._source)
+        self._source = _CLOSED
 
 
 class RunProcess:
@@ -264,6 +281,8 @@ class RunProcess:
             await self.child.__aexit__(*error)
         finally:
             self._stderr.read_all()
+            if self._keep:
+                self._stderr.detach()
             self._directory.cleanup()
 
     async def wait(self, time_left: Callable[[], float] = lambda: math.inf) -> Outcome:

@@ -46,7 +46,8 @@ def test_crontab_line_keeps_its_cron_meaning() -> None:
     assert spec.misfire_policy == job_pb2.MISFIRE_POLICY_SKIP
     assert spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE
     assert lines == []
-    worker = "tenure worker --job acme/backup -- /bin/sh -c 'cd; exec </dev/null; /usr/local/bin/backup.sh --all'"
+    script = "cd || exit; exec </dev/null; /usr/local/bin/backup.sh --all"
+    worker = f"tenure worker --job acme/backup --keep-background -- env SHELL=/bin/sh /bin/sh -c '{script}'"
     assert worker in file_of([job])
 
 
@@ -57,7 +58,8 @@ def test_crontab_variables_apply_to_later_lines() -> None:
     assert [each.definition.spec.schedule.zone for each in (first, second)] == ["Europe/Berlin", "Asia/Tokyo"]
     assert first.definition.spec.jitter_ms == 5_400_000
     assert b'"env":{"PATH":"/bin:/opt"}' in first.definition.spec.payload
-    for said in ("RANDOM_DELAY=90: jitter", "PATH=/bin:/opt: set it", "NOT carried over: MAILTO=me@example.org"):
+    assert " PATH=/bin:/opt " in first.command
+    for said in ("RANDOM_DELAY=90: jitter", "NOT carried over: MAILTO=me@example.org"):
         assert any(said in line for line in lines), lines
 
 
