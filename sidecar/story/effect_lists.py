@@ -39,6 +39,11 @@ _NOTICES: dict[int, tuple[str, str]] = {
         "If its attempt was interrupted, check the rows of this and the later effects. Begin and commit the "
         "transaction inside one effect.",
     ),
+    job_pb2.CALL_NOTICE_LEFTOVER_PROCESS: (
+        "A command exited and left processes behind, which had to be killed",
+        "Their work may be unfinished. Make the command wait for them (in a shell: wait). To leave them running, give "
+        "`tenure worker` the flag --keep-background.",
+    ),
 }
 # What a notice is about, if not an effect.
 _NOUNS: dict[int, str] = {

@@ -15,6 +15,12 @@ from sidecar.story.statuses import describe_status
 from sidecar.text import sentences
 from sidecar.text.brief_errors import error_with_remedy
 
+# An older CLI fails on a value that it does not know.
+_RELEASED_NOTICES = {
+    job_pb2.CALL_NOTICE_IN_TRANSACTION: job_pb2.CALL_NOTICE_STATE_NOT_RESTORED,
+    job_pb2.CALL_NOTICE_LEFTOVER_PROCESS: job_pb2.CALL_NOTICE_UNSPECIFIED,
+}
+
 
 def build_story(
     occurrence: Occurrence,
@@ -50,9 +56,7 @@ def build_story(
     for attempt, call in reported:
         if attempt in by_number:
             by_number[attempt].calls.append(call)
-            # An older CLI fails on a value that it does not know.
-            if call.notice == job_pb2.CALL_NOTICE_IN_TRANSACTION:
-                by_number[attempt].calls[-1].notice = job_pb2.CALL_NOTICE_STATE_NOT_RESTORED
+            by_number[attempt].calls[-1].notice = _RELEASED_NOTICES.get(call.notice, call.notice)
     attempts = list(by_number.values())
     if attempts and occurrence.error and not attempts[-1].open:
         attempts[-1].detail = sentences.without_command(occurrence.error)

@@ -69,6 +69,16 @@ describe("run.command", { concurrency: true }, () => {
     assert.ifError(thrown);
   });
 
+  test("reports only the processes that it had to kill", async (t) => {
+    const { reaches } = await start(t, "leftovers", async (run: Run) => {
+      await run.command(["bash", "-c", "exec > >(cat >/dev/null); echo fine"]);
+      await run.command(["sh", "-c", "sleep 600 &"]);
+    });
+    await reaches("succeeded");
+    const text = await sidecar.cli("explain", "leftovers");
+    assert.deepEqual(text.match(/leftover process.*/g), ["leftover process (sleep 600)"]);
+  });
+
   test("is gone when a kill returns, and other children stay", async (t) => {
     const { cwd, grandchild } = workplace();
     const errors: unknown[] = [];

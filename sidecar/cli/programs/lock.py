@@ -61,7 +61,8 @@ A kill of the lease, its tenant or the fleet ends a running command at once. \
 To campaign again after a lost lease, run this under a supervisor that restarts it.
 
 The lease is held until the command and all its descendants have exited, in any session or process group. \
-Processes that outlive the command get SIGTERM, and SIGKILL 3 s later. --keep-background leaves them running.
+Processes that outlive the command by half a second get SIGTERM, and SIGKILL 3 s later. \
+--keep-background leaves them running.
 
 Signals are forwarded to the command. If it is still running --stop-wait after SIGTERM or SIGINT, it gets SIGKILL. \
 Ctrl-C at a terminal reaches the command directly.

@@ -72,7 +72,8 @@ The command can append its cost to the file TENURE_COST_FILE, in lines such as "
 or the job's cap is exhausted, the command gets SIGTERM, and SIGKILL 2 s later.
 
 A run ends when the command and all its descendants have exited, in any session or process group. Processes that \
-outlive the command get SIGTERM, and SIGKILL 3 s later. --keep-background leaves them running.
+outlive the command by half a second get SIGTERM, and SIGKILL 3 s later. 'tenure explain' lists them. \
+--keep-background leaves them running.
 
 An interrupted run (kill, timeout, operator) gets SIGTERM, and SIGKILL before the job's grace period ends. \
 On SIGTERM, SIGHUP or Ctrl-C, the worker takes no new runs. Active runs have --stop-wait to finish, then get \
@@ -174,6 +175,7 @@ class CommandWorker:
             async with command as process:
                 async with CostFollower(run, process) as costs:
                     ended, cancelled = await self._until_ended(run, process, deadline)
+                state_of(run).calls.show_leftovers(process.child.left)
                 self._print_outcome(details, ended, process.costs.problem)
                 if cancelled and ended.still_running and run.interrupted_by_sidecar and not ended.succeeded:
                     # Do not report the run as stopped while its processes are still running.

@@ -7,6 +7,7 @@ import contextlib
 import inspect
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -513,3 +514,45 @@ def test_a_timeout_without_a_grace_period_counts_as_a_timeout(run: Callable[...,
     with worker(address, "acme/abrupt", "sleep 600"):
         ended = triggered(run, "abrupt")
     assert ended["reason"].startswith("timeout"), ended
+
+
+@pytest.mark.parametrize("status", [0, 64])
+def test_explain_lists_killed_leftovers(run: Callable[..., Done], address: str, status: int) -> None:
+    name = f"leftovers-{status}"
+    applied(run, name)
+    with worker(address, name, f"setsid sleep 600 & exit {status}"):
+        triggered(run, name)
+    for form in ((), ("-o", "wide"), ("--json",)):
+        text = run("explain", name, *form).stdout
+        assert "sleep 600" in text and "--keep-background" in text, text
+        assert "LEFTOVER" not in text  # Older CLIs fail on that enum value.
+
+
+def test_output_filter_is_no_leftover(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+    applied(run, "filter")
+    with worker(address, "filter", f"exec bash -c 'exec > >(sort | tee {tmp_path}/log); echo last'"):
+        triggered(run, "filter")
+    assert (tmp_path / "log").read_text() == "last\n"
+    assert "leftover" not in str(explained(run, "filter"))
+
+
+def test_imported_background_work_outlives_its_worker(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+    starts = ("env", "nohup", "setsid")
+    (tmp_path / "work").write_text("until [ -e go ]; do sleep 0.05; done; echo out && echo $WORD >&2 && touch $1")
+    (tmp_path / "launcher").write_text("".join(f"{each} sh work {each} &\n" for each in starts))
+    tab = f"HOME={tmp_path}\nWORD=finished\n@yearly sh launcher\n"
+    jobs = run("job", "import", "crontab", "-", "--owner", "a", "--runbook-url", "https://example.org/", given=tab)
+    assert "everything" not in jobs.stderr
+    assert run("job", "apply", "-f", "-", given=jobs.stdout).returncode == 0
+    (printed,) = re.findall("its worker: tenure (.*)", jobs.stdout)
+    command = ["sh", "-c", f'exec "$@" {printed} >{tmp_path}/log 2>&1', "sh", *TENURE]
+    with subprocess.Popen(command, env=environment(address), start_new_session=True) as process:
+        try:
+            assert triggered(run, "launcher")["state"] == "OCCURRENCE_STATE_SUCCEEDED"
+        finally:
+            os.killpg(process.pid, signal.SIGTERM)
+            process.wait(30)
+            (tmp_path / "go").touch()
+    wait_until(lambda: all((tmp_path / each).exists() for each in starts), 30)
+    wait_until(lambda: (tmp_path / "log").read_text().count("finished") == len(starts), 30)
+    assert "leftover" not in str(explained(run, "launcher"))

@@ -117,6 +117,7 @@ class Notice(IntEnum):
     OTHER_PROMPT = 4
     STATE_NOT_RESTORED = 5
     IN_TRANSACTION = 6
+    LEFTOVER_PROCESS = 7
 
 
 class Call(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):

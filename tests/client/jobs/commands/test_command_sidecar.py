@@ -173,3 +173,15 @@ async def test_command_lives_exactly_as_long_as_its_agent(client: tenure.Client,
             await agent.wait()
 
     await asyncio.gather(check(signal.SIGKILL), check(signal.SIGSTOP))
+
+
+async def test_explain_lists_killed_leftovers(address: str, tmp_path: Path) -> None:
+    async def handler(run: tenure.Run) -> None:
+        await run.command(["bash", "-c", "exec > >(cat); echo fine"], capture_output=True)
+        await run.command(["sh", "-c", "sleep 600 &"])
+
+    async with serving(address, tmp_path / "leftovers", handler) as client:
+        await until_ended(client, "leftovers", state="succeeded")
+    explain = [sys.executable, "-m", "sidecar", "explain", "leftovers", "--address", address]
+    text = await asyncio.to_thread(subprocess.check_output, explain, text=True)
+    assert text.count("leftover process") == text.count("(sleep 600)") == 1

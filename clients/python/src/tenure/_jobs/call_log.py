@@ -20,7 +20,7 @@ import logging
 import threading
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from typing import Any
@@ -300,6 +300,16 @@ class CallLog:
         if is_spared and notice in URGENT_NOTICES:
             with suppress(errors.ClientClosed):
                 self._connection.io_thread.post(self.send)
+
+    def show_leftovers(self, processes: Iterable[str]) -> None:
+        """Give a notice for each process, as "PID COMMAND", that has outlived its command and had to be killed."""
+        if not Feature.DOUBTFUL_SUCCESSES.is_in(self.run):
+            return
+        for process in processes:
+            pid, _, command = process.partition(" ")
+            entry = self.start(job_pb2.CALL_KIND_HANDLER, "leftover process", command, f"process {pid}")
+            entry.message.notice = job_pb2.CALL_NOTICE_LEFTOVER_PROCESS
+            entry.end()
 
     def sample_notices(self) -> list[job_pb2.Call]:
         """Return a finished call for each kind of notice. The cluster would reject them after the run's success."""

@@ -432,7 +432,7 @@ class _CallKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallKind.Val
     CALL_KIND_WAIT: _CallKind.ValueType  # 4
     """A wait inside the run, such as for a shared limit."""
     CALL_KIND_HANDLER: _CallKind.ValueType  # 5
-    """The handler's own code. It is reported only if it raised an error outside all other calls."""
+    """The handler's own code. It is reported only if it raised an error outside all other calls, or left a process."""
 
 class CallKind(_CallKind, metaclass=_CallKindEnumTypeWrapper): ...
 
@@ -443,7 +443,7 @@ CALL_KIND_MODEL: CallKind.ValueType  # 3
 CALL_KIND_WAIT: CallKind.ValueType  # 4
 """A wait inside the run, such as for a shared limit."""
 CALL_KIND_HANDLER: CallKind.ValueType  # 5
-"""The handler's own code. It is reported only if it raised an error outside all other calls."""
+"""The handler's own code. It is reported only if it raised an error outside all other calls, or left a process."""
 Global___CallKind: _TypeAlias = CallKind  # noqa: Y015
 
 class _CallState:
@@ -514,6 +514,10 @@ class _CallNoticeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallNotice
     """The effect has ended inside an open transaction. Below feature level 7, and in the calls of a story, this is
     STATE_NOT_RESTORED.
     """
+    CALL_NOTICE_LEFTOVER_PROCESS: _CallNotice.ValueType  # 7
+    """A process has outlived its command, and had to be killed. `detail` is its command line. Set this only from feature
+    level 7 on. A story has it only in `notices`.
+    """
 
 class CallNotice(_CallNotice, metaclass=_CallNoticeEnumTypeWrapper):
     """Something about an effect that is right in some handlers, and a mistake in others."""
@@ -532,6 +536,10 @@ CALL_NOTICE_STATE_NOT_RESTORED: CallNotice.ValueType  # 5
 CALL_NOTICE_IN_TRANSACTION: CallNotice.ValueType  # 6
 """The effect has ended inside an open transaction. Below feature level 7, and in the calls of a story, this is
 STATE_NOT_RESTORED.
+"""
+CALL_NOTICE_LEFTOVER_PROCESS: CallNotice.ValueType  # 7
+"""A process has outlived its command, and had to be killed. `detail` is its command line. Set this only from feature
+level 7 on. A story has it only in `notices`.
 """
 Global___CallNotice: _TypeAlias = CallNotice  # noqa: Y015
 

@@ -6,8 +6,11 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { invalid } from "../../base/arguments.js";
 import { now } from "../../base/clock.js";
 import type { Attempt } from "../attempt.js";
+import { showLeftovers } from "./leftover-processes.js";
 
 const POLL_MS = 20;
+/** How long a command's children may take to exit after it, as the filter in `exec > >(tee log)` does. */
+const SETTLE_MS = 500;
 /** The time to stop a command if the cluster has given no grace period. SIGKILL follows after a share of that time. */
 const OWN_GRACE_MS = 5_000;
 const SIGTERM_SHARE = 0.4;
@@ -79,14 +82,19 @@ async function supervise(
   const chunks = [child.stdout, child.stderr].map((stream) => stream?.toArray().catch(() => []));
   child.stdin?.on("error", () => {}).end(bytes); // The command need not read its input.
 
+  const isWanted = () => !signal.aborted && attempt.working;
   // Returns false if the run ends before the condition holds.
   const until = async (condition: () => boolean): Promise<boolean> => {
-    while (!condition() && !signal.aborted && attempt.working) await sleep(POLL_MS);
+    while (!condition() && isWanted()) await sleep(POLL_MS);
     return condition();
   };
   const exited = await until(() => child.exitCode !== null || child.signalCode !== null);
   // Even a command that has exited may have left children behind.
-  await stopGroup(attempt, Number(child.pid));
+  const group = Number(child.pid);
+  const settledAt = now() + Math.min(SETTLE_MS, attempt.remainingMs() / 2);
+  await until(() => !signalGroup(group, CHECK_EXISTS) || now() >= settledAt);
+  if (exited && signalGroup(group, CHECK_EXISTS)) await showLeftovers(attempt, group, isWanted);
+  await stopGroup(attempt, group);
   // A process that has left the group can keep the pipes open.
   const isDrained = exited && (await until(() => !child.stdout?.readable && !child.stderr?.readable));
   if (!isDrained) {

@@ -206,6 +206,7 @@ class Command:
                 if is_still_running:
                     child.stop(within_s=self._seconds_until_sigkill(deadline))
                 await child.wait_until_gone()
+                run.calls.show_leftovers(child.left)
 
                 if child.errno:
                     raise NotStarted from OSError(child.errno, os.strerror(child.errno), os.fspath(self.args[0]))

@@ -20,7 +20,7 @@ The guard writes one report per line:
 * ``errno NUMBER``: the fork or the exec failed. After a failed exec, the status is 126 or 127, as in a shell.
 * ``overdue``: the program reached its deadline and was killed.
 * ``ended STATUS``: the program exited.
-* ``left PID COMMAND``: this process outlived the program.
+* ``left PID COMMAND``: this process outlived the program, and is being killed.
 * ``stuck PID COMMAND``: this process survived SIGKILL.
 * ``gone``: all processes have exited.
 
@@ -31,8 +31,9 @@ Rules:
 * If the command pipe closes, the owner is dead and the guard kills everything immediately. If the owner is suspended or
   hangs, the deadline takes effect.
 * After a pause, the guard reads all pending commands before it checks the clock.
-* When the program exits, its remaining descendants get SIGTERM, and SIGKILL after ``LEFT_S``. A process may start
-  cleanup commands after its SIGTERM. These get no SIGTERM while that process is alive.
+* When the program exits, its remaining descendants have ``SETTLE_S`` to exit too, unless it was stopped. They then get
+  SIGTERM, and SIGKILL after ``LEFT_S``. A process may start cleanup commands after its SIGTERM. These get no SIGTERM
+  while that process is alive.
 * The guard shares no process group or descriptors with the program, so Ctrl-C, Ctrl-Z and full pipes cannot affect it.
 """
 
@@ -54,6 +55,8 @@ PR_SET_CHILD_SUBREAPER = 36
 POLL_S = 0.25  # Wake up regularly, because poll's timeout does not advance while the machine is suspended.
 # Kill this long before the deadline, so that the kernel has terminated the program by the deadline.
 MARGIN_S = 0.1
+# A filter such as `exec > >(tee log)` ends only after the program has closed its pipe.
+SETTLE_S = 0.5
 LEFT_S = 3.0
 STUCK_S = 3.0
 REPORTED_MAX = 10
@@ -148,7 +151,8 @@ class Guard:
         self._status: int | None = None  # The program's exit status, once it has exited.
         self._signalled: set[int] = set()  # The descendants that have received SIGTERM.
         self._stopping = False
-        self._left_reported = False
+        self._settling_until: float | None = None  # Set while leftover processes may still exit by themselves.
+        self._has_scanned = False
         self._stuck_reported = False
         self._childless = False
         self.ownerless = False
@@ -200,6 +204,8 @@ class Guard:
                 if pid == self._program_pid:
                     self._status = os.waitstatus_to_exitcode(status)
                     self._report(f"ended {self._status}")
+                    if not self._stopping:
+                        self._settling_until = now() + SETTLE_S
         except ChildProcessError:
             self._childless = True
 
@@ -262,22 +268,22 @@ class Guard:
                 self._report("overdue")
             self._stopping = True
             self._kill_at = min(self._kill_at, moment)
+        if self._settling_until is not None:
+            if moment < self._settling_until and not self._stopping:
+                return
+            self._settling_until = None
+            self._kill_at = min(self._kill_at, moment + LEFT_S)
+            self._report_processes("left", self._find_running())
         if moment >= self._kill_at:
             self._kill_all(moment)
         elif self._status is not None:
-            self._terminate_leftovers(moment)
+            self._terminate_leftovers()
 
-    def _terminate_leftovers(self, moment: float) -> None:
+    def _terminate_leftovers(self) -> None:
         """Send SIGTERM to the descendants that outlived the program."""
-        is_first_scan = not self._left_reported
-        self._left_reported = True
+        is_first_scan = not self._has_scanned
+        self._has_scanned = True
         leftovers = self._find_running()
-        # After a stop command, the time for SIGKILL is already set.
-        has_exited_by_itself = not self._stopping
-        if is_first_scan and has_exited_by_itself:
-            self._kill_at = moment + LEFT_S
-            self._report_processes("left", leftovers)
-
         targets = self._find_unsignalled(is_first_scan) if self._tracks_tree else leftovers.keys() - self._signalled
         self._signalled |= targets
         for pid in targets:
