@@ -72,7 +72,7 @@ async def test_bug_is_debugged_fixed_and_retried(tmp_path, form):
         dev.type(CTRL_T + "d")
         await dev.says(r"(?s)code 2.*redeployed agent-1\n")
         advice = (await dev.command("explain", "mail")).stdout
-        answer = await dev.command(*shlex.split(re.search(r"tenure (dedup resolve .*--as not.done.*)", advice)[1]))
+        answer = await dev.command(*shlex.split(re.search(r"tenure (dedup resolve .*--as retry.*)", advice)[1]))
         assert answer.returncode == 0, answer.stderr
         await dev.says(f"{due} succeeded, attempt 2")
         assert (tmp_path / "sent").read_text().split() == ["ann", "bob", "eve"]
