@@ -281,7 +281,7 @@ def describe_job(job: job_pb2.Job, seen: Observed) -> dict[str, Any]:
         "mode": SwitchMode.Name(job.switch_mode).removeprefix("SWITCH_MODE_").lower() if job.switch_id else "",
         "last": [
             {"due_ms": each.due_wall_ms, "outcome": state_of(each), "reason": each.reason, "attempt": each.attempt,
-             "held": each.held, "sequence": each.sequence, "status": describe_status(each)}
+             "held": each.held, "status": describe_status(each)}
             for each in job.recent
         ],
         "totals": {

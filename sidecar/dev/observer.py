@@ -55,6 +55,8 @@ class Observed:
     chosen: str = ""
     tally: Tally = field(default_factory=Tally)
     events: deque[watch_pb2.Event] = field(default_factory=lambda: deque(maxlen=EVENTS_MAX))
+    # Outcomes that their jobs do not list among the latest, as after a retry or a long run. The view removes them.
+    late_outcomes: deque[job_pb2.Occurrence] = field(default_factory=lambda: deque(maxlen=EVENTS_MAX))
     # Recent messages about user commands and process exits. ``noted`` counts all messages so far.
     notes: deque[str] = field(default_factory=lambda: deque(maxlen=EVENTS_MAX))
     noted: int = 0
@@ -126,6 +128,7 @@ class Observer:
         }
         self._effects = Effects(cluster.folder.ledger)
         self._checker = EffectChecker()
+        self._started_ms = time.time() * 1_000
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
@@ -260,7 +263,18 @@ class Observer:
             async for answer in watch_pb2_grpc.WatchServiceStub(self._channels[name]).Watch(request, timeout=WATCH_S):
                 self.seen.events.extend(answer.events)
                 revision = answer.revision + 1
+                for event in answer.events:
+                    await self._fetch_if_late(event)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.OUT_OF_RANGE:
                 return 0
         return revision
+
+    async def _fetch_if_late(self, event: watch_pb2.Event) -> None:
+        """Fetch the outcome that an event announces, if the occurrence is too old to appear in a poll."""
+        job = self.seen.work.jobs.get(event.subject)
+        is_new_outcome = event.kind == watch_pb2.EVENT_KIND_OCCURRENCE_ENDED and event.wall_ms >= self._started_ms
+        if is_new_outcome and job and job.recent and event.due_wall_ms <= job.recent[-1].due_wall_ms:
+            with contextlib.suppress(DevError, grpc.aio.AioRpcError):
+                found = await self.jobs().explain(job.name, event.due_wall_ms)
+                self.seen.late_outcomes.extend(each for each in found.occurrences if each.ended_wall_ms)

@@ -26,7 +26,7 @@ from sidecar.dev.cluster import DevCluster, node_of
 from sidecar.dev.control import describe
 from sidecar.dev.jobs import format_reason
 from sidecar.dev.observer import Observed
-from sidecar.story.statuses import STATUSES
+from sidecar.story.statuses import STATUSES, describe_status
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
 from sidecar.text.reasons import describe_event
@@ -345,7 +345,7 @@ class PlainView:
     """The plain-text view: reports the changes since the last call, and a summary every few seconds."""
 
     SUMMARY_S = 5.0
-    OUTCOMES_MAX = 100  # per job. While an occurrence is retried, an older one returns among the latest.
+    OUTCOMES_MAX = 1_000  # per job. While an occurrence is retried, an older one returns among the latest.
 
     def __init__(self) -> None:
         self._printed: dict[str, Any] = {"switches": []}
@@ -366,15 +366,17 @@ class PlainView:
             return  # The nodes' first election would read like a problem of the user's program.
         now = time.strftime("%H:%M:%S")
         facts = describe(cluster, seen)
-        yield from (f"{now} {line}" for line in self._changes(facts))
+        yield from (f"{now} {line}" for line in self._changes(facts, seen))
         if not cluster.replicas:
             yield from (f"{now} {line}" for line in self._summary(facts))
 
-    def _changes(self, facts: dict[str, Any]) -> Iterator[str]:
+    def _changes(self, facts: dict[str, Any], seen: Observed) -> Iterator[str]:
         """Yield a line for each fact that has changed."""
         if self._changed("leader", (facts["leader"], facts["term"])):
             yield f"Raft leader {facts['leader']}, term {facts['term']}" if facts["leader"] else "no Raft leader"
-        yield from self._job_changes(facts)
+        yield from self._new_outcomes(seen)
+        if self._changed("switches", [(each["id"], each["mode"]) for each in facts["switches"]]):
+            yield switch_line(facts["switches"]) or "no switch is active"
         for node in facts["nodes"]:
             if self._changed(node["name"], node["health"]):
                 yield f"{node['name']}: {node['health']}"
@@ -390,19 +392,18 @@ class PlainView:
             work = f"{progress(facts)}; {counts}; " if facts["agents"] else ""
             yield work + display.pluralize(facts["sessions"], "session")
 
-    def _job_changes(self, facts: dict[str, Any]) -> Iterator[str]:
-        """Yield a line for each new outcome, even of a retry, oldest first. Also yield one if the switches changed."""
-        for job in facts["jobs"]:
-            printed = self._outcomes.setdefault(job["name"], deque(maxlen=self.OUTCOMES_MAX))
-            for each in reversed(job["last"]):
-                outcome = tuple(each[field] for field in ("due_ms", "sequence", "attempt", "outcome", "held"))
-                if outcome not in printed:
-                    printed.append(outcome)
-                    why = format_reason(each["reason"])
-                    tried = f", attempt {each['attempt']}" if each["attempt"] > 1 else ""
-                    yield f"{job['name']} due {clock(each['due_ms'])}: {each['status']}{why}{tried}"
-        if self._changed("switches", [(each["id"], each["mode"]) for each in facts["switches"]]):
-            yield switch_line(facts["switches"]) or "no switch is active"
+    def _new_outcomes(self, seen: Observed) -> Iterator[str]:
+        """Yield a line for each outcome that has not been printed, even that of a retry."""
+        latest = (each for _, job in sorted(seen.work.jobs.items()) for each in reversed(job.recent))
+        for each in (*seen.late_outcomes, *latest):
+            printed = self._outcomes.setdefault(each.job, deque(maxlen=self.OUTCOMES_MAX))
+            outcome = (each.due_wall_ms, each.sequence, each.attempt, each.state, each.held)
+            if outcome not in printed:
+                printed.appendleft(outcome)
+                tried = f", attempt {each.attempt}" if each.attempt > 1 else ""
+                status = describe_status(each) + format_reason(each.reason)
+                yield f"{each.job} due {clock(each.due_wall_ms)}: {status}{tried}"
+        seen.late_outcomes.clear()
 
     def _changed(self, what: str, value: Any) -> bool:
         """Remember ``value`` under the key ``what``, and return True if it differs from the previous one."""

@@ -50,7 +50,10 @@ def seen() -> Observed:
 
 def recent(count: int) -> list[job_pb2.Occurrence]:
     """Newest first: the newest has failed, the others succeeded."""
-    found = [job_pb2.Occurrence(due_wall_ms=DUE_MS + 3_000 * n, state=SUCCEEDED, attempt=1) for n in range(count)]
+    found = [
+        job_pb2.Occurrence(job="digest", due_wall_ms=DUE_MS + 3_000 * n, state=SUCCEEDED, attempt=1)
+        for n in range(count)
+    ]
     found[-1].state = FAILED
     found[-1].reason = "no paper"
     found[-1].attempt = 3
@@ -140,7 +143,9 @@ def test_plain_output_lists_only_changes(cluster: DevCluster, seen: Observed) ->
     assert first[-1] == "31 posted in all; twice 0, never 0, partial 1; 1 session"
     assert news() == []
     seen.work.switches = []
-    seen.work.jobs["digest"].recent.insert(0, job_pb2.Occurrence(due_wall_ms=DUE_MS + 9_000, state=SUCCEEDED))
+    seen.work.jobs["digest"].recent.insert(
+        0, job_pb2.Occurrence(job="digest", due_wall_ms=DUE_MS + 9_000, state=SUCCEEDED)
+    )
     assert news() == [f"digest due {view.clock(DUE_MS + 9_000)}: succeeded", "no switch is active"]
 
 
@@ -160,7 +165,9 @@ def test_each_outcome_is_printed_once_as_in_explain(cluster, seen):
     news()
     occurrences = seen.work.jobs["digest"].recent
     due = f"digest due {view.clock(DUE_MS)}"
-    occurrences.add(due_wall_ms=DUE_MS, sequence=1, state=job_pb2.OCCURRENCE_STATE_UNKNOWN, held=True, attempt=1)
+    occurrences.add(
+        job="digest", due_wall_ms=DUE_MS, sequence=1, state=job_pb2.OCCURRENCE_STATE_UNKNOWN, held=True, attempt=1
+    )
     assert news() == [f"{due}: held for review"]
     occurrences[-1].held = False
     assert news() == [f"{due}: outcome unknown"]

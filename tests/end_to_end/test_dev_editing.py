@@ -88,7 +88,7 @@ async def test_effect_survives_a_breakpoint_beyond_the_ttl(tmp_path):
         dev.type(CTRL_T + "t")
 
         async def has_stalled():  # A stall is reported after a whole TTL.
-            return "event loop" in (await dev.command("status")).stdout
+            return "at a breakpoint" in (await dev.command("status")).stdout
 
         await eventually(has_stalled, READY_S)
         dev.type(CTRL_T + "d")
@@ -123,6 +123,16 @@ async def test_redeploy_finishes_effects_and_reports_broken_code(tmp_path):
         assert (await dev.job("mail"))["totals"]["succeeded"] == 1
         dev.type("t")
         await dev.says("reached a breakpoint, but has no input. Start with --replicas 1")
+
+
+async def test_outcome_behind_many_later_ones_is_printed(tmp_path):
+    command = write_mailer(tmp_path, "breakpoint()")
+    program = tmp_path / "mailer.py"
+    program.write_text(program.read_text().replace("owner=", 'schedule="every 1s", owner='))
+    async with in_terminal(tmp_path, "--replicas", "1", "--", *command) as dev:
+        await dev.says(r"(?s)Pdb(.*?: skipped){7}")
+        dev.type("import sys; sys.breakpointhook = lambda: 1 / 0\rc\r")
+        await dev.says(r"mail due \S+ succeeded")
 
 
 async def test_example_agents_redeploy_without_repeats(tmp_path):

@@ -133,7 +133,7 @@ def current_line(thread_id: int) -> str:
     frame = sys._current_frames().get(thread_id) if enabled("inspection") else None
     while frame is not None:
         if line := _application_line(frame):
-            return line
+            return f"{line}, at a breakpoint" if is_at_breakpoint(thread_id) else line
         frame = frame.f_back
     return ""
 
