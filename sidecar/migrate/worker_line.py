@@ -24,12 +24,15 @@ def build_cron_command(command: str, text: str | None, environment: Mapping[str,
     env = shlex.join(["env", *(f"{name}={value}" for name, value in variables.items() if name != "LOGNAME")])
     if text:
         lines = shlex.join(text.removesuffix("\n").split("\n"))
-        outer, script = "/bin/sh", f"printf '%s\\n' {lines} | {_in_shell(shell, command)}"
+        outer = "/bin/sh"
+        script = f"printf '%s\\n' {lines} | {_in_shell(shell, command)}"
     elif PurePosixPath(shell).name in POSIX_SHELLS:
-        outer, script = shell, f"exec </dev/null; {command}"
+        outer = shell
+        script = f"exec </dev/null; {command}"
     else:
         # Other shells may not understand the redirection, so /bin/sh does it.
-        outer, script = "/bin/sh", f"exec {_in_shell(shell, command)} </dev/null"
+        outer = "/bin/sh"
+        script = f"exec {_in_shell(shell, command)} </dev/null"
     # Like cronie, run nothing if HOME is missing. Relative paths would otherwise reach the worker's files.
     return f"{env} {_in_shell(outer, f'cd || exit; {script}')}"
 

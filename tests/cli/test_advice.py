@@ -68,7 +68,8 @@ def find_commands() -> Iterator[tuple[str, str]]:
             for match in COMMAND.finditer(message):
                 command = match[1] or match[2] or match[3]
                 if not LOG_PREFIX.match(command):
-                    yield str(path.relative_to(ROOT)), command
+                    for each in command.split(" && "):
+                        yield str(path.relative_to(ROOT)), re.sub(r" > \S+$", "", each)
 
 
 def find_problem(command: str) -> str:

@@ -8,6 +8,7 @@ one day. Cron never retries a command, so there is one attempt. Each job is vali
 
 from __future__ import annotations
 
+import io
 import re
 import sys
 from pathlib import Path
@@ -101,7 +102,7 @@ def write_job_file(out: Path, text: str) -> None:
         if _has_other_content(out):
             message = f"{out} already exists and is not an earlier import, so it was not changed"
             raise CliError(message, reason="FILE_EXISTS", todo="name another file with --out")
-        out.write_text(text)
+        out.write_text(text, encoding="utf-8")
     except OSError as error:
         raise UsageError(f"{out}: {error.strerror}") from error
 
@@ -142,6 +143,9 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
         )  # fmt: skip
         return
     if out is None:
+        # A job file is UTF-8 in any locale. Escapes in place of other characters would change its commands.
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
         print(text, end="")
 
     _print_summary(report, len(kept), out)

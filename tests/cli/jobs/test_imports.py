@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -282,3 +283,16 @@ def test_import_replaces_only_an_earlier_import(tmp_path: Path, capsys: pytest.C
     for prefix in ("first", "second"):
         assert run([*command, "--out", str(tmp_path / "jobs"), "--prefix", prefix]) == 0
         assert prefix in (tmp_path / "jobs").read_text()
+
+
+def test_job_file_is_utf8_in_any_locale(tmp_path: Path) -> None:
+    tab = tmp_path / "tab"
+    tab.write_bytes("@daily /srv/café\n".encode())
+    with (tmp_path / "jobs").open("w", encoding="ascii", errors="backslashreplace") as out, redirect_stdout(out):
+        assert run(["job", "import", "crontab", str(tab), "--owner", "o", "--runbook-url", OWN[2]]) == 0
+    assert "; /srv/café'".encode() in (tmp_path / "jobs").read_bytes()
+
+
+def test_single_attempt_gets_no_backoff() -> None:
+    (job,), _ = cronjobs(FULL.replace("backoffLimit: 2", "backoffLimit: 0"))
+    assert [field.name for field, _ in job.definition.spec.retry.ListFields()] == ["attempts_max"]
