@@ -1,9 +1,10 @@
 """Install Tenure outside the checkout, and work through the README's job and leader with that installation.
 
-Arguments choose among three installations. tests/typescript/test_package.py checks the npm tarball.
+Arguments choose among these installations. tests/typescript/test_package.py checks the npm tarball.
 
 * `readme`: the README's install commands as pasted, with the newest dependencies.
 * `git`: the same from a git URL, which has the checkout's last commit.
+* `again`, `uv`: the README's commands for pip or for uv, pasted for two projects and once more for the first.
 * `dist`: uv and the files of `make dist`, with the oldest dependencies.
 """
 
@@ -30,6 +31,8 @@ from tests.docs.reader import Reader
 
 README = ROOT / "README.md"
 LIMIT_S = 120.0
+# The variables for the directories that all projects of a user share.
+USER_DIRECTORIES = ("PIPX_HOME", "PIPX_BIN_DIR", "UV_TOOL_DIR", "UV_TOOL_BIN_DIR")
 # Some agent frameworks need a protobuf that is older than the sidecar's.
 CONFLICTING = "protobuf<6"
 USE_SIDECAR = """
@@ -65,21 +68,28 @@ async def run_first_job(project: Path, path: str) -> None:
     await reader.work_through(split_readme()[2])
 
 
+def install(checkout: Path, commands: str, environment: Mapping[str, object]) -> tuple[Path, Path]:
+    """Run the install commands in ``checkout``. Return the project and its virtual environment."""
+    shared = {name: checkout.parent / name for name in USER_DIRECTORIES}
+    private = {"XDG_DATA_HOME": checkout.parent / "data", "PIPX_MAN_DIR": checkout.parent / "man"}
+    script = f'{commands}\ntest $? = 0; pwd; echo "${{VIRTUAL_ENV:?}}"'
+    output = run(["bash", "-ec", script], checkout, {**shared, **private, **environment})
+    assert not any(map(Path.exists, shared.values())), "a second project would find the tool already installed"
+    project, venv = map(Path, output.splitlines()[-2:])
+    return project, venv
+
+
 def check(checkout: Path, commands: str, environment: Mapping[str, object]) -> None:
     """Run the install commands in ``checkout``, delete it, and use the sidecar and the client."""
-    home = checkout.parent
-    # uv's directory is not on the PATH, so `tenure.testing.sidecar` has to find it.
-    tools = {name: home / name for name in ("PIPX_HOME", "PIPX_MAN_DIR", "UV_TOOL_DIR", "UV_TOOL_BIN_DIR")}
-    script = f'{commands}\ntest $? = 0; pwd; echo "${{VIRTUAL_ENV:?}}"'
-    project, venv = map(Path, run(["bash", "-ec", script], checkout, {**tools, **environment}).splitlines()[-2:])
+    project, venv = install(checkout, commands, environment)
     shutil.rmtree(checkout)
-    path = f"{venv}/bin:{tools['UV_TOOL_BIN_DIR']}"
+    path = f"{venv}/bin"
     before = set(project.iterdir())
     tenure = shutil.which("tenure", path=path)
     assert tenure, "the command is not installed"
     assert read_version() in run([Path(tenure).resolve().with_name("python"), "-m", "tenure", "--version"], project)
     check_dev_cluster(Path(tenure), project)
-    run([venv / "bin/python", "-c", USE_SIDECAR], project, tools | {"PATH": home / "nothing"})
+    run([venv / "bin/python", "-c", USE_SIDECAR], project, {"PATH": project / "nothing"})
     assert set(project.iterdir()) == before, "it has left files behind"
     asyncio.run(run_first_job(project, path))
     print(f"the job and the leader have run after:\n{commands}", flush=True)
@@ -100,21 +110,51 @@ def check_dev_cluster(tenure: Path, folder: Path) -> None:
     assert dev.wait() == 0 and "succeeded" in "".join(output), "".join(output)
 
 
-def check_readme(home: Path) -> None:
+def provide_uv(home: Path) -> dict[str, str]:
+    """Return the environment in which uv is on the PATH."""
+    if not shutil.which("uv"):
+        run([sys.executable, "-m", "pip", "install", "--target", home / "uv", "uv"], ROOT)
+    return {"PATH": f"{home}/uv/bin:{os.environ['PATH']}"}
+
+
+def copy_checkout(home: Path) -> Path:
     checkout = home / "checkout"
     for path in list_source_files():
         copy = checkout / path.relative_to(ROOT)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(path, copy)
-    check(checkout, split_readme()[1], {})
+    return checkout
+
+
+def check_readme(home: Path) -> None:
+    check(copy_checkout(home), split_readme()[1], {})
+
+
+def check_two_projects(home: Path, commands: str, environment: Mapping[str, object]) -> None:
+    checkout = copy_checkout(home)
+    install(checkout, commands, environment)
+    second, _ = install(checkout, commands.replace("../shop", "../blog"), environment)
+    check(checkout, commands, environment)
+    shutil.rmtree(home / "shop")
+    script = "source .venv/bin/activate; python -c 'import tenure'; tenure --version"
+    assert read_version() in run(["bash", "-ec", script], second, {"PATH": os.defpath})
+
+
+def check_again(home: Path) -> None:
+    check_two_projects(home, split_readme()[1], {})
+
+
+def check_uv(home: Path) -> None:
+    check_two_projects(home, split_readme(uv=True)[1], provide_uv(home))
+    (client,) = tomllib.loads((home / "blog/pyproject.toml").read_text())["project"]["dependencies"]
+    assert client.startswith("tenure @ file:"), "another installer would look for the client on an index"
 
 
 def check_git(home: Path) -> None:
     block = next(part.text for part in parts(ROOT / "docs/start/install.md") if "git+" in part.text)
     commands = split_readme()[1]
-    for old, new in zip(("pip install ./clients/python", "pipx install ."), block.splitlines(), strict=True):
+    for old, new in zip(("pip install ./clients/python", "pipx install --force ."), block.splitlines(), strict=True):
         assert old in commands, f"the README's install commands no longer contain '{old}'"
-        assert f"`{new.split()[-1]}`" in README.read_text(), f"the README differs from '{new}'"
         commands = commands.replace(old, new)
     empty = home / "empty"
     empty.mkdir(parents=True)
@@ -124,8 +164,6 @@ def check_git(home: Path) -> None:
 def check_dist(home: Path) -> None:
     dist = home / "dist"
     version = read_version()
-    if not shutil.which("uv"):
-        run([sys.executable, "-m", "pip", "install", "--target", home / "uv", "uv"], ROOT)
     run([sys.executable, "scripts/dist.py", "wheels", "chart", "--out", dist], ROOT)
     verify_checksums(dist)
     assert f"tenure:{version}" in run([find_helm(), "template", f"tenure-chart-{version}.tgz"], dist)
@@ -137,18 +175,20 @@ def check_dist(home: Path) -> None:
         "-m venv": "-m venv --without-pip",
         "pip install": f"uv pip install '{CONFLICTING}'",
         "./clients/python": f"./tenure-{version}-py3-none-any.whl",
-        "pipx install .": f"uv tool install {uv} ./tenure_sidecar-{version}-py3-none-any.whl",
+        "PIPX_HOME": "UV_TOOL_DIR",
+        "PIPX_BIN_DIR": "UV_TOOL_BIN_DIR",
+        "pipx install --force .": f"uv tool install {uv} ./tenure_sidecar-{version}-py3-none-any.whl",
     }.items():
         assert old in commands, f"the README's install commands no longer contain '{old}'"
         commands = commands.replace(old, new)
-    check(dist, commands, {"PATH": f"{home}/uv/bin:{os.environ['PATH']}"})
+    check(dist, commands, provide_uv(home))
 
 
 def main() -> None:
-    checks = {"readme": check_readme, "git": check_git, "dist": check_dist}
+    checks = {"readme": check_readme, "git": check_git, "again": check_again, "uv": check_uv, "dist": check_dist}
     chosen = set(sys.argv[1:] or checks)
     if unknown := chosen - set(checks):
-        sys.exit(f"unknown check {min(unknown)!r}: use readme, git, dist, or no argument for all")
+        sys.exit(f"unknown check {min(unknown)!r}: use {', '.join(checks)}, or no argument for all")
     # The names are short, because the path of a socket has a limit.
     with tempfile.TemporaryDirectory(prefix="t-") as name, ThreadPoolExecutor(max_workers=2) as pool:
         for each in [pool.submit(checks[which], Path(name, which)) for which in chosen]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import json
 import os
 import re
 import shlex
@@ -26,6 +27,8 @@ VERSIONS = {
     "clients/typescript/package.json": r'^  "version": "(.+)"',
     "deploy/helm/tenure/Chart.yaml": r'^(?:version|appVersion): "?([^"\s]+)',
 }
+# With its dependencies and peers, these packages compile the TypeScript client.
+NPM_BUILD_TOOLS = ("typescript", "@types/node")
 LEFTOVERS = shutil.ignore_patterns("build", "dist", "node_modules", "__pycache__", "*.egg-info", "*.tgz")
 
 
@@ -62,13 +65,25 @@ def build_wheels(work: Path, version: str) -> list[Path]:
     return [work / f"{name}-{version}-py3-none-any.whl" for name in ("tenure", "tenure_sidecar")]
 
 
+def install_npm_build_tools(source: Path) -> None:
+    """Install the locked packages that the build needs, without the far larger ones for tests, lint and stubs."""
+    file = source / "package.json"
+    original = file.read_bytes()
+    manifest = json.loads(original)
+    needed = (*NPM_BUILD_TOOLS, *manifest["peerDependencies"])
+    file.write_text(
+        json.dumps(manifest | {"devDependencies": {name: manifest["devDependencies"][name] for name in needed}})
+    )
+    run("npm", "ci", "--include=dev", "--prefer-offline", "--no-audit", "--no-fund", folder=source)
+    file.write_bytes(original)
+
+
 def build_npm(work: Path, version: str) -> list[Path]:
     if not shutil.which("npm"):
         raise UnavailableError("npm is not installed. Install Node 20 or later")
-    run("make", "--silent", "clients/typescript/node_modules/.package-lock.json")
     # Pack a copy, because packing rebuilds the client's dist/, which running tests may use.
     source = shutil.copytree(ROOT / "clients/typescript", work / "typescript", ignore=LEFTOVERS)
-    (source / "node_modules").symlink_to(ROOT / "clients/typescript/node_modules")
+    install_npm_build_tools(source)
     run("npm", "pack", "--loglevel=error", folder=source)
     # npm and Helm would give their files the same name.
     return [(source / f"tenure-{version}.tgz").rename(work / f"tenure-npm-{version}.tgz")]

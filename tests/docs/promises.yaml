@@ -35,16 +35,16 @@ README.md:
       - tests/end_to_end/test_guarantees.py::test_kill_switch_stops_effects_but_no_blocking_call
 
   - quotes:
-      - "In a checkout on Linux, with Python 3.11 or later"
-      - "three agents that elect a leader, and a live view"
+      - "In a checkout on Linux (Windows needs WSL 2), with Python 3.11 or later"
+      - "this cluster, with a live view"
     reading: The command `make run` works as pasted, and a newer Python works too.
     tests:
       - tests/docs/test_pages.py::test_documented_commands_and_snippets_work
       - scripts/check_newest.py::main
 
   - quotes:
-      - "Ctrl-C removes the cluster"
-      - "Ctrl-C stops everything"
+      - "Ctrl-C removes it"
+      - "Press Ctrl-C, and save this as"
     reading: No data and no process remains, even a frozen or detached one. The checkout keeps its .venv.
     tests:
       - tests/end_to_end/test_dev.py::test_no_frozen_or_detached_descendant_survives
@@ -55,18 +55,19 @@ README.md:
     untested: The duration is a measurement, by `time make test`.
 
   - quotes:
-      - "The dashboard shows two problems"
-      - "Stop the poller, and save this as"
+      - "The dashboard, with two problems"
       - "Tutorial · Manual"
-    untested: A caption, an instruction and links.
+    untested: A caption and links.
 
   - quotes:
-      - "Paste this in the checkout to create a project"
-      - "To install from a git URL"
+      - "Paste either block in the checkout to create a project"
+      - "or a git URL"
     reading: The commands work in a fresh copy, and the project still works once that is deleted.
     tests:
       - scripts/check_install.py::check_readme
       - scripts/check_install.py::check_git
+      - scripts/check_install.py::check_again
+      - scripts/check_install.py::check_uv
 
   - quotes:
       - "The function runs on one replica at a time, and is cancelled before its lease can pass on"
@@ -142,7 +143,7 @@ README.md:
 
   - quotes:
       - "Each agent's container shares a Unix socket with its sidecar's"
-      - "in the checkout: three agents elect a leader"
+      - "compose.yaml up"
     reading: Real Docker builds and starts the file, the link works, and a killed container is replaced.
     tests:
       - tests/deploy/guest/checks.py::test_docker_compose_example
@@ -158,14 +159,14 @@ README.md:
       - tests/deploy/chart/test_pods.py::test_no_effect_repeats_from_install_to_restore
 
   - quotes:
-      - "Other languages can generate gRPC stubs"
+      - "Other languages generate gRPC stubs"
     reading: Standard generators accept the files, and an agent works without a client library.
     tests:
       - scripts/check_generators.py::main
       - tests/examples/test_other_languages.py::test_stub_only_agent_survives_faults_without_duplicates
 
   - quotes:
-      - "An election on stubs uses four RPCs and a renewal loop"
+      - "An election takes four RPCs and a renewal loop"
     reading: The guide's program needs no fifth, and survives a kill switch, a partition and a crash.
     tests:
       - tests/docs/test_promises.py::test_election_on_stubs_uses_four_rpcs
