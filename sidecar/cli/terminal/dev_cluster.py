@@ -87,7 +87,8 @@ def _explain_unused(target: Target, context: click.Context) -> str:
     except UnusableCluster as error:
         if _find_other_sidecar(context):
             return ""  # The cluster may not be running, or may be the one that the user has selected.
-        root, why = error.root, str(error)
+        root = error.root
+        why = str(error)
         if root != DEFAULT:
             dev += f" --state-dir {shlex.quote(str(root))}"
     else:

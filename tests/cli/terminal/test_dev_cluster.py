@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -38,21 +39,27 @@ def run(directory: Path, script: str, status: int = 0) -> tuple[str, str]:
     return out, err
 
 
+@contextmanager
+def running(directory: Path, command: str) -> Iterator[subprocess.Popen[str]]:
+    log = directory / "log"
+    with log.open("w") as file, start(directory, f"exec {command}", stdout=file, stderr=file) as dev:
+        try:
+            wait_until(lambda: "#token=" in log.read_text() or dev.poll() is not None, 90)
+            assert dev.poll() is None, log.read_text()
+            yield dev
+        finally:
+            dev.terminate()
+
+
 @pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """A directory with a running cluster. Its path is so long that the sockets are elsewhere, behind a link."""
     directory = tmp_path_factory.mktemp("project") / ("long name " * 8).strip()
     directory.mkdir()
     (directory / "jobs.json").write_text(json.dumps({"jobs": [JOB]}))
-    log = directory / "log"
-    with log.open("w") as file, start(directory, "exec tenure dev --no-agents", stdout=file, stderr=file) as dev:
-        try:
-            wait_until(lambda: "#token=" in log.read_text() or dev.poll() is not None, 90)
-            assert dev.poll() is None, log.read_text()
-            run(directory, "tenure job apply -f jobs.json")
-            yield directory
-        finally:
-            dev.terminate()
+    with running(directory, "tenure dev --no-agents"):
+        run(directory, "tenure job apply -f jobs.json")
+        yield directory
 
 
 def test_cluster_is_named_only_on_standard_error(project: Path) -> None:
@@ -156,6 +163,40 @@ def test_foreign_state_is_not_used(project: Path, tmp_path: Path, prepare: str, 
         pytest.skip("needs root")
     copy = f"""STATE='{project}/.tenure'; mkdir -p -m 700 .tenure/dev; cp -P "$STATE/dev/sockets" .tenure/dev"""
     assert f"because {why}" in run(tmp_path, f"{copy}; {prepare}; tenure job ls", 4)[1]
+
+
+def test_cluster_is_found_from_a_subdirectory(project: Path) -> None:
+    run(project, "mkdir -p -m 700 src/app src/.tenure/dev")  # A stale directory lies in between.
+    below = project / "src/app"
+    out, err = run(below, "tenure job ls && tenure dev heal")
+    assert "parcels" in out and f"{USING}{project}/.tenure/dev\n" in err
+    assert "an agent needs its address" in run(below, "tenure lock report -- true", 4)[1]
+    assert USING not in run(below, "tenure --address unix:/run/absent.sock job ls", 4)[1]
+    assert "no development cluster" in run(below, "tenure dev --state-dir .tenure/dev heal", 1)[1]
+
+
+def test_untrusted_parent_is_used_only_by_name(project: Path, tmp_path: Path) -> None:
+    (tmp_path / ".tenure").symlink_to(project / ".tenure")
+    (below := tmp_path / "src").mkdir()
+    assert "symbolic link" in run(below, "tenure dev heal", 1)[1]
+    remedy = json.loads(run(below, "tenure job ls --json", 4)[1])["error"]["todo"].rpartition("run: ")[2]
+    assert "parcels" in run(below, f"{remedy}; tenure job ls")[0]
+    if os.getuid() == 0:
+        os.lchown(tmp_path / ".tenure", 12345, -1)
+        assert "development" not in run(below, "tenure job ls", 4)[1]
+
+
+def test_data_of_a_killed_cluster_returns_after_forgetting_keep(tmp_path: Path) -> None:
+    (tmp_path / "jobs.json").write_text(json.dumps({"jobs": [JOB]}))
+    with running(tmp_path, "tenure dev --no-agents --keep") as dev:
+        run(tmp_path, "git init -q && tenure job apply -f jobs.json")
+        dev.kill()
+    with running(tmp_path, "tenure dev --no-agents"):
+        assert "parcels" not in run(tmp_path, "tenure job ls")[0]
+        advice = (tmp_path / "log").read_text().partition("and run: ")[2].splitlines()[0]
+    with running(tmp_path, advice):
+        assert "parcels" in run(tmp_path, "tenure job ls")[0]
+        assert ".tenure" not in run(tmp_path, "git status --porcelain")[0]
 
 
 def test_stale_state_is_ignored(tmp_path: Path) -> None:
