@@ -202,10 +202,10 @@ async def running(folder: Path) -> AsyncIterator[Process]:
 
 
 @contextmanager
-def running_sync() -> Iterator[Process]:
+def running_sync(**settings: object) -> Iterator[Process]:
     """Run a single node with default timing in a temporary directory, and yield it once it can open sessions."""
     with tempfile.TemporaryDirectory(prefix="tn-") as folder:
-        node = one(Path(folder), **DEFAULT_TIMING)
+        node = one(Path(folder), **DEFAULT_TIMING, **settings)
         node.start()
         try:
             wait_until(node._opens_sessions, START_S, "the sidecar opens sessions")

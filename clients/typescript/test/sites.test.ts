@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { resolve } from "node:path";
 import { test } from "node:test";
-import { digestSite } from "../src/jobs/reporting/stacks.js";
+import { digestSite } from "../src/jobs/reporting/sites.js";
 
 const inClient = (location: string) => resolve(__dirname, "../src", location);
 

@@ -32,3 +32,9 @@ def test_installed_sidecar_starts_without_project_pythonpath(monkeypatch, tmp_pa
 def test_a_missing_tool_is_reported_with_the_command_that_installs_it():
     with pytest.raises(RuntimeError, match="pipx install"), tenure.testing.sidecar():
         pass
+
+
+def test_windows_is_pointed_to_wsl(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("socket.AF_UNIX")
+    with pytest.raises(RuntimeError, match="WSL 2"), tenure.testing.sidecar():
+        pass

@@ -9,6 +9,8 @@ from importlib.util import find_spec
 
 def main() -> None:
     if find_spec("sidecar") is None:
+        if sys.platform == "win32":
+            sys.exit("tenure: the 'tenure' command does not run on Windows. Install it in WSL 2 ('wsl --install')")
         sys.exit(
             "tenure: only the client is installed here. Install the command with 'pipx install .' "
             "in a checkout of Tenure's repository, and run it as 'tenure'"

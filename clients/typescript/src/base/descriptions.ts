@@ -106,9 +106,3 @@ export function describe(error: unknown): string {
   const cause = error.cause instanceof Error ? ` (${error.cause.message})` : "";
   return `${error.name}: ${error.message}${cause}`;
 }
-
-/** Returns an error with its stack for the log. Its text cannot start a line or control the terminal. */
-export function withStack(error: unknown): string {
-  const text = error instanceof Error && error.stack ? error.stack : describe(error);
-  return text.replace(/\p{Cc}/gu, (character) => (character === "\n" ? "\n  " : " "));
-}

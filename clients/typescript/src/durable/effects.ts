@@ -202,6 +202,7 @@ class Effect<T> {
     if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
 
     const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt }, this.call.name);
+    attempt.name = begun.record.name;
     if (hold) return this.#hold(attempt, hold);
     attempt.mayAwaitApproval = mayAwaitApproval(earlier);
     attempt.attach = (result) => this.passage.attachChanges(result);

@@ -8,10 +8,11 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { now } from "../base/clock.js";
-import { describe, withStack } from "../base/descriptions.js";
+import { describe } from "../base/descriptions.js";
 import { type LeaseLost, SwitchedOff } from "../base/errors.js";
 import { TermEnd } from "../base/generated/tenure/v1/election_pb.js";
 import { type Logger, warnOnce } from "../base/log.js";
+import { withStack } from "../base/stacks.js";
 import type { Connection, Session } from "../session/connection/types.js";
 import type { Declaration, HeldLease, Lease } from "../session/leases/lease.js";
 import { acquireLease, isOutage } from "../session/leases/leases.js";

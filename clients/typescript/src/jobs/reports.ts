@@ -8,7 +8,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../base/clock.js";
 import { encodeJobValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
-import { describe, ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten, withStack } from "../base/descriptions.js";
+import { describe, ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten } from "../base/descriptions.js";
 import {
   ApprovalRejected,
   Indefinite,
@@ -21,6 +21,7 @@ import {
 } from "../base/errors.js";
 import { DelaySource, ResultType } from "../base/generated/tenure/v1/job_pb.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
+import { withStack } from "../base/stacks.js";
 import { isUnknownField, supports, withoutDetails } from "../session/older-sidecars.js";
 import type { Attempt } from "./attempt.js";
 import type { Action, CostReport } from "./extensions.js";
@@ -117,7 +118,7 @@ export class Report {
     }
     // The error of a handler that had to stop is expected, so its stack is not logged.
     if (!attempt.signal.aborted && !errors.every((each) => each instanceof RunEnded)) {
-      attempt.log.error(`the handler of ${attempt.label} failed: ${withStack(error)}`);
+      attempt.log.error(`the handler of ${attempt.label} failed: ${withStack(error, attempt.callLog.fatalSites)}`);
     }
     // Every attempt would meet an invalid argument again.
     if (errors.some((each) => each instanceof InvalidArgument))

@@ -5,11 +5,11 @@
  * from that list is lost (requirement 14).
  */
 
-import { withStack } from "../base/descriptions.js";
 import { EffectDurations } from "../base/effect-durations.js";
 import { NotFound } from "../base/errors.js";
 import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { SwitchesChanged } from "../base/generated/tenure/v1/session_pb.js";
+import { withStack } from "../base/stacks.js";
 import { persist } from "../session/connection/resending.js";
 import type { OperationRequest, Session, SessionEvent } from "../session/connection/types.js";
 import { supports } from "../session/older-sidecars.js";

@@ -272,7 +272,7 @@ class Agent(AgentCalls):
         self._slots = slots
         # Validate the options now, so that an error points to the caller's line. The placeholder address keeps
         # TENURE_ADDRESS from being read before the first use.
-        self._tenant = read_options(address or "unix:/not/used", options).tenant
+        self._tenant = read_options(address or "unix:/not/used", options, connects=False).tenant
         self._handlers: wiring.handlers.Handlers | None = None
         self._jobs: dict[str, Callable[[Client], object]] = {}
         self._leaders: dict[str, wiring.leaders.Leader] = {}

@@ -134,7 +134,7 @@ def connect(address: str | Sequence[str] | None = None, **options: Unpack[Connec
     return Connecting(read_options(address, options), options.get("session", True))
 
 
-def read_options(address: str | Sequence[str] | None, options: ConnectOptions) -> Options:
+def read_options(address: str | Sequence[str] | None, options: ConnectOptions, *, connects: bool = True) -> Options:
     unknown = sorted(options.keys() - ConnectOptions.__annotations__.keys())
     if unknown:
         known = ", ".join(ConnectOptions.__annotations__)
@@ -152,7 +152,7 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions) -
     addresses.require_protected(where, credentials, options.get("insecure", False))
     ttl_ms = options.get("ttl_ms", TTL_DEFAULT_MS)
     return Options(
-        addresses=where,
+        addresses=addresses.select_supported(where) if connects else where,
         credentials=credentials,
         tenant=normalize_name(options.get("tenant") or os.environ.get("TENURE_TENANT") or "default", "tenant"),
         info=_agent_info(options),

@@ -1,8 +1,10 @@
-"""Describes a user's exception for a call report. No function here raises, whatever the exception's methods do."""
+"""Describes a user's exception for a call report or the log. Nothing here raises, whatever its methods do."""
 
 from __future__ import annotations
 
 import concurrent.futures
+import itertools
+import logging
 import os
 import re
 import traceback
@@ -13,15 +15,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tenure._base import errors
+from tenure._base.escaping import MARK, escape_lines
 from tenure._base.raised import first_error
 from tenure._base.text import shorten
 
-__all__ = ["describe_error", "format_traceback", "identify_error", "list_causes"]
+__all__ = ["TrimmingFilter", "describe_error", "format_traceback", "identify_error", "list_causes"]
 
 ERROR_BYTES_MAX = 1_024
 TRACEBACK_BYTES_MAX = 8_192
 CAUSES_MAX = 100
 STANDARD_LIBRARY = "(standard library)"
+# The log shows at most this many consecutive frames that are not the user's.
+FOREIGN_FRAMES_MAX = 3
+_CLIENT_LIBRARIES = (STANDARD_LIBRARY, "google", "grpc")
 _INTERNAL_DIRECTORIES = (Path(__file__).parents[1], Path(concurrent.futures.__file__).parent)
 _INTERNAL = [f'File "{directory}{os.sep}' for directory in _INTERNAL_DIRECTORIES]
 
@@ -80,6 +86,78 @@ def _drop_frames(parts: list[str], application: str) -> list[str]:
             excess -= sizes[at]
             del kept[at]
     return [note, *kept.values()]
+
+
+class TrimmingFilter(logging.Filter):
+    """A log filter that shortens the text of a traceback, unless the logger's level is DEBUG.
+
+    The exception and ``exc_info`` stay whole, for the user's code and for error trackers.
+    """
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        error = record.exc_info[1] if record.exc_info else None
+        if error is not None and not record.exc_text and not logging.getLogger(record.name).isEnabledFor(logging.DEBUG):
+            with suppress(Exception):
+                record.exc_text = escape_lines("  " + MARK + _format_for_log(error))
+        return True
+
+
+def _format_for_log(error: BaseException) -> str:
+    """Return the whole messages of an error, its causes and its members, with each distinct trimmed stack once."""
+    application = _find_application(error)
+    whole = traceback.TracebackException.from_exception(error, compact=True)
+    pending: list[tuple[BaseException | None, traceback.TracebackException | None]] = [(error, whole)]
+    seen = set()
+    note = ""
+    for each, shown in pending:
+        if each is None or shown is None:
+            continue
+        pending += [(each.__cause__, shown.__cause__), (each.__context__, shown.__context__)]
+        if isinstance(each, BaseExceptionGroup):
+            pending += zip(each.exceptions, shown.exceptions or (), strict=False)
+        frames = _drop_client_frames(each, shown.stack)
+        kept = _drop_library_frames(frames, application)
+        if len(kept) < len(frames):
+            note = "(some frames are omitted; the level DEBUG of the logger 'tenure' shows all)\n"
+        places = tuple((frame.filename, frame.lineno) for frame in kept)
+        shown.stack[:] = [] if places in seen else kept
+        seen.add(places)
+    return note + "".join(whole.format())
+
+
+def _is_client_frame(frame: traceback.FrameSummary) -> bool:
+    # The client's wrappers of coroutines inherit methods from collections.abc.
+    return _is_internal(f'File "{frame.filename}') or (
+        frame.name == "__next__" and "_collections_abc" in frame.filename
+    )
+
+
+def _drop_client_frames(error: BaseException, frames: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
+    """Drop Tenure's frames. Keep those in which an unexpected error arose, because it may be a bug of the client."""
+    end = len(frames)
+    if isinstance(error, Exception) and not isinstance(error, errors.TenureError):
+        while end and (_is_client_frame(frames[end - 1]) or _package_of(frames[end - 1].filename) in _CLIENT_LIBRARIES):
+            end -= 1
+    return [frame for frame in frames[:end] if not _is_client_frame(frame)] + frames[end:]
+
+
+def _drop_library_frames(frames: list[traceback.FrameSummary], application: str) -> list[traceback.FrameSummary]:
+    """Cut each long series of foreign frames to the one that was called and the last ones."""
+
+    def find_owner(frame: traceback.FrameSummary) -> str:
+        if _is_client_frame(frame):
+            return "client"
+        package = _package_of(frame.filename)
+        # An installed application can span several packages, so each then keeps some frames.
+        return "" if package in ("", application) else package if application else "libraries"
+
+    kept = []
+    for owner, group in itertools.groupby(frames, find_owner):
+        series = list(group)
+        if owner:
+            del series[1 : 1 - FOREIGN_FRAMES_MAX]
+        kept += series
+    return kept
 
 
 @dataclass(frozen=True, slots=True)

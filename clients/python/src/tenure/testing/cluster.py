@@ -141,6 +141,7 @@ def cluster() -> Iterator[Cluster]:
     global _present
     if _present is not None:
         raise RuntimeError("a fake cluster is already running; only one can run at a time")
+    addresses.require_unix_sockets("tenure.testing")
     forks.mark_used()
     io_thread = loop.current()
     with tempfile.TemporaryDirectory(prefix="tenure-") as directory:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from tenure._api.sync import connect_sync
 from tenure._base import errors
+from tenure._session.connection.addresses import require_unix_sockets
 
 __all__ = ["Sidecar", "sidecar"]
 
@@ -71,6 +72,7 @@ def sidecar(**settings: object) -> Iterator[Sidecar]:
 
     The ``tenure`` command must be installed: in this environment, on the PATH, or as a tool of pipx or uv.
     """
+    require_unix_sockets("the sidecar")
     with tempfile.TemporaryDirectory(prefix="tenure-") as name, _reserve_port() as port:
         directory = Path(name)
         wanted = {

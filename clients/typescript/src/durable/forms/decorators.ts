@@ -11,7 +11,7 @@ import { TenureError } from "../../base/errors.js";
 import { warnOnce } from "../../base/log.js";
 import { activeRuns } from "../../jobs/current.js";
 import { isRun, toolContexts } from "../../jobs/marks.js";
-import { captureSite } from "../../jobs/reporting/stacks.js";
+import { captureSite } from "../../jobs/reporting/sites.js";
 import { currentDurableRun } from "../attachment.js";
 import type { Call } from "../calls.js";
 import { performEffect } from "../effects.js";

@@ -5,7 +5,7 @@ import { checkFunction, checkInDoubt, checkName, ERROR_RULES } from "../../base/
 import { effectSuffix, looseFingerprint, runKey, stepSuffix } from "../../base/codec/keys.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
 import { warnOnce } from "../../base/log.js";
-import { captureSite } from "../../jobs/reporting/stacks.js";
+import { captureSite } from "../../jobs/reporting/sites.js";
 import type { ErrorRules } from "../../session/records/records.js";
 import { checkPolicy } from "../../session/records/records.js";
 import { performEffect } from "../effects.js";

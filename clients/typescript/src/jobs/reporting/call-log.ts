@@ -12,10 +12,10 @@ import { describeArguments, errorText, shorten } from "../../base/descriptions.j
 import { Indefinite, RunEnded, Unavailable } from "../../base/errors.js";
 import type { Run as RunMessage } from "../../base/generated/tenure/v1/job_pb.js";
 import { CallKind, CallNotice, CallState } from "../../base/generated/tenure/v1/job_pb.js";
+import { formatStack, listCauses, type Site } from "../../base/stacks.js";
 import { isHandedOver, isWaiting } from "../../base/suspensions.js";
 import type { Session } from "../../session/connection/types.js";
 import { supports } from "../../session/older-sidecars.js";
-import { formatStack, listCauses, type Site } from "./stacks.js";
 import { inCallSpan } from "./tracing.js";
 
 const INTERVAL_MS = 1_000;
@@ -274,6 +274,11 @@ export class CallLog {
       this.#fatal = this.#handler;
     }
     this.publish(this.#fatal);
+  }
+
+  /** The stacks that have led to the call that `blame` has marked. */
+  get fatalSites(): Site[] {
+    return this.#fatal?.sites ?? [];
   }
 
   /** Sends the rest. The cluster accepts calls only until the run ends, so this precedes the run's final report. */

@@ -7,7 +7,7 @@ import { SessionService } from "../../base/generated/tenure/v1/session_pb.js";
 import type { Logger } from "../../base/log.js";
 import { sendWithFallback } from "../older-sidecars.js";
 import { LateOutcomes } from "./late-outcomes.js";
-import { type ConnectionOptions, type Settings, toSettings } from "./options.js";
+import { type ConnectionOptions, requireSupported, type Settings, toSettings } from "./options.js";
 import { timeoutOf } from "./requests.js";
 import { type SessionHost, ThreadSession } from "./session.js";
 import type { CallOptions, Connection, LateOutcome, Session, Work } from "./types.js";
@@ -56,6 +56,7 @@ export class SidecarConnection implements Connection, SessionHost {
   }
 
   async session(options: CallOptions = {}): Promise<Session> {
+    requireSupported(this.settings.addresses);
     const expiresAt = now() + timeoutOf(options, this.settings);
     // Usually two rounds: one opens the session, and the next returns it if it is still valid.
     let left = options;
@@ -75,6 +76,7 @@ export class SidecarConnection implements Connection, SessionHost {
     options: CallOptions = {},
   ): Promise<MessageShape<O>> {
     if (this.closing) throw closed();
+    requireSupported(this.settings.addresses);
     return this.calls.call(method, request, options);
   }
 

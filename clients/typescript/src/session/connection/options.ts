@@ -83,6 +83,14 @@ function parseAddresses(given: unknown): Address[] {
   return addresses;
 }
 
+/** Throws if this platform can dial none of the addresses. On Windows, Node takes a path for a named pipe. */
+export function requireSupported(addresses: Address[]): void {
+  if (process.platform !== "win32" || addresses.some((address) => "host" in address)) return;
+  const remedy =
+    "Run this program and its sidecar in WSL 2 ('wsl --install'), or set TENURE_ADDRESS to a sidecar's host:port";
+  throw wrong("address", `${addresses[0]?.text} is a Unix socket, which Tenure cannot use on Windows. ${remedy}`);
+}
+
 function isRemote(address: Address): boolean {
   if ("path" in address || ["localhost", "::1"].includes(address.host)) return false;
   const isLoopback = isIP(address.host) && address.host.startsWith("127.");

@@ -108,6 +108,8 @@ function applyOwnRule(rules: ErrorRules, error: unknown): ErrorOutcome | undefin
 
 /** The exclusive right to do the work of a key. */
 export class Attempt {
+  /** The name of the effect, if this is one. */
+  name = "";
   /** True if no earlier try can have happened, and the cluster can record that. */
   untried = false;
   /** True if the work is known to do nothing before the approval of a nested call. */
@@ -232,7 +234,8 @@ export class Attempt {
   /** Ends the attempt without a result. Never rejects, because the caller has an error of its own to throw. */
   async fail(text: string, outcome: ErrorOutcome | "final" | "held", certain = true): Promise<void> {
     const inDoubt = outcome === "inDoubt" || outcome === "held";
-    if (inDoubt) this.log.warn(`${this} is in doubt, and is not repeated until that is settled: ${quoted(text)}`);
+    const which = this.name ? `effect ${quoted(this.name)}: ${this}` : this;
+    if (inDoubt) this.log.warn(`${which} is in doubt, and is not repeated until that is settled: ${quoted(text)}`);
     const error = shorten(outcome === "inDoubt" ? markAsDoubt(text) : text, ERROR_BYTES_MAX);
     const request = { error, retryable: outcome === "notDone" };
     // `rejected` states that no try has happened, so later attempts need not reach the effect.

@@ -35,6 +35,7 @@ from tenure._base.raised import result_of
 from tenure._base.runtime import forks
 from tenure._base.runtime.mailbox import CallbackThread, Mailbox
 from tenure._base.runtime.stalls import PING_INTERVAL_S
+from tenure._base.tracebacks import TrimmingFilter
 
 __all__ = ["IOThread", "current", "on_io_thread", "wait"]
 
@@ -424,6 +425,7 @@ class _LogOffloader(logging.Filter):
         return False
 
 
+log.addFilter(TrimmingFilter())
 log.addFilter(EscapingFilter())
 log.addFilter(_LogOffloader())
 

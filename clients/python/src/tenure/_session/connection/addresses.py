@@ -8,6 +8,7 @@ import ipaddress
 import logging
 import os
 import socket
+import sys
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
@@ -337,6 +338,28 @@ def advice(address: Address, error: OSError) -> str:
     if error.errno == errno.ECONNREFUSED:
         return f"{address}: the socket exists but nothing is listening; the sidecar has stopped, start it again"
     return f"{address}: {error.strerror or error}"
+
+
+def select_supported(addresses: tuple[Address, ...]) -> tuple[Address, ...]:
+    """Return the addresses that this platform can dial. Raise ConnectError if there are none."""
+    if _has_unix_sockets():
+        return addresses
+    if tcp := tuple(each for each in addresses if each.path is None):
+        return tcp
+    raise ConnectError(
+        f"{addresses[0]} is a Unix socket, which Tenure cannot use on Windows. Run this program and its sidecar in "
+        f"WSL 2 ('wsl --install'), or set {ADDRESS_VARIABLE} to a sidecar's host:port",
+        reason="NO_SIDECAR",
+    )
+
+
+def require_unix_sockets(what: str) -> None:
+    if not _has_unix_sockets():
+        raise RuntimeError(f"{what} needs a Unix socket, so it does not run on Windows. Use WSL 2 ('wsl --install')")
+
+
+def _has_unix_sockets() -> bool:
+    return sys.platform != "win32" and hasattr(socket, "AF_UNIX")
 
 
 def require_protected(

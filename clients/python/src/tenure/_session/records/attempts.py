@@ -60,6 +60,7 @@ class AttemptState:
         self.connection = connection
         self._session = session
         self.key = key
+        self.name = ""  # The name of the effect, if this is one.
         self.number = number
         self.owner = owner
         self._ending = False
@@ -126,7 +127,8 @@ class AttemptState:
 
     async def _report_doubt(self, failure: Failure) -> None:
         """Put the effect in doubt. An older sidecar gets the doubt only as a mark in the error text."""
-        log.warning("%r is in doubt, and is not repeated until that is settled: %s", self, failure.text)
+        which = (f"effect {self.name}: " if self.name else "") + f"attempt {self.number} at {self.key!r}"
+        log.warning("%s is in doubt, and is not repeated until that is settled: %s", which, failure.text)
         request = self._failure(mark_interrupted(failure.text), in_doubt=True)
         try:
             await self._send(FAIL, request)

@@ -62,6 +62,7 @@ def begin_result(
     match response.outcome:
         case dedup_pb2.BEGIN_OUTCOME_NEW:
             attempt = AttemptState(connection, session, key, record.attempt, owner)
+            attempt.name = record.name
             connection.attempts.add(attempt)
             return Attempt(attempt)
         case dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS:

@@ -1,48 +1,21 @@
-/** Describes a user's error for a call report. No function here throws, whatever the error's properties do. */
+/** Describes a user's error for a call report or the log. Nothing here throws, whatever the error's properties do. */
 
 import { resolve, sep } from "node:path";
-import { callId } from "../../base/codec/keys.js";
-import { shorten } from "../../base/descriptions.js";
-import { Calls } from "../unawaited.js";
+import { describe, shorten } from "./descriptions.js";
+import { TenureError } from "./errors.js";
 
 const STACK_BYTES_MAX = 8_192;
 const LINE_BYTES_MAX = 1_024;
 const MESSAGE_LINES_MAX = 5;
 const CAUSES_MAX = 100;
-const SITE_DIGEST_LENGTH = 6;
-const CLIENT_FOLDER = resolve(__dirname, "../..") + sep;
-const INTERNAL = [CLIENT_FOLDER, "node:internal/", "node:async_hooks", "(<anonymous>)"];
+const LOGGED_CAUSES_MAX = 16;
+export const CLIENT_FOLDER = resolve(__dirname, "..") + sep;
+const INTERNAL = [CLIENT_FOLDER, "node:internal/", "node:async_hooks", "@opentelemetry", "(<anonymous>)"];
 const FRAME = /^\s+at /;
 
 /** The stack from which the user's code has called a step or an effect. */
 export interface Site {
   stack?: string;
-}
-
-/** An error's own stack ends in the client, and does not reach the handler. Call this before the first `await`. */
-export function captureSite(): Site {
-  const site = {};
-  Error.captureStackTrace(site, Calls.prototype.start);
-  return site;
-}
-
-/** Returns "LINE.STACK": a digest of the line that has called `name`, and one of the frames since the last `await`. */
-export function digestSite(name: string, site: Site | undefined): string {
-  const frames = String(site?.stack).split("\n").slice(2); // without the heading and the wrapper
-  const locations = listLocations(frames.filter((line) => !/at async |node:/.test(line)));
-  const lineDigest = callId(`${name} ${locations[0]}`).slice(0, SITE_DIGEST_LENGTH);
-  const stackDigest = callId(`${name} ${locations}`).slice(0, SITE_DIGEST_LENGTH);
-  return `${lineDigest}.${stackDigest}`;
-}
-
-/** One word stands for Tenure and its callers, so that an upgrade between two attempts changes no site. */
-function listLocations(frames: string[]): string[] {
-  const locations: string[] = [];
-  for (const frame of frames) {
-    if (frame.includes(CLIENT_FOLDER)) return [...locations, "tenure"];
-    locations.push(frame.slice(frame.lastIndexOf(sep) + 1));
-  }
-  return locations;
 }
 
 /** Returns an error, the members of an `AggregateError` and their causes, outermost first. */
@@ -94,5 +67,40 @@ export function formatStack(error: unknown, sites: Site[]): string {
     return [stacks, callers].filter(Boolean).join("\n");
   } catch {
     return "";
+  }
+}
+
+/** Returns an error's lines without Tenure's frames, unless it arose there unexpectedly, as a bug of the client would. */
+function listLoggedLines(error: unknown): string[] {
+  const lines = (error instanceof Error && error.stack ? error.stack : describe(error)).split("\n");
+  const origin = lines.find((line) => FRAME.test(line) && !/node:|\(<anonymous>\)|@bufbuild|@grpc/.test(line));
+  if (origin?.includes(CLIENT_FOLDER) && !(error instanceof TenureError)) return lines;
+  return lines.filter((line) => !isInternalFrame(line));
+}
+
+/**
+ * Returns an error and its causes for the log, with whole messages and each of the user's frames once.
+ * The text cannot start a line or control the terminal.
+ */
+export function withStack(error: unknown, sites: Site[] = []): string {
+  try {
+    // A cause that is not an error may be a request, with its credentials.
+    const causes = listCauses(error)
+      .slice(1, LOGGED_CAUSES_MAX)
+      .filter((each) => each instanceof Error);
+    const lines = [
+      ...listLoggedLines(error),
+      ...causes.map(listLoggedLines).flatMap(([first, ...rest]) => [`Caused by: ${first}`, ...rest]),
+      ...tidy(sites.flatMap(({ stack = "" }) => stack.split("\n").slice(1))),
+    ];
+    const seen = new Set<string>();
+    const distinct = lines.filter((line) => {
+      // A call and its `await` differ only in the column.
+      const place = FRAME.test(line) && line.replace("at async ", "at ").replace(/:\d+\)?$/, "");
+      return !place || (!seen.has(place) && seen.add(place));
+    });
+    return distinct.map((line) => line.replace(/\p{Cc}/gu, " ")).join("\n  ");
+  } catch {
+    return "an error that cannot be shown";
   }
 }
