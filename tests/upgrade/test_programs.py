@@ -39,6 +39,8 @@ WORDS = {"text", "explanation", "schedule_text", "warnings", "version"}
 SETUP = re.compile(r"(release|feature_level(\.level)?|way_back|open_access|members\.address|job\.source|\.pid)$")
 # Since 0.3.0, the output of an apply has a placeholder for each payload.
 APPLIED_PAYLOAD = re.compile(r"\.job apply .*\.(before|after)\.payload$")
+# Since 0.7.0, the story's yearly job gets these warnings, because its catch-up options cannot take effect.
+OVERRULED = ("catch_up_max: 5 is in effect 1,", "misfire_policy: all covers outages of the sidecars.")
 # What goes on while one looks.
 PASSING = re.compile(r"(remaining_ms|deadline_ms|staleness_ms|flag_age_ms|applied_index|connected|read\.revision)$")
 
@@ -124,6 +126,8 @@ def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) ->
         return [each for one, other in pairs for each in differences(one, other, path, objects=objects)]
     if (name, old) == ("snapshot_index", 0) and isinstance(new, int):
         return []  # Since 0.7.0, a new cluster takes a snapshot.
+    if (name, old) == ("warnings", []) and isinstance(new, list):
+        new = [each for each in new if not each.startswith(OVERRULED)]
     if PASSING.search(path) or name in WORDS or ((COUNTED.search(name) or SETUP.search(path)) and not objects):
         return (
             []
