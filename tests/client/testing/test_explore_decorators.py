@@ -18,6 +18,8 @@ import pytest
 import tenure
 from tenure import testing
 from tenure.testing import Exploration, explore
+from tenure.testing._explore.scenario import Scenario
+from tenure.testing._explore.world import World
 
 CUSTOMERS = ["ann", "bob", "cy"]
 
@@ -69,6 +71,17 @@ def test_a_correct_plain_handler_passes(outbox: list[Any], workers: int) -> None
             list((pool.map if workers else map)(serve, CUSTOMERS))
 
     explore(handler, effects={"email": outbox}).assert_ok()
+
+
+def test_bystander_thread_leaves_an_effect_its_entry(outbox):
+    scenario = Scenario(World({"email": outbox}, (), None), (), (), TimeoutError)
+    with ThreadPoolExecutor(1) as sending:
+        effect = sending.submit(scenario.begin_effect, "key", "send", "send", blocking=True).result()
+        sending.submit(outbox.append, "ann").result()
+        scenario.observe()
+        scenario._after_user_call()
+        sending.submit(scenario.poll).result()
+    assert [each.value for each in effect.events] == ["ann"]
 
 
 @pytest.mark.parametrize("slots", [1, 3])

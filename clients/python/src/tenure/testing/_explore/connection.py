@@ -278,7 +278,7 @@ class MemoryConnection:
         self._scenario.note_try(CallId(request.name, request.key, request.placement.arguments))
         self._scenario.reach("before effect", f"before {label}", ("crash", "deferral", "shutdown"))
         response = begin()
-        self._scenario.begin_effect(request.key, request.name, label)
+        self._scenario.begin_effect(request.key, request.name, label, blocking=self.io_thread.blocking)
         if request.placement.stands_for:  # The effect is held, because it may repeat an earlier one.
             self._report_path_hold(request, label)
         self._scenario.reach("inside effect", f"at the start of {label}", ("crash", "hand_over"))

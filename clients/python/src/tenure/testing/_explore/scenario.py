@@ -88,6 +88,7 @@ class EffectCall:
     name: str
     label: str
     outer: EffectCall | None
+    thread: int | None = None  # Set if the function blocks its thread.
     running: bool = True
     # True if a rejection was injected into the call.
     rejected: bool = False
@@ -213,9 +214,9 @@ class Scenario:
     def report(self, finding: Finding) -> None:
         self.findings.setdefault((finding.kind, finding.effect), finding)
 
-    def begin_effect(self, key: str, name: str, label: str) -> EffectCall:
+    def begin_effect(self, key: str, name: str, label: str, *, blocking: bool) -> EffectCall:
         """Attribute the caller's next real-world effects to a call."""
-        effect = EffectCall(key, name, label, running_effect())
+        effect = EffectCall(key, name, label, running_effect(), threading.get_ident() if blocking else None)
         self.latest_calls[key] = effect
         self.effects.append(effect)
         _current_effect.set(effect)
@@ -305,8 +306,13 @@ class Scenario:
     def observe(self) -> None:
         """Record new real-world effects now, while the task that caused them is still known."""
         with self._lock:
-            if not self.crashed:
+            if not self.crashed and not self._is_bystander():
                 self._record_new_entries()
+
+    def _is_bystander(self) -> bool:
+        """Return whether only another thread is inside an effect. It may have added an entry, and will record it."""
+        own = (None, threading.get_ident())
+        return running_effect() is None and any(each.running and each.thread not in own for each in self.effects[-1:])
 
     def poll(self) -> None:
         """Record new real-world effects. Raise Crash if the attempt has crashed."""
@@ -369,7 +375,7 @@ class Scenario:
 
     def _after_user_call(self) -> None:
         with self._lock:
-            if not self.crashed and self._record_new_entries():
+            if not self.crashed and not self._is_bystander() and self._record_new_entries():
                 self._inject_after()
 
     def before_call(self, source: str) -> None:
