@@ -117,6 +117,12 @@ README.md:
       - tests/end_to_end/test_guarantees.py::test_crash_repeats_plain_code_but_no_email
 
   - quotes:
+      - "redeploys the replicas"
+    reading: A bug is found at a breakpoint, and the fixed code finishes the same occurrence in the same cluster.
+    tests:
+      - tests/end_to_end/test_dev_editing.py::test_bug_is_debugged_fixed_and_retried
+
+  - quotes:
       - "is the kill switch for a job or a leader. It cannot interrupt a blocking call"
       - "clears it"
     reading: Running work stops or is reported, no email follows, and work can start after the resume.

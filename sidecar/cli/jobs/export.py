@@ -8,7 +8,7 @@ from typing import Annotated
 
 from sidecar.cli import limits
 from sidecar.cli.jobs import budget_changes, left_out
-from sidecar.cli.terminal import calls, job_helpers
+from sidecar.cli.terminal import calls, job_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import CliError
@@ -61,7 +61,7 @@ async def export(
         notes += left_out.describe("budgets, which only the YAML form has", [*map(left_out.name_of, covering)])
         notes += left_out.describe("limits, which only the YAML form has", [*map(left_out.name_of, needed)])
     else:
-        print(job_yaml.file_of(jobs, covering, needed), end="")
+        output.print_file(job_yaml.file_of(jobs, covering, needed))
 
     unused = [limit for key, limit in configured.items() if key not in named]
     notes += left_out.describe("limits that no exported job names", [*map(left_out.name_of, unused)])

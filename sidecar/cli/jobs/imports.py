@@ -8,7 +8,6 @@ one day. Cron never retries a command, so there is one attempt. Each job is vali
 
 from __future__ import annotations
 
-import io
 import re
 import sys
 from pathlib import Path
@@ -143,10 +142,7 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
         )  # fmt: skip
         return
     if out is None:
-        # A job file is UTF-8 in any locale. Escapes in place of other characters would change its commands.
-        if isinstance(sys.stdout, io.TextIOWrapper):
-            sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
-        print(text, end="")
+        output.print_file(text)
 
     _print_summary(report, len(kept), out)
 

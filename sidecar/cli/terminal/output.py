@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import sys
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
@@ -22,7 +23,14 @@ def print_json(value: Any) -> None:
 def print_yaml(value: Any) -> None:
     from sidecar.files.job_yaml import dump
 
-    print(dump(value), end="")
+    print_file(dump(value))
+
+
+def print_file(text: str) -> None:
+    """Print YAML as UTF-8 in any locale. Escapes in place of other characters would change its values."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
+    print(text, end="")
 
 
 def line(text: str, stream: TextIO | None = None) -> None:
