@@ -285,13 +285,14 @@ class Reader:
         fields.fill(job.definition.spec, entries, path="", where="a job", elsewhere=nested_keys())
         if not top_level_retry:
             return
-        if "retry" in entries:
-            keys = list(top_level_retry)
-            first_line = top_level_retry[keys[0]].line
-            self._report.add(first_line, f"put {join_names(keys)} under retry, with the others")
-        else:
-            inner = {key.removeprefix("retry_"): entry for key, entry in top_level_retry.items()}
-            fields.fill(job.definition.spec.retry, inner, path="retry.", where="retry", elsewhere={})
+        inner = {key.removeprefix("retry_"): entry for key, entry in top_level_retry.items()}
+        retry = job.definition.spec.retry
+        beside = type(retry)()
+        fields.fill(beside, inner, path="retry.", where="retry", elsewhere={})
+        if twice := [field.name.removesuffix("_ms") for field, _ in beside.ListFields() if retry.HasField(field.name)]:
+            line = next(iter(inner.values())).line
+            self._report.add(line, f"retry also sets {join_names(twice)}: keep only one of the two values")
+        retry.MergeFrom(beside)
 
     def _read_identity(self, job: Located, entries: dict[str, Entry]) -> None:
         """Read the tenant, the name and the expected revision. A name of the form TENANT/NAME sets both."""

@@ -306,9 +306,8 @@ def import_attempts(
     # backoffLimit counts only the retries, and attempts_max also the first attempt.
     wanted = (BACKOFF_LIMIT if limit is None else limit) + 1
     target.retry.attempts_max = clamp(wanted, 1, ATTEMPTS_MAX, "backoffLimit + 1", place, report)
-    if target.retry.attempts_max > 1:
-        target.retry.initial_ms = BACKOFF_FIRST_MS
-        target.retry.max_ms = BACKOFF_MAX_MS
+    target.retry.initial_ms = BACKOFF_FIRST_MS
+    target.retry.max_ms = BACKOFF_MAX_MS
 
     # Prefer the pod's deadline, because it limits one attempt, as a timeout does.
     pod_deadline = read_integer(pod, "activeDeadlineSeconds", place, report)

@@ -183,7 +183,7 @@ class Cluster(Resource):
             f"{last.tenant}/{last.name}: {durations.utc(last.settled_ms)}) and not due until then: a clock was ahead, "
             "or this node's is behind. Repair NTP. If the job cannot wait, recreate it, which cancels its runs: "
             f"`tenure job export {job} > clock-repair.yaml && tenure job delete --reason clock {job} && "
-            "tenure job apply -f clock-repair.yaml`. If code defines it, then restart one of its agents"
+            "tenure job apply -f clock-repair.yaml`. If code defines it, restart one of its agents before you edit that"
         ]
 
     def _warn_of_old_flags(self, wall_ms: int) -> list[str]:

@@ -389,8 +389,9 @@ _MODES = {"PAUSE": "paused", "DRAIN": "drained", "KILL": "killed"}
 
 def _describe_deadline_cause(row: Occurrence, detail: str) -> str:
     # Cluster time stops while the cluster is down, but the wall clock does not. If the occurrence missed its deadline
-    # by the wall clock but not in cluster time, the cluster must have been down.
-    if not detail and row.ended_ms < row.start_by_ms:
+    # by the wall clock but not in cluster time, the cluster must have been down. So too if no time was
+    # left when the scheduler first saw it.
+    if not detail and (row.ended_ms < row.start_by_ms or row.start_by_ms == row.created_ms):
         return "the cluster was down or had no leader"
     return DEADLINE_CAUSES[detail]
 

@@ -41,8 +41,8 @@ _NOTICES: dict[int, tuple[str, str]] = {
     ),
     job_pb2.CALL_NOTICE_LEFTOVER_PROCESS: (
         "A command exited and left processes behind, which had to be killed",
-        "Their work may be unfinished. Make the command wait for them (in a shell: wait). To leave them running, give "
-        "`tenure worker` the flag --keep-background.",
+        "Their work may be unfinished. Make the command wait for them (in a shell: wait). Under `tenure worker`, "
+        "--keep-background leaves them running.",
     ),
 }
 # What a notice is about, if not an effect.

@@ -110,4 +110,5 @@ async def test_upgrade_changes_no_job_and_warns(folder, caplog):
             assert "+starting_deadline: 1d" in output and "warning" not in output
             job = await client.get_job("filed")
             assert (job.pending, [each.state for each in job.recent]) == (0, ["missed"])
+            assert "the cluster was down" in await cli(node, "explain", "filed", "2031-01-01T03:00:00Z")
             await client.apply_job("spread", schedule="@daily", jitter="2h", **ABOUT)

@@ -423,7 +423,11 @@ def test_file_accepts_python_option_names() -> None:
     assert wrong == [] and found[0].definition.spec == job_spec(options)
     both = "schedule: {manual: true, zone: UTC}\nzone: UTC\nretry: {initial: 1s}\nretry_max: 2s"
     assert "6: zone is also set under schedule; set it only once" in wrong_with(both)
-    assert "8: put retry_max under retry, with the others" in wrong_with(both)
+    assert "retry" not in wrong_with(both)
+    assert "8: retry also sets max: keep only one" in wrong_with(both.replace("initial", "max"))
+    del options["retry_on_timeout"]
+    mixed, wrong = read(json.dumps({"jobs": [{"name": "n", **options, "retry": {"on_timeout": False}}]}))
+    assert wrong == [] and mixed[0].definition.spec == found[0].definition.spec
     assert "did you mean zone?" in wrong_with("schedule: manual\ntimezone: UTC")
 
 

@@ -112,7 +112,7 @@ async def test_clock_that_ran_ahead_causes_warning(cluster: Cluster, monkeypatch
     monkeypatch.undo()
     settled_ms = (await get_job(stubs, "early")).settled_wall_ms
 
-    assert [warning for warning in (await status(cluster)).warnings if "1 jobs" in warning and "early" in warning]
+    assert [warning for warning in (await status(cluster)).warnings if "1 job " in warning and "early" in warning]
     job = machine(cluster).job("default", "early")
     passed_over_ms = settled_ms // minute_ms * minute_ms
     said = Explainer(cluster[0].runtime).explain_absence(job, passed_over_ms)

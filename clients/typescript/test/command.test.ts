@@ -76,7 +76,7 @@ describe("run.command", { concurrency: true }, () => {
     });
     await reaches("succeeded");
     const text = await sidecar.cli("explain", "leftovers");
-    assert.deepEqual(text.match(/leftover process.*/g), ["leftover process (sleep 600)"]);
+    assert.deepEqual(text.match(/leftover process.*/g), ["leftover process (sleep)"]);
   });
 
   test("is gone when a kill returns, and other children stay", async (t) => {

@@ -181,6 +181,20 @@ def _deadline_of_accepted_work(spec: JobSpec) -> str:
     )
 
 
+def _deadline_beyond_window(spec: JobSpec) -> str:
+    window_ms = _DEFAULTS.catch_up_window_ms
+    is_raised_alone = spec.catch_up_window_ms == window_ms < spec.starting_deadline_ms - spec.jitter_ms
+    if not is_raised_alone or spec.misfire is Misfire.SKIP or not _repeats(spec):
+        return ""
+    if most_due(spec.schedule, window_ms + 1) > 1:  # A later due time is within the window, and runs instead.
+        return ""
+    deadline = _format(spec.starting_deadline_ms)
+    return (
+        f"{deadline} is in effect {_format(window_ms)} after an outage of the sidecars, because catch_up_window is "
+        f"{_format(window_ms)}. Set catch_up_window to {deadline}"
+    )
+
+
 def _buffer_unused(spec: JobSpec) -> str:
     if spec.overlap is Overlap.BUFFER_ALL:
         return ""
@@ -229,10 +243,9 @@ def _attempts_unused(spec: JobSpec) -> str:
 
 
 def _backoff_unused(spec: JobSpec) -> str:
+    # One attempt gets no warning: it was asked for, and imported CronJobs have a backoff beside it.
     if spec.delivery is s.Delivery.AT_MOST_ONCE:
         cause = "delivery is at_most_once"
-    elif spec.retry.attempts_max == 1:
-        cause = "attempts_max is 1"
     elif not spec.retry.on_failure and not spec.retry.on_timeout:
         cause = "retry_on_failure and retry_on_timeout are off"
     else:
@@ -257,6 +270,15 @@ def _backoff_constant(spec: JobSpec) -> str:
     return f"every backoff is {backoff}, because {option} is {backoff}. Raise {option}, or remove this option"
 
 
+def _growth_capped(spec: JobSpec) -> str:
+    retry = spec.retry
+    second_ms = retry.initial_ms * retry.multiplier_percent // 100
+    if retry.attempts_max < 3 or not retry.initial_ms < retry.max_ms == _DEFAULTS.retry.max_ms < second_ms:
+        return ""
+    cap = _format(retry.max_ms)
+    return f"every backoff after the first is {cap}, because retry_max is {cap}. Raise retry_max"
+
+
 # ---- history, placement and approvals -----------------------------------------------------------------------------
 
 
@@ -274,7 +296,8 @@ def _count_beyond_age(spec: JobSpec) -> str:
 
 
 def _age_beyond_count(spec: JobSpec) -> str:
-    if spec.history_count != _DEFAULTS.history_count or not _repeats(spec):
+    is_raised_alone = spec.history_age_ms > _DEFAULTS.history_age_ms and spec.history_count == _DEFAULTS.history_count
+    if not is_raised_alone or not _repeats(spec):
         return ""
     most = most_due(spec.schedule, spec.history_age_ms)
     if most <= spec.history_count:
@@ -332,12 +355,12 @@ CHECKS: dict[str, tuple[Callable[[JobSpec], str], ...]] = {
     "catch_up_window_ms": (_needs_schedule, _window_cut_short),
     "catch_up_max": (_needs_schedule, _catch_up_beyond_window),
     "misfire": (_catch_up_without_queue,),
-    "starting_deadline_ms": (_deadline_of_accepted_work,),
+    "starting_deadline_ms": (_deadline_of_accepted_work, _deadline_beyond_window),
     "overlap": (_queue_of_one,),
     "buffer_max": (_buffer_unused, _buffer_beyond_deadline),
     "retry.attempts_max": (_attempts_unused,),
     "retry.initial_ms": (_backoff_unused, _backoff_capped),
-    "retry.multiplier_percent": (_backoff_unused, _backoff_constant),
+    "retry.multiplier_percent": (_backoff_unused, _backoff_constant, _growth_capped),
     "retry.max_ms": (_backoff_unused,),
     "retry.jitter_percent": (_backoff_unused,),
     "history_count": (_count_beyond_age,),

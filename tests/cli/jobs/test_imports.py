@@ -17,6 +17,8 @@ from sidecar.files.job_files import Reader
 from sidecar.migrate import cronjob as import_cronjob
 from sidecar.migrate import crontab as import_crontab
 from sidecar.migrate.imported import Imported, Report, file_of, number_duplicates, valid_name, validate_jobs
+from sidecar.services.translate import option_warnings
+from sidecar.services.translate.job_specs import spec_of
 
 OWN = ("acme", "ops", "https://example.org/r")
 
@@ -293,6 +295,9 @@ def test_job_file_is_utf8_in_any_locale(tmp_path: Path) -> None:
     assert "; /srv/café'".encode() in (tmp_path / "jobs").read_bytes()
 
 
-def test_single_attempt_gets_no_backoff() -> None:
+def test_single_attempt_keeps_its_released_backoff() -> None:
+    """Otherwise a second import would no longer apply."""
     (job,), _ = cronjobs(FULL.replace("backoffLimit: 2", "backoffLimit: 0"))
-    assert [field.name for field, _ in job.definition.spec.retry.ListFields()] == ["attempts_max"]
+    spec = spec_of(job.definition.spec, "spec")
+    assert (spec.retry.initial_ms, spec.retry.max_ms) == (10_000, 360_000)
+    assert not [each for each in option_warnings.warnings(spec) if each.startswith("retry")]

@@ -524,7 +524,8 @@ def test_explain_lists_killed_leftovers(run: Callable[..., Done], address: str, 
         triggered(run, name)
     for form in ((), ("-o", "wide"), ("--json",)):
         text = run("explain", name, *form).stdout
-        assert "sleep 600" in text and "--keep-background" in text, text
+        assert "sleep" in text and "--keep-background" in text, text
+        assert "sleep 600" not in text and "worker.py" not in text, text
         assert "LEFTOVER" not in text  # Older CLIs fail on that enum value.
 
 

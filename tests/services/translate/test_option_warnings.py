@@ -89,6 +89,10 @@ def test_every_option_is_classified():
         {"schedule": every(600_000, zone="Europe/Berlin"), **QUEUED},
         {"schedule": every(DAY_MS, zone="Europe/Berlin", dst=s.DstPolicy.SHIFT)},
         {"starting_deadline_ms": 30_000},
+        {"starting_deadline_ms": DAY_MS},
+        {"history_age_ms": 7 * DAY_MS},
+        {"retry": Retry(attempts_max=1, max_ms=5_000)},
+        {"retry": Retry(multiplier_percent=400, attempts_max=10)},
         {"jitter_ms": 600_000, "retry": Retry(attempts_max=5, initial_ms=30_000)},
         {"delivery": s.Delivery.AT_MOST_ONCE, "retry": Retry(attempts_max=1)},
         {"canary": CANARY, "selector": (("track", ("new", "old")),)},
@@ -114,6 +118,11 @@ def test_example_files_have_no_warning():
         ("catch_up_window_ms: 1d is in effect 3h", ALL | FOR_A_DAY | {"starting_deadline_ms": 3 * HOUR_MS}, 3),
         ("catch_up_window_ms: 1d catches up on nothing", FOR_A_DAY | {"misfire": Misfire.SKIP}, 0),
         ("catch_up_max: 24 is in effect 1,", ALL, 1),
+        (
+            "1d is in effect 1h after",
+            {"schedule": every(DAY_MS, anchor_ms=EPOCH_MS + HOUR_MS), "starting_deadline_ms": DAY_MS},
+            0,
+        ),
         ("catch_up_max: 24 is in effect 5,", ALL | {"schedule": every(60_000), "starting_deadline_ms": 300_000}, 5),
     ],
 )
@@ -190,7 +199,6 @@ def test_backoff_is_capped(warning, retry):
     ("warning", "options"),
     [
         ("5 is in effect 1,", {"retry": Retry(attempts_max=5, on_failure=False, on_timeout=False)}),
-        ("because attempts_max is 1", {"retry": Retry(attempts_max=1, max_ms=5_000)}),
         (
             "because delivery is at_most_once",
             {"retry": Retry(attempts_max=1, initial_ms=5), "delivery": s.Delivery.AT_MOST_ONCE},
@@ -221,6 +229,15 @@ def test_history_follows_its_other_limit(warning, options, kept):
     world.switch(c.SwitchMode.PAUSE)
     world.schedule(DAY_MS, 110)
     assert world.count(OccurrenceState.SKIPPED) == kept
+
+
+def test_default_cap_cancels_the_multiplier():
+    world = Warned("after the first is 1m", retry=Retry(initial_ms=30_000, multiplier_percent=400, jitter_percent=0))
+    world.start()
+    for backoff_ms in (30_000, 60_000):
+        world.fail()
+        assert world.row.ready_ms - world.now_ms == backoff_ms
+        world.wait(backoff_ms)
 
 
 def test_manual_job_is_never_removed():

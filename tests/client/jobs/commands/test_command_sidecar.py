@@ -184,4 +184,4 @@ async def test_explain_lists_killed_leftovers(address: str, tmp_path: Path) -> N
         await until_ended(client, "leftovers", state="succeeded")
     explain = [sys.executable, "-m", "sidecar", "explain", "leftovers", "--address", address]
     text = await asyncio.to_thread(subprocess.check_output, explain, text=True)
-    assert text.count("leftover process") == text.count("(sleep 600)") == 1
+    assert text.count("leftover process") == text.count("(sleep)") == 1

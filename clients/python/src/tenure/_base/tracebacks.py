@@ -30,6 +30,7 @@ FOREIGN_FRAMES_MAX = 3
 _CLIENT_LIBRARIES = (STANDARD_LIBRARY, "google", "grpc")
 _INTERNAL_DIRECTORIES = (Path(__file__).parents[1], Path(concurrent.futures.__file__).parent)
 _INTERNAL = [f'File "{directory}{os.sep}' for directory in _INTERNAL_DIRECTORIES]
+_INTERNAL.append("/sidecar/cli/programs/")  # the handler of `tenure worker`
 
 
 def describe_error(error: BaseException | str) -> str:

@@ -307,7 +307,8 @@ class CallLog:
             return
         for process in processes:
             pid, _, command = process.partition(" ")
-            entry = self.start(job_pb2.CALL_KIND_HANDLER, "leftover process", command, f"process {pid}")
+            program = command.partition(" ")[0]  # Its arguments may hold a password.
+            entry = self.start(job_pb2.CALL_KIND_HANDLER, "leftover process", program, f"process {pid}")
             entry.message.notice = job_pb2.CALL_NOTICE_LEFTOVER_PROCESS
             entry.end()
 

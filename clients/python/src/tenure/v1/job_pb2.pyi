@@ -515,7 +515,7 @@ class _CallNoticeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallNotice
     STATE_NOT_RESTORED.
     """
     CALL_NOTICE_LEFTOVER_PROCESS: _CallNotice.ValueType  # 7
-    """A process has outlived its command, and had to be killed. `detail` is its command line. Set this only from feature
+    """A process has outlived its command, and had to be killed. `detail` names its program. Set this only from feature
     level 7 on. A story has it only in `notices`.
     """
 
@@ -538,7 +538,7 @@ CALL_NOTICE_IN_TRANSACTION: CallNotice.ValueType  # 6
 STATE_NOT_RESTORED.
 """
 CALL_NOTICE_LEFTOVER_PROCESS: CallNotice.ValueType  # 7
-"""A process has outlived its command, and had to be killed. `detail` is its command line. Set this only from feature
+"""A process has outlived its command, and had to be killed. `detail` names its program. Set this only from feature
 level 7 on. A story has it only in `notices`.
 """
 Global___CallNotice: _TypeAlias = CallNotice  # noqa: Y015

@@ -21,7 +21,7 @@ export async function showLeftovers(attempt: Attempt, group: number, isWanted: (
   }
 }
 
-/** Returns command lines by pid. It omits zombies, which stay in their group in a container without init. */
+/** Returns programs by pid. It omits zombies, which stay in their group in a container without init. */
 async function listRunning(group: number, isWanted: () => boolean): Promise<Map<number, string>> {
   const pids = (await readdir("/proc").catch(() => [])).map(Number).filter(Boolean);
   if (!pids.length) return new Map([[-group, "its process group"]]);
@@ -32,7 +32,7 @@ async function listRunning(group: number, isWanted: () => boolean): Promise<Map<
     const stat = await read("stat");
     const [state, , itsGroup] = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
     if (Number(itsGroup) !== group || state === "Z") continue;
-    found.set(pid, (await read("cmdline")).replace(/\p{Cc}/gu, " ").trim());
+    found.set(pid, (await read("cmdline")).replace(/[\p{Cc} ].*/su, "")); // Its arguments may hold a password.
   }
   return found;
 }

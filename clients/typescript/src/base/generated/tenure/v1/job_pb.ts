@@ -5463,7 +5463,7 @@ export enum CallNotice {
   IN_TRANSACTION = 6,
 
   /**
-   * A process has outlived its command, and had to be killed. `detail` is its command line. Set this only from feature
+   * A process has outlived its command, and had to be killed. `detail` names its program. Set this only from feature
    * level 7 on. A story has it only in `notices`.
    *
    * @generated from enum value: CALL_NOTICE_LEFTOVER_PROCESS = 7;
