@@ -111,11 +111,9 @@ def dev(
     replace_standard_output()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # shut down gracefully on Ctrl-C, even during startup
     arguments = [
-        *([] if agents else ["--no-agents"]),
-        *([] if examples == EXAMPLES else ["--examples", str(examples)]),
-        *(["--replicas", str(replicas)] if replicas else []),
+        *(["--replicas", str(replicas)] if replicas and command else []),
         *(["--plain"] if plain else []),
-        *(["--", *command] if command else []),
+        *(["--", *command] if command else ["--no-agents"]),  # The examples would add their jobs to the kept data.
     ]
     options = Options(
         state=state_dir,
@@ -189,9 +187,12 @@ def redeploy(context: click.Context, json: Json = False) -> None:
     """Restart the replicas with the edited code. The cluster keeps its data.
 
     All replicas get SIGTERM and 30 seconds to stop, and then the new ones start. The command waits up to 15 seconds
-    for them to connect, and fails if one exits instead.
+    for them to connect, and its status is 1 if one exits instead.
     """
-    report(send_order(context, {"order": "redeploy"}), json)
+    answer = send_order(context, {"order": "redeploy"})
+    report(answer, json)
+    if answer["failed"]:
+        raise SystemExit(1)
 
 
 def kill(context: click.Context, target: Words, json: Json = False) -> None:

@@ -21,6 +21,7 @@ from sidecar.dev.cluster import AGENT, DevCluster, node_of
 from sidecar.dev.errors import DevError
 from sidecar.dev.jobs import format_reason, state_of
 from sidecar.dev.observer import LEADER, POLL_S, Observed, Observer
+from sidecar.dev.output import make_printable
 from sidecar.dev.supervisor import REDEPLOY_STOP_S
 from sidecar.files import times
 from sidecar.story.statuses import describe_status
@@ -38,6 +39,7 @@ CONNECT_S = 15.0
 REDEPLOY_REPLY_S = REDEPLOY_STOP_S + CONNECT_S + REPLY_TIMEOUT_S
 LINE_BYTES_MAX = 2**24
 ELECTIONS_MAX = 20
+ERROR_LINES = 15
 
 
 class Controller:
@@ -127,8 +129,8 @@ class Controller:
             return f"started {', '.join(names)}; not ready yet"
         return f"started {', '.join(names)}"
 
-    async def redeploy(self) -> str:
-        """Restart all agents gracefully, and wait until they have connected. Raise DevError if one exits instead."""
+    async def redeploy(self) -> dict[str, Any]:
+        """Restart all agents gracefully, and return the response when they have connected or one has exited."""
         killed = await self._cluster.supervisor.redeploy()
         agents = self._cluster.agents
         forced = f"; {', '.join(killed)} had to be killed after {REDEPLOY_STOP_S:g} s" if killed else ""
@@ -139,14 +141,14 @@ class Controller:
             await asyncio.sleep(POLL_S)
             for name, agent in agents.items():
                 if not agent.running and not agent.killed:
-                    raise DevError(
-                        f"the new {name} exited with status {agent.exit_status}{forced}. "
-                        f"Its output is in {self._cluster.folder.log(name)}; fix it, and redeploy"
-                    )
+                    await agent.until_ended()
+                    said = f"the new {name} exited with status {agent.exit_status}{forced}. Fix it, and redeploy"
+                    last = map(make_printable, agent.log_tail(ERROR_LINES).encode().splitlines())
+                    return {"said": "\n  | ".join([self._announce(said), *last]), "failed": True}
             seen = await self._observer.refresh()
             waiting -= {name for session, name in seen.agents.items() if session not in earlier}
         late = f"; not connected yet: {', '.join(name for name in agents if name in waiting)}" if waiting else ""
-        return self._announce(f"redeployed {', '.join(agents)}{forced}{late}")
+        return {"said": self._announce(f"redeployed {', '.join(agents)}{forced}{late}"), "failed": False}
 
     async def execute(self, command: dict[str, Any]) -> dict[str, Any]:
         """Execute a command from the control socket and return the response."""
@@ -162,7 +164,7 @@ class Controller:
                     "agent_addresses": list(map(self._cluster.agent_address, self._cluster.nodes)),
                 }
             case {"order": "redeploy"}:
-                return {"said": await self.redeploy()}
+                return await self.redeploy()
             case {"order": "heal"}:
                 return {"said": await self.heal()}
             case {"order": "restart", "target": str(target)}:
@@ -349,7 +351,7 @@ async def send(path: str, command: dict[str, Any]) -> dict[str, Any]:
         line = await asyncio.wait_for(reader.readline(), timeout_s)
         answer: dict[str, Any] = json.loads(line)
     except (OSError, ValueError) as error:  # TimeoutError is an OSError
-        raise DevError("the development cluster ended, or took too long to answer") from error
+        raise DevError("the development cluster ended, or took too long to answer; after Ctrl-Z, run 'fg'") from error
     finally:
         writer.close()
     if "error" in answer:

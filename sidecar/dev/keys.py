@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from rich.text import Text
+
 from sidecar.dev.control import Controller
 from sidecar.dev.errors import DevError
 from sidecar.dev.observer import Observed
+from sidecar.dev.view import KEYS
 
 PREFIX = 0x14  # Ctrl-T
 CTRL_C = "\x03"
@@ -15,15 +18,25 @@ CTRL_C = "\x03"
 
 class Keys:
     def __init__(
-        self, controller: Controller, seen: Observed, stop: Callable[[], None], forward: Callable[[bytes], None] | None
+        self,
+        controller: Controller,
+        seen: Observed,
+        stop: Callable[[], None],
+        forward: Callable[[bytes], None] | None,
+        is_idle: Callable[[], bool] = lambda: False,
     ) -> None:
-        """``forward`` sends input to the replica that has the terminal, if one does."""
+        """``forward`` sends input to the replica that has the terminal, if one does.
+
+        ``is_idle`` tells that the replica shows no prompt, so that a key was probably meant for the cluster.
+        """
+        self._is_idle = is_idle
+        self._has_reminded = False
         self._seen = seen
         self._stop = stop
         self._forward = forward
         self._follows_prefix = False
         self._tasks: set[asyncio.Task[None]] = set()
-        self._actions: dict[str, Callable[[], Awaitable[str]]] = {
+        self._actions: dict[str, Callable[[], Awaitable[object]]] = {
             "d": controller.redeploy,
             "k": lambda: controller.kill("leader"),
             "l": lambda: controller.kill("elected"),
@@ -50,6 +63,11 @@ class Keys:
             self._follows_prefix = False
         if self._forward and for_replica:
             self._forward(bytes(for_replica))
+            if (key := for_replica.decode("latin-1")) in self._actions and self._is_idle() and not self._has_reminded:
+                self._has_reminded = True
+                self._seen.note(
+                    f"{key} went to your program. For the cluster, press Ctrl-T first; Ctrl-T ? lists the keys"
+                )
 
     async def cancel(self) -> None:
         """Cancel the actions that are still running."""
@@ -68,6 +86,9 @@ class Keys:
             task = asyncio.create_task(self._act(key))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
+        elif self._forward:
+            for line in KEYS:
+                self._seen.note(Text.from_markup(line).plain)
 
     async def _act(self, key: str) -> None:
         try:

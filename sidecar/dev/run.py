@@ -39,7 +39,7 @@ class Options:
     hint: str = ""  # How to connect to the cluster. Shown in the title of the live view.
     command: Sequence[str] = ()  # The user's own agent, which runs in place of the examples.
     replicas: int = len(NODES)
-    # The command line that repeats this start, without 'dev', --keep and --state-dir.
+    # The command line that would continue with kept data, without 'dev', --keep and --state-dir.
     program: str = "tenure"
     arguments: Sequence[str] = ()
 
@@ -211,7 +211,9 @@ async def reading_input(dev: RunningCluster, stop: asyncio.Event, *, with_keys: 
         output = dev.cluster.replicas[0].output
         forward = output.type
         asyncio.get_running_loop().add_signal_handler(signal.SIGWINCH, output.resize)
-    keys = Keys(dev.controller, dev.observer.seen, stop.set, forward)
+    keys = Keys(
+        dev.controller, dev.observer.seen, stop.set, forward, lambda: not (dev.screen and dev.screen.has_prompt)
+    )
     with terminal.keyboard(keys.receive, stop.set) if with_keys or forward else contextlib.nullcontext():
         yield
     await keys.cancel()

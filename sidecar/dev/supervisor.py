@@ -88,8 +88,9 @@ class Supervisor:
         for agent in self._agents:
             if agent.running:
                 self._note(
-                    f"{agent.name} is still working, or at a breakpoint. It is killed after {REDEPLOY_STOP_S:g} s, "
-                    f"or now with 'tenure dev kill {agent.name}'"
+                    f"{agent.name} is still working, or at a breakpoint (leave that with c). It is killed after "
+                    f"{REDEPLOY_STOP_S:g} s, or now with 'tenure dev kill {agent.name}', which puts a running effect "
+                    "in doubt"
                 )
 
     async def _keep_running(self, agent: Process) -> None:

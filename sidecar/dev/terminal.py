@@ -79,6 +79,10 @@ class SharedScreen:
         self._write(output)
         self._unfinished = (self._unfinished + output).rpartition(b"\n")[2][-PROMPT_BYTES_MAX - 1 :]
 
+    @property
+    def has_prompt(self) -> bool:
+        return bool(self._unfinished)
+
     def end_line(self) -> None:
         if self._unfinished:
             self.show(b"\n")

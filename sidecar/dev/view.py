@@ -54,7 +54,7 @@ TOTALS_NEED = 80
 AGENT_COLUMNS = 20
 COUNTS = ("twice", "never", "partial")
 LAST = {
-    "succeeded": ("ok", "green"),
+    "succeeded": ("succeeded", "green"),
     "failed": ("failed", "red"),
     "unknown": (STATUSES["unknown"], "red"),
     "missed": ("missed", "red"),
@@ -272,12 +272,14 @@ def last_cell(last: list[dict[str, Any]], columns: int) -> Text:
     text = Text()
     for each in last:
         word, style = LAST.get(each["outcome"], (each["outcome"], "yellow"))
+        if len(word) > columns:
+            word = each["outcome"].replace("succeeded", "ok")
         if each.get("held"):
             word = "held for review" if columns >= len("held for review") else "held"
-        if len(text) + len(word) > columns:
+        separator = ", " if text else ""
+        if len(text) + len(separator + word) > columns:
             break
-        text.append(f"{word} ", style=style)
-    text.rstrip()
+        text.append(separator).append(word, style=style)
     return text
 
 

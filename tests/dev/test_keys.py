@@ -47,3 +47,14 @@ def test_replica_gets_exactly_what_was_typed(text, split):
     keys.receive(typed[:split])
     keys.receive(typed[split:])
     assert forwarded == text
+
+
+@pytest.mark.parametrize("is_idle", [True, False])
+def test_forgotten_prefix_gets_one_reminder(is_idle):
+    seen = Observed()
+    keys = Keys(mock.Mock(), seen, pytest.fail, bytearray().extend, lambda: is_idle)
+    for key in (b"d", b"t"):
+        keys.receive(key)
+    assert ["press Ctrl-T first" in note for note in seen.notes] == [True] * is_idle
+    keys.receive(b"\x14?")
+    assert any("d redeploy" in note for note in seen.notes)

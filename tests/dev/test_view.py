@@ -85,7 +85,7 @@ def shows(text: str, *parts: str) -> None:
 def test_screen_shows_nodes_jobs_and_holders(cluster: DevCluster, seen: Observed) -> None:
     text = drawn(cluster, seen)
     shows(
-        text, "Raft leader n2", "1 session", "4.2 s", "> digest", "agent-3, attempt 2; 4 waiting", "failed ok",
+        text, "Raft leader n2", "1 session", "4.2 s", "> digest", "agent-3, attempt 2; 4 waiting", "failed, succeeded",
         "kill (k7)", 'kill of heartbeat (k7, by "ana": too dear), 8 suppressed, 1 runs left',
         "31 posted in all", "twice 0  never 0  partial 1", "run assigned", "token 44", "killed agent-1 (kill -9)",
         "quit",

@@ -191,9 +191,10 @@ def test_data_of_a_killed_cluster_returns_after_forgetting_keep(tmp_path: Path) 
     with running(tmp_path, "tenure dev --no-agents --keep") as dev:
         run(tmp_path, "git init -q && tenure job apply -f jobs.json")
         dev.kill()
-    with running(tmp_path, "tenure dev --no-agents"):
+    with running(tmp_path, "tenure dev"):
         assert "parcels" not in run(tmp_path, "tenure job ls")[0]
         advice = (tmp_path / "log").read_text().partition("and run: ")[2].splitlines()[0]
+    assert "--no-agents" in advice, "the examples would add their jobs"
     with running(tmp_path, advice):
         assert "parcels" in run(tmp_path, "tenure job ls")[0]
         assert ".tenure" not in run(tmp_path, "git status --porcelain")[0]
