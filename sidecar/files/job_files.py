@@ -287,9 +287,10 @@ class Reader:
             return
         inner = {key.removeprefix("retry_"): entry for key, entry in top_level_retry.items()}
         retry = job.definition.spec.retry
+        nested = dict(retry.ListFields())
         beside = type(retry)()
         fields.fill(beside, inner, path="retry.", where="retry", elsewhere={})
-        if twice := [field.name.removesuffix("_ms") for field, _ in beside.ListFields() if retry.HasField(field.name)]:
+        if twice := [field.name.removesuffix("_ms") for field, _ in beside.ListFields() if field in nested]:
             line = next(iter(inner.values())).line
             self._report.add(line, f"retry also sets {join_names(twice)}: keep only one of the two values")
         retry.MergeFrom(beside)
