@@ -143,7 +143,7 @@ class Controller:
                 if not agent.running and not agent.killed:
                     await agent.until_ended()
                     said = f"the new {name} exited with status {agent.exit_status}{forced}. Fix it, and redeploy"
-                    last = map(make_printable, agent.log_tail(ERROR_LINES).encode().splitlines())
+                    last = map(make_printable, agent.log_tail(ERROR_LINES, since_start=True).encode().splitlines())
                     return {"said": "\n  | ".join([self._announce(said), *last]), "failed": True}
             seen = await self._observer.refresh()
             waiting -= {name for session, name in seen.agents.items() if session not in earlier}

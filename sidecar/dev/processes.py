@@ -41,6 +41,7 @@ class Process:
         self._command = list(command)
         self._environment = dict(environment)
         self._log = log
+        self._log_start = 0
         self._on_end = on_end
         self._folder = folder
         self._process: asyncio.subprocess.Process | None = None
@@ -61,6 +62,8 @@ class Process:
     async def start(self) -> None:
         assert not self.running, f"{self.name} is running"
         mark = uuid.uuid4().hex
+        with contextlib.suppress(OSError):
+            self._log_start = self._log.stat().st_size
         self._process = await self.spawn(self._command, {**base_environment(), **self._environment, MARK: mark})
         loop = asyncio.get_running_loop()
         self.started_at = loop.time()
@@ -133,11 +136,11 @@ class Process:
             return False
         return True
 
-    def log_tail(self, lines: int = 5) -> str:
-        """Return the last lines of the process's output."""
+    def log_tail(self, lines: int = 5, *, since_start: bool = False) -> str:
+        """Return the last lines of the process's output. ``since_start`` omits those from before a restart."""
         with contextlib.suppress(OSError), self._log.open("rb") as log:
             size = log.seek(0, os.SEEK_END)
-            log.seek(max(0, size - LOG_TAIL_BYTES))
+            log.seek(max(self._log_start if since_start else 0, size - LOG_TAIL_BYTES))
             return "\n".join(log.read().decode(errors="replace").splitlines()[-lines:])
         return ""
 

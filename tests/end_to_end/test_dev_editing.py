@@ -118,6 +118,7 @@ async def test_redeploy_finishes_effects_and_reports_broken_code(tmp_path):
         write_mailer(tmp_path, "(")
         broken = await dev.command("dev", "redeploy")
         assert (broken.returncode, "| SyntaxError" in broken.stdout) == (1, True)
+        assert "code 2" not in broken.stdout
         write_mailer(tmp_path, "breakpoint()")
         assert (await dev.command("dev", "redeploy")).stdout.startswith("redeployed agent-1, agent-2, agent-3, agent-4")
         assert (await dev.job("mail"))["totals"]["succeeded"] == 1
