@@ -29,7 +29,8 @@ async def working(client: tenure.Client, **options: Any) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        client.stop_work()
+        # After an empty block the task has not started yet, and `work` ignores a stop from before its start.
+        asyncio.get_running_loop().call_soon(client.stop_work)
         await asyncio.wait({task})
     task.result()
 
