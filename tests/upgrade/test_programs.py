@@ -22,6 +22,7 @@ from sidecar.dev.processes import tie_to_parent
 from sidecar.text.redacted import HIDDEN
 from tests.client.jobs.frozen import assert_lost_run_is_not_started
 from tests.upgrade.cluster import NOW, Cluster, cluster, program_environment
+from tests.upgrade.test_finish import command
 
 pytestmark = pytest.mark.process
 
@@ -146,3 +147,12 @@ async def test_unfrozen_agent_does_not_start_lost_run_on_old_sidecar(old: Releas
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await nodes.start("n1", old)
         await assert_lost_run_is_not_started(nodes.address("n1"), "idle", "async")
+
+
+async def test_file_is_previewed_on_old_sidecar(old: Release, tmp_path: Path) -> None:
+    file = tmp_path / "jobs.yaml"
+    file.write_text('jobs: [{name: a, owner: a, runbook_url: "https://a.example", schedule: "0 3 * * *"}]')
+    async with cluster(tmp_path / "c", ["n1"]) as nodes:
+        await nodes.start("n1", old)
+        status, text = await command(nodes, "job", "preview", "-f", str(file))
+    assert status == 0 and "03:00" in text, text
