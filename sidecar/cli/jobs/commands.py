@@ -14,8 +14,8 @@ from sidecar.cli.jobs.file_parts import FileParts
 from sidecar.cli.terminal import calls, job_groups, job_helpers, output, patterns, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.dry_runs import DryRuns
-from sidecar.cli.terminal.failures import CliError, UsageError, reason_of
+from sidecar.cli.terminal.dry_runs import DryRuns, reason_of
+from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.job_groups import FailedSince, Filters, Labels, Owner
 from sidecar.cli.terminal.job_helpers import (
     DryRun,
