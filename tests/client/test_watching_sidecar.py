@@ -120,10 +120,12 @@ async def test_clients_outlast_an_outage_and_agents_raise(sidecar: Process, capl
             for states in (raising, client.observe("later", on_outage="raise")):
                 with pytest.raises(tenure.Unavailable):
                     await anext(states)
-            assert "stopped observing lease raising" in caplog.text
+            await eventually(lambda: "stopped observing lease raising" in caplog.text)
             assert not any(each.done() for each in reads)
             sidecar.start()
             for state in await asyncio.gather(*reads):
+                # A thread of its own writes the I/O thread's log.
+                await eventually(lambda state=state: f"observing lease {state.name} again" in caplog.text)
                 assert caplog.text.count(f"cannot observe lease {state.name},") == 1
                 assert caplog.text.count(f"observing lease {state.name} again") == 1
         finally:
