@@ -48,7 +48,7 @@ class Replica(Process):
         gets_input: bool = False,
         screen: Callable[[bytes], None] | None = None,
     ) -> None:
-        """With ``screen``, the replica has the terminal. Otherwise ``gets_input`` gives it a redirected input."""
+        """Prepare a replica. ``screen`` gives it the terminal, and ``gets_input`` a redirected standard input."""
         environment = {each: os.environ[each] for each in INHERITED if each in os.environ}
         environment |= {"TENURE_ADDRESS": address, "TENURE_TENANT": tenant, "PYTHONUNBUFFERED": "1"}
         super().__init__(name, command, environment, log)

@@ -1,4 +1,4 @@
-"""What a user of Windows sees. Windows is simulated, by its name and by removing what it lacks."""
+"""Errors on Windows. The tests simulate it by setting the platform's name and removing POSIX features."""
 
 from __future__ import annotations
 

@@ -102,7 +102,8 @@ class WaitCause(StrEnum):
 SWITCHED = (Why.PAUSED, Why.DRAINING, Why.KILLED)
 OVERLAPPED = (Why.OVERLAP, Why.OVERLAP_BUFFER_FULL)
 NO_ACKNOWLEDGEMENT = "no acknowledgement"
-STORE_FULL = "bytes, and there is no room"  # follows the size of a result that was not kept
+# This follows the size of a result that was not kept. It is replicated state, so its wording must not change.
+STORE_FULL = "bytes, and there is no room"
 _KEYWORDS = {why.value: why for why in Why}
 
 
