@@ -1,56 +1,64 @@
 // The client for the sidecar's API. Calls use the access token from the dashboard link, and are read-only without one.
 
-import { escapeInvisible } from './dom.js'
+import { escapeInvisible } from "./dom.js";
 
-const TOKEN = 'tenure-token'
+const TOKEN = "tenure-token";
 
 // The token arrives in the URL fragment, which browsers never send to a server. It is stored for this tab only.
 // A link that is pasted into an open tab leads back to the view that the tab showed.
 function takeToken(event) {
-  const given = /^#token=([\w-]+)$/.exec(location.hash)
-  if (!given) return
-  sessionStorage.setItem(TOKEN, given[1])
-  history.replaceState(null, '', event?.oldURL ?? location.pathname)
+  const given = /^#token=([\w-]+)$/.exec(location.hash);
+  if (!given) return;
+  sessionStorage.setItem(TOKEN, given[1]);
+  history.replaceState(null, "", event?.oldURL ?? location.pathname);
 }
-takeToken()
-addEventListener('hashchange', takeToken)
+takeToken();
+addEventListener("hashchange", takeToken);
 
 // True while the dashboard shows a last known state. Reads then do not wait for a majority, and actions are disabled.
-let stale = false
-export const setStale = value => { stale = value }
+let stale = false;
+export const setStale = (value) => {
+  stale = value;
+};
 
 // Return whether there is an access token that can be used for actions now.
-export const canAct = () => !stale && sessionStorage.getItem(TOKEN) !== null
+export const canAct = () => !stale && sessionStorage.getItem(TOKEN) !== null;
 
 export class ApiError extends Error {}
 
 export async function call(method, request = {}, timeoutMs = 15_000) {
-  const headers = { 'Content-Type': 'application/json' }
-  const token = sessionStorage.getItem(TOKEN)
-  if (token !== null) headers.Authorization = `Bearer ${token}`
-  if (stale) headers['Tenure-Local-Read'] = 'true'
-  let response
+  const headers = { "Content-Type": "application/json" };
+  const token = sessionStorage.getItem(TOKEN);
+  if (token !== null) headers.Authorization = `Bearer ${token}`;
+  if (stale) headers["Tenure-Local-Read"] = "true";
+  let response;
   try {
-    response = await fetch(`call/${method}`, { method: 'POST', headers, body: JSON.stringify(request), signal: AbortSignal.timeout(timeoutMs) })
+    response = await fetch(`call/${method}`, {
+      method: "POST",
+      headers,
+      body: JSON.stringify(request),
+      signal: AbortSignal.timeout(timeoutMs),
+    });
   } catch (error) {
-    throw new Error('the sidecar is not responding', { cause: error })
+    throw new Error("the sidecar is not responding", { cause: error });
   }
-  const answer = await response.json()
-  if (!response.ok) throw Object.assign(new ApiError(escapeInvisible(answer.message)), { status: response.status })
-  return answer
+  const answer = await response.json();
+  if (!response.ok) throw Object.assign(new ApiError(escapeInvisible(answer.message)), { status: response.status });
+  return answer;
 }
 
 // Return the items of all pages. A page can be empty although others follow.
 export async function listAll(method, request, field) {
-  const items = []
-  let pageToken = ''
+  const items = [];
+  let pageToken = "";
   do {
-    const page = await call(method, { pageSize: 1000, ...request, pageToken })
-    items.push(...page[field] ?? [])
-    pageToken = page.nextPageToken
-  } while (pageToken)
-  return items
+    const page = await call(method, { pageSize: 1000, ...request, pageToken });
+    items.push(...(page[field] ?? []));
+    pageToken = page.nextPageToken;
+  } while (pageToken);
+  return items;
 }
 
 // Browsers offer `randomUUID` only over HTTPS and on localhost.
-export const freshId = () => crypto.randomUUID?.() ?? Array.from(crypto.getRandomValues(new Uint8Array(16)), byte => byte.toString(16)).join('')
+export const freshId = () =>
+  crypto.randomUUID?.() ?? Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16)).join("");

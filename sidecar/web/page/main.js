@@ -1,153 +1,186 @@
 // The dashboard's entry point. It routes to a view, and refreshes the view every five seconds while the tab is visible.
 
-import { stop } from './actions.js'
-import { ApiError, canAct } from './api.js'
-import * as budgets from './budgets.js'
-import { showNotice } from './dialog.js'
-import { $, h, patch } from './dom.js'
-import * as job from './job.js'
-import * as election from './lease/election.js'
-import * as leases from './lease/list.js'
-import * as occurrences from './occurrence/list.js'
-import * as occurrence from './occurrence/view.js'
-import * as overview from './overview.js'
-import * as runbook from './runbook.js'
-import { checkStaleness, isStale } from './stale.js'
-import { setClock, tick, toggleTimeFormat } from './units.js'
+import { stop } from "./actions.js";
+import { ApiError, canAct } from "./api.js";
+import * as budgets from "./budgets.js";
+import { showNotice } from "./dialog.js";
+import { $, h, patch } from "./dom.js";
+import * as job from "./job.js";
+import * as election from "./lease/election.js";
+import * as leases from "./lease/list.js";
+import * as occurrences from "./occurrence/list.js";
+import * as occurrence from "./occurrence/view.js";
+import * as overview from "./overview.js";
+import * as runbook from "./runbook.js";
+import { checkStaleness, isStale } from "./stale.js";
+import { setClock, tick, toggleTimeFormat } from "./units.js";
 
-const EVERY_MS = 5_000
-const LIVE_MS = 1_000
-let currentAddress = ''
-let lastResponseAt = 0
-let latestRequest = 0
-let liveTimer = 0
-let redraw = () => {}
+const EVERY_MS = 5_000;
+const LIVE_MS = 1_000;
+let currentAddress = "";
+let lastResponseAt = 0;
+let latestRequest = 0;
+let liveTimer = 0;
+let redraw = () => {};
 
 // A typed URL may have a % that starts no valid escape. Such a part is taken literally.
 function decodePart(part) {
   try {
-    return decodeURIComponent(part)
+    return decodeURIComponent(part);
   } catch {
-    return part
+    return part;
   }
 }
 
 // Return the view's module for the current URL, followed by the arguments of its `load`.
 function route() {
-  const [, page, ...rest] = location.hash.split('/')
-  const of = rest.map(decodePart)
-  if (Object.hasOwn(runbook.FILES, page)) return [runbook, page, ...of]
-  if (page === 'budgets') return [budgets]
-  if (page === 'occurrences') return [occurrences, ...of]
-  if (page === 'leases') return [leases, ...of]
-  if (page === 'election' && of[1]) return [election, ...of]
-  if (page === 'occurrence' && of[2]) return [occurrence, ...of]
-  return page === 'job' && of[1] ? [job, ...of] : [overview]
+  const [, page, ...rest] = location.hash.split("/");
+  const of = rest.map(decodePart);
+  if (Object.hasOwn(runbook.FILES, page)) return [runbook, page, ...of];
+  if (page === "budgets") return [budgets];
+  if (page === "occurrences") return [occurrences, ...of];
+  if (page === "leases") return [leases, ...of];
+  if (page === "election" && of[1]) return [election, ...of];
+  if (page === "occurrence" && of[2]) return [occurrence, ...of];
+  return page === "job" && of[1] ? [job, ...of] : [overview];
 }
 
 // Load and draw the current view. The response is dropped if a later refresh has started in the meantime.
 async function refresh() {
-  const number = ++latestRequest
-  const [page, ...of] = route()
-  const address = location.hash
-  const started = Date.now()
+  const number = ++latestRequest;
+  const [page, ...of] = route();
+  const address = location.hash;
+  const started = Date.now();
   if (await checkStaleness()) {
-    redraw()
-    updateActions()
-    updateLiveStatus()
+    redraw();
+    updateActions();
+    updateLiveStatus();
   }
   try {
-    const data = await page.load(...of)
-    if (number !== latestRequest) return
-    lastResponseAt = Date.now()
+    const data = await page.load(...of);
+    if (number !== latestRequest) return;
+    lastResponseAt = Date.now();
     if (page === overview || page === budgets) {
-      setClock(Number(data.wallMs))
-      $('#cluster').textContent = data.status.clusterId
+      setClock(Number(data.wallMs));
+      $("#cluster").textContent = data.status.clusterId;
     }
-    redraw = () => address === location.hash && draw(page.show(data, refreshAfterAction, of[0], () => redraw()), address)
-    redraw()
+    redraw = () =>
+      address === location.hash &&
+      draw(
+        page.show(data, refreshAfterAction, of[0], () => redraw()),
+        address,
+      );
+    redraw();
     // A slow response delays the next request, so that a long story does not keep the sidecar busy.
-    clearTimeout(liveTimer)
-    if (data.live) liveTimer = setTimeout(poll, LIVE_MS + 2 * (Date.now() - started))
+    clearTimeout(liveTimer);
+    if (data.live) liveTimer = setTimeout(poll, LIVE_MS + 2 * (Date.now() - started));
   } catch (error) {
-    if (number !== latestRequest) return
-    if (error instanceof ApiError && currentAddress !== address) $('main').replaceChildren(h('p', { class: 'wrong' }, error.message))
-    $('#live').dataset.wrong = error.message
+    if (number !== latestRequest) return;
+    if (error instanceof ApiError && currentAddress !== address)
+      $("main").replaceChildren(h("p", { class: "wrong" }, error.message));
+    $("#live").dataset.wrong = error.message;
   }
-  updateLiveStatus()
+  updateLiveStatus();
 }
 
 function poll() {
-  if (!document.hidden) refresh()
+  if (!document.hidden) refresh();
 }
 
 // Refresh twice after an action. The sidecar caches the overview for a second, so the first response may miss the change.
 function refreshAfterAction() {
-  setTimeout(refresh, 1_500)
-  return refresh()
+  setTimeout(refresh, 1_500);
+  return refresh();
 }
 
 // Update the view in place and keep the focus. After a navigation, start at the top or at the linked heading.
 function draw(elements, address) {
-  const nameOf = element => element.ariaLabel ?? element.textContent
-  const focused = document.activeElement
-  const focusedName = focused.matches('main :is(a, button)') && nameOf(focused)
-  const hasNavigated = currentAddress !== address
-  if (hasNavigated) $('main').replaceChildren()
-  patch($('main'), [elements].flat(Infinity).filter(Boolean))
+  const nameOf = (element) => element.ariaLabel ?? element.textContent;
+  const focused = document.activeElement;
+  const focusedName = focused.matches("main :is(a, button)") && nameOf(focused);
+  const hasNavigated = currentAddress !== address;
+  if (hasNavigated) $("main").replaceChildren();
+  patch($("main"), [elements].flat(Infinity).filter(Boolean));
   if (hasNavigated) {
-    const linkedHeading = $('main [data-here]')
-    scrollTo(0, 0)
+    const linkedHeading = $("main [data-here]");
+    scrollTo(0, 0);
     if (linkedHeading) {
-      linkedHeading.focus({ preventScroll: true })
-      linkedHeading.scrollIntoView()
-    } else if (currentAddress) { // The first view of a page load does not take the focus.
-      $('h1')?.focus({ preventScroll: true })
+      linkedHeading.focus({ preventScroll: true });
+      linkedHeading.scrollIntoView();
+    } else if (currentAddress) {
+      // The first view of a page load does not take the focus.
+      $("h1")?.focus({ preventScroll: true });
     }
   } else if (focusedName && focusedName !== nameOf(document.activeElement)) {
     // The focused row has moved within its list.
-    [...document.querySelectorAll('main a, main button')].find(each => nameOf(each) === focusedName)?.focus({ preventScroll: true })
+    [...document.querySelectorAll("main a, main button")]
+      .find((each) => nameOf(each) === focusedName)
+      ?.focus({ preventScroll: true });
   }
-  currentAddress = address
-  const currentTab = `#/${address.split('/')[1] ?? ''}`
-  for (const view of document.querySelectorAll('header nav a')) view.ariaCurrent = view.hash === currentTab ? 'page' : null
+  currentAddress = address;
+  const currentTab = `#/${address.split("/")[1] ?? ""}`;
+  for (const view of document.querySelectorAll("header nav a"))
+    view.ariaCurrent = view.hash === currentTab ? "page" : null;
 }
 
 function updateLiveStatus() {
-  const late = Date.now() - lastResponseAt > 3 * EVERY_MS
-  $('#live').classList.toggle('lost', late || isStale())
-  const freshness = isStale() ? 'Not live' : 'Live'
-  $('#live').textContent = late ? `Not updating: ${$('#live').dataset.wrong ?? 'the sidecar is not responding'}` : freshness
+  const late = Date.now() - lastResponseAt > 3 * EVERY_MS;
+  $("#live").classList.toggle("lost", late || isStale());
+  const freshness = isStale() ? "Not live" : "Live";
+  $("#live").textContent = late
+    ? `Not updating: ${$("#live").dataset.wrong ?? "the sidecar is not responding"}`
+    : freshness;
 }
 
 function updateActions() {
-  $('#stop').hidden = !canAct()
-  $('#who').textContent = canAct() ? 'actions enabled' : 'read only'
+  $("#stop").hidden = !canAct();
+  $("#who").textContent = canAct() ? "actions enabled" : "read only";
 }
 
-const find = () => $('#search')?.focus()
+const find = () => $("#search")?.focus();
 // Move the focus to the next (1) or the previous (-1) link to a job.
 function step(by) {
-  const links = [...document.querySelectorAll('main a.job')].filter(each => each.checkVisibility())
-  const at = links.indexOf(document.activeElement)
-  links[Math.max(0, Math.min(links.length - 1, at + by))]?.focus()
+  const links = [...document.querySelectorAll("main a.job")].filter((each) => each.checkVisibility());
+  const at = links.indexOf(document.activeElement);
+  links[Math.max(0, Math.min(links.length - 1, at + by))]?.focus();
 }
-const KEYS = { '/': find, j: () => step(1), k: () => step(-1), t: toggleTimeFormat, s: () => canAct() && stop(null, refreshAfterAction) }
+const KEYS = {
+  "/": find,
+  j: () => step(1),
+  k: () => step(-1),
+  t: toggleTimeFormat,
+  s: () => canAct() && stop(null, refreshAfterAction),
+};
 
-addEventListener('keydown', event => {
-  if (!$('#keys').checked || event.ctrlKey || event.metaKey || event.altKey || event.target.closest('input, select, dialog')) return
-  const action = KEYS[event.key]
+addEventListener("keydown", (event) => {
+  if (
+    !$("#keys").checked ||
+    event.ctrlKey ||
+    event.metaKey ||
+    event.altKey ||
+    event.target.closest("input, select, dialog")
+  )
+    return;
+  const action = KEYS[event.key];
   if (action) {
-    event.preventDefault()
-    action()
+    event.preventDefault();
+    action();
   }
-})
+});
 // Some buttons need a response before they can open their dialog.
-addEventListener('unhandledrejection', event => showNotice(event.reason.message))
-addEventListener('hashchange', () => { $('dialog').close(); $('#notice').replaceChildren(); updateActions(); refresh() })
-document.addEventListener('visibilitychange', poll)
-updateActions()
-$('#stop').addEventListener('click', () => stop(null, refreshAfterAction))
-setInterval(poll, EVERY_MS)
-setInterval(() => { $('#clock').textContent = tick(); updateLiveStatus() }, 1_000)
-refresh()
+addEventListener("unhandledrejection", (event) => showNotice(event.reason.message));
+addEventListener("hashchange", () => {
+  $("dialog").close();
+  $("#notice").replaceChildren();
+  updateActions();
+  refresh();
+});
+document.addEventListener("visibilitychange", poll);
+updateActions();
+$("#stop").addEventListener("click", () => stop(null, refreshAfterAction));
+setInterval(poll, EVERY_MS);
+setInterval(() => {
+  $("#clock").textContent = tick();
+  updateLiveStatus();
+}, 1_000);
+refresh();

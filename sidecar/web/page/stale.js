@@ -1,51 +1,57 @@
 // The banner that marks an outdated view, because the sidecar has no majority or does not respond.
 
-import { ApiError, call, setStale } from './api.js'
-import { $, h } from './dom.js'
-import { duration } from './units.js'
+import { ApiError, call, setStale } from "./api.js";
+import { $, h } from "./dom.js";
+import { duration } from "./units.js";
 
-const STATUS_TIMEOUT_MS = 4_000
+const STATUS_TIMEOUT_MS = 4_000;
 // The latest status, the time of its arrival, and whether the sidecar failed to respond after that.
-let status = null
-let statusAt = 0
-let silent = false
+let status = null;
+let statusAt = 0;
+let silent = false;
 
-export const isStale = () => silent || Boolean(status?.stale)
+export const isStale = () => silent || Boolean(status?.stale);
 
 // Check whether the sidecar's state is current, and update the banner. Return true if the answer has changed.
 export async function checkStaleness() {
-  const before = isStale()
+  const before = isStale();
   try {
-    status = await call('ClusterService.GetStatus', {}, STATUS_TIMEOUT_MS)
-    statusAt = Date.now()
-    silent = false
+    status = await call("ClusterService.GetStatus", {}, STATUS_TIMEOUT_MS);
+    statusAt = Date.now();
+    silent = false;
   } catch (error) {
-    silent = !(error instanceof ApiError) // a rejection is reported by the view's own call
+    silent = !(error instanceof ApiError); // a rejection is reported by the view's own call
   }
-  setStale(isStale())
-  $('#stale').hidden = !isStale()
-  const describeProblem = silent ? describeSilence : describeLostMajority
-  $('#stale').replaceChildren(isStale() ? h('p', null, describeProblem()) : '')
-  return isStale() !== before
+  setStale(isStale());
+  $("#stale").hidden = !isStale();
+  const describeProblem = silent ? describeSilence : describeLostMajority;
+  $("#stale").replaceChildren(isStale() ? h("p", null, describeProblem()) : "");
+  return isStale() !== before;
 }
 
 function describeAge() {
-  const age = Number(status.stale?.ageMs ?? 0)
-  if (age < 0) return 'It has no state to show.'
-  const ago = `${duration(age + Date.now() - statusAt)} ago`
-  return status.stale?.restarted ? `It was restarted, and this is its stored state, last changed ${ago}.` : `This is its last known state, from ${ago}.`
+  const age = Number(status.stale?.ageMs ?? 0);
+  if (age < 0) return "It has no state to show.";
+  const ago = `${duration(age + Date.now() - statusAt)} ago`;
+  return status.stale?.restarted
+    ? `It was restarted, and this is its stored state, last changed ${ago}.`
+    : `This is its last known state, from ${ago}.`;
 }
 
 const describeLostMajority = () => [
-  h('b', { role: 'alert' }, `${status.nodeId} is not in sync with a majority of the cluster.`), ` ${describeAge()} Actions are disabled. `,
-  h('a', { href: '#/cluster/no-majority' }, 'Restore a majority'),
-]
+  h("b", { role: "alert" }, `${status.nodeId} is not in sync with a majority of the cluster.`),
+  ` ${describeAge()} Actions are disabled. `,
+  h("a", { href: "#/cluster/no-majority" }, "Restore a majority"),
+];
 
 function describeSilence() {
-  if (!status) return h('b', { role: 'alert' }, 'The sidecar is not responding.')
-  const others = (status.peers ?? []).map(peer => `${peer.nodeId} on ${peer.address?.replace(/:\d+$/, '') ?? 'an unknown host'}`)
+  if (!status) return h("b", { role: "alert" }, "The sidecar is not responding.");
+  const others = (status.peers ?? []).map(
+    (peer) => `${peer.nodeId} on ${peer.address?.replace(/:\d+$/, "") ?? "an unknown host"}`,
+  );
   return [
-    h('b', { role: 'alert' }, `${status.nodeId} is not responding.`), ` ${describeAge()} Actions are disabled.`,
-    others.length > 0 && ` Open the dashboard of another node: ${others.join(', ')}.`,
-  ]
+    h("b", { role: "alert" }, `${status.nodeId} is not responding.`),
+    ` ${describeAge()} Actions are disabled.`,
+    others.length > 0 && ` Open the dashboard of another node: ${others.join(", ")}.`,
+  ];
 }

@@ -1,64 +1,88 @@
 // The election view: its problem, its leader and standbys, and its latest terms as a timeline.
 
-import { call } from '../api.js'
-import { electionRow } from '../attention.js'
-import { facts, h, link, replica, section, state, word } from '../dom.js'
-import { leaseList } from './list.js'
-import { withoutHidden } from '../reasons.js'
-import { elapsed, number, renderTime } from '../units.js'
+import { call } from "../api.js";
+import { electionRow } from "../attention.js";
+import { facts, h, link, replica, section, state, word } from "../dom.js";
+import { withoutHidden } from "../reasons.js";
+import { elapsed, number, renderTime } from "../units.js";
+import { leaseList } from "./list.js";
 
 // The icon and the label for each end of a term.
 const ENDS = {
-  UNSPECIFIED: ['running', 'Still leads'],
-  RETURNED: ['fine', 'Returned'],
-  FAILED: ['failing', 'Failed'],
-  STALLED: ['failing', 'Missed its heartbeat'],
-  NOT_STARTED: ['failing', 'Not started'],
-  SHUTDOWN: ['fine', 'Shutdown'],
-  RELEASED: ['fine', 'Released'],
-  SESSION_EXPIRED: ['missed', 'Session expired'],
-  TRANSFERRED: ['fine', 'Transferred'],
-  OPERATOR: ['stopped', 'Released by an operator'],
-  SWITCHED_OFF: ['stopped', 'Switched off'],
-}
+  UNSPECIFIED: ["running", "Still leads"],
+  RETURNED: ["fine", "Returned"],
+  FAILED: ["failing", "Failed"],
+  STALLED: ["failing", "Missed its heartbeat"],
+  NOT_STARTED: ["failing", "Not started"],
+  SHUTDOWN: ["fine", "Shutdown"],
+  RELEASED: ["fine", "Released"],
+  SESSION_EXPIRED: ["missed", "Session expired"],
+  TRANSFERRED: ["fine", "Transferred"],
+  OPERATOR: ["stopped", "Released by an operator"],
+  SWITCHED_OFF: ["stopped", "Switched off"],
+};
 
 // An alert's link does not escape the slashes in a name.
-export const load = (tenant, ...name) => call('LeaseService.GetLease', { tenant, name: name.join('/'), consistency: 'CONSISTENCY_LOCAL' })
+export const load = (tenant, ...name) =>
+  call("LeaseService.GetLease", { tenant, name: name.join("/"), consistency: "CONSISTENCY_LOCAL" });
 
 export function show({ lease }, reload) {
-  document.title = `${lease.name} · Tenure`
-  const heading = [h('p', null, h('a', { href: '#/leases' }, 'All leases')), h('h1', { tabindex: -1 }, `${lease.tenant}/${lease.name}`)]
-  if (!lease.election) return [heading, h('p', { class: 'say' }, 'No election has this name. It may have been retired.')]
-  const { spec = {}, terms = [], problem, forgottenWallMs } = lease.election
-  const about = { Owner: spec.owner ?? 'None, so its problems raise no alert' }
-  if (spec.runbookUrl) about.Runbook = link(spec.runbookUrl, 'Election runbook')
-  if ('checkpointBytes' in lease.election) about['Checkpoint size'] = `${lease.election.checkpointBytes} B`
-  if (forgottenWallMs) about['Forgotten, unless a replica campaigns'] = renderTime(forgottenWallMs)
+  document.title = `${lease.name} · Tenure`;
+  const heading = [
+    h("p", null, h("a", { href: "#/leases" }, "All leases")),
+    h("h1", { tabindex: -1 }, `${lease.tenant}/${lease.name}`),
+  ];
+  if (!lease.election)
+    return [heading, h("p", { class: "say" }, "No election has this name. It may have been retired.")];
+  const { spec = {}, terms = [], problem, forgottenWallMs } = lease.election;
+  const about = { Owner: spec.owner ?? "None, so its problems raise no alert" };
+  if (spec.runbookUrl) about.Runbook = link(spec.runbookUrl, "Election runbook");
+  if ("checkpointBytes" in lease.election) about["Checkpoint size"] = `${lease.election.checkpointBytes} B`;
+  if (forgottenWallMs) about["Forgotten, unless a replica campaigns"] = renderTime(forgottenWallMs);
   return [
     heading,
     facts(about),
-    problem && section('Needs attention', null, h('ul', { class: 'attention' }, electionRow(lease, reload))),
-    section('Leader and standbys', null, leaseList([lease], reload)),
-    section('Terms', h('span', { class: 'soft' }, 'newest first'), terms.length ? timeline(terms) : h('p', { class: 'soft pages' }, 'Nobody has led yet.')),
-  ]
+    problem && section("Needs attention", null, h("ul", { class: "attention" }, electionRow(lease, reload))),
+    section("Leader and standbys", null, leaseList([lease], reload)),
+    section(
+      "Terms",
+      h("span", { class: "soft" }, "newest first"),
+      terms.length ? timeline(terms) : h("p", { class: "soft pages" }, "Nobody has led yet."),
+    ),
+  ];
 }
 
 // All bars share one time axis, so a gap between two of them is a time without a leader.
 function timeline(terms) {
-  const from = Math.min(...terms.map(term => number(term.startedWallMs)))
-  const to = Math.max(from + 1, ...terms.map(term => number(term.startedWallMs) + number(term.durationMs)))
-  const percent = ms => `${100 * ms / (to - from)}%`
-  const rows = terms.map(withoutHidden).map(term => {
-    const { end = 'UNSPECIFIED' } = term
-    const [shape, label] = ENDS[end.replace('TERM_END_', '')] ?? ['fine', word(end, 'TERM_END_')]
-    const bar = h('span', { class: `span ${shape}` })
-    bar.style.setProperty('--start', percent(number(term.startedWallMs) - from))
-    bar.style.setProperty('--width', percent(number(term.durationMs)))
-    return h('li', { class: 'term', 'data-key': term.token },
-      h('div', null, state(shape, label), h('div', { class: 'soft' }, 'started ', renderTime(term.startedWallMs))),
-      h('div', null, replica({ ...term.replica, token: term.token }), term.error && h('p', { class: 'wrong error' }, term.error)),
-      h('div', { class: 'track', 'aria-hidden': 'true' }, bar),
-      h('div', { class: 'figure' }, elapsed(number(term.durationMs))))
-  })
-  return [h('div', { class: 'term scale', 'aria-hidden': 'true' }, h('div', { class: 'track' }, renderTime(from), renderTime(to))), h('ol', null, rows)]
+  const from = Math.min(...terms.map((term) => number(term.startedWallMs)));
+  const to = Math.max(from + 1, ...terms.map((term) => number(term.startedWallMs) + number(term.durationMs)));
+  const percent = (ms) => `${(100 * ms) / (to - from)}%`;
+  const rows = terms.map(withoutHidden).map((term) => {
+    const { end = "UNSPECIFIED" } = term;
+    const [shape, label] = ENDS[end.replace("TERM_END_", "")] ?? ["fine", word(end, "TERM_END_")];
+    const bar = h("span", { class: `span ${shape}` });
+    bar.style.setProperty("--start", percent(number(term.startedWallMs) - from));
+    bar.style.setProperty("--width", percent(number(term.durationMs)));
+    return h(
+      "li",
+      { class: "term", "data-key": term.token },
+      h("div", null, state(shape, label), h("div", { class: "soft" }, "started ", renderTime(term.startedWallMs))),
+      h(
+        "div",
+        null,
+        replica({ ...term.replica, token: term.token }),
+        term.error && h("p", { class: "wrong error" }, term.error),
+      ),
+      h("div", { class: "track", "aria-hidden": "true" }, bar),
+      h("div", { class: "figure" }, elapsed(number(term.durationMs))),
+    );
+  });
+  return [
+    h(
+      "div",
+      { class: "term scale", "aria-hidden": "true" },
+      h("div", { class: "track" }, renderTime(from), renderTime(to)),
+    ),
+    h("ol", null, rows),
+  ];
 }

@@ -1,74 +1,138 @@
 // The leases view, and the overview's section on leases: who leads, who waits, and what a switch has stopped.
 
-import { killLease, resume, releaseLease } from '../actions.js'
-import { call, canAct } from '../api.js'
-import { button } from '../dialog.js'
-import { h, leaseLink, leaseUrl, pluralize, problemState, replica, section, state, SWITCH_STATES } from '../dom.js'
+import { killLease, releaseLease, resume } from "../actions.js";
+import { call, canAct } from "../api.js";
+import { button } from "../dialog.js";
+import { h, leaseLink, leaseUrl, pluralize, problemState, replica, SWITCH_STATES, section, state } from "../dom.js";
 
-let page = { prefix: '', token: '' }
+let page = { prefix: "", token: "" };
 
-export async function load(prefix = '') {
-  if (page.prefix !== prefix) page = { prefix, token: '' }
-  return call('LeaseService.ListLeases', { prefix, pageToken: page.token, consistency: 'CONSISTENCY_LOCAL' })
+export async function load(prefix = "") {
+  if (page.prefix !== prefix) page = { prefix, token: "" };
+  return call("LeaseService.ListLeases", { prefix, pageToken: page.token, consistency: "CONSISTENCY_LOCAL" });
 }
 
-export function show({ leases = [], nextPageToken }, reload, prefix = '') {
-  document.title = 'Leases · Tenure'
-  const turnTo = token => { page.token = token; reload() }
-  const search = h('input', { id: 'search', type: 'search', placeholder: 'Filter by name prefix', 'aria-label': 'Filter by name prefix', value: prefix,
-    maxlength: 100, onchange: event => location.assign(leaseUrl(event.target.value)) })
+export function show({ leases = [], nextPageToken }, reload, prefix = "") {
+  document.title = "Leases · Tenure";
+  const turnTo = (token) => {
+    page.token = token;
+    reload();
+  };
+  const search = h("input", {
+    id: "search",
+    type: "search",
+    placeholder: "Filter by name prefix",
+    "aria-label": "Filter by name prefix",
+    value: prefix,
+    maxlength: 100,
+    onchange: (event) => location.assign(leaseUrl(event.target.value)),
+  });
   return [
-    h('div', { class: 'head' }, h('h1', { tabindex: -1 }, 'Leases'), search),
-    leases.length ? h('div', { class: 'card' }, leaseList(leases, reload))
-      : h('p', { class: 'soft pages' }, 'No leases found. A lease is listed while an agent leads or waits, as with ', h('code', null, '@agent.leader'), ' or ', h('code', null, 'tenure lock'), '.'),
-    h('p', { class: 'pages tools' }, page.token && button('First page', () => turnTo('')), nextPageToken && button('Next page', () => turnTo(nextPageToken))),
-  ]
+    h("div", { class: "head" }, h("h1", { tabindex: -1 }, "Leases"), search),
+    leases.length
+      ? h("div", { class: "card" }, leaseList(leases, reload))
+      : h(
+          "p",
+          { class: "soft pages" },
+          "No leases found. A lease is listed while an agent leads or waits, as with ",
+          h("code", null, "@agent.leader"),
+          " or ",
+          h("code", null, "tenure lock"),
+          ".",
+        ),
+    h(
+      "p",
+      { class: "pages tools" },
+      page.token && button("First page", () => turnTo("")),
+      nextPageToken && button("Next page", () => turnTo(nextPageToken)),
+    ),
+  ];
 }
 
 export const leaseSection = ({ leases, moreLeases }, reload) =>
-  section('Elections and leases', h('a', { href: '#/leases' }, moreLeases ? 'More leases' : 'All leases'), leaseList(leases, reload, true))
+  section(
+    "Elections and leases",
+    h("a", { href: "#/leases" }, moreLeases ? "More leases" : "All leases"),
+    leaseList(leases, reload, true),
+  );
 
-export const leaseList = (leases, reload, isFolded = false) => h('ul', null, leases.map(lease => leaseRow(lease, reload, isFolded)))
+export const leaseList = (leases, reload, isFolded = false) =>
+  h(
+    "ul",
+    null,
+    leases.map((lease) => leaseRow(lease, reload, isFolded)),
+  );
 
-const unlisted = (total, listed, what) => total > listed.length && h('p', { class: 'soft' }, `and ${(total - listed.length).toLocaleString('en')} more ${what}`)
+const unlisted = (total, listed, what) =>
+  total > listed.length &&
+  h("p", { class: "soft" }, `and ${(total - listed.length).toLocaleString("en")} more ${what}`);
 
 function summarize({ holders: [first], holderCount, waiterCount, capacity }) {
-  const who = capacity > 1 ? pluralize(holderCount, 'holder') : `${first.agent || 'An unnamed agent'} on ${first.host || 'an unknown host'} leads`
-  return `${who}, ${waiterCount ?? 'none'} waiting`
+  const who =
+    capacity > 1
+      ? pluralize(holderCount, "holder")
+      : `${first.agent || "An unnamed agent"} on ${first.host || "an unknown host"} leads`;
+  return `${who}, ${waiterCount ?? "none"} waiting`;
 }
 
 function leaseRow(lease, reload, isFolded) {
-  const { holders = [], waiters = [] } = lease
-  const subject = `${lease.tenant}/${lease.name}`
-  const isActive = holders.some(each => !each.killedBy)
-  const hasSummary = isFolded && isActive
-  const role = lease.capacity > 1 ? 'Holder' : 'Leader'
-  const occupancy = isActive ? state('fine', 'Active') : state('late', 'Vacant')
+  const { holders = [], waiters = [] } = lease;
+  const subject = `${lease.tenant}/${lease.name}`;
+  const isActive = holders.some((each) => !each.killedBy);
+  const hasSummary = isFolded && isActive;
+  const role = lease.capacity > 1 ? "Holder" : "Leader";
+  const occupancy = isActive ? state("fine", "Active") : state("late", "Vacant");
   function releaseButton(holder) {
-    const label = holders.length > 1 ? `Release ${holder.sessionId}…` : 'Release…'
-    return button(label, () => releaseLease(lease, holder, reload), `${subject} from ${holder.sessionId}`)
+    const label = holders.length > 1 ? `Release ${holder.sessionId}…` : "Release…";
+    return button(label, () => releaseLease(lease, holder, reload), `${subject} from ${holder.sessionId}`);
   }
-  return h('li', { class: 'need lease', 'data-key': subject },
-    h('div', null, lease.switchId ? state('stopped', SWITCH_STATES[lease.switchMode.toUpperCase()]) : problemState(lease) ?? occupancy),
-    h('div', null, leaseLink(lease), !isFolded && lease.election?.spec?.owner && h('div', { class: 'soft' }, 'owner ', lease.election.spec.owner)),
-    h(hasSummary ? 'details' : 'div', null,
-      hasSummary && h('summary', null, summarize(lease)),
-      !isActive && h('p', null, lease.switchId ? `Nobody leads until switch ${lease.switchId} ends.` : 'Nobody leads.'),
-      holders.map(each => h('p', null, `${each.killedBy ? 'Stopping' : role}: `, replica(each))),
-      unlisted(lease.holderCount, holders, 'holding'),
-      waiters.map(each => h('p', { class: 'soft' }, 'Waiting: ', replica(each))),
-      unlisted(lease.waiterCount, waiters, 'waiting')),
-    h('div', { class: 'acts' }, canAct() && [
-      lease.switchId && button('Resume…', () => resumeLease(lease, reload), `the lease ${subject}`),
-      lease.switchMode !== 'kill' && canHaveSwitch(lease.name) && button('Kill…', () => killLease(lease, reload), `the lease ${subject}`),
-      holders.map(releaseButton)]))
+  return h(
+    "li",
+    { class: "need lease", "data-key": subject },
+    h(
+      "div",
+      null,
+      lease.switchId
+        ? state("stopped", SWITCH_STATES[lease.switchMode.toUpperCase()])
+        : (problemState(lease) ?? occupancy),
+    ),
+    h(
+      "div",
+      null,
+      leaseLink(lease),
+      !isFolded && lease.election?.spec?.owner && h("div", { class: "soft" }, "owner ", lease.election.spec.owner),
+    ),
+    h(
+      hasSummary ? "details" : "div",
+      null,
+      hasSummary && h("summary", null, summarize(lease)),
+      !isActive && h("p", null, lease.switchId ? `Nobody leads until switch ${lease.switchId} ends.` : "Nobody leads."),
+      holders.map((each) => h("p", null, `${each.killedBy ? "Stopping" : role}: `, replica(each))),
+      unlisted(lease.holderCount, holders, "holding"),
+      waiters.map((each) => h("p", { class: "soft" }, "Waiting: ", replica(each))),
+      unlisted(lease.waiterCount, waiters, "waiting"),
+    ),
+    h(
+      "div",
+      { class: "acts" },
+      canAct() && [
+        lease.switchId && button("Resume…", () => resumeLease(lease, reload), `the lease ${subject}`),
+        lease.switchMode !== "kill" &&
+          canHaveSwitch(lease.name) &&
+          button("Kill…", () => killLease(lease, reload), `the lease ${subject}`),
+        holders.map(releaseButton),
+      ],
+    ),
+  );
 }
 
 // A switch takes only a name that a job could have.
-const canHaveSwitch = name => !/\/|\*$/.test(name)
+const canHaveSwitch = (name) => !/\/|\*$/.test(name);
 
 async function resumeLease({ tenant, switchId }, reload) {
   // A switch that the tenant does not have is the fleet's.
-  const found = await call('SwitchService.GetSwitch', { tenant, switchId }).catch(() => call('SwitchService.GetSwitch', { switchId }))
-  resume(found.switch, reload)
+  const found = await call("SwitchService.GetSwitch", { tenant, switchId }).catch(() =>
+    call("SwitchService.GetSwitch", { switchId }),
+  );
+  resume(found.switch, reload);
 }
