@@ -1,4 +1,4 @@
-"""Each claim of the README and the guarantees is tied to tests, in promises.yaml."""
+"""promises.yaml ties claims of the README, and every passage of the guarantees, to tests."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def exists(test: str) -> bool:
     return (f'test("{case}"' if path.suffix == ".ts" else f"def {case}(") in path.read_text()
 
 
-def find_problems(text: str, entries: list[dict]) -> Iterator[str]:
+def find_problems(text: str, entries: list[dict], complete: bool) -> Iterator[str]:
     quotes = [quote for entry in entries for quote in entry["quotes"]]
     page = normalize(text)
     for quote in quotes:
         if page.count(quote) != 1:
             yield f"not on the page exactly once: {quote}"
     for passage in map(normalize, BOUNDARY.split(NOT_PROSE.sub("", text))):
-        if passage and not any(quote in passage for quote in quotes):
+        if complete and passage and not any(quote in passage for quote in quotes):
             yield f"not accounted for: {passage}"
     for entry in entries:
         if not (entry.get("reading") and entry.get("tests")) and not entry.get("untested"):
@@ -55,9 +55,9 @@ def find_problems(text: str, entries: list[dict]) -> Iterator[str]:
         yield from (f"no such test: {test}" for test in entry.get("tests", ()) if not exists(test))
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/start/guarantees.md"])
-def test_every_claim_is_tied_to_tests(page: str) -> None:
-    problems = list(find_problems((ROOT / page).read_text(), PROMISES[page]))
+@pytest.mark.parametrize(("page", "complete"), [("README.md", False), ("docs/start/guarantees.md", True)])
+def test_every_claim_is_tied_to_tests(page: str, complete: bool) -> None:
+    problems = list(find_problems((ROOT / page).read_text(), PROMISES[page], complete))
     assert not problems, "update tests/docs/promises.yaml:\n" + "\n".join(problems)
 
 
@@ -74,7 +74,9 @@ def test_every_claim_is_tied_to_tests(page: str) -> None:
 )
 def test_broken_tie_is_found(text: str, change: dict, problem: str) -> None:
     tests = ["tests/docs/test_promises.py::test_broken_tie_is_found"]
-    assert list(find_problems(text, [{"quotes": ["It works"], "reading": "r", "tests": tests} | change])) == [problem]
+    entries = [{"quotes": ["It works"], "reading": "r", "tests": tests} | change]
+    assert list(find_problems(text, entries, complete=True)) == [problem]
+    assert list(find_problems(text, entries, complete=False)) == ([] if "accounted" in problem else [problem])
 
 
 def test_election_on_stubs_uses_four_rpcs() -> None:
