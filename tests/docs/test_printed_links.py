@@ -52,7 +52,7 @@ def test_links_to_pages_resolve(version: str) -> None:
 
 def test_links_to_the_dashboards_runbooks_resolve() -> None:
     script = (ROOT / "sidecar/web/page/runbook.js").read_text()
-    files = dict(re.findall(r"(\w+): '([\w-]+\.md)'", script))
+    files = dict(re.findall(r'(\w+): "([\w-]+\.md)"', script))
     links = [link.lower().split("/") for version in VERSIONS for link in find(DASHBOARD_LINK, version)]
     assert {view for _, view, _ in links} == set(files)
     assert [section for _, view, section in links if not resolves(f"docs/operate/{files[view]}#{section}")] == []

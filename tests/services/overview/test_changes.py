@@ -17,7 +17,7 @@ def test_every_audited_method_has_a_sentence():
     audited = {each.name for each in methods if "actor" in each.input_type.fields_by_name}
     audited.add("ApplyFile")  # Its parts name the actor.
     source = (ROOT / "sidecar/web/page/changes.js").read_text()
-    assert set(re.findall(r"^  (\w+): '[a-z]+ .+',$", source, re.MULTILINE)) == audited - set(HOUSEKEEPING)
+    assert set(re.findall(r'^  (\w+): "[a-z]+ .+",$', source, re.MULTILINE)) == audited - set(HOUSEKEEPING)
 
 
 def test_housekeeping_is_left_out():
