@@ -23,7 +23,8 @@ include: [../examples/compose.yaml]
 services:
   chaos:
     build: {context: .., target: chaos}
-    image: tenure-chaos:0.7.0
+    image: tenure-chaos
+    pull_policy: never
     profiles: [load]
     depends_on:
       n1: {condition: service_healthy}
