@@ -2,7 +2,7 @@
 # The target `chaos` is the same with the chaos suite; chaos/compose.yaml runs it.
 #
 #   docker build -t tenure .
-#   docker run --rm --stop-timeout 30 -v tenure-data:/var/lib/tenure -v tenure-socket:/run/tenure tenure serve --single
+#   docker run --rm --pull never --stop-timeout 30 -v tenure-data:/var/lib/tenure -v tenure-socket:/run/tenure tenure serve --single
 #
 # All stages must come from images with the same Python at the same path.
 # Any Debian-like base with Python 3.11+ and libstdc++6 does.
@@ -21,7 +21,7 @@ COPY clients/python/src /src/clients/python/src
 COPY docs/operate/on-call.md docs/operate/runbook-sidecars.md docs/operate/runbook-jobs.md /src/docs/operate/
 COPY examples /src/examples
 COPY sidecar /src/sidecar
-COPY pyproject.toml README.md LICENSE /src/
+COPY pyproject.toml LICENSE /src/
 RUN /opt/build/bin/pip wheel -q --no-index --no-deps --no-build-isolation -w /wheels /src \
     && /opt/build/bin/pip --python /opt/tenure/bin/python install -q --no-index -f /wheels "$(ls /wheels/tenure_sidecar-*.whl)[otel]" \
     && /opt/tenure/bin/python -m compileall -q /opt/tenure/lib
