@@ -22,7 +22,7 @@ def list_source_files(directory: Path = ROOT) -> list[Path]:
 
 
 def _is_source_directory(path: Path, ignored: list[str]) -> bool:
-    belongs_to_a_tool = path.name.startswith(".") and path.name != ".ci"
+    belongs_to_a_tool = path.name.startswith(".") and path.name not in (".ci", ".github")
     is_environment = (path / "pyvenv.cfg").exists()
     return not (belongs_to_a_tool or is_environment or _matches(path.name, ignored))
 
