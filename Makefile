@@ -81,6 +81,7 @@ $(VENV)/.with-%: $(VENV)/.dev
 
 # Separate environments, so that their packages neither constrain the project's versions nor add plugins to pytest.
 $(VENV)/docs/.installed: scripts/docs/requirements.txt
+$(VENV)/release/.installed: scripts/release-tools.txt
 $(VENV)/chart/.installed: tests/deploy/chart/requirements.txt
 $(VENV)/peers/.installed: bench/programs/requirements.txt clients/python/pyproject.toml
 $(VENV)/peers/.installed: options := --compile --editable clients/python
@@ -144,6 +145,9 @@ types: $(VENV)/.dev  ## mypy --strict
 
 dist: | $(BIN)/python  ## build the wheels, the npm tarball, the chart and the image into dist/, with checksums (DIST="wheels chart" BASE=IMAGE)
 	@$(BIN)/python scripts/dist.py $(DIST) $(if $(BASE),--base '$(BASE)') $(if $(BUILD_BASE),--build-base '$(BUILD_BASE)')
+
+release: | $(BIN)/python  ## set the version, date the changelog, and build and check the packages; publishes nothing (VERSION=X.Y.Z)
+	@$(BIN)/python -m scripts.release -- "$$VERSION"
 
 clean:  ## remove all generated files
 	$(PYTHON) scripts/dist.py --clean
@@ -259,7 +263,7 @@ test-go: $(VENV)/.dev  ## the example in Go, with a real sidecar that is killed 
 test-codegen: $(VENV)/.with-stubs  ## generate stubs for other languages, and compile them where that is possible (STUBS=--all: everywhere)
 	@$(BIN)/python scripts/check_generators.py $(STUBS)
 
-test-install: $(VENV)/.dev  ## install outside the checkout, and run the README's job and leader (INSTALL="readme git again uv dist")
+test-install: $(VENV)/.dev  ## install outside the checkout, and run the README's job and leader (INSTALL="readme again uv dist")
 	@$(BIN)/python scripts/check_install.py $(INSTALL)
 
 test-oldest-deps: $(VENV)/.dev  ## the client with the lowest versions of its dependencies, against a real sidecar

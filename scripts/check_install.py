@@ -3,9 +3,9 @@
 Arguments choose among these installations. tests/typescript/test_package.py checks the npm tarball.
 
 * `readme`: the README's install commands as pasted, with the newest dependencies.
-* `git`: the same from a git URL, which has the checkout's last commit.
 * `again`, `uv`: the README's commands for pip or for uv, pasted for two projects and once more for the first.
-* `dist`: uv and the files of `make dist`, with the oldest dependencies.
+* `dist`: a rehearsal of `make release` in a clone, which lacks new files until you `git add` them. uv installs its
+  wheels with the oldest dependencies, and pip installs its tag from a git URL.
 """
 
 from __future__ import annotations
@@ -20,11 +20,13 @@ import sys
 import tempfile
 import threading
 import tomllib
+import zipfile
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from scripts.dist import ROOT, SUMS, find_helm, read_version
+from scripts.release import CHANGELOG, parse
 from scripts.source_files import list_source_files
 from tests.docs.page import parts, split_readme
 from tests.docs.reader import Reader
@@ -35,6 +37,17 @@ LIMIT_S = 120.0
 USER_DIRECTORIES = ("PIPX_HOME", "PIPX_BIN_DIR", "UV_TOOL_DIR", "UV_TOOL_BIN_DIR")
 # Some agent frameworks need a protobuf that is older than the sidecar's.
 CONFLICTING = "protobuf<6"
+# The fast tests that compare a file with the current version.
+VERSION_TESTS = (
+    "tests/scripts/test_release.py",
+    "tests/deploy/test_manifests.py",
+    "tests/deploy/test_example_manifests.py",
+    "tests/core/kernel/test_levels.py",
+)
+# Commits in the clone must work whatever the user's own settings are.
+GIT_ENVIRONMENT = {"GIT_CONFIG_GLOBAL": os.devnull} | {
+    f"GIT_{role}_{field}": "rehearsal" for role in ("AUTHOR", "COMMITTER") for field in ("NAME", "EMAIL")
+}
 USE_SIDECAR = """
 import importlib.util, tenure, tenure.testing
 assert importlib.util.find_spec("sidecar") is None
@@ -79,7 +92,7 @@ def install(checkout: Path, commands: str, environment: Mapping[str, object]) ->
     return project, venv
 
 
-def check(checkout: Path, commands: str, environment: Mapping[str, object]) -> None:
+def check(checkout: Path, commands: str, environment: Mapping[str, object], version: str = "") -> None:
     """Run the install commands in ``checkout``, delete it, and use the sidecar and the client."""
     project, venv = install(checkout, commands, environment)
     shutil.rmtree(checkout)
@@ -87,9 +100,10 @@ def check(checkout: Path, commands: str, environment: Mapping[str, object]) -> N
     before = set(project.iterdir())
     tenure = shutil.which("tenure", path=path)
     assert tenure, "the command is not installed"
-    assert read_version() in run([Path(tenure).resolve().with_name("python"), "-m", "tenure", "--version"], project)
+    version = version or read_version()
+    assert version in run([Path(tenure).resolve().with_name("python"), "-m", "tenure", "--version"], project)
     check_dev_cluster(Path(tenure), project)
-    run([venv / "bin/python", "-c", USE_SIDECAR], project, {"PATH": project / "nothing"})
+    assert version in run([venv / "bin/python", "-c", USE_SIDECAR], project, {"PATH": project / "nothing"})
     assert set(project.iterdir()) == before, "it has left files behind"
     asyncio.run(run_first_job(project, path))
     print(f"the job and the leader have run after:\n{commands}", flush=True)
@@ -150,7 +164,7 @@ def check_uv(home: Path) -> None:
     assert client.startswith("tenure @ file:"), "another installer would look for the client on an index"
 
 
-def check_git(home: Path) -> None:
+def check_git(home: Path, clone: Path, version: str) -> None:
     block = next(part.text for part in parts(ROOT / "docs/start/install.md") if "git+" in part.text)
     commands = split_readme()[1]
     for old, new in zip(("pip install ./clients/python", "pipx install --force ."), block.splitlines(), strict=True):
@@ -158,15 +172,55 @@ def check_git(home: Path) -> None:
         commands = commands.replace(old, new)
     empty = home / "empty"
     empty.mkdir(parents=True)
-    check(empty, commands, {"URL": ROOT.as_uri()})
+    check(empty, commands, {"URL": f"{clone.as_uri()}@v{version}"}, version)
+
+
+def rehearse_release(clone: Path) -> str:
+    """Release the next major version in a new clone, so that every copy of the version must change. Return it."""
+    major, minor, patch = parse(read_version())
+    version = f"{major + 1}.0.0"
+    commit = run(["git", "stash", "create"], ROOT) or run(["git", "rev-parse", "HEAD"], ROOT)
+    run(["git", "clone", "--shared", "--no-checkout", ROOT, clone], ROOT)
+    run(["git", "checkout", "-B", "rehearsal", commit.strip()], clone)
+    # Right after a real release, the changelog has no unreleased change.
+    run([sys.executable, "-m", "scripts.release", "--next", f"{major}.{minor}.{patch + 1}"], clone)
+    changelog = clone / CHANGELOG
+    changelog.write_text(changelog.read_text().replace("(unreleased)\n", "(unreleased)\n\n* A change.\n", 1))
+    run(["git", "commit", "--all", "--message", "Make a change"], clone, GIT_ENVIRONMENT)
+    path = f"{os.environ['PATH']}:{Path(find_helm()).parent}"
+    output = run(["make", "release", f"VERSION={version}"], clone, {"PATH": path})
+    print(output, flush=True)
+    run(["bash", "-ec", "\n".join(re.findall(r"^  (git .+)", output, re.M))], clone, GIT_ENVIRONMENT)
+    assert not run(["git", "status", "--porcelain"], clone)
+    tests = [sys.executable, "-m", "pytest", "-q", "-m", "not process", *VERSION_TESTS]
+    run(tests, clone, {"PYTHONPATH": f"{clone}:{clone}/clients/python/src"})
+    return version
+
+
+def list_wheel_contents(dist: Path) -> set[tuple[str, str]]:
+    contents = set()
+    for wheel in dist.glob("*.whl"):
+        with zipfile.ZipFile(wheel) as archive:
+            contents |= {(wheel.name, name) for name in archive.namelist()}
+    return contents
 
 
 def check_dist(home: Path) -> None:
-    dist = home / "dist"
-    version = read_version()
-    run([sys.executable, "scripts/dist.py", "wheels", "chart", "--out", dist], ROOT)
+    clone = home / "clone"
+    version = rehearse_release(clone)
+    dist = (clone / "dist").rename(home / "dist")
     verify_checksums(dist)
+    run(["make", "dist", "DIST=wheels"], clone)
+    assert list_wheel_contents(dist) == list_wheel_contents(clone / "dist"), "a source distribution lacks files"
     assert f"tenure:{version}" in run([find_helm(), "template", f"tenure-chart-{version}.tgz"], dist)
+    run(["npm", "install", "--prefix=.", "--no-audit", f"./tenure-npm-{version}.tgz"], dist)
+    assert version in run(["node", "-p", "require('tenure').Agent && require('tenure/package.json').version"], dist)
+    check_git(home / "git", clone, version)
+    shutil.rmtree(clone)
+    check_wheels(home, dist, version)
+
+
+def check_wheels(home: Path, dist: Path, version: str) -> None:
     (home / "lowest.txt").write_text("\n".join(lowest_versions()))
     # Adapt the README's commands, so that the project also gets the other packages that they install.
     commands = split_readme()[1]
@@ -181,11 +235,11 @@ def check_dist(home: Path) -> None:
     }.items():
         assert old in commands, f"the README's install commands no longer contain '{old}'"
         commands = commands.replace(old, new)
-    check(dist, commands, provide_uv(home))
+    check(dist, commands, provide_uv(home), version)
 
 
 def main() -> None:
-    checks = {"readme": check_readme, "git": check_git, "again": check_again, "uv": check_uv, "dist": check_dist}
+    checks = {"readme": check_readme, "again": check_again, "uv": check_uv, "dist": check_dist}
     chosen = set(sys.argv[1:] or checks)
     if unknown := chosen - set(checks):
         sys.exit(f"unknown check {min(unknown)!r}: use {', '.join(checks)}, or no argument for all")

@@ -21,12 +21,15 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 SUMS = "SHA256SUMS"
-SUMS_LINE = re.compile(r"[0-9a-f]{64}  (tenure(?:_sidecar|-npm|-chart|-image)?-\d[\w.+-]*\.(?:whl|tgz|tar))")
+SUMS_LINE = re.compile(r"[0-9a-f]{64}  (tenure(?:_sidecar|-npm|-chart|-image)?-\d[\w.+-]*\.(?:whl|tgz|tar|tar\.gz))")
+# The files that declare the version.
 VERSIONS = {
     "clients/python/src/tenure/version.py": r'^__version__ = "(.+)"',
     "clients/typescript/package.json": r'^  "version": "(.+)"',
+    "clients/typescript/package-lock.json": r'^(?:\{|    "": \{)\s+"name": .+\s+"version": "(.+)"',
     "deploy/helm/tenure/Chart.yaml": r'^(?:version|appVersion): "?([^"\s]+)',
 }
+PYTHON_PACKAGES = ("tenure", "tenure_sidecar")
 # With its dependencies and peers, these packages compile the TypeScript client.
 NPM_BUILD_TOOLS = ("typescript", "@types/node")
 LEFTOVERS = shutil.ignore_patterns("build", "dist", "node_modules", "__pycache__", "*.egg-info", "*.tgz")
@@ -62,7 +65,7 @@ def build_wheels(work: Path, version: str) -> list[Path]:
             run("uv", "build", "--quiet", "--wheel", "--python", sys.executable, "--out-dir", work, source)
         else:
             run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", work, source)
-    return [work / f"{name}-{version}-py3-none-any.whl" for name in ("tenure", "tenure_sidecar")]
+    return [work / f"{name}-{version}-py3-none-any.whl" for name in PYTHON_PACKAGES]
 
 
 def install_npm_build_tools(source: Path) -> None:
@@ -78,11 +81,15 @@ def install_npm_build_tools(source: Path) -> None:
     file.write_bytes(original)
 
 
-def build_npm(work: Path, version: str) -> list[Path]:
+def require_npm() -> None:
     if not shutil.which("npm"):
         raise UnavailableError("npm is not installed. Install Node 20 or later")
+
+
+def build_npm(work: Path, version: str, root: Path = ROOT) -> list[Path]:
+    require_npm()
     # Pack a copy, because packing rebuilds the client's dist/, which running tests may use.
-    source = shutil.copytree(ROOT / "clients/typescript", work / "typescript", ignore=LEFTOVERS)
+    source = shutil.copytree(root / "clients/typescript", work / "typescript", ignore=LEFTOVERS)
     install_npm_build_tools(source)
     run("npm", "pack", "--loglevel=error", folder=source)
     # npm and Helm would give their files the same name.
@@ -92,11 +99,11 @@ def build_npm(work: Path, version: str) -> list[Path]:
 def find_helm() -> str:
     if helm := shutil.which("helm") or shutil.which("helm", path=ROOT / ".venv/helm/bin"):
         return helm
-    raise UnavailableError("helm is not installed. Install Helm")
+    raise UnavailableError("helm is not installed. Install Helm, or run '.ci/install helm', which needs micromamba")
 
 
-def build_chart(work: Path, version: str) -> list[Path]:
-    run(find_helm(), "package", "deploy/helm/tenure", "--destination", work)
+def build_chart(work: Path, version: str, root: Path = ROOT) -> list[Path]:
+    run(find_helm(), "package", "deploy/helm/tenure", "--destination", work, folder=root)
     return [(work / f"tenure-{version}.tgz").rename(work / f"tenure-chart-{version}.tgz")]
 
 
@@ -143,7 +150,7 @@ def remove_previous(out: Path) -> None:
         file.unlink(missing_ok=True)
 
 
-def publish(files: list[Path], out: Path) -> None:
+def replace_previous(files: list[Path], out: Path) -> None:
     sums = "".join(f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in files)
     out.mkdir(parents=True, exist_ok=True)
     remove_previous(out)
@@ -191,7 +198,7 @@ def main() -> None:
                 left_out[part] = f"'{shlex.join(error.cmd)}' failed; its output is above"
                 failed = True
         if files:
-            publish(files, options.out)
+            replace_previous(files, options.out)
     for part, reason in left_out.items():
         print(f"left out {part}: {reason}")
     sys.exit(int(failed))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -60,6 +61,8 @@ def test_foreign_checksum_file_is_kept(dist, tmp_path):
 
 @pytest.mark.parametrize("name", VERSIONS)
 def test_different_versions_build_nothing(dist, tmp_path, name):
-    (tmp_path / name).write_text("9.9.9".join((ROOT / name).read_text().rsplit(__version__, 1)))
+    text = (ROOT / name).read_text()
+    *_, last = re.finditer(VERSIONS[name], text, re.MULTILINE)
+    (tmp_path / name).write_text(f"{text[: last.start(1)]}9.9.9{text[last.end(1) :]}")
     status, output, files = dist()
     assert (status, files) == (1, set()) and f"{name}: 9.9.9" in output
