@@ -132,13 +132,19 @@ tier = $(pytest) --ignore tests/examples/test_other_languages.py
 test: $(VENV)/.dev  ## the fast tests of every layer, and an election on three real nodes; about three minutes
 	@$(tier) -n 3 -m 'quick or not (process or slow or sim or gate)' $(TESTS)
 
-lint: $(VENV)/.dev  ## ruff: rules and format
+# $(call biome,COMMAND), for the TypeScript client, its examples and the dashboard.
+biome = $(if $(NPM),$(TS)/node_modules/.bin/biome $(1),echo "skipped TypeScript and the dashboard: Biome needs Node 20 or later" >&2)
+
+lint: $(VENV)/.dev $(if $(NPM),$(TS_PACKAGES))  ## check rules, format and imports: ruff, import-linter and Biome
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
+	@$(BIN)/lint-imports --no-cache --no-logo
+	@$(call biome,ci --error-on-warnings)
 
-format: $(VENV)/.dev  ## format the code
+format: $(VENV)/.dev $(if $(NPM),$(TS_PACKAGES))  ## format the code
 	@$(BIN)/ruff check --fix-only .
 	@$(BIN)/ruff format .
+	@$(call biome,check --write --linter-enabled=false)
 
 types: $(VENV)/.dev  ## mypy --strict
 	@$(BIN)/mypy

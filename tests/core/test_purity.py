@@ -1,4 +1,4 @@
-"""The core's rules about itself, read from its source. tests/test_tidy.py has the list of what it may import."""
+"""The core's rules about itself, read from its source. tests/structure/test_purity.py lists what it may import."""
 
 from __future__ import annotations
 

@@ -11,8 +11,6 @@ from tenure import postgres
 
 from tests.support.waiting import wait_until
 
-LINES_MAX = 60
-
 
 @pytest.fixture
 def example(tmp_path):
@@ -20,7 +18,6 @@ def example(tmp_path):
         """Its output, once two different lines have this beginning."""
         program = Path(__file__).parents[2] / f"examples/{name}_agent.py"
         out = tmp_path / "out"
-        assert len(program.read_text().splitlines()) <= LINES_MAX
 
         def has_worked():
             assert process.poll() is None

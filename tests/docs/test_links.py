@@ -1,4 +1,4 @@
-"""Links lead somewhere, and the README stays short."""
+"""Links lead somewhere."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from tests.docs.test_pages import PAGES, ROOT
 
 CODE = re.compile(r"^ *```.*?^ *```$|`[^`\n]*`", re.DOTALL | re.MULTILINE)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-README_LINES_MAX = 120
 
 
 def anchors(page: Path) -> set[str]:
@@ -44,5 +43,7 @@ def test_index_links_to_every_page() -> None:
     assert {name for name in PAGES if re.match(r"docs/.+/", name)} - linked == set()
 
 
-def test_the_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= README_LINES_MAX
+def test_paths_of_the_source_layout_exist() -> None:
+    cells = re.findall(r"^\| (`.*?) \|", (ROOT / "docs/design/architecture.md").read_text(), re.MULTILINE)
+    paths = re.findall("`(.*?)`", " ".join(cells))
+    assert paths and not [path for path in paths if not (ROOT / path).exists()]

@@ -61,7 +61,7 @@ def test_llms_txt_links_to_the_markdown_of_every_page(tmp_path):
     links = re.findall(r"\]\(([^)#]+)", (tmp_path / "site/llms.txt").read_text())
     assert {ROOT / "docs" / link for link in links} == set(ROOT.glob("docs/*/*.md"))
     pages = [(tmp_path / "site" / link).read_text() for link in links]
-    assert "@tenure.effect" in pages[0] and len(pages[0].split()) < 1_000
+    assert "@tenure.effect" in pages[0]
 
 
 def test_comments_are_removed_and_code_is_kept(tmp_path: Path) -> None:

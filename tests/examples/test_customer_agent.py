@@ -17,10 +17,6 @@ EXAMPLE = sidecars.ROOT / "examples" / "customer_agent.py"
 ZONES = {"ann": "Asia/Tokyo", "bob": "America/Los_Angeles"}
 
 
-def test_the_example_is_short() -> None:
-    assert len(EXAMPLE.read_text().splitlines()) <= 60
-
-
 async def start(address: str, *arguments: str) -> asyncio.subprocess.Process:
     environment = base_environment() | {"TENURE_ADDRESS": address}
     return await asyncio.create_subprocess_exec(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.test_tidy import ROOT, fits, imports
+from scripts.source_files import ROOT
+from tests.structure.source import fits, imports
 
 SCHEDULING = ("zones", "cron", "days", "exclusions", "changes", "schedules", "misfires")
 MODULES = (*(f"sidecar.scheduling.{name}" for name in SCHEDULING), "sidecar.text.durations")

@@ -1,4 +1,4 @@
-"""Start sidecar processes for tests. No other test file runs ``tenure serve``; tests/test_tidy.py checks that.
+"""Start sidecar processes for tests. No other test file runs ``tenure serve``.
 
 * ``running`` and ``running_sync`` provide a single node for the duration of a ``with`` block.
 * ``one`` and ``three`` return nodes that the test configures, starts and kills itself.

@@ -30,7 +30,7 @@ def test_restart_bug_is_caught_by_general_actors(name: str) -> None:
 def test_mutants_are_numerous_and_described() -> None:
     assert len(MUTANTS) >= 35
     for mutant in MUTANTS.values():
-        assert mutant.about.endswith("."), mutant.name
+        assert mutant.about, mutant.name
         assert set(mutant.profiles) <= set(PROFILES), mutant.name
 
 

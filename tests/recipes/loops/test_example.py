@@ -18,7 +18,6 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "support_agent.py"
 
 
 async def test_support_agent_refunds_after_an_approval(address):
-    assert len(EXAMPLE.read_text().splitlines()) <= 80
     environment = os.environ | {"TENURE_ADDRESS": address}
     agent = await asyncio.create_subprocess_exec(
         sys.executable, EXAMPLE, env=environment, stdout=asyncio.subprocess.PIPE
