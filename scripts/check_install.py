@@ -41,6 +41,7 @@ CONFLICTING = "protobuf<6"
 VERSION_TESTS = (
     "tests/scripts/test_release.py",
     "tests/deploy/test_manifests.py",
+    "tests/deploy/chart/test_rendered.py::test_plain_manifests_match_rendered_chart",
     "tests/deploy/test_example_manifests.py",
     "tests/core/kernel/test_levels.py",
 )
@@ -182,18 +183,18 @@ def rehearse_release(clone: Path) -> str:
     commit = run(["git", "stash", "create"], ROOT) or run(["git", "rev-parse", "HEAD"], ROOT)
     run(["git", "clone", "--shared", "--no-checkout", ROOT, clone], ROOT)
     run(["git", "checkout", "-B", "rehearsal", commit.strip()], clone)
+    path = f"{os.environ['PATH']}:{Path(find_helm()).parent}"
     # Right after a real release, the changelog has no unreleased change.
-    run([sys.executable, "-m", "scripts.release", "--next", f"{major}.{minor}.{patch + 1}"], clone)
+    run([sys.executable, "-m", "scripts.release", "--next", f"{major}.{minor}.{patch + 1}"], clone, {"PATH": path})
     changelog = clone / CHANGELOG
     changelog.write_text(changelog.read_text().replace("(unreleased)\n", "(unreleased)\n\n* A change.\n", 1))
     run(["git", "commit", "--all", "--message", "Make a change"], clone, GIT_ENVIRONMENT)
-    path = f"{os.environ['PATH']}:{Path(find_helm()).parent}"
     output = run(["make", "release", f"VERSION={version}"], clone, {"PATH": path})
     print(output, flush=True)
     run(["bash", "-ec", "\n".join(re.findall(r"^  (git .+)", output, re.M))], clone, GIT_ENVIRONMENT)
     assert not run(["git", "status", "--porcelain"], clone)
     tests = [sys.executable, "-m", "pytest", "-q", "-m", "not process", *VERSION_TESTS]
-    run(tests, clone, {"PYTHONPATH": f"{clone}:{clone}/clients/python/src"})
+    run(tests, clone, {"PATH": path, "PYTHONPATH": f"{clone}:{clone}/clients/python/src"})
     return version
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from scripts import dist
 from scripts.dist import ROOT, run
+from scripts.render_manifests import TEMPLATES, render_manifest
 from scripts.source_files import list_source_files
 
 CHANGELOG = "CHANGELOG.md"
@@ -26,7 +27,7 @@ CHANGELOG = "CHANGELOG.md"
 VERSION = r"\.".join([r"(?:0|[1-9][0-9]{0,8})"] * 3)
 HEADING = re.compile(rf"^## ({VERSION})\b(.*)$", re.M)
 # The name of an image or of a package's file, in a manifest or a command.
-VERSIONED_NAME = rf"\btenure(?:[-_][a-z]+)*[-:]({VERSION})"
+VERSIONED_NAME = rf"tenure(?:[-_][a-z]+)*[-:]({VERSION})"
 TOOLS = ".venv/release"
 PUBLINT = "publint@0.3.25"
 NEXT_STEPS = """
@@ -105,6 +106,10 @@ def open_section(changelog: str, version: str) -> str:
 def plan_edits(version: str, changelog: str) -> dict[str, str]:
     """Return the new text of each file that changes."""
     edits = {name: new for name, old in read_sources().items() if (new := set_version(name, old, version)) != old}
+    # Replacing the number is not enough here, because a Job's name has a hash of its image.
+    for file in TEMPLATES:
+        if (name := f"deploy/kubernetes/{file}") in edits:
+            edits[name] = render_manifest(file, f"--set=image.tag={version}", helm=dist.find_helm())
     return edits | {CHANGELOG: changelog}
 
 

@@ -11,8 +11,9 @@ TEMPLATES = {"tenure.yaml": ("certs-job", "network", "voters"), "agents.yaml": (
 HEAD = "# `make manifests` renders this file from deploy/helm. docs/operate/kubernetes.md says how to use it.\n"
 
 
-def render_manifest(file: str) -> str:
-    command = ["helm", "template", "tenure", str(CHART), "--namespace=tenure", f"--values={DEPLOY}/helm/manifests.yaml"]
+def render_manifest(file: str, *options: str, helm: str = "helm") -> str:
+    command = [helm, "template", "tenure", str(CHART), "--namespace=tenure", f"--values={DEPLOY}/helm/manifests.yaml"]
+    command += options
     command += [f"--show-only=templates/{template}.yaml" for template in TEMPLATES[file]]
     lines = subprocess.check_output(command, text=True, timeout=120).splitlines(keepends=True)
     return HEAD + "".join(line for line in lines if line.strip() and not line.startswith("# Source:"))

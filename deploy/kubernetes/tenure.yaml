@@ -94,7 +94,7 @@ subjects:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: "tenure-certs-1-165f90"
+  name: "tenure-certs-1-a83abb"
   namespace: "tenure"
   labels:
     app.kubernetes.io/part-of: tenure

@@ -81,7 +81,7 @@ def test_no_dependency_names_tenure_on_an_index(directory):
     assert [each for requirements in lists for each in requirements if each.lower().startswith("tenure")] == []
 
 
-SCRIPTS = ("__init__", "dist", "release", "source_files")
+SCRIPTS = ("__init__", "dist", "release", "render_manifests", "source_files")
 OLD_SECTION = "## 3.1.0 (2020-02-03)\n\n* The image is tenure:3.1.0.\n"
 FAKE_TOOLS = {
     "make": "",

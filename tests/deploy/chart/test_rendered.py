@@ -200,7 +200,8 @@ def test_invalid_values_are_rejected(values, said):
 
 
 @pytest.mark.parametrize(
-    ("value", "policy"), [("tag=1", "Never"), ("repository=ours/tenure", "IfNotPresent"), ("pullPolicy=Always", "Always")]
+    ("value", "policy"),
+    [("tag=mine", "Never"), ("repository=ours/tenure", "IfNotPresent"), ("pullPolicy=Always", "Always")],
 )
 def test_default_image_is_not_pulled_from_a_public_registry(value, policy):
     pods = pods_of(render(f"--set=image.{value}"))
