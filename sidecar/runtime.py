@@ -17,10 +17,11 @@ from sidecar.duties.levels import Levels
 from sidecar.duties.lost_majority import LostMajority
 from sidecar.duties.member_health import MemberHealth
 from sidecar.duties.scheduler import Scheduler
-from sidecar.duties.vitals import DRAINING, TEXT_MAX, WARNINGS_MAX, Vitals, VitalsDuty, memory_bytes
+from sidecar.duties.vitals import TEXT_MAX, WARNINGS_MAX, Vitals, VitalsDuty, memory_bytes
 from sidecar.observability.metrics import Metrics
 from sidecar.observability.traces import Spans
 from sidecar.proposer import AsyncProposer
+from sidecar.text.frozen.api import DRAINING
 from sidecar.version import VERSION
 from sidecar.watch import WatchHub
 
@@ -114,6 +115,7 @@ class Runtime:
         write_ms = round(self.node.write_s() * 1000)
         found = [warning for each in self.warnings for warning in each()]
         found += self.scheduler.warnings_for_peers()
+        host_warnings_start = len(set(found))
         found += warn_of_disks({self.settings.node_id: write_ms})
         if self.node.is_leader():
             found += warn_of_clocks(self.clock_offsets_ms())
@@ -124,6 +126,7 @@ class Runtime:
             roster_index=self.node.latest_roster().index,
             not_ready=self.ready()[:TEXT_MAX],
             warnings=tuple(warning[:TEXT_MAX] for warning in dict.fromkeys(found))[:WARNINGS_MAX],
+            host_warnings_start=host_warnings_start,
             uptime_ms=self.uptime_ms(),
             began_empty=self.node.began_empty,
             write_ms=write_ms,

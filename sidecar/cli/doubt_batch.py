@@ -27,8 +27,9 @@ from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2, story_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.story import cautions, facts
 from sidecar.story.cautions import loss_lines
-from sidecar.text import display, sentences
+from sidecar.text import display
 from sidecar.text.brief_errors import LENGTH_MAX, brief_error, mask_credentials
+from sidecar.text.frozen import stored
 
 _WORD = re.compile(r"\w+")
 
@@ -259,5 +260,5 @@ def _describe_why(entry: job_pb2.ProgressEntry, *, is_wide: bool) -> str:
     """Return why an effect is in doubt: the earlier call that it may repeat, its error, or else its cause."""
     if entry.HasField("stands_for") and not entry.whole_path:
         return f"earlier: {describe(entry.stands_for.name, entry.stands_for.detail)}"
-    error = sentences.without_command(entry.error) if is_wide else brief_error(entry.error)
+    error = stored.without_command(entry.error) if is_wide else brief_error(entry.error)
     return error or display.enum(entry, "doubt_cause")

@@ -11,7 +11,7 @@ from sidecar.cli.terminal.stubs import election_pb2, lease_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
-from sidecar.text.elections import advise_retiring
+from sidecar.text.frozen import older_sidecars
 from sidecar.text.redacted import HIDDEN
 
 # Every other end of a term is shown by its name.
@@ -34,7 +34,7 @@ def describe_problem(target: Target, lease: lease_pb2.Lease) -> Iterator[tuple[s
     """Yield (label, text) pairs: the cause, its evidence, what to do, and the command for that if there is one."""
     election = lease.election
     # The sidecar's own advice lacks the connection flags, so the command below replaces it.
-    yield "cause", display.one_line(election.explanation.removesuffix(f"; {advise_retiring(lease.tenant, lease.name)}"))
+    yield "cause", display.one_line(older_sidecars.election_cause(election))
     if election.failed_terms and not election.HasField("stall"):
         for failed in _list_failed_terms(election)[:1]:
             yield "failed", display.one_line(format_replica(failed.replica))

@@ -11,22 +11,15 @@ from sidecar.cli.terminal.job_helpers import label
 from sidecar.cli.terminal.options import DEFAULT_TENANT, OutputFormat
 from sidecar.cli.terminal.stubs import job_pb2, story_pb2
 from sidecar.cli.terminal.target import Target
-from sidecar.core.jobs.reasons import EndCause, without_advice
+from sidecar.core.jobs.reasons import EndCause
 from sidecar.story import facts
-from sidecar.text import display, sentences, short_keys
+from sidecar.text import display, short_keys
 from sidecar.text.brief_errors import mask_credentials
 from sidecar.text.durations import shorten_middle
+from sidecar.text.frozen import stored
 
 TEXT_LENGTH_MAX = 600
 TEXT_LINES_MAX = 3
-# The usual answers, by their labels. Any other keeps its whole text.
-ANSWERS = {
-    "It happened": "It happened (the handler gets None, unless you add --result JSON; changes to state are lost)",
-    "It did not happen": "It did not happen, so run it again",
-    "Do not try again": "Do not try again (the handler gets an error)",
-    "Same work": "Same work, so skip the new call",
-    "New work": "New work, so run it too",
-}
 
 
 def clip(text: str) -> str:
@@ -43,13 +36,13 @@ def evidence_lines(occurrence: job_pb2.Occurrence, story: story_pb2.Story) -> li
     from sidecar.story.tracebacks import summarize_failure
 
     call = story.failed_call
-    error = sentences.without_command(without_advice(occurrence.error or call.error))
+    error = stored.without_command(stored.without_advice(occurrence.error or call.error))
     doubts = facts.list_doubts(occurrence)
-    lines = _question_lines(story.questions[0], story) if doubts and story.questions else []
+    lines = _question_lines(story.questions[0]) if doubts and story.questions else []
     if call.name and call.kind != job_pb2.CALL_KIND_HANDLER and not doubts:
         lines.append(label("call") + describe(call.name, call.detail))
     # The question about a doubt has the effect's error, and replaces the client's own words for the doubt.
-    is_in_question = any(error in each.error or sentences.is_about_doubt(error) for each in doubts)
+    is_in_question = any(error in each.error or stored.is_about_doubt(error) for each in doubts)
     if error and not is_in_question:
         lines.append(label("reason" if _is_deferral(occurrence) else "error") + clip(error))
     if traceback := [each for each in summarize_failure(story) if not _repeats(each, error)]:
@@ -74,7 +67,7 @@ def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: jo
     actions = list(story.actions)
     if not occurrence.retries:  # A plain retry comes first.
         actions = [each for each in actions if each.name != "retry_from_step"]
-        advice = sentences.without_retry_from_step(advice)
+        advice = story.brief_advice
 
     lines = [label("do") + display.one_line(advice)] if advice else []
     lines += review.cap_lines(story, job)
@@ -83,7 +76,7 @@ def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: jo
         # Of the missing results, the last is nearest to the failure.
         question = story.questions[0 if is_doubt else -1]
         if not is_doubt:  # The explanation has started with the doubt.
-            lines += _question_lines(question, story)
+            lines += _question_lines(question)
         for action in question.actions:
             lines += _action_lines(action, command(action, occurrence, flags))
         if others := len(story.questions) - 1:
@@ -102,12 +95,10 @@ def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: jo
     return lines
 
 
-def _question_lines(question: story_pb2.Question, story: story_pb2.Story) -> list[str]:
+def _question_lines(question: story_pb2.Question) -> list[str]:
     from sidecar.story.path_holds import OF_ONE_CALL
 
-    # The first notes give the cause. The others say how to avoid the hold, which matters once it has come back.
-    has_come_back = any(each.text.startswith("Settled") for each in story.periods)
-    notes = [each for at, each in enumerate(question.notes) if at < 2 or has_come_back or each.startswith("Warning")]
+    notes = list(question.brief_notes)
     repeated = (job_pb2.DOUBT_CAUSE_ERROR, job_pb2.DOUBT_CAUSE_CHANGED_CALL, *OF_ONE_CALL)
     if question.entry.doubt_cause in repeated:
         del notes[:1]  # The error, or the earlier call, says the same.
@@ -116,7 +107,7 @@ def _question_lines(question: story_pb2.Question, story: story_pb2.Story) -> lis
 
 def _action_lines(action: story_pb2.Action, its_command: str) -> list[str]:
     text, *rest = review.action_lines(action, its_command)
-    return [f"  {ANSWERS[action.label]}:" if action.label in ANSWERS else text, *rest]
+    return [f"  {action.brief_text}:" if action.brief_text else text, *rest]
 
 
 def choose_commands(target: Target) -> review.Command:

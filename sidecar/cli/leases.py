@@ -177,8 +177,8 @@ async def _send_transfer(
 async def retire(target: Target, name: Name, reason: Reason, actor: Actor) -> None:
     """Forget an election that has no candidates, and delete its checkpoint, terms and alert.
 
-    Otherwise the cluster reports it for 7 days, or indefinitely if it has a checkpoint. A replica that campaigns again
-    starts a new election, without a checkpoint.
+    Otherwise the cluster reports it for 7 days, or indefinitely if it has an owner or a checkpoint. A replica that
+    campaigns again starts a new election, without a checkpoint.
     """
     found = await calls.send(target, lease_pb2.GetLeaseRequest(tenant=target.tenant, name=name))
     loss = ", and deleted its checkpoint" if found.lease.election.HasField("checkpoint_bytes") else ""

@@ -14,7 +14,7 @@ import msgspec
 
 # The ``amnesiac_term`` of a node that has neither bootstrapped nor been admitted (bootstrap.py).
 NOT_A_VOTER_YET = 0
-# The end of the reason for a leadership transfer that may still happen. Peers exchange it as text.
+# The end of the reason for a leadership transfer that may still happen. Released peers send these words too.
 TRANSFER_TIMED_OUT = "has not taken over in time"
 
 

@@ -28,8 +28,3 @@ def warn_of_clocks(offsets_ms: Mapping[str, int]) -> list[str]:
         f"the clock of {node} is {abs(ms) / 1000:.1f} s {'ahead of' if ms > 0 else 'behind'} the others: repair its NTP"
         for node, ms in sorted(wrong.items())
     ]
-
-
-def is_host_warning(text: str) -> bool:
-    """Return whether a warning in a health report is one of these, in the wording of any release."""
-    return text.startswith(("a write to the disk of ", "the clock of ", "the clocks of "))

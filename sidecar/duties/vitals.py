@@ -18,7 +18,6 @@ import msgspec
 from sidecar.consensus.ports import Clock
 
 REPORT_S = 2.0
-DRAINING = "draining"  # why a node is not ready during a graceful shutdown
 NOTES_MAX = 50
 # Maximum length of each text in a report, and maximum number of warnings. They keep a report within one message.
 TEXT_MAX = 300
@@ -46,6 +45,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # The wall time at which the "certificate" and the "CA" expire, if that is soon or past. None means unknown.
     expiring: dict[str, int] | None = None
     is_stuck: bool = False  # The node's consensus loop has stalled, usually in a disk write.
+    host_warnings_start: int | None = None  # From this index on, ``warnings`` are those of host_warnings.py.
 
 
 class PeerReport(NamedTuple):

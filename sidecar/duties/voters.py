@@ -15,8 +15,9 @@ from sidecar.core.commands import ReportVoter
 from sidecar.core.extensions.notifications.voter_alerts import CONFIRM_MS
 from sidecar.core.kernel.field_bounds import REASON_BYTES_MAX
 from sidecar.duties.member_health import MemberHealth
-from sidecar.duties.vitals import DRAINING, REPORT_S
+from sidecar.duties.vitals import REPORT_S
 from sidecar.proposer import Proposer
+from sidecar.text.frozen.api import DRAINING
 
 PROPOSE_TIMEOUT_MS = 5_000
 

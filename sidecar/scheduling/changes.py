@@ -186,23 +186,26 @@ class ZonedPattern:
     def mark(self, due_ms: int) -> str:
         """Describe how a clock change affects this due time, or return "" if none does."""
         for change in self.zone.changes(due_ms - DAY_MS, due_ms + DAY_MS):
-            is_gap = change.new_ms > change.old_ms
             is_fold = change.new_ms < change.old_ms
             size_ms = abs(change.new_ms - change.old_ms)
-            if is_gap and self.rule in (Rule.GAP_END, Rule.SHIFT) and size_ms < CORRECTION_MS:
-                origin = self._origin_in_gap(change, due_ms)
-                if origin is not None:
-                    return f"{_format_clock(origin)} is in the gap, moved to {_format_clock(due_ms + change.new_ms)}"
-            elif is_fold and change.at_ms <= due_ms < change.at_ms + size_ms:
+            if (origin := self._origin_in_gap(change, due_ms)) is not None:
+                return f"{_format_clock(origin)} is in the gap, moved to {_format_clock(due_ms + change.new_ms)}"
+            if is_fold and change.at_ms <= due_ms < change.at_ms + size_ms:
                 return f"second of two {_format_clock(due_ms + change.new_ms)}"
-            elif is_fold and change.at_ms - size_ms <= due_ms < change.at_ms:
+            if is_fold and change.at_ms - size_ms <= due_ms < change.at_ms:
                 return f"first of two {_format_clock(due_ms + change.old_ms)}"
         return ""
+
+    def is_moved_from_gap(self, due_ms: int) -> bool:
+        changes = self.zone.changes(due_ms - DAY_MS, due_ms + DAY_MS)
+        return any(self._origin_in_gap(change, due_ms) is not None for change in changes)
 
     def _origin_in_gap(self, change: Change, due_ms: int) -> int | None:
         """Return the local time that ``change`` skipped and that was moved to ``due_ms``, or None if there is none."""
         gap_start = change.at_ms + change.old_ms
         gap_end = change.at_ms + change.new_ms
+        if not 0 < gap_end - gap_start < CORRECTION_MS:
+            return None
         if self.rule is Rule.GAP_END and due_ms == change.at_ms:
             found = self.pattern.next(gap_start)
             if found is not None and found < gap_end:

@@ -28,6 +28,7 @@ from sidecar.scheduling.days import EveryDays
 from sidecar.scheduling.exclusions import ALLOWED as EXCLUDE_ALLOWED
 from sidecar.scheduling.exclusions import Exclusions, TimesWithExclusions
 from sidecar.scheduling.zones import DAY_MS, UnknownZoneError, Zone, zone
+from sidecar.text import clauses
 from sidecar.text.durations import exact_duration
 
 COMPILED_MAX = 16_384
@@ -222,7 +223,7 @@ class Compiled:
         # Mention the DST rule only if the zone's clocks change in a recent year.
         if isinstance(times, ZonedPattern) and times.zone.changes(RECENT_MS, RECENT_MS + 366 * DAY_MS):
             words.append(f"when clocks change, {CLOCK_CHANGE_WORDS[times.rule]}")
-        return "; ".join(words)
+        return clauses.join(*words)
 
     def _local(self, at_ms: int) -> str:
         at = zone(self.spec.zone)
@@ -266,6 +267,11 @@ def clock_change_marks(compiled: Compiled, due_ms: int) -> str:
     Examples: "02:30 is in the gap, moved to 03:00" and "first of two 02:30".
     """
     return compiled.whole.mark(due_ms) if isinstance(compiled.whole, ZonedPattern) else ""
+
+
+def is_moved_from_gap(compiled: Compiled, due_ms: int) -> bool:
+    """Return whether a due time stands for a local time that a clock change skips."""
+    return isinstance(compiled.whole, ZonedPattern) and compiled.whole.is_moved_from_gap(due_ms)
 
 
 def problems(spec: Schedule) -> list[Problem]:

@@ -240,7 +240,7 @@ class Cluster(Resource):
         try:
             async with asyncio.timeout(caller.timeout_ms / 1000):
                 failed = await transferred
-                if failed is not None and failed.endswith(TRANSFER_TIMED_OUT):
+                if failed is not None and TRANSFER_TIMED_OUT in failed:
                     raise outcome_unknown(f"{failed}, but may still do so", "DEADLINE")
                 if failed is not None:
                     leader = runtime.node.status().leader or ""

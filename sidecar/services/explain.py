@@ -1,5 +1,6 @@
 """Explains, from this node's state, why an occurrence ended or is waiting, or why a given time has no occurrence.
 
+The brief form of an explanation leaves out what the occurrence's state, its error and its attempts show.
 Agents' text in an explanation is marked as secret (calls/access/secret_text.py).
 
 A job's ``settled_ms`` is the time through which the scheduler has processed it. An occurrence's ``question`` is its
@@ -14,10 +15,10 @@ from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, ResultType
-from sidecar.core.jobs.reasons import OVERLAPPED, WaitCause, Waiting, Why, without_advice
+from sidecar.core.jobs.occurrence_rows import ENDED, WAITING, Occurrence, OccurrenceState, ResultType
+from sidecar.core.jobs.reasons import OVERLAPPED, WaitCause, Waiting, Why
 from sidecar.core.jobs.runs.rows import Run, Worker
-from sidecar.core.jobs.specification import Decision, JobSpec, ScheduleKind
+from sidecar.core.jobs.specification import DAY_MS, Decision, JobSpec, ScheduleKind
 from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest
 from sidecar.core.kernel.levels import Feature
 from sidecar.runtime import Runtime
@@ -28,10 +29,12 @@ from sidecar.services.progress import count_progress
 from sidecar.services.translate import job_specs, replica_views
 from sidecar.story import path_holds
 from sidecar.story.facts import is_only_path_held
+from sidecar.text import clauses
+from sidecar.text.clauses import Wording
 from sidecar.text.display import author
 from sidecar.text.durations import duration, shorten, utc
+from sidecar.text.frozen.stored import cut_command, without_advice
 from sidecar.text.reasons import WORDS, describe
-from sidecar.text.redacted import cut_command
 
 WORKERS_SHOWN_MAX = 3
 # The number of a job's occurrences to scan when searching for the occurrence that blocks another.
@@ -139,10 +142,10 @@ class Explainer:
             return f"scheduling is suspended ({held}): it was due {late} ago and will be processed when that ends"
         return f"the leader has not processed it yet: it was due {late} ago; no due time will be overlooked"
 
-    def add_sick_replicas(self, job: Job, explanation: str) -> str:
+    def add_sick_replicas(self, job: Job, explanation: Wording) -> Wording:
         """Return the explanation, followed by the job's failing or stuck replicas that it does not name yet."""
-        texts = replica_views.explain_other_sick(self._machine, job, explanation)
-        return f"{explanation}. Among the job's replicas, {'; '.join(texts)}" if texts else explanation
+        texts = replica_views.explain_other_sick(self._machine, job, explanation.full)
+        return explanation.then(f"Among the job's replicas, {'; '.join(texts)}") if texts else explanation
 
     def describe_lateness(self, job: Job) -> str:
         """Describe how late a job is, or return "" if it has not missed its expected completion time."""
@@ -154,77 +157,80 @@ class Explainer:
 
     # ---- existing occurrences ---------------------------------------------------------------------------------------
 
-    def explain_occurrence(self, job: Job | None, row: Occurrence) -> str:
+    def explain_occurrence(self, job: Job | None, row: Occurrence) -> Wording:
         """Explain what an occurrence is waiting for, where it is running, or how and why it ended."""
         replicas = (*replica_views.explain_losses(row), *replica_views.explain_sick(self._machine, job, row))
-        return "; ".join((self._explain_state(job, row), *replicas))
+        return Wording.of(self._explain_state(job, row), *replicas)
 
-    def _explain_state(self, job: Job | None, row: Occurrence) -> str:
+    def _explain_state(self, job: Job | None, row: Occurrence) -> Wording | str:
         if row.state in ENDED:
             return self._explain_ended(job, row)
         if row.state is OccurrenceState.RUNNING:
             return self._explain_running(row)
         if job is None:
             return "the job was deleted"
-        left = duration(row.start_by_ms - self._proposer.cluster_now_ms())
+        left_ms = row.start_by_ms - self._proposer.cluster_now_ms()
+        wait = Wording.of(self._explain_wait(job, row))
         if row.question is not None:
             count = self._machine.count_open_actions(row)
-            undecided = f"; {count} requests are undecided" if count > 1 else ""
-            return f"{self._explain_wait(job, row)}{undecided}; {describe_default_decision(row.question, left)}"
+            undecided = f"{count} requests are undecided" if count > 1 else ""
+            return Wording.of(wait, undecided, describe_default_decision(row.question, duration(left_ms)))
 
-        deadline = self._describe_starting_deadline(row, left)
+        deadline = self._describe_starting_deadline(row, left_ms)
         if row.wait is not None:
-            return f"{self._explain_wait(job, row)}; {deadline}"
+            return Wording.of(wait, deadline)
         if row.is_deferred:
-            deferral = f"{describe_deferral(row)}; {self._explain_wait(job, row)}"
-            return f"{deferral}; {_describe_attempt_counts(job, row)}; {deadline}"
+            return Wording.of(describe_deferral(row), wait.full, _describe_attempt_counts(job, row), deadline)
         if row.state is OccurrenceState.RETRYING:
-            return f"{_describe_last_attempt(job, row)}; {self._explain_wait(job, row)}"
-        return f"{self._explain_wait(job, row)}; {deadline}"
+            return Wording.of(_describe_last_attempt(job, row), wait.full)
+        return Wording.of(wait, deadline)
 
     def wall_ms_of(self, cluster_ms: int) -> int:
         """Convert a cluster time to wall-clock time."""
         return self._clock.wall_ms() + cluster_ms - self._proposer.cluster_now_ms()
 
-    def _describe_starting_deadline(self, row: Occurrence, time_left: str) -> str:
+    def _describe_starting_deadline(self, row: Occurrence, left_ms: int) -> Wording | str:
+        time_left = duration(left_ms)
         if row.parked:  # It waits for a pause or a drain to end.
             return "it stays queued, and has no deadline until the switch ends"
         if self._machine.is_accepted(row):  # No later occurrence replaces it, as with a trigger.
-            return f"it stays queued, and is held for review if it has not started in {time_left}"
+            text = f"it stays queued, and is held for review if it has not started in {time_left}"
+            return Wording(text, brief=text if left_ms < DAY_MS else "")
         return f"it is missed if it has not started in {time_left}"
 
-    def _explain_ended(self, job: Job | None, row: Occurrence) -> str:
+    def _explain_ended(self, job: Job | None, row: Occurrence) -> Wording:
         """Describe a finished occurrence: its state, the reason, the last error, and how a hold can end."""
+        error = Wording(_quote_error(row, "the last attempt ended"), brief="")
         # A run that has left its recorded path is held as IN_DOUBT too, but needs another decision.
         progress = count_progress(self._machine, row) if row.held and row.reason == Why.IN_DOUBT else None
         if progress is not None and is_only_path_held(progress):
-            error = _quote_error(row, "; the last attempt ended")
             words = path_holds.words_for(progress)
-            return f"{words.why}{error}; it is held until an operator {words.until}"
+            return Wording.of(words.why, error, f"it is held until an operator {words.until}")
 
         reason = reasons.parse(mark_stored(row.reason))
-        text = row.state.name.lower()
-        if row.state is OccurrenceState.UNKNOWN:
-            text = "held for review" if row.held else "outcome unknown"
-        if row.count > 1:
-            text += f", with {row.count - 1} other consecutive occurrences since {utc(row.first_due_ms)}"
-        text += self._describe_end_reason(job, row, reason)
-        text += _explain_missing_result(row, reason)
-        text += _quote_error(row, "; the last attempt ended")
-        return f"{text}; {_describe_hold(row, reason)}" if row.held else text
+        outcome = _describe_outcome(row, self._describe_end_reason(job, row, reason))
+        hold = self._describe_hold(row) if row.held else ""
+        return Wording.of(outcome, _explain_missing_result(row, reason), error, hold)
+
+    def _describe_hold(self, row: Occurrence) -> Wording | str:
+        if row.reason == Why.IN_DOUBT:
+            return Wording("it waits until every doubt is settled", brief="")
+        if self._machine.may_have_started(row):
+            return Wording("it waits until an operator resolves it", brief="")
+        return "it has never started, and is held until an operator retries it or gives it up"
 
     def _describe_end_reason(self, job: Job | None, row: Occurrence, reason: reasons.ParsedReason) -> str:
-        """Return a colon and the reason why the occurrence ended, or "" if no reason is stored."""
+        """Return the reason why the occurrence ended, or "" if no reason is stored."""
         if reason.switch:
             switch = self._switch(row.tenant, reason.switch)
-            return f": {switch_text(switch)}" if switch is not None else f": {describe(reason)}"
+            return switch_text(switch) if switch is not None else describe(reason)
         if reason.why is Why.STARTING_DEADLINE and reason.detail in DEADLINE_CAUSES:
-            return f": {WORDS[reason.why]}, because {_describe_deadline_cause(row, reason.detail)}"
+            return f"{WORDS[reason.why]}, because {_describe_deadline_cause(row, reason.detail)}"
         if not reason.head:
             return ""
         if reason.why in OVERLAPPED:
-            return f": {describe(reason)}{self._describe_blocker(job, row)}"
-        return f": {describe(reason)}"
+            return f"{describe(reason)}{self._describe_blocker(job, row)}"
+        return describe(reason)
 
     def _switch(self, tenant: str, name: str) -> Switch | None:
         """Find a switch by id, first in the tenant and then in the fleet."""
@@ -242,10 +248,10 @@ class Explainer:
         text = f"attempt {run.attempt} runs as {run.run} in {who} for {duration(now_ms - run.started_ms)}"
         left = duration(run.deadline_ms - now_ms)
         if run.interrupt_cause:
-            return f"{text}; {_describe_interrupt(run, left, now_ms)}"
-        return f"{text}; it times out in {left}"
+            return clauses.join(text, _describe_interrupt(run, left, now_ms))
+        return clauses.join(text, f"it times out in {left}")
 
-    def _explain_wait(self, job: Job, row: Occurrence) -> str:
+    def _explain_wait(self, job: Job, row: Occurrence) -> Wording | str:
         """Describe what an occurrence is waiting for, according to the state machine."""
         what = self._machine.waits_for(row) or Waiting(WaitCause.FREE_SLOT)
         if what.cause in (WaitCause.PAUSED, WaitCause.DRAINING, WaitCause.KILLED):
@@ -265,9 +271,7 @@ class Explainer:
             most = self._machine.limits.starts_per_second_max
             return f"it waits for its turn, by priority: starts are limited to {most} per second across all jobs"
         if what.cause in (WaitCause.LIMIT, WaitCause.BUDGET, WaitCause.APPROVAL):
-            # Replace the CLI command that the text may end with. Callers append clauses, which would corrupt it.
-            text = without_advice(str(what), ", and settling that would let it start")
-            return f"it waits for the {mark_stored(text)}"
+            return _explain_gate(what)
         return self._explain_free_slot(job, row)
 
     def _explain_delay(self, job: Job, row: Occurrence) -> str:
@@ -281,13 +285,16 @@ class Explainer:
 
     def _explain_overlap(self, job: Job, row: Occurrence) -> str:
         """Describe the unfinished occurrence of the same job that ``row`` is waiting for."""
+        first = self._find_awaited(row)
+        if first is None:
+            return "it waits for another occurrence of the job to finish"
+        return f"it waits for the occurrence of {utc(first.due_ms)} ({self._summarize_state(job, first)})"
+
+    def _find_awaited(self, row: Occurrence) -> Occurrence | None:
         # An occurrence that waits for the approval of a call blocks no other.
         others = [other for other in self._others(row) if other.state not in ENDED and not other.awaits_actions]
-        if not others:
-            return "it waits for another occurrence of the job to finish"
-        running = [other for other in others if other.state is OccurrenceState.RUNNING]
-        first = running[0] if running else others[-1]  # The list is newest first.
-        return f"it waits for the occurrence of {utc(first.due_ms)} ({self._summarize_state(job, first)})"
+        running = (other for other in others if other.state is OccurrenceState.RUNNING)
+        return next(running, others[-1]) if others else None  # The list is newest first.
 
     def _describe_blocker(self, job: Job | None, row: Occurrence) -> str:
         """Describe the occurrence that caused ``row`` to be skipped, including its current state."""
@@ -315,19 +322,34 @@ class Explainer:
         # Explaining an overlap would call this method again, possibly without end.
         if job is None or self._machine.waits_for(row) == Waiting(WaitCause.OVERLAP):
             return state
-        return f"{state}: {self._explain_wait(job, row)}"
+        return f"{state}: {Wording.of(self._explain_wait(job, row)).full}"
 
     def _others(self, row: Occurrence) -> list[Occurrence]:
         """Return the other recent occurrences of the same job, newest first."""
         found = self._machine.occurrences(row.tenant, row.job, None, BEFORE_SCAN_MAX)
         return [other for other in found if (other.due_ms, other.sequence) != (row.due_ms, row.sequence)]
 
+    def waits_for_slot(self, job: Job, row: Occurrence) -> bool:
+        """Return whether the occurrence, or the one that it waits for, lacks only a free slot."""
+        if row.state in WAITING and self._machine.waits_for(row) == Waiting(WaitCause.OVERLAP):
+            row = self._find_awaited(row) or row
+        if row.state not in WAITING or self._machine.waits_for(row) not in (None, Waiting(WaitCause.FREE_SLOT)):
+            return False
+        return not self._describe_busy_record(row) and bool(self._describe_slot_shortage(job, row))
+
     def _explain_free_slot(self, job: Job, row: Occurrence) -> str:
         """Explain a wait for which the core reports FREE_SLOT, which it does whenever it finds no other cause."""
+        return self._describe_busy_record(row) or self._describe_slot_shortage(job, row) or "it is about to start"
+
+    def _describe_busy_record(self, row: Occurrence) -> str:
         key = self._machine.idempotency_key(row)
         record = self._machine.record(row.tenant, key)
         if record is not None and record.state is RecordState.IN_PROGRESS:
             return f"its effect is in progress by session {record.owner} (dedup record {key})"
+        return ""
+
+    def _describe_slot_shortage(self, job: Job, row: Occurrence) -> str:
+        # Python clients before 0.7.0 look for the words "free slot".
         _, _, workers, free_slots = self._machine.job_counts(job.tenant, job.name)
         if not free_slots:
             serve = "1 session serves" if workers == 1 else f"{workers} sessions serve"
@@ -338,7 +360,7 @@ class Explainer:
             return f"it waits for a free slot of a worker {'with' if row.canary else 'without'} {label} (canary)"
         if self._machine.has_failing_worker(job):
             return "it waits for a free slot: the free replicas keep failing, and are backing off"
-        return "it is about to start"
+        return ""
 
     # ---- no worker --------------------------------------------------------------------------------------------------
 
@@ -387,6 +409,26 @@ def switch_text(row: Switch) -> str:
 _MODES = {"PAUSE": "paused", "DRAIN": "drained", "KILL": "killed"}
 
 
+def _explain_gate(what: Waiting) -> Wording:
+    """Describe a wait for a limit, a budget or an approval."""
+    # Replace the CLI command that the text may end with. Callers append clauses, which would corrupt it.
+    what = what._replace(detail=without_advice(what.detail, ", and settling that would let it start"))
+    text = f"it waits for the {mark_stored(str(what))}"
+    return Wording(text, brief=what.detail if what.cause is WaitCause.BUDGET and what.detail else text)
+
+
+def _describe_outcome(row: Occurrence, why: str) -> Wording | str:
+    state = row.state.name.lower()
+    if row.state is OccurrenceState.UNKNOWN:
+        state = "held for review" if row.held else "outcome unknown"
+    if row.count > 1:
+        state += f", with {row.count - 1} other consecutive occurrences since {utc(row.first_due_ms)}"
+    text = f"{state}: {why}" if why else state
+    if row.count > 1 or (row.state is OccurrenceState.UNKNOWN and not row.held):
+        return text
+    return Wording(text, brief="" if row.reason == Why.IN_DOUBT else why)
+
+
 def _describe_deadline_cause(row: Occurrence, detail: str) -> str:
     # Cluster time stops while the cluster is down, but the wall clock does not. If the occurrence missed its deadline
     # by the wall clock but not in cluster time, the cluster must have been down. So too if no time was
@@ -402,12 +444,12 @@ def _describe_interrupt(run: Run, left: str, now_ms: int) -> str:
     return f"it was asked to stop {since} ago ({why}), and has {left} to acknowledge"
 
 
-def _describe_last_attempt(job: Job, row: Occurrence) -> str:
+def _describe_last_attempt(job: Job, row: Occurrence) -> Wording:
     """Describe how the last attempt ended. Use "attempt 2 of 3" only if every attempt counted towards the limit."""
     every_attempt_counted = row.attempts_counted == row.attempt
     if every_attempt_counted and row.attempt <= job.spec.retry.attempts_max:
-        return f"attempt {row.attempt} of {job.spec.retry.attempts_max} ended{_quote_error(row)}"
-    return f"attempt {row.attempt} ended{_quote_error(row)}; {_describe_attempt_counts(job, row)}"
+        return _with_error(f"attempt {row.attempt} of {job.spec.retry.attempts_max} ended", row)
+    return Wording.of(_with_error(f"attempt {row.attempt} ended", row), _describe_attempt_counts(job, row))
 
 
 def _explain_missing_result(row: Occurrence, reason: reasons.ParsedReason) -> str:
@@ -416,26 +458,17 @@ def _explain_missing_result(row: Occurrence, reason: reasons.ParsedReason) -> st
         return ""
     full = "the store of job data was full: return less, or raise limits_job_bytes_max"
     if row.result_type is ResultType.NOT_KEPT:  # Only an eviction stores this type. It keeps an earlier reason.
-        return f"; its result was evicted because {full}"
-    return f"; {full}" if reason.why is Why.RESULT_NOT_KEPT and reasons.STORE_FULL in reason.detail else ""
+        return f"its result was evicted because {full}"
+    return full if reason.why is Why.RESULT_NOT_KEPT and reasons.STORE_FULL in reason.detail else ""
 
 
-def _describe_hold(row: Occurrence, reason: reasons.ParsedReason) -> str:
-    if row.reason == Why.IN_DOUBT:
-        return "it waits until every doubt is settled"
-    # With these two reasons, the work may have happened although no attempt is recorded.
-    may_have_started = row.attempt or reason.why in (Why.RESTORED, Why.RECORD_UNKNOWN)
-    if may_have_started:
-        return "it waits until an operator resolves it"
-    return "it has never started, and is held until an operator retries it or gives it up"
-
-
-def _describe_attempt_counts(job: Job, row: Occurrence) -> str:
+def _describe_attempt_counts(job: Job, row: Occurrence) -> Wording:
     used = row.attempts_counted
     allowed = job.spec.retry.attempts_max
     text = f"{used} of {allowed} attempts are used up"
     if used > allowed:  # The job's limit can be lowered after the attempts were made.
         text = f"{used} attempts are used up (the job now allows {allowed})"
+    brief = text if used else ""
     if row.doubted:
         text += f", {row.doubted} ended with an effect in doubt (not counted)"
     if row.asked:
@@ -446,7 +479,9 @@ def _describe_attempt_counts(job: Job, row: Occurrence) -> str:
         text += f", {row.handed_over} handed over (not counted)"
     if row.disturbed:
         text += f", {row.disturbed} ended with a stopped or lost worker (not counted)"
-    return text + (f", {row.postponed} deferred (not counted)" if row.postponed else "")
+    if row.postponed:
+        text += f", {row.postponed} deferred (not counted)"
+    return Wording(text, brief)
 
 
 def describe_default_decision(question: ApprovalRequest, left: str) -> str:
@@ -457,9 +492,13 @@ def describe_default_decision(question: ApprovalRequest, left: str) -> str:
     return f"it is missed if there is no decision within {left}"
 
 
-def describe_deferral(row: Occurrence) -> str:
+def describe_deferral(row: Occurrence) -> Wording:
     """Describe who deferred an occurrence, and why."""
-    return f"{reasons.parse(row.reason).detail} deferred it{_quote_error(row)}"
+    return _with_error(f"{reasons.parse(row.reason).detail} deferred it", row)
+
+
+def _with_error(text: str, row: Occurrence) -> Wording:
+    return Wording(text + _quote_error(row), brief=text)
 
 
 def _quote_error(row: Occurrence, start: str = "") -> str:

@@ -29,7 +29,7 @@ from sidecar.services.calls.resource import BuildResponse, Resource, respond_to_
 from sidecar.services.calls.waiting import Running
 from sidecar.services.translate import job_specs, option_warnings
 from sidecar.services.translate.job_views import Views
-from sidecar.text import durations
+from sidecar.text import clauses, durations
 
 APPLY_BYTES_MAX = 900_000
 LISTED_MAX = 400
@@ -314,7 +314,7 @@ class Jobs(Resource):
 
 
 def _describe_options(response: job_pb2.PreviewJobResponse, spec: JobSpec, policies: str = "") -> None:
-    response.options_text = "; ".join(filter(None, (policies, job_specs.deadline_text(spec))))
+    response.options_text = clauses.join(policies, job_specs.deadline_text(spec))
     response.warnings.extend(option_warnings.warnings(spec))
 
 
@@ -459,6 +459,7 @@ def _build_preview(compiled: schedules.Compiled, text: str, from_ms: int, count:
             utc=durations.utc(found),
             local=zones.local(found, compiled.spec.zone),
             clock_change=schedules.clock_change_marks(compiled, found),
+            moved_from_gap=schedules.is_moved_from_gap(compiled, found),
         )
         at_ms = found
     return response

@@ -33,6 +33,7 @@ from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.trigger_keys import hash_trigger_key, trigger_record_key, words_to_store
 from sidecar.story import cautions
 from sidecar.text import durations
+from sidecar.text.clauses import Wording
 
 WAIT_MAX_MS = 60_000
 
@@ -216,7 +217,7 @@ class Occurrences(Resource):
         if row is None:
             explanation = remembered_keys.explain_removed(occurrence.remembered)
         else:
-            explanation = reveal(self._explainer.explain_occurrence(self._machine.job(row.tenant, row.job), row))
+            explanation = reveal(self._explainer.explain_occurrence(self._machine.job(row.tenant, row.job), row).full)
         return job_pb2.GetOccurrenceResponse(occurrence=occurrence, explanation=explanation)
 
     async def _wait_until_finished(self, key: OccurrenceKey, until_s: float) -> None:
@@ -270,23 +271,25 @@ class Occurrences(Resource):
         response = job_pb2.ExplainOccurrenceResponse(
             occurrences=[self._with_progress(row) for row in sorted(rows, key=lambda row: row.sequence)],
             job=self._views.job(job) if job is not None else None,
+            waits_for_slot=False,
             read=info,
         )
         if rows:
             # Several occurrences can share a due time. Prefer one that is unfinished.
             first = next((row for row in rows if row.state in UNFINISHED), rows[0])
-            response.explanation = self._explainer.explain_occurrence(job, first)
-        elif evicted:
-            response.explanation = evicted
-        elif job is not None:
-            response.explanation = self._explainer.explain_absence(job, due_ms)
+            explanation = self._explainer.explain_occurrence(job, first)
+            response.waits_for_slot = job is not None and self._explainer.waits_for_slot(job, first)
+        elif job is None or evicted:
+            explanation = Wording.of(evicted)
+        else:
+            explanation = Wording.of(self._explainer.explain_absence(job, due_ms))
         late = "" if job is None else self._explainer.describe_lateness(job)
         if late:
-            response.explanation = f"{response.explanation}. The job is late: {late}"
+            explanation = explanation.then(f"The job is late: {late}")
         if undelivered := webhooks.list_undelivered(self._machine, tenant, name):
-            response.explanation = f"{response.explanation}. {webhooks.describe_failure(undelivered[-1])}"
+            explanation = explanation.then(webhooks.describe_failure(undelivered[-1]))
         if job is not None:
-            response.explanation = self._explainer.add_sick_replicas(job, response.explanation)
+            explanation = self._explainer.add_sick_replicas(job, explanation)
             if due_ms:
                 at_ms = due_ms
             elif rows:
@@ -294,6 +297,7 @@ class Occurrences(Resource):
             else:
                 at_ms = self._views.wall_ms()
             response.previous_due_wall_ms, response.next_due_wall_ms = _find_adjacent_due_times(job, at_ms)
+        response.explanation, response.brief_explanation = explanation
         return response
 
     def _with_progress(self, row: Occurrence) -> job_pb2.Occurrence:

@@ -12,7 +12,6 @@ from tenure.v1 import job_pb2, lease_pb2, story_pb2
 from sidecar.core import commands
 from sidecar.core.jobs.holds import occurrence_not_found
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
-from sidecar.core.jobs.reasons import without_advice
 from sidecar.core.kernel import field_bounds
 from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
@@ -32,6 +31,7 @@ from sidecar.story.actions import supports_retry
 from sidecar.story.calls import SettledDoubt
 from sidecar.story.periods import capitalize
 from sidecar.story.story import build_story
+from sidecar.text.frozen.stored import without_advice
 
 
 class Stories(Resource):
@@ -126,7 +126,9 @@ class StoryReader:
                 action.subject = "/".join(shortage.budget.key)
         # Leave the error out of the explanation if the story reports it as a failed call or a changed path.
         brief = replace(row, error="") if story.failed_call.error or occurrence.progress.path_holds else row
-        story.explanation = capitalize(without_advice(self._explainer.explain_occurrence(job, brief)))
+        explanation = self._explainer.explain_occurrence(job, brief)
+        story.explanation = capitalize(without_advice(explanation.full))
+        story.brief_explanation = without_advice(explanation.brief)
         story.has_payload = bool(self.payload(row))
 
         # The story now has the timeline and the calls. The occurrence keeps only the effects that need a decision.

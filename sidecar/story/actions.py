@@ -104,8 +104,8 @@ def backfill(occurrence: Occurrence, job: Job) -> Action:
     if occurrence.restored or occurrence.no_retry_cause == "forgotten":
         request.repeat_forgotten = True
         action.warnings.append("Its work may have run without a record, and would then happen twice. Check that first.")
-    may_have_run = occurrence.attempt or request.repeat_forgotten
-    if facts.is_at_most_once(job) and may_have_run:
+    # The answer for a range is about its last due time, and must not confirm a repeat of the others.
+    if facts.repeats_at_most_once(occurrence, job) and (occurrence.count <= 1 or request.repeat_forgotten):
         request.repeat_at_most_once = True
         action.warnings.append(cautions.AT_MOST_ONCE)
     return action

@@ -77,6 +77,7 @@ SENTENCES = _FINISHED | _UNFINISHED | _IN_DOUBT | _HELD | _WORK_LEFT
 
 def advise(story: Story, occurrence: Occurrence, job: Job, same_time: Sequence[Occurrence] = ()) -> Story:
     """Add the cause, the advice, the questions and the actions to a story, and return it."""
+    story.ClearField("brief_advice")
     story.cause = causes.find_cause(story, occurrence, job, same_time)
     story.advice = SENTENCES[story.cause].format(timeout=duration(job.spec.timeout_ms))
     if story.cause in _UNFINISHED:
@@ -90,6 +91,8 @@ def advise(story: Story, occurrence: Occurrence, job: Job, same_time: Sequence[O
         _advise_retry(story, occurrence, job)
     elif story.cause in _WORK_LEFT:
         _advise_without_retry(story, occurrence, job)
+    if not story.HasField("brief_advice"):
+        story.brief_advice = story.advice
     # Unless the branch above has chosen the next action, it is the first one offered.
     if story.actions and not story.next_action:
         story.next_action = story.actions[0].kind
@@ -195,6 +198,7 @@ def _advise_retry(story: Story, occurrence: Occurrence, job: Job) -> None:
     if occurrence.HasField("progress"):
         story.advice += " Finished steps and effects are not repeated."
     if story.HasField("last_input"):
+        story.brief_advice = story.advice
         step = story.last_input.name
         story.advice += f" A retry reuses what the step {step} returned. If that was wrong, retry from that step."
         story.actions.append(actions.retry_from_step(occurrence, job, story.last_input))

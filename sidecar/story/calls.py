@@ -21,7 +21,7 @@ from tenure.v1 import job_pb2
 from tenure.v1.job_pb2 import Call, ProgressEntry
 from tenure.v1.story_pb2 import Period
 
-from sidecar.text import sentences
+from sidecar.text.frozen import stored
 
 _STATES = {
     job_pb2.PROGRESS_STATE_RUNNING: job_pb2.CALL_STATE_RUNNING,
@@ -256,7 +256,7 @@ def _finish(attempt: Period) -> None:
             if not attempt.open:
                 call.state = UNFINISHED
         if call.error:
-            call.error = sentences.without_command(call.error)
+            call.error = stored.without_command(call.error)
             ended_attempt = call.fatal and call.state != UNFINISHED
             if ended_attempt and not attempt.detail:
                 attempt.detail = call.error

@@ -10,7 +10,8 @@ from tenure.v1.story_pb2 import Cause, Story
 
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import Why
-from sidecar.story import facts, legacy
+from sidecar.story import facts
+from sidecar.text.frozen import older_sidecars
 
 # With these reasons, an occurrence is known to be unfinished, and waits for an operator to continue it.
 _CONTINUABLE = {
@@ -56,8 +57,7 @@ def why_held(occurrence: Occurrence) -> Cause.ValueType:
     """Return why an occurrence is held for review, apart from its effects in doubt."""
     if occurrence.reason in _CONTINUABLE:
         return _CONTINUABLE[occurrence.reason]
-    may_have_run = occurrence.restored or reasons.parse(occurrence.reason).why in (Why.RECORD_UNKNOWN, Why.REPEAT)
-    return story_pb2.CAUSE_OUTCOME_UNKNOWN if occurrence.attempt or may_have_run else story_pb2.CAUSE_NEVER_STARTED
+    return story_pb2.CAUSE_OUTCOME_UNKNOWN if facts.may_have_started(occurrence) else story_pb2.CAUSE_NEVER_STARTED
 
 
 def waits_for_budget(occurrence: Occurrence) -> bool:
@@ -114,7 +114,7 @@ def _why_unsuccessful(story: Story, occurrence: Occurrence) -> Cause.ValueType:
         return story_pb2.CAUSE_UNCONFIRMED_COST
     if reason.is_over_cap:
         # If an unconfirmed cost (``in_doubt``) filled the cap and has been settled since, a retry may fit now.
-        was_unconfirmed = occurrence.capped_by_unconfirmed or legacy.is_capped_by_unconfirmed(occurrence)
+        was_unconfirmed = older_sidecars.is_capped_by_unconfirmed(occurrence)
         is_settled = was_unconfirmed and not occurrence.HasField("in_doubt")
         return story_pb2.CAUSE_COST_SETTLED if is_settled else story_pb2.CAUSE_OVER_CAP
     if reason.why is Why.OVER_BUDGET:

@@ -15,11 +15,12 @@ from tenure.v1.dedup_pb2 import RESOLUTION_COMPLETED, RESOLUTION_FAILED, RESOLUT
 from tenure.v1.job_pb2 import DoubtCause, Occurrence, ProgressEntry
 from tenure.v1.story_pb2 import Action, Question
 
-from sidecar.story import actions, cautions, facts, path_holds
+from sidecar.story import actions, cautions, facts, path_holds, periods
 
 _HAPPENED = Action(
     name="happened",
     label="It happened",
+    brief_text="It happened (the handler gets None, unless you add --result JSON; changes to state are lost)",
     text="Choose this if the call took effect. It is not repeated. Without a result, the handler receives None, and a "
     f"model learns that its tool succeeded. {cautions.CHANGES_MISSING}",
     takes_result=True,
@@ -28,12 +29,14 @@ _HAPPENED = Action(
 _NOT_HAPPENED = Action(
     name="not_happened",
     label="It did not happen",
+    brief_text="It did not happen, so run it again",
     text="Choose this if the call had no effect. The next attempt performs it, so a wrong answer repeats it.",
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_RETRY, reason="checked: it did not happen"),
 )
 _FAILED = Action(
     name="failed",
     label="Do not try again",
+    brief_text="Do not try again (the handler gets an error)",
     text="If it would only fail again, or a fallback has replaced it, it is left undone. Its caller gets an error.",
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_FAILED, reason="checked: it must not be tried again"),
 )
@@ -49,6 +52,7 @@ _STOPPED_BEFORE = Action(
 _SAME_WORK = Action(
     name="happened",
     label="Same work",
+    brief_text="Same work, so skip the new call",
     text="If the earlier call did this work, skip the new call and use the earlier result.",
     resolve_record=ResolveRecordRequest(
         resolution=RESOLUTION_COMPLETED, reason="checked: the earlier call did this work"
@@ -57,6 +61,7 @@ _SAME_WORK = Action(
 _NEW_WORK = Action(
     name="not_happened",
     label="New work",
+    brief_text="New work, so run it too",
     text="If it is new work, run only this call. The next new call is held too, unless the earlier ones are reached.",
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_RETRY, reason="checked: it is new work"),
 )
@@ -214,16 +219,22 @@ def ask_group(cause: DoubtCause.ValueType, function: str) -> Question:
 def ask(occurrence: Occurrence, entry: ProgressEntry) -> Question:
     """Return the question about one effect in doubt, with answers that are ready to send."""
     question = _address(ask_group(cause_of(entry), facts.function_of(entry)), occurrence, entry)
+    # The first notes give the cause. The others say how to avoid the hold, which matters once it has come back.
+    has_come_back = any(step.what == "resolved" or step.what in periods.ANSWERS for step in occurrence.steps)
+    question.brief_notes.extend(question.notes if has_come_back else question.notes[:2])
     if entry.whole_path and occurrence.held:
         question.actions.append(actions.give_up(occurrence))
     if entry.HasField("stands_for") and occurrence.restored and cause_of(entry) not in path_holds.OF_ONE_CALL:
-        question.notes.append(f"Warning: the new call {cautions.AFTER_BACKUP}")
+        warning = f"Warning: the new call {cautions.AFTER_BACKUP}"
+        question.notes.append(warning)
+        question.brief_notes.append(warning)
     return question
 
 
 def ask_for_result(occurrence: Occurrence, entry: ProgressEntry) -> Question:
     question = Question(heading="no result", text=f"What did {entry.name} return?", actions=[_ADD_RESULT])
     question.notes.append(f"It is done, and gives the handler {'an error' if entry.error else 'None'}.")
+    question.brief_notes.extend(question.notes)
     return _address(question, occurrence, entry)
 
 

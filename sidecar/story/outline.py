@@ -10,8 +10,6 @@ from itertools import groupby
 from tenure.v1 import job_pb2
 from tenure.v1.story_pb2 import PERIOD_KIND_ATTEMPT, PERIOD_KIND_WAIT, Period, Story
 
-from sidecar.core.jobs.reasons import EndCause
-from sidecar.story.periods import ENDS, EVENTS
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration, shorten
 from sidecar.text.replicas import with_facts
@@ -21,7 +19,6 @@ NAMES_MAX = 4
 ERROR_LENGTH_MAX = 80
 # Only the last attempt has its whole error. The timeline keeps this much of the others.
 COMPARED_MAX = 200
-_TAKEN_OVER = (ENDS[EndCause.LOST], ENDS[EndCause.STOPPED], ENDS[EndCause.HANDED_OVER])
 
 
 def outline(story: Story, due_ms: int, *, is_error_shown: bool) -> list[str]:
@@ -29,7 +26,7 @@ def outline(story: Story, due_ms: int, *, is_error_shown: bool) -> list[str]:
     rows = [list(group) for _, group in groupby(filter(_is_notable, story.periods), _identify)]
     attempts = [at for at, row in enumerate(rows) if row[0].kind == PERIOD_KIND_ATTEMPT]
     kept = {*range(len(rows))[-LATEST_MAX:], *attempts[-1:]}
-    if lost := [number for number, at in enumerate(attempts) if rows[at][0].text in _TAKEN_OVER]:
+    if lost := [number for number, at in enumerate(attempts) if rows[at][0].replica_left]:
         kept.update(attempts[lost[-1] :][:2])
 
     lines = []
@@ -51,8 +48,7 @@ def outline(story: Story, due_ms: int, *, is_error_shown: bool) -> list[str]:
 
 
 def _is_notable(period: Period) -> bool:
-    is_routine = period.text.startswith((EVENTS["schedule"], EVENTS["checkpointed"]))
-    return period.kind != PERIOD_KIND_WAIT and not is_routine and not period.text.endswith(": triggered by a program")
+    return period.kind != PERIOD_KIND_WAIT and not period.routine
 
 
 def _identify(period: Period) -> tuple[str, str]:
@@ -61,7 +57,7 @@ def _identify(period: Period) -> tuple[str, str]:
         return period.text, ""
     start = period.detail[:COMPARED_MAX]
     words = (each for each in start.split() if not re.search(r"\d", each) or re.fullmatch(r"\W*\d{3}\W*", each))
-    return period.text.partition(": ")[0], " ".join(words)
+    return period.brief_text or period.text, " ".join(words)
 
 
 def _describe_row(row: Sequence[Period]) -> str:
@@ -75,7 +71,7 @@ def _describe_row(row: Sequence[Period]) -> str:
     if last.open or (last.duration_ms >= 1_000 and not times):
         lasted = f"{rounded_duration(last.duration_ms)}{' so far' if last.open else ''}"
     replicas = _join(with_facts(each.replica, each.process, lasted if each is last else "") for each in row)
-    return f"{which}, {replicas}. {last.text.partition(': ')[0]}{times}"
+    return f"{which}, {replicas}. {last.brief_text or last.text}{times}"
 
 
 def _count_calls(row: Sequence[Period]) -> str:

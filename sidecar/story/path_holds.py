@@ -80,8 +80,8 @@ def mark_attempts(attempts: Sequence[Period], entries: Sequence[job_pb2.Progress
         attempt = next((each for each in reversed(attempts) if each.started_wall_ms <= hold.started_wall_ms), None)
         if attempt is None or attempt.open:
             continue
-        attempt.text = f"Held, because {WORDS[cause_of(hold.key)].why}"
-        attempt.failed = False
+        attempt.text = attempt.brief_text = f"Held, because {WORDS[cause_of(hold.key)].why}"
+        attempt.failed = attempt.replica_left = False
         # While the question is open, show the call that ended the attempt as held, not as failed.
         if hold.state == job_pb2.PROGRESS_STATE_IN_DOUBT:
             for call in (each for each in attempt.calls if each.fatal):

@@ -13,7 +13,9 @@ from tenure.v1.story_pb2 import PERIOD_KIND_ATTEMPT, PERIOD_KIND_EVENT, PERIOD_K
 
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import EndCause, Why
-from sidecar.text import display, sentences
+from sidecar.text import display
+from sidecar.text.clauses import Wording
+from sidecar.text.frozen import stored
 from sidecar.text.reasons import describe
 from sidecar.text.replicas import name_process, name_replica
 
@@ -51,6 +53,7 @@ ENDS: dict[str, str] = {
     EndCause.REPLAYED: "Only replayed earlier calls, to prepare the next attempt (not counted)",
     EndCause.HANDED_OVER: "Handed over, because its replica was stopping (not counted)",
 }  # fmt: skip
+DEPARTURES = (EndCause.LOST, EndCause.STOPPED, EndCause.HANDED_OVER)
 FAULTS = (EndCause.FAILED, EndCause.LOST, EndCause.TIMEOUT, "unknown")
 
 
@@ -104,18 +107,18 @@ class _Timeline:
             self._end_attempt(self._append(PERIOD_KIND_ATTEMPT, step, text=""), step)
         elif what == "ended":
             self._end_current(step)
-            self._append(PERIOD_KIND_EVENT, step, _describe_outcome(step, held=step == self._hold))
+            self._append(PERIOD_KIND_EVENT, step, _describe_outcome(step, held=step == self._hold).full)
         elif what == "acknowledged":
             # The replica has confirmed an interrupt.
             if attempt is not None and step.reason != "stopped":  # A client sends that word if it has nothing to add.
-                attempt.detail = sentences.without_command(step.reason)
+                attempt.detail = stored.without_command(step.reason)
         elif what == "retrying":
             self._wait(step, BACKOFF if step.reason else QUEUED)
         elif what in ANSWERS:  # An operator has settled an effect in doubt.
             self._answered_ms = step.wall_ms
             self._append(PERIOD_KIND_EVENT, step, _describe_event(step))
         elif what in WAITS:
-            self._wait(step, f"{WAITS[what]}: {step.reason}" if step.reason else WAITS[what])
+            self._wait(step, WAITS[what], step.reason)
         elif what != "assigned" and step.cause != Why.TIMEOUT:  # The attempt's row shows its start and its timeout.
             self._add_event(step, more_decisions=more_decisions)
 
@@ -125,7 +128,8 @@ class _Timeline:
         # If an answer about an effect has caused the retry, the answer's row already says who settled it, and why.
         repeats_answer = is_resolved_for_retry and step.wall_ms == self._answered_ms
         if not repeats_answer:
-            self._append(PERIOD_KIND_EVENT, step, _describe_event(step))
+            event = self._append(PERIOD_KIND_EVENT, step, _describe_event(step))
+            event.routine = _is_routine(step)
         is_last_decision = step.what in DECISIONS and not more_decisions
         if is_last_decision or is_resolved_for_retry or step.what in ("created", "retried"):
             self._wait(step, QUEUED)
@@ -157,14 +161,17 @@ class _Timeline:
         attempt.attempt = step.attempt
         attempt.failed = reason.head in FAULTS
         if step.what == "ended":
-            attempt.text = _describe_outcome(step, held=step == self._hold)
+            attempt.text, attempt.brief_text = _describe_outcome(step, held=step == self._hold)
         else:
             attempt.text = ENDS.get(step.cause) or capitalize(describe(reason))
-            attempt.detail = sentences.without_command(step.reason) or attempt.detail
+            attempt.replica_left = step.cause in DEPARTURES
+            attempt.detail = stored.without_command(step.reason) or attempt.detail
 
-    def _wait(self, step: job_pb2.OccurrenceStep, text: str) -> None:
+    def _wait(self, step: job_pb2.OccurrenceStep, what: str, why: str = "") -> None:
         self._end_current(step)
+        text, brief = _with_reason(what, why)
         self.current = self._append(PERIOD_KIND_WAIT, step, text)
+        self.current.brief_text = brief
 
     def _end_current(self, step: job_pb2.OccurrenceStep) -> None:
         if self.current is not None:
@@ -181,11 +188,20 @@ def capitalize(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
-def _describe_outcome(step: job_pb2.OccurrenceStep, *, held: bool) -> str:
+def _is_routine(step: job_pb2.OccurrenceStep) -> bool:
+    is_scheduled = step.what == "created" and step.cause == "schedule"
+    return is_scheduled or step.what == "checkpointed" or step.reason == stored.DEFAULT_TRIGGER_REASON
+
+
+def _with_reason(what: str, why: str) -> Wording:
+    return Wording(f"{what}: {why}" if why else what, brief=what)
+
+
+def _describe_outcome(step: job_pb2.OccurrenceStep, *, held: bool) -> Wording:
     outcome = capitalize(step.cause)
     if step.cause == "unknown":
         outcome = "Held for review" if held or reasons.parse(step.reason).why is Why.IN_DOUBT else "Outcome unknown"
-    return f"{outcome}: {describe(reasons.parse(step.reason))}" if step.reason else outcome
+    return _with_reason(outcome, describe(reasons.parse(step.reason)))
 
 
 def _describe_event(step: job_pb2.OccurrenceStep) -> str:

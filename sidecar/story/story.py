@@ -8,12 +8,11 @@ from tenure.v1 import job_pb2, story_pb2
 from tenure.v1.job_pb2 import Job, Occurrence
 
 from sidecar.core.jobs import reasons
-from sidecar.core.jobs.reasons import without_advice
 from sidecar.story import advice, calls, causes, effect_lists, facts, path_holds, tracebacks
 from sidecar.story.periods import list_periods
 from sidecar.story.statuses import describe_status
-from sidecar.text import sentences
 from sidecar.text.brief_errors import error_with_remedy
+from sidecar.text.frozen import stored
 
 # An older CLI fails on a value that it does not know.
 _RELEASED_NOTICES = {
@@ -59,7 +58,7 @@ def build_story(
             by_number[attempt].calls[-1].notice = _RELEASED_NOTICES.get(call.notice, call.notice)
     attempts = list(by_number.values())
     if attempts and occurrence.error and not attempts[-1].open:
-        attempts[-1].detail = sentences.without_command(occurrence.error)
+        attempts[-1].detail = stored.without_command(occurrence.error)
     calls.add_stored(attempts, occurrence.progress.entries, settled)
 
     # An attempt that was held, only replayed or was handed over has not failed.
@@ -85,7 +84,7 @@ def _add_remedy(call: job_pb2.Call, occurrence: Occurrence) -> None:
     """Show a doubt's recorded error if it says more. A call reports only its exception, without the client's remedy."""
     for entry in facts.list_doubts(occurrence):
         if entry.key == call.key and call.state == job_pb2.CALL_STATE_IN_DOUBT:
-            recorded = sentences.unwrap_doubt(without_advice(entry.error))
+            recorded = stored.unwrap_doubt(stored.without_advice(entry.error))
             if len(recorded) > len(call.error):
                 call.error = error_with_remedy(recorded)
 
@@ -103,9 +102,9 @@ def _excuse_replays_and_handovers(occurrence: Occurrence, attempts_by_number: di
 def _remove_advice_from_errors(story: story_pb2.Story) -> None:
     # The story gives its own advice.
     for period in story.periods:
-        period.text, period.detail = map(without_advice, (period.text, period.detail))
+        period.text, period.detail = map(stored.without_advice, (period.text, period.detail))
         for call in (each for each in period.calls if each.error):
-            call.error = without_advice(call.error)
+            call.error = stored.without_advice(call.error)
 
 
 def _add_failed_call(

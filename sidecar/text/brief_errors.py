@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from sidecar.text.durations import shorten, shorten_middle
-from sidecar.text.sentences import unwrap_doubt, without_command
+from sidecar.text.frozen.stored import unwrap_doubt, without_command
 
 LENGTH_MAX = 100
 DOUBT_LENGTH_MAX = 900

@@ -10,19 +10,11 @@ import re
 
 from sidecar.core.kernel import costs
 from sidecar.core.kernel.costs import MICROS, Unit
+from sidecar.text.frozen import stored
 
 _DIGITS = 3
 _CENT = MICROS // 100
 _EXACT = re.compile(r"\$(\d[\d,]{0,24})\.(\d{3,6})(?!\d)")
-# The core's sentences about budgets and caps. "$" stands for an amount.
-_SENTENCES = (
-    r"has $ left of $( after this tenant's overrun of $)?, this run needs about $(, other runs have reserved $)?",
-    r"$ of $ per \w+ is spent",
-    r"; $ is unconfirmed",
-    r"lets this attempt spend $, and it needs at least $",
-    r"is $\. Earlier attempts have spent $(, and lost attempts may have spent $)?",
-)
-_QUOTED = "|".join(_SENTENCES).replace("$", r"\$[\d,]*\d(\.\d+)?")
 
 
 def format_amount(unit: int, amount: int) -> str:
@@ -33,14 +25,14 @@ def format_amount(unit: int, amount: int) -> str:
     return costs.format_amount(unit, amount)
 
 
-def round_amounts(sentence: str) -> str:
+def _round_amounts(sentence: str) -> str:
     """Round the dollars in a sentence that Tenure wrote. Never pass a user's text, such as a handler's error."""
     return _EXACT.sub(_round_match, sentence)
 
 
 def round_quoted(text: str) -> str:
     """Round only the core's own sentences within a text that a user may have written, such as an error."""
-    return re.sub(_QUOTED, lambda sentence: round_amounts(sentence[0]), text)
+    return re.sub(stored.WITH_AMOUNTS, lambda sentence: _round_amounts(sentence[0]), text)
 
 
 def _round_match(match: re.Match[str]) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from sidecar.core.jobs.reasons import NO_ACKNOWLEDGEMENT, ParsedReason, WaitCause, Why, parse, split_not_done
+from sidecar.text.frozen.stored import who_deferred
 
 EFFECTS_MERGED = "identical effects merged"
 WORDS: Mapping[Why | None, str] = {
@@ -99,8 +100,8 @@ def _describe_detail(why: Why | None, detail: str) -> str:
     """Put the detail of a reason into words. It is a known code, another reason, or free text that stays as is."""
     if detail == NO_ACKNOWLEDGEMENT:
         return "the replica did not confirm that, so its work may still be running"
-    if why is Why.STARTING_DEADLINE and detail.startswith("not now, said "):
-        return f"deferred by {detail.removeprefix('not now, said ')}"
+    if why is Why.STARTING_DEADLINE and (agent := who_deferred(detail)):
+        return f"deferred by {agent}"
     if known := _DETAILS.get((why, detail)):
         return known
     inner = parse(detail)

@@ -26,9 +26,3 @@ def is_placeholder(value: str | bytes) -> bool:
     if isinstance(value, bytes):
         return value in (HIDDEN.encode(), HIDDEN_CHANGED.encode())
     return "://" in value and value.endswith((f"/{HIDDEN}", f"/{HIDDEN_CHANGED}"))
-
-
-def cut_command(error: str, ellipsis: str) -> str:
-    """Replace the command that a client's error suggests, and all that follows it, with ``ellipsis``."""
-    before, command, _ = error.partition("tenure dedup resolve")
-    return before + ellipsis if command else error

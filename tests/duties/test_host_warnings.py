@@ -2,7 +2,7 @@
 
 import pytest
 
-from sidecar.duties.host_warnings import is_host_warning, warn_of_clocks, warn_of_disks
+from sidecar.duties.host_warnings import warn_of_clocks, warn_of_disks
 
 
 @pytest.mark.parametrize(
@@ -19,9 +19,9 @@ from sidecar.duties.host_warnings import is_host_warning, warn_of_clocks, warn_o
 )
 def test_only_an_outvoted_clock_is_blamed(offsets_ms, expected):
     found = warn_of_clocks({f"n{at}": ms for at, ms in enumerate(offsets_ms, 1)})
-    assert [each.partition(":")[0] for each in found] == expected and all(map(is_host_warning, found))
+    assert [each.partition(":")[0] for each in found] == expected
 
 
 def test_only_slow_disks_are_named():
     (warning,) = warn_of_disks({"n1": 50, "n2": 500})
-    assert "n2 takes 500 ms" in warning and is_host_warning(warning)
+    assert "n2 takes 500 ms" in warning

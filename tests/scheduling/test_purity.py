@@ -8,7 +8,7 @@ from scripts.source_files import ROOT
 from tests.structure.source import fits, imports
 
 SCHEDULING = ("zones", "cron", "days", "exclusions", "changes", "schedules", "misfires")
-MODULES = (*(f"sidecar.scheduling.{name}" for name in SCHEDULING), "sidecar.text.durations")
+MODULES = (*(f"sidecar.scheduling.{name}" for name in SCHEDULING), "sidecar.text.clauses", "sidecar.text.durations")
 OUTSIDE = {
     "__future__", "bisect", "collections", "cronsim", "datetime", "difflib", "enum", "functools", "msgspec",
     "pathlib", "re", "typing", "tzdata", "unicodedata", "zoneinfo",
@@ -21,7 +21,7 @@ def test_due_times_depend_on_no_clock_and_no_state(name: str) -> None:
     used = imports(path)
     assert {module.split(".")[0] for module in used} - {"sidecar"} <= OUTSIDE
     pure = ["sidecar.core.jobs.specification", *MODULES]
-    ours = {module for module in used if fits(module, "sidecar")} - {"sidecar.scheduling"}
+    ours = {module for module in used if fits(module, "sidecar")} - {"sidecar.scheduling", "sidecar.text"}
     assert [module for module in ours if not any(fits(module, known) for known in pure)] == []
     text = path.read_text()
     assert not [word for word in (".now(", ".today(", ".utcnow(", "astimezone()") if word in text]

@@ -14,5 +14,5 @@ def test_explanation_never_exceeds_attempt_limit(excess):
     (job,) = world.machine.all_jobs()
     allowed = job.spec.retry.attempts_max
     used = allowed + excess
-    text = explain._describe_attempt_counts(job, replace(world.row, attempt=used))
+    text = explain._describe_attempt_counts(job, replace(world.row, attempt=used)).full
     assert (f"{used} of {allowed}" in text, f"now allows {allowed}" in text) == (not excess, bool(excess))

@@ -12,8 +12,9 @@ from tests.structure.source import fits, modules, nodes_of
 pytestmark = pytest.mark.gate
 
 TEXTS = {"reason", "cause", "interrupt_cause", "message", "error", "explanation", "schedule_text", "why_no_retry"}
+TEXTS |= {"advice", "options_text", "clock_change", "not_ready_reason"}
 # The parsers of text that older releases have stored or sent.
-PARSERS = ("sidecar.core.legacy", "sidecar.text.sentences", "sidecar.text.redacted")
+PARSERS = ("sidecar.core.legacy", "sidecar.text.frozen")
 # These read the errors of a user's program, a webhook's receiver, OpenSSL and tomllib.
 FOREIGN_TEXT = ("sidecar.cli.programs.worker", "sidecar.cli.webhooks", "sidecar.tls.contexts", "sidecar.text.decoding")
 

@@ -26,3 +26,19 @@ async def test_explain_lists_stored_calls_without_reports(sidecar, client, tmp_p
     assert status == 0 and told.startswith(f"default/{JOB}: running"), told
     assert "Its replica was lost" in timeline[0], told
     assert timeline[1].split()[:2] == ["effect", "done"] and "Attempt 2, " in told and "so far). Running" in told, told
+
+
+@pytest.mark.parametrize("sidecar", ["0.4.0", "0.6.0", ""])
+async def test_summary_is_brief_with_any_sidecar(sidecar, tmp_path):
+    async with fleet_of(releases.get(sidecar) if sidecar else NOW, tmp_path) as fleet:
+        worker = await fleet.worker(NOW)
+        await fleet.trigger()
+        await worker.report()
+        await worker.do("effect late")
+        worker.send("return")
+        await fleet.outcome("unknown")
+        _, brief = await command(fleet.nodes, "explain", JOB)
+        _, wide = await command(fleet.nodes, "explain", JOB, "-o", "wide")
+    assert "It did not happen, so run it again:" in brief, brief
+    for repeat in ("triggered by a program", "until every doubt is settled"):
+        assert repeat in wide and repeat not in brief, brief + wide

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from sidecar.cli.terminal.stubs import overview_pb2
+from sidecar.text.frozen.api import DRAINING
 
 RESTART_MS = 30_000
 NOT_READY_RUNBOOK = "docs/operate/runbook-sidecars.md#not-ready"
@@ -15,7 +16,7 @@ def list_voters(now: overview_pb2.GetOverviewResponse) -> list[overview_pb2.Node
 
 def is_unavailable(node: overview_pb2.NodeSummary) -> bool:
     """Return True unless the node is ready, or still votes during a graceful shutdown."""
-    return not node.connected or node.cannot_vote or node.not_ready_reason not in ("", "draining")
+    return not node.connected or node.cannot_vote or node.not_ready_reason not in ("", DRAINING)
 
 
 def is_own_unavailable(now: overview_pb2.GetOverviewResponse) -> bool:

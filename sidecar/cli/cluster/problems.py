@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -18,10 +17,10 @@ from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display
 from sidecar.text.brief_errors import brief_error
+from sidecar.text.frozen import older_sidecars
 from sidecar.text.redacted import HIDDEN
 
 SWITCHES_MAX = 3
-_SESSION = re.compile(r" \(session [\w-]+\)")
 _STOPPED = {"pause": "paused", "drain": "draining", "kill": "killed"}
 
 
@@ -110,20 +109,15 @@ class Problems:
     def _election(self, lease: lease_pb2.Lease) -> Entry:
         facts = dict(describe_problem(self._target, lease))
         evidence = _cite(facts.get("error") or facts.get("detail", ""))
-        cause = _SESSION.sub("", facts["cause"]).partition("; another term")[0]
+        cause = display.one_line(older_sidecars.brief_election_cause(lease.election))
         history = format_command(self._target, "get", lease.tenant, lease.name)
         # Retiring would only silence the alarm, so it is left to 'lease get'.
         command = facts.get("release", history)
         name = self._name(lease.tenant, lease.name)
-        return Entry(
-            f"In election {name}, {cause.replace('it has no', 'there is no', 1)}{evidence}.",
-            command,
-            _as_sentence(facts["action"]),
-        )
+        return Entry(f"In election {name}, {cause}{evidence}.", command, _as_sentence(facts["action"]))
 
     def _replica(self, sick: election_pb2.SickReplica) -> Entry:
-        pid = f" (pid {sick.replica.pid})" if sick.replica.pid else ""
-        sentence = f"Replica {_SESSION.sub(pid, sick.explanation)}{_cite(sick.error or sick.stall.detail)}."
+        sentence = f"Replica {older_sidecars.brief_sickness(sick)}{_cite(sick.error or sick.stall.detail)}."
         # 'explain' would start with the job's latest occurrence, which another replica may have finished.
         return Entry(sentence, f"tenure status --all -o wide{self._flags}", _as_sentence(advise_on_replica(sick)))
 

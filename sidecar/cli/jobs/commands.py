@@ -33,7 +33,7 @@ from sidecar.cli.terminal.options import Actor, AllTenants, Limit, OneOf, Output
 from sidecar.cli.terminal.stubs import Channel, access_pb2, job_pb2, limit_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
-from sidecar.text import display, durations, sentences
+from sidecar.text import clauses, display, durations
 from sidecar.text.durations import rounded_duration
 
 # Maximum number of concurrent preview requests.
@@ -212,7 +212,7 @@ def _print_applied_job(job: job_pb2.AppliedJob, *, dry_run: bool) -> None:
         print("\n".join(job_yaml.spec_diff(name, job.before, job.after, old, new)))
     if job.change != job_pb2.JOB_CHANGE_UNCHANGED:
         output.line(f"{name}: {'would be ' if dry_run else ''}{change}, revision {job.revision}")
-        output.line(f"  {sentences.clauses(job.schedule_text)[0]}")
+        output.line(f"  {clauses.split(job.schedule_text)[0]}")
     elif job.warnings:
         output.line(f"{name}: unchanged")
     for warning in job.warnings:
@@ -281,7 +281,7 @@ def format_row(job: job_pb2.Job, *, everywhere: bool = False) -> tuple[object, .
     now_ms = times.now_ms()
     slots = f"{job.free_slots}/{job.workers}" if job.workers else "NONE"
     return (
-        display.qualified_name(job, job.name, everywhere=everywhere), sentences.clauses(job.schedule_text)[0],
+        display.qualified_name(job, job.name, everywhere=everywhere), clauses.split(job.schedule_text)[0],
         format_next_due(job, now_ms), job.running, job.pending,
         slots, format_last_outcome(job, now_ms), job.spec.owner,
     )  # fmt: skip
@@ -370,7 +370,7 @@ def _print_schedule(job: job_pb2.Job, flags: str) -> None:
     line = job_helpers.label
     zone = job.spec.schedule.zone
     now_ms = times.now_ms()
-    for number, text in enumerate(sentences.clauses(job.schedule_text)):
+    for number, text in enumerate(clauses.split(job.schedule_text)):
         output.line(f"{line('' if number else 'schedule')}{text}")
     if job.spec.schedule.WhichOneof("kind") in ("cron", "interval"):
         output.line(f"{line('')}the starting deadline is {durations.duration(job.spec.starting_deadline_ms)}")
@@ -544,7 +544,7 @@ def print_preview(target: Target, title: str, preview: job_pb2.PreviewJobRespons
         print()
     print(f"{title}:")
     for text in filter(None, (preview.schedule_text, preview.options_text)):
-        output.lines(f"  {clause}" for clause in sentences.clauses(text))
+        output.lines(f"  {clause}" for clause in clauses.split(text))
     output.lines(f"  warning: {to_file_notation(warning)}" for warning in preview.warnings)
     if not preview.due:
         print("  no further due times")

@@ -25,12 +25,13 @@ from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.stubs import Channel, approval_pb2, job_pb2, story_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.core.jobs import reasons
-from sidecar.core.jobs.reasons import OVERLAPPED, EndCause, Why, without_advice
+from sidecar.core.jobs.reasons import OVERLAPPED, EndCause, Why
 from sidecar.files import times
 from sidecar.story.cautions import loss_lines
 from sidecar.story.facts import count_doubts, count_not_done, is_held_turn, is_resolved
-from sidecar.text import display, sentences
+from sidecar.text import display
 from sidecar.text.brief_errors import mask_credentials
+from sidecar.text.frozen import older_sidecars, stored
 
 # If a clock change skips the local time that the user asked for, the job is due at another time instead. This many due
 # times are fetched to find that time.
@@ -151,10 +152,11 @@ async def fetch_story(
         # The caller prints ``occurrence`` as it was read earlier. A story of a later state would contradict it.
         is_unchanged = fetched.occurrence.state == occurrence.state and fetched.occurrence.attempt == occurrence.attempt
         if is_unchanged:
-            if fetched.story.cause:
-                return fetched.story
+            story = older_sidecars.add_brief_forms(fetched.story)
+            if story.cause:
+                return story
             # A sidecar before 0.5.0 sends no cause and no actions.
-            return advise(fetched.story, occurrence, response.job, response.occurrences)
+            return advise(story, occurrence, response.job, response.occurrences)
     return build_story(occurrence, response.job, response.occurrences, sidecar_clock.now_ms())
 
 
@@ -279,7 +281,7 @@ async def _find_moved_due_time(
     request = job_pb2.PreviewJobRequest(tenant=tenant, name=name, from_wall_ms=skipped.from_ms, count=PREVIEW_COUNT)
     preview = await calls.send(target, request, channel)
     for due in preview.due:
-        if due.due_wall_ms <= skipped.until_ms and sentences.is_moved_from_gap(due.clock_change):
+        if due.due_wall_ms <= skipped.until_ms and older_sidecars.is_moved_from_gap(due):
             target.print_notice(f"{skipped}; the job is due at {format_zoned_time(due.due_wall_ms, zone)} instead")
             return int(due.due_wall_ms)
     message = f"TIME: {skipped}, and the job is not due in its place"
@@ -330,14 +332,14 @@ def explanation_lines(
 def _why_lines(response: job_pb2.ExplainOccurrenceResponse, *, complete: bool) -> list[str]:
     text = response.explanation
     if len(response.occurrences) == 1 and not complete:
-        text = sentences.without_repeats(text)
+        text = older_sidecars.brief_explanation(response)
     if not complete:
         text = mask_credentials(text)
     # Omit an explanation that only repeats the state, such as "succeeded".
     if not text or text in (display.enum(each, "state") for each in response.occurrences):
         return []
     is_ongoing = bool(response.occurrences) and not all_ended(response)
-    return [label("now" if is_ongoing else "why") + sentences.without_code(text)]
+    return [label("now" if is_ongoing else "why") + stored.without_code(text)]
 
 
 def _approval_lines(
@@ -414,8 +416,8 @@ def _error_lines(occurrence: job_pb2.Occurrence) -> list[str]:
         return []
     # The story gives its own advice and commands, so remove those in the error.
     if occurrence.progress.effects:
-        error = sentences.without_command(error)
-    return [f"{label('error')}{sentences.without_code(without_advice(error))}"]
+        error = stored.without_command(error)
+    return [f"{label('error')}{stored.without_code(stored.without_advice(error))}"]
 
 
 def adjacent_due_lines(response: job_pb2.ExplainOccurrenceResponse, zone: str) -> list[str]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from sidecar.cli.terminal.stubs import job_pb2
 from sidecar.files import job_files, job_yaml
-from sidecar.text import display, sentences
+from sidecar.text import clauses, display
 
 if TYPE_CHECKING:
     from sidecar.cli.jobs.budget_changes import Change
@@ -75,7 +75,7 @@ def job_section(job: job_pb2.AppliedJob) -> Iterator[str]:
     after = job_yaml.spec_fields(job.after)
     before = {} if created else job_yaml.spec_fields(job.before)
     yield f"### {format_inline_code(name)}: {'new' if created else f'revision {job.revision - 1} to {job.revision}'}\n"
-    yield f"{format_inline_code(sentences.clauses(job.schedule_text)[0])}\n"
+    yield f"{format_inline_code(clauses.split(job.schedule_text)[0])}\n"
     if created:
         shown = job_yaml.spec_fields(job_yaml.without_secrets(job.after))
         yield format_code_block("yaml", job_yaml.dump(shown).rstrip())

@@ -33,7 +33,8 @@ from sidecar.cli.terminal.target import Target, read_file
 from sidecar.cli.trigger_keys import TriggerKey
 from sidecar.files import times
 from sidecar.story import facts
-from sidecar.text import display, sentences
+from sidecar.text import clauses, display
+from sidecar.text.frozen import stored
 from sidecar.text.money import round_quoted
 
 POLL_S = 0.25
@@ -156,7 +157,7 @@ async def wait_for_outcome(
         why_waiting = "" if occurrence.run_id else round_quoted(why)
         # Print a notice only if more than the digits changed. The explanation contains a countdown, which would
         # otherwise cause a notice on every poll.
-        gist = state + re.sub(r"\d+", "", sentences.clauses(why_waiting)[0])
+        gist = state + re.sub(r"\d+", "", clauses.split(why_waiting)[0])
         if gist != printed_gist:
             target.print_notice(f"  {state}" + (f": {why_waiting}" if why_waiting else ""))
             printed_gist = gist
@@ -382,7 +383,7 @@ def _occurrence_row(occurrence: job_pb2.Occurrence, *, everywhere: bool) -> tupl
         format_outcome(occurrence),
         occurrence.attempt or "-",
         format_utc(occurrence.ended_wall_ms) if occurrence.ended_wall_ms else "-",
-        round_quoted(sentences.without_command(occurrence.error)) or "-",
+        round_quoted(stored.without_command(occurrence.error)) or "-",
     )
 
 

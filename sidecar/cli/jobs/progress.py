@@ -7,8 +7,9 @@ from collections import Counter
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.job_helpers import label
 from sidecar.cli.terminal.stubs import job_pb2
-from sidecar.text import display, sentences
+from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.text.frozen import stored
 
 # A list of more than LISTED_MAX entries is summarised in up to GROUPS_MAX groups. It then shows only the entries in
 # doubt, the last LATEST_MAX entries, and the last LATEST_MAX unfinished ones.
@@ -53,7 +54,7 @@ def _state(entry: job_pb2.ProgressEntry) -> str:
 
 
 def _format_row(entry: job_pb2.ProgressEntry) -> tuple[str, ...]:
-    error = f": {display.one_line(sentences.without_command(entry.error))}" if entry.error else ""
+    error = f": {display.one_line(stored.without_command(entry.error))}" if entry.error else ""
     what = describe(entry.name or entry.key, entry.detail)
     state = _state(entry)
     if entry.whole_path:

@@ -86,11 +86,12 @@ async def _find_latest(
 
 
 def _is_unrepaired(occurrence: job_pb2.Occurrence, *, last_success_ms: int) -> bool:
-    may_have_run = occurrence.attempt or occurrence.restored
-    if not may_have_run:
-        return False
     if occurrence.held:
-        return True
+        return facts.may_have_started(occurrence)
+    # If another occurrence of its due time has made the effects, the warning names that one.
+    may_have_own_effects = occurrence.attempt or occurrence.restored
+    if not may_have_own_effects:
+        return False
     # A later success makes a scheduled occurrence obsolete, but each trigger is work of its own.
     is_triggered = occurrence.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER
     is_still_needed = is_triggered or occurrence.due_wall_ms > last_success_ms

@@ -19,7 +19,8 @@ from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.story import cautions, facts
-from sidecar.text import display, sentences
+from sidecar.text import display
+from sidecar.text.frozen import stored
 from sidecar.text.money import round_quoted
 from sidecar.text.reasons import in_words
 
@@ -211,7 +212,7 @@ def _cause_lines(target: Target, occurrences: Sequence[job_pb2.Occurrence]) -> l
 def _cause(occurrence: job_pb2.Occurrence) -> str:
     """Return the occurrence's state with its error or reason, shortened to one line."""
     state = "held" if occurrence.held else display.enum(occurrence, "state")
-    error = sentences.without_command(occurrence.error).partition("\n")[0]
+    error = stored.without_command(occurrence.error).partition("\n")[0]
     if error:
         text = f"{state}: {round_quoted(error)}"
     elif occurrence.reason:

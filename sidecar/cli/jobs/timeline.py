@@ -60,7 +60,8 @@ def _describe_period(period: story_pb2.Period, explanation: str) -> str:
         return text
     if period.kind == story_pb2.PERIOD_KIND_WAIT:
         # The occurrence's ``explanation`` is printed below the timeline. Omit a reason that it already gives.
-        what, _, why = text.partition(": ")
+        what = display.one_line(period.brief_text) or text
+        why = text.removeprefix(what).lstrip(": ")
         return f"{what if why in explanation else text} ({lasted})"
     facts = ", ".join(filter(None, (f"run {period.run_id}", lasted, _cost(period.cost))))
     facts += format_unconfirmed(period.in_doubt, "; ")

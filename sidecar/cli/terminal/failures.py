@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 import click
 
 from sidecar.files.errors import FileError
-from sidecar.text import display, sentences
+from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.text.frozen import api
 
 if TYPE_CHECKING:
     from tenure.errors import TenureError
@@ -204,9 +205,11 @@ def explain_call(error: Exception) -> CliError | None:
     if not isinstance(error, TenureError):
         return None
     field = error.facts.get("field", "")
-    message = sentences.for_cli(error.message)
+    message = error.message
+    if api.is_grpc_timeout(message):
+        message = "the request timed out; --timeout allows more time"
     # If the message starts with an API field, use the name and the units of the command line instead.
-    if rest := sentences.after_field(message, field):
+    if rest := api.after_field(message, field):
         message = cli_name(field) + add_units(field, rest)
     return CliError(
         message, status=choose_exit_status(error), reason=error.reason,

@@ -187,15 +187,3 @@ def split_not_done(stored: str) -> tuple[str, int]:
 # The start and the end of the advice that a budget adds to a reason or an error (extensions/budgets/unconfirmed.py).
 ADVICE = "If the unconfirmed cost was not billed, run: "
 ADVICE_END = "--reason '...'"
-
-
-def without_advice(text: str, instead: str = "") -> str:
-    """Replace a budget's advice with ``instead``, because the command in it may be outdated or truncated.
-
-    The text reads like "$1 is unconfirmed (1 call timed out). If the unconfirmed cost ... --reason '...'".
-    """
-    before, found, rest = text.partition("). If the unconfirmed")
-    if not found:
-        return text
-    _, _, after = rest.partition(ADVICE_END)
-    return f"{before}){instead}{after}"

@@ -89,11 +89,9 @@ class Repeats(Part):
             return None
 
         states = [row.state for row in rows]
-        has_started = any(row.attempt for row in rows)
-        # ``restored`` means that the work may have run after the backup from which the cluster was restored.
-        may_have_started = has_started or forgotten or restored
         # A row with a count above 1 is a range of missed due times, which never ran.
         has_doubts = any(self._records.doubts(progress_key(row)) for row in rows if row.count == 1)
+        is_at_most_once = job.spec.delivery is Delivery.AT_MOST_ONCE
         found = {
             Obstacle.SUCCEEDED: OccurrenceState.SUCCEEDED in states,
             Obstacle.RUNNING: OccurrenceState.RUNNING in states,
@@ -102,7 +100,7 @@ class Repeats(Part):
             Obstacle.HELD: any(row.held for row in rows),
             Obstacle.FORGOTTEN: forgotten,
             Obstacle.RESTORED: restored,
-            Obstacle.AT_MOST_ONCE: may_have_started and job.spec.delivery is Delivery.AT_MOST_ONCE,
+            Obstacle.AT_MOST_ONCE: is_at_most_once and may_have_started(rows, forgotten=forgotten, restored=restored),
         }
         for obstacle, applies in found.items():
             if applies and obstacle not in waived:
@@ -140,8 +138,7 @@ class Repeats(Part):
     def is_forgotten(self, job: Job, due_ms: int, rows: Sequence[Occurrence]) -> bool:
         """Return whether a removed occurrence may have run this due time. ``rows`` are the remaining ones."""
         if rows:
-            # A row proves the outcome of its due time, unless it is marked as ``forgotten``.
-            return all(_covers(row.forgotten, due_ms) for row in rows)
+            return are_marked(rows, due_ms)
         if not self._context.has(Feature.SAFE_REPEATS):
             return True  # Removed rows leave no trace at this level, so any due time may have run.
         key = (job.tenant, job.name)
@@ -159,6 +156,19 @@ class Repeats(Part):
         """Move a deleted job's forgotten due times to its bucket, where a later job of that name finds them."""
         if spans := self._forgotten.pop(key, ()):
             self.forget(key, spans)
+
+
+def may_have_started(rows: Sequence[Occurrence], *, forgotten: bool, restored: bool) -> bool:
+    """Return whether a handler may have begun the work. ``rows`` are all its occurrences.
+
+    ``restored`` means that the work may have run after the backup from which the cluster was restored.
+    """
+    return any(row.attempt for row in rows) or forgotten or restored
+
+
+def are_marked(rows: Sequence[Occurrence], due_ms: int) -> bool:
+    """Return whether all rows are marked as ``forgotten``. Any other row proves the outcome of its due time."""
+    return all(_covers(row.forgotten, due_ms) for row in rows)
 
 
 def merged(spans: Spans) -> Spans:

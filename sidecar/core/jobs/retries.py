@@ -39,7 +39,15 @@ from sidecar.core.jobs.occurrence_rows import (
 )
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Why
-from sidecar.core.jobs.repeats import CONFIRMED, REVIEWED, Repeats, facts_of, not_retryable
+from sidecar.core.jobs.repeats import (
+    CONFIRMED,
+    REVIEWED,
+    Repeats,
+    are_marked,
+    facts_of,
+    may_have_started,
+    not_retryable,
+)
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
 from sidecar.core.kernel.context import Context
@@ -167,6 +175,16 @@ class Retries(Part):
         # After a restore, the work may have started in the old cluster, unless the operator states that it has not.
         restored = self._restoration.may_have_run(row) and not command.nothing_since_backup
         return self._repeats.refusal(row, self._sharing_progress(row), REVIEWED, restored=restored)
+
+    def may_have_started(self, row: Occurrence) -> bool:
+        """Return the answer that users get. It is true whenever an at-most-once retry must be confirmed."""
+        # These holds are themselves evidence, even where a retry needs no confirmation.
+        if row.held and reasons.parse(row.reason).why in (Why.RECORD_UNKNOWN, Why.RESTORED, Why.REPEAT):
+            return True
+        # An attempt of its own saves the search. A trigger that has just left the history is not found.
+        rows = [row] if row.attempt else self._sharing_progress(row) or [row]
+        restored = self._restoration.may_have_run(row)
+        return may_have_started(rows, forgotten=are_marked(rows, row.due_ms), restored=restored)
 
     def _sharing_progress(self, row: Occurrence) -> list[Occurrence]:
         return [self._occurrences.as_swept(each) for each in self._occurrences.sharing_progress(progress_key(row))]

@@ -40,7 +40,7 @@ def _steps(row: Notification) -> Iterator[tuple[str, str]]:
         return
     label = f"This message has no approval link, because {why}. An operator can create one: "
     yield label, command("link", row.tenant, row.approval)
-    if why.startswith(UNTRUSTED):
+    if UNTRUSTED in why:
         # A job name with special characters could need quoting or end the code span, so it gets a placeholder.
         job = row.job if re.fullmatch(r"[\w.-]+", row.job, re.ASCII) else "JOB"
         yield "To trust this webhook, with its whole address as URL: ", f"{command('trust', row.tenant, job)} URL"

@@ -16,12 +16,12 @@ from urllib.parse import quote
 from sidecar.core.extensions.approvals.actions import NOTIFIED_MAX
 from sidecar.core.extensions.notifications import notifications as kinds
 from sidecar.core.extensions.notifications.notifications import Notification, Subject
-from sidecar.core.jobs.reasons import Why, parse, without_advice
+from sidecar.core.jobs.reasons import Why, parse
 from sidecar.duties.formats.advice import DETAILED_MAX, describe_advice, is_call_held, remedy_lines
 from sidecar.duties.formats.decisions import decision_lines
+from sidecar.text.frozen.stored import without_advice, without_command
 from sidecar.text.money import round_quoted
 from sidecar.text.reasons import in_words
-from sidecar.text.sentences import without_command
 
 TEST = "test"
 NAME_MAX = 150

@@ -9,10 +9,10 @@ from tenure.v1 import budget_pb2, election_pb2
 from tenure.v1 import overview_pb2 as pb
 
 from sidecar.core.coordination.lease_rows import Lease
-from sidecar.duties.vitals import DRAINING
 from sidecar.services.overview.groups import Group
 from sidecar.services.overview.health import JobHealth
 from sidecar.text.display import pluralize
+from sidecar.text.frozen.api import DRAINING
 
 NAMES_MAX = 20
 

@@ -16,7 +16,6 @@ from tenure.v1.job_pb2 import DOUBT_CAUSE_LEFT_PATH
 from tenure.v1.overview_pb2 import JobCause
 
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
-from sidecar.core.jobs.reasons import without_advice
 from sidecar.services.overview.health import JobHealth
 from sidecar.services.overview.sentences import state_problem
 from sidecar.services.translate.excerpts import excerpt_of
@@ -24,7 +23,7 @@ from sidecar.story.doubts import ask_group
 from sidecar.story.path_holds import OF_ONE_CALL
 from sidecar.text.brief_errors import error_with_remedy
 from sidecar.text.durations import shorten
-from sidecar.text.redacted import cut_command
+from sidecar.text.frozen.stored import cut_command, without_advice
 
 GROUPS_MAX = 20
 NAMES_MAX = 3

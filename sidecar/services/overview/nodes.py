@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator
 
 from tenure.v1 import overview_pb2
 
-from sidecar.duties.host_warnings import is_host_warning
 from sidecar.duties.vitals import ClusterEvent, PeerReport, Vitals
 from sidecar.runtime import Runtime
+from sidecar.text.frozen import older_sidecars
 from sidecar.text.warnings import NEARLY_FULL
 
 NOTES_MAX = 12
@@ -38,7 +38,8 @@ class Nodes:
             report = heard.get(node, PeerReport(Vitals(), 0))
             vitals = report.vitals
             # An older release blames the followers for its leader's clock.
-            confirmed = [each for each in vitals.warnings if each in of_hosts or not is_host_warning(each)]
+            reported = older_sidecars.list_host_warnings(vitals.warnings, vitals.host_warnings_start)
+            confirmed = [each for each in vitals.warnings if each in of_hosts or each not in reported]
             yield overview_pb2.NodeSummary(
                 node_id=node,
                 release=status.versions[node].release,

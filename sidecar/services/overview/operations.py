@@ -42,6 +42,7 @@ from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.token_warnings import warn_of_tokens
 from sidecar.story import path_holds
+from sidecar.text import clauses
 from sidecar.text.durations import duration, utc
 from sidecar.text.warnings import list_warnings
 
@@ -347,13 +348,13 @@ class Overviews(Resource):
             summary.since_wall_ms = health.since_ms
             summary.otherwise = self._describe_default_outcome(health)
             parts = (self._explainer.describe_lateness(job), _describe_triggers(health), self._explain(health))
-            summary.explanation = "; ".join(filter(None, parts))
+            summary.explanation = clauses.join(*parts)
         if about is not None:
             summary.due_wall_ms = about.due_ms
             summary.sequence = about.sequence
         if health.postponed is not None:
             summary.postponed_until_wall_ms = self._explainer.wall_ms_of(health.postponed.ready_ms)
-            summary.postponed_by = describe_deferral(health.postponed)
+            summary.postponed_by = describe_deferral(health.postponed).full
         return summary
 
     def _explain(self, health: JobHealth) -> str:
@@ -363,7 +364,7 @@ class Overviews(Resource):
         if health.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
             return f"it cannot run, because its budget {job.spec.budget} does not exist"
         if about is not None:
-            return self._explainer.explain_occurrence(self._machine.job(job.tenant, job.name), about)
+            return self._explainer.explain_occurrence(self._machine.job(job.tenant, job.name), about).full
         if health.shortage is not None:
             return f"its next occurrence cannot start, because the budget {health.shortage.text}"
         if health.cause != JobCause.JOB_CAUSE_NO_WORKER:

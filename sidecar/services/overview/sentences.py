@@ -14,6 +14,7 @@ from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.overview.health import JobHealth
 from sidecar.text.brief_errors import brief_error
 from sidecar.text.display import pluralize
+from sidecar.text.frozen.stored import without_advice
 from sidecar.text.money import format_amount
 
 DOUBTS = {
@@ -45,7 +46,7 @@ def state_problem(members: Sequence[JobHealth], place: str = "") -> str:
 
 
 def _describe_outcome(health: JobHealth, count: int) -> str:
-    error = brief_error(reasons.without_advice(health.error))
+    error = brief_error(without_advice(health.error))
     evidence = secret(f" ({error})", instead="") if error else ""
     why = f": {health.detail}" if health.detail else ""
     if health.cause == JobCause.JOB_CAUSE_HELD:

@@ -10,6 +10,8 @@ from tenure.v1 import lease_pb2
 from sidecar.core.coordination.election_health import describe_cause, forgotten_ms, is_kept_for_owner, recovery_ms
 from sidecar.core.coordination.elections import Election, ElectionProblem, Term
 from sidecar.core.kernel.levels import Feature
+from sidecar.text import clauses
+from sidecar.text.clauses import Wording
 from sidecar.text.durations import rounded_duration
 from sidecar.text.elections import advise_retiring
 
@@ -17,21 +19,25 @@ from sidecar.text.elections import advise_retiring
 def election_message(row: Election, now_ms: int, wall_ms: int, level: int) -> pb.Election:
     """Build an election's message. ``now_ms`` is the cluster time at ``wall_ms``."""
     ends_ms = None if is_kept_for_owner(row, level) else forgotten_ms(row)
+    cause = _explain(row, now_ms, level)
+    is_unused = row.problem is ElectionProblem.NO_LEADER and row.unused_since_ms is not None
     message = pb.Election(
         spec=pb.ElectionSpec(owner=row.spec.owner, runbook_url=row.spec.runbook_url),
         terms=[_term_message(term, now_ms) for term in row.terms],
         problem=pb.ElectionProblem.ValueType(row.problem),
         problem_since_wall_ms=row.problem_since_wall_ms,
-        explanation=_explain(row, now_ms, level),
+        explanation=clauses.join(cause.full, advise_retiring(*row.key) if is_unused else ""),
+        cause=cause.full,
+        brief_cause=cause.brief,
         alerting=row.alerting,
         failed_terms=row.failed_terms,
         forgotten_wall_ms=0 if ends_ms is None else wall_ms + ends_ms - now_ms,
         checkpoint_bytes=None if row.checkpoint is None else len(row.checkpoint.state),
     )
     if stall := row.stall:
-        cause = pb.StallCause.ValueType(stall.cause)
+        why = pb.StallCause.ValueType(stall.cause)
         duration_ms = max(0, now_ms - stall.since_ms)
-        message.stall.CopyFrom(pb.Stall(cause=cause, lease=stall.lease, detail=stall.detail, duration_ms=duration_ms))
+        message.stall.CopyFrom(pb.Stall(cause=why, lease=stall.lease, detail=stall.detail, duration_ms=duration_ms))
     return message
 
 
@@ -53,17 +59,16 @@ def _term_message(term: Term, now_ms: int) -> pb.Term:
     )
 
 
-def _explain(row: Election, now_ms: int, level: int) -> str:
+def _explain(row: Election, now_ms: int, level: int) -> Wording:
     if not row.problem:
-        return ""
-    cause = describe_cause(row)
+        return Wording("", "")
+    cause = Wording(describe_cause(row), describe_cause(row, with_session=False))
     if row.problem is ElectionProblem.FAILING:
-        return cause + _describe_recovery(row, now_ms, level)
+        return Wording.of(cause, Wording(_describe_recovery(row, now_ms, level), brief=""))
     if row.problem is ElectionProblem.STALLED:
-        return f"its leader is stalled: {cause}"
-    if row.unused_since_ms is None:
-        return f"it has no leader: {cause}"
-    return f"it has no leader and no standby: {cause}; {advise_retiring(*row.key)}"
+        return Wording(*(f"its leader is stalled: {form}" for form in cause))
+    lack = "no leader" if row.unused_since_ms is None else "no leader and no standby"
+    return Wording(f"it has {lack}: {cause.full}", f"there is {lack}: {cause.brief}")
 
 
 def _describe_recovery(row: Election, now_ms: int, level: int) -> str:
@@ -73,7 +78,7 @@ def _describe_recovery(row: Election, now_ms: int, level: int) -> str:
     started_ms = row.terms[0].started_ms
     lasted = rounded_duration(max(0, now_ms - started_ms))
     needed = rounded_duration(clears_ms - started_ms)
-    return f"; another term has lasted {lasted} so far, and the problem clears when it reaches {needed}"
+    return f"another term has lasted {lasted} so far, and the problem clears when it reaches {needed}"
 
 
 def parse_pid(label: str) -> int:

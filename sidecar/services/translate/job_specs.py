@@ -27,7 +27,7 @@ from sidecar.scheduling import expected, schedules, zones
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import ApiError, Problem, problem, shorten
 from sidecar.services.translate import budget_specs, webhooks
-from sidecar.text import durations
+from sidecar.text import clauses, durations
 from sidecar.text.redacted import hide_url
 
 LABEL_BYTES_MAX = field_bounds.INFO_FIELD_BYTES_MAX
@@ -370,7 +370,7 @@ def brief(schedule: Schedule) -> str:
 
 def text_of(spec: JobSpec) -> str:
     """Describe a job's schedule together with its misfire and overlap policies."""
-    return f"{schedule_text(spec.schedule)}; {policies_text(spec)}"
+    return clauses.join(schedule_text(spec.schedule), policies_text(spec))
 
 
 def policies_text(spec: JobSpec) -> str:
@@ -389,9 +389,8 @@ def policies_text(spec: JobSpec) -> str:
         s.Overlap.CANCEL_RUNNING: "a new occurrence interrupts the unfinished one",
         s.Overlap.ALLOW: f"up to {spec.concurrent_max} run at once, then {queued} and others are skipped",
     }[spec.overlap]
-    spread = f"spread over {durations.duration(spec.jitter_ms)}; " if spec.jitter_ms else ""
-    late = "" if spec.schedule.kind is ScheduleKind.MANUAL else f"{late}; "
-    return f"{spread}{late}{overlap}"
+    spread = f"spread over {durations.duration(spec.jitter_ms)}" if spec.jitter_ms else ""
+    return clauses.join(spread, "" if spec.schedule.kind is ScheduleKind.MANUAL else late, overlap)
 
 
 def deadline_text(spec: JobSpec) -> str:

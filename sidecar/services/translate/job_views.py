@@ -223,6 +223,7 @@ class Views:
             progress=count_progress(self._machine, row),
             lost_steps=describe_loss(self._machine, progress_key(row)),
             can_retry=left_work and no_retry is None,
+            may_have_started=self._machine.may_have_started(row),
             why_no_retry=no_retry.message if no_retry else "",
             no_retry_cause=dict(no_retry.facts).get("cause", no_retry.reason.name.lower()) if no_retry else "",
             restored=not all_done and self._machine.is_restored(row),

@@ -7,7 +7,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from tenure.v1 import election_pb2
 
 from sidecar.core.commands import StallCause, TermEnd
-from sidecar.core.coordination.election_health import describe_cause
+from sidecar.core.coordination.election_health import blamed_term
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.stalls import Stall
 from sidecar.core.jobs.jobs import Job
@@ -19,6 +19,7 @@ from sidecar.core.jobs.runs.standings import Standing
 from sidecar.core.machine import Machine
 from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.translate.election_views import parse_pid
+from sidecar.text.clauses import Wording
 from sidecar.text.display import pluralize
 from sidecar.text.replicas import name_replica
 
@@ -46,10 +47,12 @@ def list_sick(
         standings = failing[session.session] if isinstance(sign, Standing) else []
         if standings and sign is not standings[0]:
             continue
+        explanation = _describe(machine, session, sign, len(standings) - 1)
         message = election_pb2.SickReplica(
             tenant=session.tenant,
             replica=_replica(session),
-            explanation=_describe(machine, session, sign, len(standings) - 1),
+            explanation=explanation.full,
+            brief_explanation=explanation.brief,
             since_wall_ms=wall_ms_of(sign.since_ms),
             job=sign.job,
         )
@@ -64,11 +67,12 @@ def list_sick(
 
 
 def _describe_deaths(row: DeathSeries, wall_ms_of: Callable[[int], int]) -> election_pb2.SickReplica:
-    latest = name_replica(row.agent, row.host, row.pid, row.session)
+    what = f"was lost while running {row.job}; that agent's replicas keep dying in their runs"
     return election_pb2.SickReplica(
         tenant=row.tenant,
         replica=election_pb2.Replica(session_id=row.session, agent=row.agent, host=row.host, pid=parse_pid(row.pid)),
-        explanation=f"{latest} was lost while running {row.job}; that agent's replicas keep dying in their runs",
+        explanation=f"{name_replica(row.agent, row.host, row.pid, row.session)} {what}",
+        brief_explanation=f"{name_replica(row.agent, row.host, row.pid)} {what}",
         since_wall_ms=wall_ms_of(row.since_ms),
         job=row.job,
         died=True,
@@ -92,7 +96,7 @@ def explain_sick(machine: Machine, job: Job | None, row: Occurrence) -> list[str
     if job is not None and (row.state in WAITING or row.state is OccurrenceState.MISSED):
         involved.update(worker.session for worker in machine.workers_serving(job))
         involved.update(sign.session for _, sign in signs if isinstance(sign, Standing))  # It may poll.
-    texts = (_describe(machine, session, sign) for session, sign in signs if session.session in involved)
+    texts = (_describe(machine, session, sign).full for session, sign in signs if session.session in involved)
     return list(dict.fromkeys(texts))[:NAMED_MAX]
 
 
@@ -102,7 +106,9 @@ def explain_other_sick(machine: Machine, job: Job, explanation: str) -> list[str
     texts = []
     for session, sign in _list_signs(machine, (job.tenant,)):
         is_involved = isinstance(sign, Standing) or sign.job == job.name or session.session in serving
-        if is_involved and _concerns(sign, job.name) and (text := _describe(machine, session, sign)) not in explanation:
+        if not is_involved or not _concerns(sign, job.name):
+            continue
+        if (text := _describe(machine, session, sign).full) not in explanation:
             error = sign.error if isinstance(sign, Standing) else ""
             texts.append(f"{text} (latest error: {secret(error)})" if error else text)
     if len(texts) > NAMED_MAX:
@@ -122,7 +128,7 @@ def _list_ended_stalls(machine: Machine, now_ms: int) -> Iterator[tuple[str, Sta
         shown = set()
         if election.problem and election.stall is None and election.last_failure is not None:
             session = election.last_failure.session
-            if f"(session {session})" in describe_cause(election):
+            if (blamed := blamed_term(election)) and blamed.session == session:
                 shown.add(session)
         for term in election.terms:
             ended_ms = term.started_ms + term.duration_ms
@@ -158,8 +164,13 @@ def _is_shown_by_election(machine: Machine, session: Session, sign: Standing | S
     return election is not None and election.stall is not None and election.terms[0].session == session.session
 
 
-def _describe(machine: Machine, session: Session, sign: Standing | Stall, other_handlers: int = 0) -> str:
-    who = _name(session)
+def _describe(machine: Machine, session: Session, sign: Standing | Stall, other_handlers: int = 0) -> Wording:
+    by_session = name_replica(session.agent, session.host, session=session.session)
+    by_pid = name_replica(session.agent, session.host, _replica(session).pid)
+    return Wording(*(_describe_as(who, machine, session, sign, other_handlers) for who in (by_session, by_pid)))
+
+
+def _describe_as(who: str, machine: Machine, session: Session, sign: Standing | Stall, other_handlers: int) -> str:
     if isinstance(sign, Standing):
         effect = ", so it gets less of that work" if machine.is_backing_off(sign) else ""
         others = f" and {pluralize(other_handlers, 'other handler')}" if other_handlers else ""
@@ -188,11 +199,6 @@ def _describe_stall(who: str, sign: Stall) -> str:
     if sign.lease:
         return f"{who} is stuck: its event loop is blocked, so it cannot lead {sign.lease}"
     return f"{who} is stuck: its event loop is blocked{f' in {code}' if sign.job else ', which stops its jobs'}"
-
-
-def _name(session: Session) -> str:
-    place = f" on {session.host}" if session.host else ""
-    return f"{session.agent or 'an agent'}{place} (session {session.session})"
 
 
 def _replica(session: Session) -> election_pb2.Replica:

@@ -61,6 +61,7 @@ def warnings(runtime: Runtime, tenant: str, targets: Mapping[str, str]) -> Itera
         if is_job(target_name):
             # A target of the fleet (no tenant) cannot be checked, because each tenant has its own job of that name.
             if tenant and machine.job(tenant, target_name) is None:
+                # Released clients recognize these words, and drop the warning if their program defines that job.
                 yield f"{name}: there is no job {target_name} yet"
             continue
         if why := why_not_sent(target_name, settings.hooks_allowed, settings.hooks_key):

@@ -1,6 +1,7 @@
 // The overview's recent changes: entries of the audit log, as sentences.
 
 import { author, h, jobLink, pluralize } from "./dom.js";
+import { readDecision } from "./reasons.js";
 import { renderTime } from "./units.js";
 
 const SHOWN_MAX = 4;
@@ -55,8 +56,8 @@ function describeObjects({ call, tenant, objects: named = [] }) {
 }
 
 function describeChange(change) {
-  const decision = /^(approved|rejected) \S+: (.+)/.exec(change.detail ?? "");
-  if (decision) return [`${decision[1]} a call of ${decision[2]} in `, describeObjects(change)];
+  const decision = readDecision(change);
+  if (decision) return [`${decision.verb} a call of ${decision.callee} in `, describeObjects(change)];
   // During an upgrade, a newer node can record a method that this one does not know.
   const [before, after] = (SENTENCES[change.call] ?? "made a change to %").split("%");
   return [before, after !== undefined && [describeObjects(change), after], change.detail && ` (${change.detail})`];

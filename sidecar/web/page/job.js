@@ -22,6 +22,7 @@ import {
 } from "./dom.js";
 import { doubtCount } from "./occurrence/doubts.js";
 import { dueTime, listUrl, nameOccurrence, summarize } from "./occurrence/list.js";
+import { splitClauses } from "./reasons.js";
 import { retry } from "./retry.js";
 import { cost, dayAndTime, duration, renderTime, renderTimes, unconfirmed } from "./units.js";
 import { prepareValue } from "./values.js";
@@ -176,7 +177,7 @@ function describeProblem({ caveat, explanation, otherwise }) {
   return h(
     "details",
     { class: "say" },
-    h("summary", null, renderTimes(capitalize(caveat ?? explanation.split("; ")[0]))),
+    h("summary", null, renderTimes(capitalize(caveat ?? splitClauses(explanation)[0]))),
     h(
       "p",
       { class: "more" },
@@ -248,7 +249,7 @@ function occurrenceRow(job, row, held, reload) {
 }
 
 function definition({ spec, scheduleText }, about) {
-  const [schedule, ...rules] = scheduleText.split("; ");
+  const [schedule, ...rules] = splitClauses(scheduleText);
   const { attemptsMax = 1 } = spec.retry ?? {};
   const hasOneAttempt = spec.delivery === "DELIVERY_AT_MOST_ONCE" || attemptsMax === 1;
   rules.push(

@@ -12,6 +12,12 @@ export function describeNotDone({ state, reason = "" }) {
   return found && `${pluralize(Number(found[1]), "effect")} not known to be done`;
 }
 
+// Read the audit log's stored summary of a decision about a call, such as "approved a12: refund".
+export const readDecision = ({ detail = "" }) => /^(?<verb>approved|rejected) \S+: (?<callee>.+)/.exec(detail)?.groups;
+
+// Split a list in the format of text/clauses.py. The main clause comes first.
+export const splitClauses = (text) => text.split("; ");
+
 // Remove the texts that the sidecar has replaced with its placeholder, because the caller is a viewer.
 export function withoutHidden(message) {
   for (const name in message) if (message[name] === "(a value)") delete message[name];

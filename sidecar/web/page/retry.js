@@ -14,9 +14,10 @@ const CONCURRENCY = 5;
 // Each check for the effects of later occurrences reads a whole story.
 const CHECKED_MAX = 100;
 const SHOWN_MAX = 3;
-const SAME_WORK = "keys, payload and checkpoint. Stored steps and completed effects are not repeated.";
 
-const mayHaveStarted = (row) => row.attempt > 0 || Boolean(row.restored);
+const describeKept = (which) => `keys, payload and checkpoint. ${which} steps and completed effects are not repeated.`;
+// An older sidecar sends no answer, and unknown work may have started.
+const mayHaveStarted = (row) => row.mayHaveStarted ?? true;
 const identify = ({ tenant, job, dueWallMs, sequence, attempt = 0 }) => ({ tenant, job, dueWallMs, sequence, attempt });
 
 const isRejection = (error) => error instanceof ApiError && error.status < 500;
@@ -98,7 +99,7 @@ export async function retry(job, about, reload, fromStep) {
       const story = await getStory(row);
       const { fromStep: dropped, warnings = [], notes = [] } = await dryRun(request);
       const dropLines = dropped ? describeDrop(dropped) : [];
-      const kept = dropped ? SAME_WORK.replace("Stored", "Earlier") : SAME_WORK;
+      const kept = describeKept(dropped ? "Earlier" : "Stored");
       const continuation = h(
         "span",
         null,
@@ -251,7 +252,7 @@ export function retryGroup(group, reload) {
       const otherJobs = names.length > 3 ? ` and ${(names.length - 3).toLocaleString("en")} more` : "";
       return [
         `${pluralize(chosen.length, "occurrence")} of ${pluralize(names.length, "job")} will continue: ${names.slice(0, 3).join(", ")}${otherJobs}.`,
-        `Each keeps its ${SAME_WORK}`,
+        `Each keeps its ${describeKept("Stored")}`,
         ...listCautions(chosen, "notes"),
         ...laterEffects,
         paused > 0 && `${paused} of them will stay queued until their pause ends.`,

@@ -9,8 +9,8 @@ from tenure.v1 import overview_pb2
 
 from sidecar.cli.app import run
 from sidecar.cli.terminal import calls
-from sidecar.duties.vitals import DRAINING
 from sidecar.services.overview.attention import list_attention
+from sidecar.text.frozen.api import DRAINING
 from tests.support.bad_hosts import Hosts
 
 UP = {"connected": True}

@@ -161,7 +161,7 @@ def retryable(**fields: object) -> job_pb2.ExplainOccurrenceResponse:
 
 
 def test_held_work_that_never_started_can_be_retried_or_given_up() -> None:
-    text = story(retryable(state=UNKNOWN, reason="starting_deadline: no worker", held=True))
+    text = story(retryable(state=UNKNOWN, reason="starting_deadline: no worker", held=True, may_have_started=False))
     retry, give_up = commands(text)
     assert retry[:3] == ["tenure", "job", "retry"] and give_up[5:9] == ["--attempt", "0", "--as", "failed"]
     assert "never started" in text

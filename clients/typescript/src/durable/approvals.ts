@@ -17,6 +17,7 @@ import { WAITING } from "../base/suspensions.js";
 import type { RunContext } from "../jobs/context.js";
 import type { Action } from "../jobs/extensions.js";
 import { supports } from "../session/older-sidecars.js";
+import { AWAITS_APPROVAL } from "../session/records/evidence.js";
 import type { RequestLog } from "../session/records/observed-requests.js";
 import { decideApproval, decideBesideRequests, needsApproval } from "./decisions.js";
 import type { Path } from "./path.js";
@@ -92,7 +93,7 @@ export class Approvals {
     for (const id of ids) this.#waiting.add(id);
     await this.path.windDown(ids, () => [...this.#begun.keys()].some((id) => this.#isActing(id)));
     this.context.abort(WAITING);
-    throw new RunEnded(`${quoted(name)} is not done, because the run waits for an approval`, {
+    throw new RunEnded(`${quoted(name)} is not done, ${AWAITS_APPROVAL}`, {
       reason: "AWAITING_APPROVAL",
     });
   }

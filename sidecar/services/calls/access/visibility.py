@@ -64,12 +64,12 @@ _TABLE: Mapping[Visibility, str] = {
         JobSpec on_failure on_missed on_recovery
     """,
     Visibility.SENTENCE: """
-        ExplainOccurrenceResponse explanation
+        ExplainOccurrenceResponse explanation brief_explanation
         GetStatusResponse warnings
         JobGroup sentence
         JobSummary explanation postponed_by
-        Period text
-        Story explanation
+        Period text brief_text
+        Story explanation brief_explanation
         Verdict warnings
     """,
     Visibility.STORED_REASON: """
@@ -79,7 +79,7 @@ _TABLE: Mapping[Visibility, str] = {
         Switch reason
     """,
     Visibility.PUBLIC: """
-        Action name label text warnings subject
+        Action name label text brief_text warnings subject
         ActionDecision actor reason effect
         AgentInfo agent version host labels
         Approval approval_id tenant job explanation owner runbook_url description warnings function
@@ -103,10 +103,10 @@ _TABLE: Mapping[Visibility, str] = {
         DoubtKind function
         DueTime utc local clock_change
         EffectList text advice
-        Election explanation
+        Election explanation cause brief_cause
         ElectionSpec owner runbook_url
         Replica session_id agent host
-        SickReplica tenant explanation handler job
+        SickReplica tenant explanation brief_explanation handler job
         Stall lease job
         Event tenant subject session_id actor identity run_id
         FeatureLevel release actor reason
@@ -150,7 +150,7 @@ _TABLE: Mapping[Visibility, str] = {
         Placement stands_for
         PreviewJobResponse schedule_text tzdata_version options_text warnings
         ProgressEntry name key
-        Question heading text notes remark
+        Question heading text notes brief_notes remark
         Record tenant key owner_session_id job name
         RememberedKey tenant job reason outcome
         Requester identity unverified_actor reason
@@ -162,7 +162,7 @@ _TABLE: Mapping[Visibility, str] = {
         Schedule cron zone exclude
         SelectorTerm key values
         Session session_id tenant node_id
-        Story settle_command status advice afterwards
+        Story settle_command status advice brief_advice afterwards
         Switch switch_id tenant job actor end_cause end_actor end_reason identity end_identity
         Team tenant
         Tenant tenant actor reason

@@ -55,7 +55,7 @@ from tenure._session.connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_R
 from tenure._session.older_sidecars import Feature
 from tenure.v1 import job_pb2
 
-__all__ = ["Reports"]
+__all__ = ["REHEARSES", "Reports"]
 
 log = logging.getLogger("tenure")
 
@@ -78,6 +78,7 @@ ONLY_REPLAYED = (
     "an attempt at job %s only replayed stored steps, and was deferred again. If it polls with a step, it will get the "
     "same result forever: poll with a plain function"
 )
+REHEARSES = "replays before it asks"
 NEEDED_FACTS = ("needed_usd_micros", "needed_tokens")
 NOT_ANSWERED = (errors.Unavailable, errors.Indefinite, errors.SessionLost, errors.SwitchStateUnknown)
 
@@ -183,7 +184,7 @@ class Reports:
         if requests:
             await self._report_waiting(run, requests)
         elif is_rehearsed_next:
-            await self._report_replayed(run, f"replays before it asks, because {why}")
+            await self._report_replayed(run, f"{REHEARSES}, because {why}")
         else:
             log.error("run %s of %s: %s", run.run_id, run.job, _explain_withheld(run, why))
             await self.report_failure(run, _explain_withheld(run, why))

@@ -34,8 +34,7 @@ WARN_AGAIN_S = 600.0
 NAMES_MAX = 10
 JOBS_PER_PREFIX_MAX = 200
 EXPLAINED_MAX = 3
-# The text to search for in the sidecar's explanation of a queued occurrence. No other field shows whether the
-# occurrence waits for a slot, or for jitter, a budget or an approval.
+# A sidecar before 0.7.0 shows a wait for a slot only by these words in its explanation.
 WAITS_FOR_SLOT = "free slot"
 
 
@@ -156,4 +155,6 @@ class SlotWarning:
         due_ms = await self._find_oldest_queued(job)
         request = job_pb2.ExplainOccurrenceRequest(tenant=connection.options.tenant, job=job, due_wall_ms=due_ms)
         response = await call_unary(connection, job_pb2_grpc.JobServiceStub, request, timeout)
+        if response.HasField("waits_for_slot"):
+            return bool(response.waits_for_slot)
         return WAITS_FOR_SLOT in response.explanation

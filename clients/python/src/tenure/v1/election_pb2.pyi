@@ -259,6 +259,8 @@ class Election(_message.Message):
     FAILED_TERMS_FIELD_NUMBER: _builtins.int
     FORGOTTEN_WALL_MS_FIELD_NUMBER: _builtins.int
     CHECKPOINT_BYTES_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    BRIEF_CAUSE_FIELD_NUMBER: _builtins.int
     problem: Global___ElectionProblem.ValueType
     problem_since_wall_ms: _builtins.int
     explanation: _builtins.str
@@ -275,6 +277,10 @@ class Election(_message.Message):
     """
     checkpoint_bytes: _builtins.int
     """The size of the checkpoint, if one is stored. Only a holder of the lease receives its content."""
+    cause: _builtins.str
+    """`explanation` without its advice. Empty from sidecars before 0.7.0, like the next field."""
+    brief_cause: _builtins.str
+    """The cause without the session and the progress of a recovery. It follows "In election NAME,"."""
     @_builtins.property
     def spec(self) -> Global___ElectionSpec: ...
     @_builtins.property
@@ -298,10 +304,12 @@ class Election(_message.Message):
         failed_terms: _builtins.int = ...,
         forgotten_wall_ms: _builtins.int = ...,
         checkpoint_bytes: _builtins.int | None = ...,
+        cause: _builtins.str = ...,
+        brief_cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes", "checkpoint_bytes", b"checkpoint_bytes", "spec", b"spec", "stall", b"stall"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes", "alerting", b"alerting", "checkpoint_bytes", b"checkpoint_bytes", "explanation", b"explanation", "failed_terms", b"failed_terms", "forgotten_wall_ms", b"forgotten_wall_ms", "problem", b"problem", "problem_since_wall_ms", b"problem_since_wall_ms", "spec", b"spec", "stall", b"stall", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes", "alerting", b"alerting", "brief_cause", b"brief_cause", "cause", b"cause", "checkpoint_bytes", b"checkpoint_bytes", "explanation", b"explanation", "failed_terms", b"failed_terms", "forgotten_wall_ms", b"forgotten_wall_ms", "problem", b"problem", "problem_since_wall_ms", b"problem_since_wall_ms", "spec", b"spec", "stall", b"stall", "terms", b"terms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__checkpoint_bytes: _TypeAlias = _typing.Literal["checkpoint_bytes"]  # noqa: Y015
     _WhichOneofArgType__checkpoint_bytes: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes"]  # noqa: Y015
@@ -327,6 +335,7 @@ class SickReplica(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     BACKING_OFF_FIELD_NUMBER: _builtins.int
     DIED_FIELD_NUMBER: _builtins.int
+    BRIEF_EXPLANATION_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     explanation: _builtins.str
     """One sentence with the work, the replica and the cause. It contains no error text."""
@@ -340,6 +349,8 @@ class SickReplica(_message.Message):
     """True if the replica gets less of the handler's work, because another one can do it."""
     died: _builtins.bool
     """True if the agent's replicas keep dying. `job` is then a job that the latest one was running."""
+    brief_explanation: _builtins.str
+    """`explanation` with the process id in place of the session. Empty from sidecars before 0.7.0."""
     @_builtins.property
     def replica(self) -> Global___Replica: ...
     @_builtins.property
@@ -359,10 +370,11 @@ class SickReplica(_message.Message):
         error: _builtins.str = ...,
         backing_off: _builtins.bool = ...,
         died: _builtins.bool = ...,
+        brief_explanation: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replica", b"replica", "stall", b"stall"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backing_off", b"backing_off", "died", b"died", "error", b"error", "explanation", b"explanation", "handler", b"handler", "job", b"job", "replica", b"replica", "since_wall_ms", b"since_wall_ms", "stall", b"stall", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backing_off", b"backing_off", "brief_explanation", b"brief_explanation", "died", b"died", "error", b"error", "explanation", b"explanation", "handler", b"handler", "job", b"job", "replica", b"replica", "since_wall_ms", b"since_wall_ms", "stall", b"stall", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

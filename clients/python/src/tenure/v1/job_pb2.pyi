@@ -1333,7 +1333,9 @@ class Job(_message.Message):
     name: _builtins.str
     revision: _builtins.int
     schedule_text: _builtins.str
-    """A human-readable description of the schedule, including its cron dialect, time zone and policies."""
+    """A human-readable description of the schedule, including its cron dialect, time zone and policies.
+    It is a list of clauses, separated by "; ". The first is a summary.
+    """
     next_due_wall_ms: _builtins.int
     """UTC wall time in milliseconds. 0 if there is no next due time, or it has not been computed yet."""
     settled_wall_ms: _builtins.int
@@ -1678,6 +1680,7 @@ class Occurrence(_message.Message):
     APPROVAL_ID_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     CAN_RETRY_FIELD_NUMBER: _builtins.int
+    MAY_HAVE_STARTED_FIELD_NUMBER: _builtins.int
     WHY_NO_RETRY_FIELD_NUMBER: _builtins.int
     NO_RETRY_CAUSE_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
@@ -1723,6 +1726,10 @@ class Occurrence(_message.Message):
     """The approval that the occurrence is waiting for, if any. Of several actions, the first that is undecided."""
     can_retry: _builtins.bool
     """True if RetryOccurrence can continue the occurrence now. It may need the operator role, or `repeat_at_most_once`."""
+    may_have_started: _builtins.bool
+    """False only if the work is known not to have started: here, in another occurrence of its due time, or before a
+    restore. A retry then needs no `repeat_at_most_once`. Unset by sidecars before 0.7.0; treat that as true.
+    """
     why_no_retry: _builtins.str
     """The reason why an occurrence that ended without success cannot be retried. Empty otherwise."""
     no_retry_cause: _builtins.str
@@ -1797,6 +1804,7 @@ class Occurrence(_message.Message):
         approval_id: _builtins.str = ...,
         progress: Global___Progress | None = ...,
         can_retry: _builtins.bool = ...,
+        may_have_started: _builtins.bool | None = ...,
         why_no_retry: _builtins.str = ...,
         no_retry_cause: _builtins.str = ...,
         restored: _builtins.bool = ...,
@@ -1807,16 +1815,20 @@ class Occurrence(_message.Message):
         effects_merged: _builtins.bool = ...,
         remembered: Global___RememberedKey | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_waits_for_budget", b"_waits_for_budget", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "in_doubt", b"in_doubt", "progress", b"progress", "remembered", b"remembered", "waits_for_budget", b"waits_for_budget"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_may_have_started", b"_may_have_started", "_waits_for_budget", b"_waits_for_budget", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "in_doubt", b"in_doubt", "may_have_started", b"may_have_started", "progress", b"progress", "remembered", b"remembered", "waits_for_budget", b"waits_for_budget"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_waits_for_budget", b"_waits_for_budget", "approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "effects_merged", b"effects_merged", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "payload_excerpt", b"payload_excerpt", "progress", b"progress", "reason", b"reason", "remembered", b"remembered", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "waits_for_budget", b"waits_for_budget", "why_no_retry", b"why_no_retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_may_have_started", b"_may_have_started", "_waits_for_budget", b"_waits_for_budget", "approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "effects_merged", b"effects_merged", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "may_have_started", b"may_have_started", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "payload_excerpt", b"payload_excerpt", "progress", b"progress", "reason", b"reason", "remembered", b"remembered", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "waits_for_budget", b"waits_for_budget", "why_no_retry", b"why_no_retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["capped_by_unconfirmed"]  # noqa: Y015
     _WhichOneofArgType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed"]  # noqa: Y015
+    _WhichOneofReturnType__may_have_started: _TypeAlias = _typing.Literal["may_have_started"]  # noqa: Y015
+    _WhichOneofArgType__may_have_started: _TypeAlias = _typing.Literal["_may_have_started", b"_may_have_started"]  # noqa: Y015
     _WhichOneofReturnType__waits_for_budget: _TypeAlias = _typing.Literal["waits_for_budget"]  # noqa: Y015
     _WhichOneofArgType__waits_for_budget: _TypeAlias = _typing.Literal["_waits_for_budget", b"_waits_for_budget"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__capped_by_unconfirmed) -> _WhichOneofReturnType__capped_by_unconfirmed | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__may_have_started) -> _WhichOneofReturnType__may_have_started | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__waits_for_budget) -> _WhichOneofReturnType__waits_for_budget | None: ...
 
@@ -2717,11 +2729,14 @@ class DueTime(_message.Message):
     UTC_FIELD_NUMBER: _builtins.int
     LOCAL_FIELD_NUMBER: _builtins.int
     CLOCK_CHANGE_FIELD_NUMBER: _builtins.int
+    MOVED_FROM_GAP_FIELD_NUMBER: _builtins.int
     due_wall_ms: _builtins.int
     utc: _builtins.str
     local: _builtins.str
     clock_change: _builtins.str
     """Describes how a clock change affects this due time. Usually empty."""
+    moved_from_gap: _builtins.bool
+    """True if it stands for a local time that a clock change skips. Unset by sidecars before 0.7.0."""
     def __init__(
         self,
         *,
@@ -2729,12 +2744,15 @@ class DueTime(_message.Message):
         utc: _builtins.str = ...,
         local: _builtins.str = ...,
         clock_change: _builtins.str = ...,
+        moved_from_gap: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_moved_from_gap", b"_moved_from_gap", "moved_from_gap", b"moved_from_gap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_change", b"clock_change", "due_wall_ms", b"due_wall_ms", "local", b"local", "utc", b"utc"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_moved_from_gap", b"_moved_from_gap", "clock_change", b"clock_change", "due_wall_ms", b"due_wall_ms", "local", b"local", "moved_from_gap", b"moved_from_gap", "utc", b"utc"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__moved_from_gap: _TypeAlias = _typing.Literal["moved_from_gap"]  # noqa: Y015
+    _WhichOneofArgType__moved_from_gap: _TypeAlias = _typing.Literal["_moved_from_gap", b"_moved_from_gap"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__moved_from_gap) -> _WhichOneofReturnType__moved_from_gap | None: ...
 
 Global___DueTime: _TypeAlias = DueTime  # noqa: Y015
 
@@ -3348,11 +3366,17 @@ class ExplainOccurrenceResponse(_message.Message):
     NEXT_DUE_WALL_MS_FIELD_NUMBER: _builtins.int
     JOB_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
+    BRIEF_EXPLANATION_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_SLOT_FIELD_NUMBER: _builtins.int
     explanation: _builtins.str
     """Explains why no occurrence exists, or what an unfinished occurrence is waiting for."""
     previous_due_wall_ms: _builtins.int
     """The due times before and after the requested one, or 0 if there is none."""
     next_due_wall_ms: _builtins.int
+    brief_explanation: _builtins.str
+    """`explanation` without what the occurrence's state, error and attempts show. Unset by sidecars before 0.7.0."""
+    waits_for_slot: _builtins.bool
+    """True if the explained occurrence, or the one that blocks it, lacks a free slot. Unset by sidecars before 0.7.0."""
     @_builtins.property
     def occurrences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Occurrence]:
         """All occurrences with that due time, starting with the scheduled one. May be empty."""
@@ -3370,12 +3394,21 @@ class ExplainOccurrenceResponse(_message.Message):
         next_due_wall_ms: _builtins.int = ...,
         job: Global___Job | None = ...,
         read: _lease_pb2.ReadInfo | None = ...,
+        brief_explanation: _builtins.str | None = ...,
+        waits_for_slot: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_brief_explanation", b"_brief_explanation", "_waits_for_slot", b"_waits_for_slot", "brief_explanation", b"brief_explanation", "job", b"job", "read", b"read", "waits_for_slot", b"waits_for_slot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "job", b"job", "next_due_wall_ms", b"next_due_wall_ms", "occurrences", b"occurrences", "previous_due_wall_ms", b"previous_due_wall_ms", "read", b"read"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_brief_explanation", b"_brief_explanation", "_waits_for_slot", b"_waits_for_slot", "brief_explanation", b"brief_explanation", "explanation", b"explanation", "job", b"job", "next_due_wall_ms", b"next_due_wall_ms", "occurrences", b"occurrences", "previous_due_wall_ms", b"previous_due_wall_ms", "read", b"read", "waits_for_slot", b"waits_for_slot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__brief_explanation: _TypeAlias = _typing.Literal["brief_explanation"]  # noqa: Y015
+    _WhichOneofArgType__brief_explanation: _TypeAlias = _typing.Literal["_brief_explanation", b"_brief_explanation"]  # noqa: Y015
+    _WhichOneofReturnType__waits_for_slot: _TypeAlias = _typing.Literal["waits_for_slot"]  # noqa: Y015
+    _WhichOneofArgType__waits_for_slot: _TypeAlias = _typing.Literal["_waits_for_slot", b"_waits_for_slot"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__brief_explanation) -> _WhichOneofReturnType__brief_explanation | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__waits_for_slot) -> _WhichOneofReturnType__waits_for_slot | None: ...
 
 Global___ExplainOccurrenceResponse: _TypeAlias = ExplainOccurrenceResponse  # noqa: Y015
 

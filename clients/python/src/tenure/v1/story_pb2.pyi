@@ -189,6 +189,8 @@ class Period(_message.Message):
     DURATION_MS_FIELD_NUMBER: _builtins.int
     OPEN_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
+    BRIEF_TEXT_FIELD_NUMBER: _builtins.int
+    ROUTINE_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     RUN_ID_FIELD_NUMBER: _builtins.int
@@ -199,6 +201,7 @@ class Period(_message.Message):
     CALLS_OMITTED_FIELD_NUMBER: _builtins.int
     COST_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
+    REPLICA_LEFT_FIELD_NUMBER: _builtins.int
     kind: Global___PeriodKind.ValueType
     started_wall_ms: _builtins.int
     duration_ms: _builtins.int
@@ -206,6 +209,10 @@ class Period(_message.Message):
     open: _builtins.bool
     text: _builtins.str
     """For an attempt, how it ended or that it is running. For a wait, what it was for. For an event, what happened."""
+    brief_text: _builtins.str
+    """The start of `text`, without the reason of an outcome or a wait. If it is empty, use `text`."""
+    routine: _builtins.bool
+    """True for an event that an outline leaves out, such as a checkpoint."""
     detail: _builtins.str
     """The remaining fields are set only for attempts. `detail` is the error, which is hidden from viewers."""
     attempt: _builtins.int
@@ -218,6 +225,8 @@ class Period(_message.Message):
     """True if the attempt failed, timed out or was lost."""
     calls_omitted: _builtins.int
     """The number of calls that the attempt has reported, and that are no longer kept."""
+    replica_left: _builtins.bool
+    """True if the replica was lost or stopped, and left the work to another."""
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[_job_pb2.Call]:
         """In the order in which they started."""
@@ -238,6 +247,8 @@ class Period(_message.Message):
         duration_ms: _builtins.int = ...,
         open: _builtins.bool = ...,
         text: _builtins.str = ...,
+        brief_text: _builtins.str = ...,
+        routine: _builtins.bool = ...,
         detail: _builtins.str = ...,
         attempt: _builtins.int = ...,
         run_id: _builtins.str = ...,
@@ -248,10 +259,11 @@ class Period(_message.Message):
         calls_omitted: _builtins.int = ...,
         cost: _job_pb2.Cost | None = ...,
         in_doubt: _job_pb2.Cost | None = ...,
+        replica_left: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "in_doubt", b"in_doubt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "calls", b"calls", "calls_omitted", b"calls_omitted", "cost", b"cost", "detail", b"detail", "duration_ms", b"duration_ms", "failed", b"failed", "in_doubt", b"in_doubt", "kind", b"kind", "open", b"open", "process", b"process", "replica", b"replica", "run_id", b"run_id", "started_wall_ms", b"started_wall_ms", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "brief_text", b"brief_text", "calls", b"calls", "calls_omitted", b"calls_omitted", "cost", b"cost", "detail", b"detail", "duration_ms", b"duration_ms", "failed", b"failed", "in_doubt", b"in_doubt", "kind", b"kind", "open", b"open", "process", b"process", "replica", b"replica", "replica_left", b"replica_left", "routine", b"routine", "run_id", b"run_id", "started_wall_ms", b"started_wall_ms", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -267,6 +279,7 @@ class Action(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     LABEL_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
+    BRIEF_TEXT_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     TAKES_RESULT_FIELD_NUMBER: _builtins.int
     BLOCKED_FIELD_NUMBER: _builtins.int
@@ -282,6 +295,8 @@ class Action(_message.Message):
     """The text of a button."""
     text: _builtins.str
     """When to choose the action, and what follows."""
+    brief_text: _builtins.str
+    """A few words in place of `text`. Empty if all of that must be read."""
     takes_result: _builtins.bool
     """True if the operator can supply `resolve_record.result`, as JSON."""
     blocked: _builtins.bool
@@ -305,6 +320,7 @@ class Action(_message.Message):
         name: _builtins.str = ...,
         label: _builtins.str = ...,
         text: _builtins.str = ...,
+        brief_text: _builtins.str = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         takes_result: _builtins.bool = ...,
         blocked: _builtins.bool = ...,
@@ -316,7 +332,7 @@ class Action(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backfill_job", b"backfill_job", "request", b"request", "resolve_occurrence", b"resolve_occurrence", "resolve_record", b"resolve_record", "retry_occurrence", b"retry_occurrence"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backfill_job", b"backfill_job", "blocked", b"blocked", "kind", b"kind", "label", b"label", "name", b"name", "request", b"request", "resolve_occurrence", b"resolve_occurrence", "resolve_record", b"resolve_record", "retry_occurrence", b"retry_occurrence", "subject", b"subject", "takes_result", b"takes_result", "text", b"text", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backfill_job", b"backfill_job", "blocked", b"blocked", "brief_text", b"brief_text", "kind", b"kind", "label", b"label", "name", b"name", "request", b"request", "resolve_occurrence", b"resolve_occurrence", "resolve_record", b"resolve_record", "retry_occurrence", b"retry_occurrence", "subject", b"subject", "takes_result", b"takes_result", "text", b"text", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["resolve_record", "resolve_occurrence", "retry_occurrence", "backfill_job"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
@@ -336,6 +352,7 @@ class Question(_message.Message):
     NOTES_FIELD_NUMBER: _builtins.int
     ACTIONS_FIELD_NUMBER: _builtins.int
     REMARK_FIELD_NUMBER: _builtins.int
+    BRIEF_NOTES_FIELD_NUMBER: _builtins.int
     heading: _builtins.str
     """Such as "in doubt"."""
     text: _builtins.str
@@ -350,6 +367,10 @@ class Question(_message.Message):
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Action]: ...
+    @_builtins.property
+    def brief_notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of `notes` that a summary shows. They include every warning."""
+
     def __init__(
         self,
         *,
@@ -359,10 +380,11 @@ class Question(_message.Message):
         notes: _abc.Iterable[_builtins.str] | None = ...,
         actions: _abc.Iterable[Global___Action] | None = ...,
         remark: _builtins.str = ...,
+        brief_notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "entry", b"entry", "heading", b"heading", "notes", b"notes", "remark", b"remark", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "brief_notes", b"brief_notes", "entry", b"entry", "heading", b"heading", "notes", b"notes", "remark", b"remark", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -449,6 +471,8 @@ class Story(_message.Message):
     AFTERWARDS_FIELD_NUMBER: _builtins.int
     ACTIONS_FIELD_NUMBER: _builtins.int
     SHORT_TRACEBACK_FIELD_NUMBER: _builtins.int
+    BRIEF_EXPLANATION_FIELD_NUMBER: _builtins.int
+    BRIEF_ADVICE_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """The state in a few words, such as "Failed" or "Waiting for approval"."""
     explanation: _builtins.str
@@ -467,6 +491,10 @@ class Story(_message.Message):
     """What happens once the questions are answered."""
     short_traceback: _builtins.str
     """The user's frames and the error, from the traceback of `failed_call`. Empty for a deferral. Hidden from viewers."""
+    brief_explanation: _builtins.str
+    """`explanation` without what the occurrence's state, error and attempts show."""
+    brief_advice: _builtins.str
+    """`advice` without the retry from a step. Unset by sidecars before 0.7.0, whose stories have no brief forms."""
     @_builtins.property
     def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___Period]: ...
     @_builtins.property
@@ -515,12 +543,16 @@ class Story(_message.Message):
         afterwards: _builtins.str = ...,
         actions: _abc.Iterable[Global___Action] | None = ...,
         short_traceback: _builtins.str = ...,
+        brief_explanation: _builtins.str = ...,
+        brief_advice: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["failed_call", b"failed_call", "last_input", b"last_input", "later_effects", b"later_effects"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_brief_advice", b"_brief_advice", "brief_advice", b"brief_advice", "failed_call", b"failed_call", "last_input", b"last_input", "later_effects", b"later_effects"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "advice", b"advice", "afterwards", b"afterwards", "cause", b"cause", "explanation", b"explanation", "failed_call", b"failed_call", "has_payload", b"has_payload", "last_input", b"last_input", "later_effects", b"later_effects", "next_action", b"next_action", "notices", b"notices", "periods", b"periods", "questions", b"questions", "rejected_by_reviewer", b"rejected_by_reviewer", "settle_command", b"settle_command", "short_traceback", b"short_traceback", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_brief_advice", b"_brief_advice", "actions", b"actions", "advice", b"advice", "afterwards", b"afterwards", "brief_advice", b"brief_advice", "brief_explanation", b"brief_explanation", "cause", b"cause", "explanation", b"explanation", "failed_call", b"failed_call", "has_payload", b"has_payload", "last_input", b"last_input", "later_effects", b"later_effects", "next_action", b"next_action", "notices", b"notices", "periods", b"periods", "questions", b"questions", "rejected_by_reviewer", b"rejected_by_reviewer", "settle_command", b"settle_command", "short_traceback", b"short_traceback", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__brief_advice: _TypeAlias = _typing.Literal["brief_advice"]  # noqa: Y015
+    _WhichOneofArgType__brief_advice: _TypeAlias = _typing.Literal["_brief_advice", b"_brief_advice"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__brief_advice) -> _WhichOneofReturnType__brief_advice | None: ...
 
 Global___Story: _TypeAlias = Story  # noqa: Y015
 

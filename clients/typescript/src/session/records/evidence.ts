@@ -11,6 +11,9 @@ import { OPEN_WAIT_MS, type RequestLog } from "./observed-requests.js";
 import { isOpen } from "./request-states.js";
 import type { Evidence } from "./verdicts.js";
 
+/** Ends the stored error of an effect that stopped for an approval. Every release must write the same words. */
+export const AWAITS_APPROVAL = "because the run waits for an approval";
+
 const BUGS: unknown[] = ["TypeError", "ReferenceError", "RangeError", "SyntaxError"];
 
 /** Stands for a result that shows a failure, or that was returned although a write had failed. */
@@ -70,7 +73,7 @@ export const isFromApproval = (error: unknown): boolean => isWaiting(error) || e
  */
 export function mayAwaitApproval(earlier: Record | undefined): boolean {
   if (earlier?.state !== RecordState.RETRYABLE) return false;
-  return earlier.resolved || earlier.error.endsWith("because the run waits for an approval");
+  return earlier.resolved || earlier.error.endsWith(AWAITS_APPROVAL);
 }
 
 /** Returns the evidence that the call which threw `error` has had no effect. */

@@ -9,7 +9,7 @@ from tenure._durable.codec import object_state
 from tenure._durable.codec.django_models import CustomPrefetch, is_django_model, split_model
 from tenure._durable.codec.encoder import Encoder, Unsupported, name_object
 from tenure._durable.codec.loaded_classes import reference_to
-from tenure._durable.codec.orm_objects import RETURN_KEYS, find_orm_obstacle
+from tenure._durable.codec.orm_objects import RETURN_KEYS, RETURN_ROWS, find_orm_obstacle
 from tenure._durable.codec.rows import RowSplitter
 
 __all__ = ["DatabaseEncoder"]
@@ -79,9 +79,10 @@ class DatabaseEncoder(Encoder):
         except CustomPrefetch as relation:
             raise Unsupported(f"its prefetch of {relation} has a custom query and no to_attr. {RETURN_KEYS}") from None
         except Unsupported as error:
-            if "primary keys" in str(error):
+            advice = "Or return primary keys instead of models"
+            if any(each in str(error) for each in (advice, RETURN_KEYS, RETURN_ROWS)):
                 raise
-            raise Unsupported(f"{error}. Or return primary keys instead of models") from None
+            raise Unsupported(f"{error}. {advice}") from None
         finally:
             self._open = outer
             self._unfinished.remove(id(model))

@@ -8,9 +8,10 @@ from tenure._durable.codec import sqlalchemy_rows
 from tenure._durable.codec.loaded_classes import derives
 from tenure._durable.codec.object_state import has, is_model
 
-__all__ = ["RETURN_KEYS", "find_orm_obstacle", "is_promise", "is_query"]
+__all__ = ["RETURN_KEYS", "RETURN_ROWS", "find_orm_obstacle", "is_promise", "is_query"]
 
 RETURN_KEYS = "Return primary keys, and load the objects where you use them"
+RETURN_ROWS = "Return primary keys or plain rows, in a list"
 _QUERIES = (
     ("django.db.models.query", "QuerySet"),
     ("django.db.models.query", "RawQuerySet"),
@@ -34,7 +35,7 @@ def find_orm_obstacle(value: Any, cls: type) -> str | None:
     if is_promise(cls):
         return "is lazy, so its value depends on when it is read. Convert it first, for example with str()"
     if is_query(cls):
-        return "is a query or a cursor. Return primary keys or plain rows, in a list"
+        return f"is a query or a cursor. {RETURN_ROWS}"
     if sqlalchemy_rows.is_outdated(cls):
         return "needs SQLAlchemy 2.0.11 or later to be stored. Upgrade it, or return dicts or tuples"
     is_mapped = has(cls, "_sa_class_manager")

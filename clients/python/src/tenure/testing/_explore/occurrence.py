@@ -27,7 +27,7 @@ from tenure._durable.attachment import attach
 from tenure._durable.definitions import Caller
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.handler_specs import is_strict
-from tenure._jobs.reports import Reports
+from tenure._jobs.reports import REHEARSES, Reports
 from tenure._jobs.views import enter, make_asynchronous
 from tenure._session.connection import causes
 from tenure._session.serving.handler_calls import is_async
@@ -217,7 +217,7 @@ class Occurrence:
                 "The handler returns." if attempt.in_doubt else "The handler returns, and the occurrence succeeds."
             )
             self._scenario.add_sentence(sentence, essential=True)
-        elif attempt.only_replayed and attempt.failure.error.startswith("replays before"):
+        elif attempt.only_replayed and REHEARSES in attempt.failure.error:
             self._scenario.add_sentence(f"The run {shorten(attempt.failure.error)}", essential=True)
         elif attempt.only_replayed:
             self._scenario.add_sentence("It only replays caught errors, so those are tried again.", essential=True)
