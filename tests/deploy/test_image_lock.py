@@ -14,7 +14,7 @@ MANIFEST = tomllib.loads((ROOT / "pyproject.toml").read_text())
 ENTRY = re.compile(
     r"^(?P<name>[\w-]+)==(?P<version>[\w.]+)( ; .+)?( \\\n +--hash=sha256:[0-9a-f]{64})+\n(?P<via>( +#.*\n)*)", re.M
 )
-REMEDY = "run 'make image-lock'"
+REMEDY = "run 'make lock'"
 
 
 def locked(file, source):
