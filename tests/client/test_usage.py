@@ -1,6 +1,6 @@
 """Reading and pricing usage in the providers' wire formats, with and without the extra `prices`.
 
-Expected amounts are millionths of a dollar: tokens times the price per million.
+Expected amounts are millionths of a dollar: tokens times the price per million in tests/support/prices.json.
 """
 
 from __future__ import annotations
@@ -20,9 +20,16 @@ from tenure._base import notices
 from tenure._models.metering import prices
 from tenure.usage import highest_cost, max_cost, read_usage
 
+from tests.support.prices import use_fixed_prices
+
 PRICE = tenure.Price(input=3, output=15, cache_read=0.3)
 SONNET = "claude-sonnet-4-5"
 BEDROCK_SONNET = "us.anthropic.claude-sonnet-4-5-20250929-v1:0"
+
+
+@pytest.fixture(autouse=True, scope="module")
+def fixed_prices():
+    use_fixed_prices()
 
 
 @pytest.fixture(autouse=True)
@@ -419,7 +426,11 @@ assert read_usage(response, tenure.Price(input=1, output=1)) == (1100, 1100)
 assert "genai_prices" not in sys.modules
 used = []
 sys.addaudithook(lambda event, _: event in ("socket.connect", "socket.getaddrinfo") and used.append(event))
-assert read_usage(response, None) == (3500, 1100)
+micros, tokens = read_usage(response, None)
+# This process has the real list, so the library says what to expect.
+library = sys.modules["genai_prices"]
+listed = library.calc_price(library.Usage(**response["usage"]), response["model"]).total_price
+assert abs(micros - listed * 10**6) < 1 and tokens == 1100
 import threading
 assert not used and threading.active_count() == 1
 """

@@ -1,8 +1,14 @@
-"""Keep the model clients offline. Some of them read these settings when they are imported."""
+"""Keep the model clients offline, and their prices fixed. Some read these settings when they are imported."""
 
 from __future__ import annotations
 
 import os
+from importlib.util import find_spec
+
+from tests.support.prices import use_fixed_prices
+
+if find_spec("genai_prices"):  # The environment for old HTTP libraries lacks it.
+    use_fixed_prices()
 
 for name in list(os.environ):
     if name.upper().endswith("_PROXY") or name.startswith(("AWS_", "OPENAI_", "ANTHROPIC_", "GOOGLE_", "GEMINI_")):

@@ -10,11 +10,13 @@ import tenure.metering
 
 from tests.recipes.model_clients import Call, chat, responses
 from tests.recipes.provider_server import GPT, GPT_WITH_CACHE_WRITES
+from tests.support.prices import use_fixed_prices
 
 SLOTS = 3
 
 
 def main(job: str, url: str) -> None:
+    use_fixed_prices()
     agent = tenure.Agent("metered", slots=SLOTS)
     http = tenure.metering.async_client(wait=0)  # At the cap, the runs would otherwise wait for each other.
 

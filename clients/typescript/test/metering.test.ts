@@ -12,6 +12,7 @@ import { ResponseReader } from "../src/models/metering/responses.js";
 import { readUsage } from "../src/models/metering/usage.js";
 import { deferralOf, patient } from "../src/models/providers/deferrals.js";
 import { Model } from "../src/models/providers/outages.js";
+import "./support/prices.js";
 
 const OPENAI = { seller: "https://api.openai.com/v1/chat/completions" };
 

@@ -6,6 +6,7 @@ import { createServer, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
 import { json } from "node:stream/consumers";
 import { KEEP_CONNECTIONS } from "./http.js";
+import "./prices.js";
 
 /** Dollars per million tokens, as listed for claude-sonnet-4-5. */
 export const PRICE = { input: 3, output: 15, cacheRead: 0.3, cacheWrite: 3.75 };
