@@ -160,7 +160,8 @@ def check_again(home: Path) -> None:
 
 
 def check_uv(home: Path) -> None:
-    check_two_projects(home, split_readme(uv=True)[1], provide_uv(home))
+    commands = next(part.text for part in parts(ROOT / "docs/start/install.md") if "uv add" in part.text)
+    check_two_projects(home, commands, provide_uv(home))
     (client,) = tomllib.loads((home / "blog/pyproject.toml").read_text())["project"]["dependencies"]
     assert client.startswith("tenure @ file:"), "another installer would look for the client on an index"
 

@@ -75,11 +75,11 @@ def block(page: str, containing: str) -> str:
     return found[0]
 
 
-def split_readme(*, uv: bool = False) -> tuple[list[Part], str, list[Part]]:
+def split_readme() -> tuple[list[Part], str, list[Part]]:
     """Return the README's steps in the checkout, its install commands, and the steps of its first job and leader."""
     steps = list(parts(HERE.parents[1] / "README.md"))
     at = [(step.kind, step.text) for step in steps].index(("elsewhere", "scripts/check_install.py"))
-    return steps[:at], steps[at + (3 if uv else 1)].text, steps[at + 4 :]
+    return steps[:at], steps[at + 1].text, steps[at + 2 :]
 
 
 def _scripted(page: Path, script: Path) -> Iterator[Part]:

@@ -1,4 +1,4 @@
-# The claims of two pages, and the tests that try them. test_promises.py checks this file.
+# The claims of the README and the manual, and the tests that try them. test_promises.py checks this file.
 #
 # quotes:   text of the page, without link targets, bold marks and measured figures
 # reading:  what a sceptical user takes it to mean. The tests must try this reading, not the easiest one
@@ -28,7 +28,7 @@ README.md:
       - chaos/live/scenarios/regression/leader-lost.yaml
 
   - quotes:
-      - "budgets and a kill switch build on that"
+      - "approvals and a budget"
     reading: A cap holds across concurrent agents, and a kill stops running work.
     tests:
       - tests/recipes/test_bill.py::test_concurrent_agents_stay_under_the_cap
@@ -36,7 +36,7 @@ README.md:
 
   - quotes:
       - "In a checkout on Linux (Windows needs WSL 2), with Python 3.11 or later"
-      - "this cluster, with a live view"
+      - "a local cluster, with a live view"
     reading: The command `make run` works as pasted, and a newer Python works too.
     tests:
       - tests/docs/test_pages.py::test_documented_commands_and_snippets_work
@@ -51,17 +51,8 @@ README.md:
       - tests/end_to_end/test_dev.py::test_dev_cluster_takes_commands_and_cleans_up
 
   - quotes:
-      - "the fast tests"
-    untested: The duration is a measurement, by `time make test`.
-
-  - quotes:
-      - "The dashboard, with two problems"
-      - "Tutorial · Manual"
-    untested: A caption and links.
-
-  - quotes:
-      - "Paste either block in the checkout to create a project"
-      - "or a git URL"
+      - "Paste this in the checkout to create a project"
+      - "uv or a git URL"
     reading: The commands work in a fresh copy, and the project still works once that is deleted.
     tests:
       - scripts/check_install.py::check_readme
@@ -70,7 +61,7 @@ README.md:
       - scripts/check_install.py::check_uv
 
   - quotes:
-      - "The function runs on one replica at a time, and is cancelled before its lease can pass on"
+      - "The function runs on one replica at a time"
     reading: Under partitions of any shape, an async or a plain function has ended before the next one starts.
     tests:
       - chaos/live/scenarios/election/election.yaml::isolate
@@ -84,28 +75,12 @@ README.md:
       - clients/typescript/test/leader.test.ts::a partitioned leader has stopped before its successor starts
 
   - quotes:
-      - "or after 30 s without a heartbeat. If it is frozen or cannot stop, a standby takes over anyway"
-    reading: This includes a live process that blocks its loop or thread, or swallows its cancellation.
-    tests:
-      - tests/client/election/test_terms.py::test_hung_leader_loses_lease_but_keeps_session
-      - chaos/live/scenarios/regression/sick-replicas.yaml::leader-blocks
-      - clients/typescript/test/sick-replicas.test.ts::a blocked leader with a heartbeat is replaced meanwhile
-      - chaos/live/scenarios/election/election.yaml::agent-pause
-
-  - quotes:
       - "After about a second, a standby takes over with a higher fencing token"
     reading: The key kills my leader, and nobody waits for its TTL. The scenario measures the time.
     tests:
       - scripts/check_install.py::check_readme
       - tests/end_to_end/test_guarantees.py::test_killed_leader_is_replaced_before_its_ttl
       - chaos/live/scenarios/failover/failover.yaml::agent-kill
-
-  - quotes:
-      - "The guide also covers TypeScript and plain commands"
-    reading: Those leaders are replaced too.
-    tests:
-      - tests/typescript/test_package.py::test_election_guides_standby_replaces_killed_leader
-      - tests/end_to_end/test_dev.py::test_faults_replace_the_elected_replica
 
   - quotes:
       - "Once the replicas serve it, trigger it from a second terminal"
@@ -117,14 +92,7 @@ README.md:
       - tests/end_to_end/test_guarantees.py::test_crash_repeats_plain_code_but_no_email
 
   - quotes:
-      - "redeploys the replicas"
-    reading: A bug is found at a breakpoint, and the fixed code finishes the same occurrence in the same cluster.
-    tests:
-      - tests/end_to_end/test_dev_editing.py::test_bug_is_debugged_fixed_and_retried
-
-  - quotes:
-      - "is the kill switch for a job or a leader. It cannot interrupt a blocking call"
-      - "clears it"
+      - "is the kill switch"
     reading: Running work stops or is reported, no email follows, and work can start after the resume.
     tests:
       - tests/end_to_end/test_guarantees.py::test_kill_switch_stops_effects_but_no_blocking_call
@@ -134,79 +102,14 @@ README.md:
       - clients/typescript/test/worker.test.ts::acknowledges a kill only when the handler has stopped
 
   - quotes:
-      - "another replica continues its loop without repeating finished model calls or tool calls. An interrupted tool call is held for review"
-    reading: After SIGKILL at every turn and inside every tool, no finished call repeats in async, sync and streamed loops. An interrupted tool is held unless it is marked as a step.
-    tests:
-      - tests/recipes/loops/test_crashes.py::test_kills_repeat_no_call_and_no_action
-
-  - quotes:
-      - "One line also adapts LangChain and OpenAI's and Vercel's SDKs"
-    reading: An agent that already runs in a job needs only the adapter and its import. Its tools need no decorators.
-    tests:
-      - tests/recipes/test_tools.py::test_crash_repeats_no_turn_and_no_refund
-      - tests/recipes/loops/test_crashes.py::test_kills_repeat_no_call_and_no_action
-      - clients/typescript/test/loop-crashes.test.ts::killed loops neither pay nor act twice
-
-  - quotes:
-      - "Each agent's container shares a Unix socket with its sidecar's"
-      - "compose.yaml up"
-    reading: Real Docker builds and starts the file, the link works, and a killed container is replaced.
-    tests:
-      - tests/deploy/guest/checks.py::test_docker_compose_example
-
-  - quotes:
-      - "For production, use one machine"
-      - "systemd, Docker and Kubernetes were each tested on one machine"
+      - "Deploy on one machine, three hosts or Kubernetes"
+      - "tested on only one machine"
     reading: Each setup has been started, not only rendered.
     tests:
       - tests/deploy/guest/checks.py::test_systemd_single
       - tests/deploy/guest/checks.py::test_docker_single
       - tests/deploy/test_three_hosts.py::test_three_steps_give_mutual_tls_and_backups
       - tests/deploy/chart/test_pods.py::test_no_effect_repeats_from_install_to_restore
-
-  - quotes:
-      - "Other languages generate gRPC stubs"
-    reading: Standard generators accept the files, and an agent works without a client library.
-    tests:
-      - scripts/check_generators.py::main
-      - tests/examples/test_other_languages.py::test_stub_only_agent_survives_faults_without_duplicates
-
-  - quotes:
-      - "An election takes four RPCs and a renewal loop"
-    reading: The guide's program needs no fifth, and survives a kill switch, a partition and a crash.
-    tests:
-      - tests/docs/test_promises.py::test_election_on_stubs_uses_four_rpcs
-      - tests/docs/test_pages.py::test_documented_commands_and_snippets_work
-
-  - quotes:
-      - "A simulator checks the code under seeded faults"
-      - "runs real sidecars and agents under load"
-    reading: Both run the product, and would notice a bug in it.
-    tests:
-      - tests/chaos/sim/test_mutants.py::test_mutant_is_caught
-      - tests/chaos/sim/test_simulation.py::test_short_campaign_has_no_violations
-      - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
-
-  - quotes:
-      - "The leader is (default settings"
-      - "redeployed; killed; partitioned, but still reaching its store"
-      - "lost with its sidecar, as a pod is"
-    reading: The figure is the pause between writes at a store, with the default TTL. No two functions overlap.
-    tests:
-      - chaos/live/scenarios/failover/failover.yaml::agent-deploy
-      - chaos/live/scenarios/failover/failover.yaml::agent-kill
-      - chaos/live/scenarios/failover/failover.yaml::isolate
-      - chaos/live/scenarios/failover/failover.yaml::pod-kill
-
-  - quotes:
-      - "| frozen |"
-      - "hung in a cancellable wait"
-      - "hung in a blocking call"
-    reading: Each is its own fault, and an old leader that resumes really tries to write.
-    tests:
-      - chaos/live/scenarios/failover/failover.yaml::agent-pause
-      - chaos/live/scenarios/failover/failover.yaml::leader-waits
-      - chaos/live/scenarios/failover/failover.yaml::leader-blocks
 
   - quotes:
       - "Only a store that checks the fencing token rejects its writes"
@@ -217,26 +120,15 @@ README.md:
       - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
 
   - quotes:
-      - "A hung leader is replaced only with `heartbeat_timeout`. A frozen or partitioned one is replaced after its TTL"
-    reading: The option covers every kind of hang, and without it the lease stays.
-    tests:
-      - tests/client/election/test_terms.py::test_hung_leader_loses_lease_but_keeps_session
-      - chaos/live/scenarios/regression/sick-replicas.yaml::leader-blocks
-      - clients/typescript/test/sick-replicas.test.ts::a blocked leader with a heartbeat is replaced meanwhile
-      - tests/client/election/test_terms.py::test_blocked_leader_without_heartbeats_is_only_reported
-      - clients/typescript/test/sick-replicas.test.ts::a blocked loop keeps its lease, and hands new runs back
-      - tests/client/test_lease_cluster.py::test_next_holder_starts_after_stalled_holder_stops
-
-  - quotes:
       - "Without a majority of the sidecars, leaders stop and nothing starts"
     reading: This holds even beside the surviving Raft leader.
     tests:
       - tests/end_to_end/test_guarantees.py::test_work_stops_without_a_majority_and_returns
 
   - quotes:
-      - "A handler can run again, and nothing is rolled back"
-      - "by default only the past hour's latest occurrence runs"
-      - "An interrupted effect may have happened, so it is held for review"
+      - "Handlers run at least once. After a crash, the handler starts again, and nothing is rolled back"
+      - "An interrupted effect may have happened"
+      - "Runs can be missed"
     reading: Plain code repeats, an email in flight does not, and an outage causes no burst of old runs.
     tests:
       - tests/end_to_end/test_guarantees.py::test_crash_repeats_plain_code_but_no_email
@@ -246,9 +138,111 @@ README.md:
       - tests/scheduling/test_misfires.py::test_latest_policy_ignores_times_outside_window
       - tests/scheduling/test_misfires.py::test_times_older_than_default_window_are_missed
 
+docs/guide/leader-election.md:
   - quotes:
-      - "the client observes its requests"
-      - "an untrue `one_write` can repeat such a write"
+      - "or a TTL later while it still runs"
+    reading: This includes a live process that blocks its loop or thread, or swallows its cancellation.
+    tests:
+      - tests/client/election/test_terms.py::test_hung_leader_loses_lease_but_keeps_session
+      - chaos/live/scenarios/regression/sick-replicas.yaml::leader-blocks
+      - clients/typescript/test/sick-replicas.test.ts::a blocked leader with a heartbeat is replaced meanwhile
+      - chaos/live/scenarios/election/election.yaml::agent-pause
+
+  - quotes:
+      - "# In TypeScript"
+      - "# With any command"
+    reading: Those leaders are replaced too.
+    tests:
+      - tests/typescript/test_package.py::test_election_guides_standby_replaces_killed_leader
+      - tests/end_to_end/test_dev.py::test_faults_replace_the_elected_replica
+
+  - quotes:
+      - "join an election through four calls"
+    reading: The guide's program needs no fifth, and survives a kill switch, a partition and a crash.
+    tests:
+      - tests/docs/test_promises.py::test_election_on_stubs_uses_four_rpcs
+      - tests/docs/test_pages.py::test_documented_commands_and_snippets_work
+
+  - quotes:
+      - "hangs, and has no `heartbeat_timeout` | never"
+    reading: The option covers every kind of hang, and without it the lease stays.
+    tests:
+      - tests/client/election/test_terms.py::test_hung_leader_loses_lease_but_keeps_session
+      - chaos/live/scenarios/regression/sick-replicas.yaml::leader-blocks
+      - clients/typescript/test/sick-replicas.test.ts::a blocked leader with a heartbeat is replaced meanwhile
+      - tests/client/election/test_terms.py::test_blocked_leader_without_heartbeats_is_only_reported
+      - clients/typescript/test/sick-replicas.test.ts::a blocked loop keeps its lease, and hands new runs back
+      - tests/client/test_lease_cluster.py::test_next_holder_starts_after_stalled_holder_stops
+
+docs/start/install.md:
+  - quotes:
+      - "After an edit, press `d`"
+      - "To debug, use `--replicas 1`"
+    reading: A bug is found at a breakpoint, and the fixed code finishes the same occurrence in the same cluster.
+    tests:
+      - tests/end_to_end/test_dev_editing.py::test_bug_is_debugged_fixed_and_retried
+
+docs/guide/agent-loops.md:
+  - quotes:
+      - "replays the recorded results, and continues where the first one stopped"
+    reading: After SIGKILL at every turn and inside every tool, no finished call repeats in async, sync and streamed loops. An interrupted tool is held unless it is marked as a step.
+    tests:
+      - tests/recipes/loops/test_crashes.py::test_kills_repeat_no_call_and_no_action
+
+  - quotes:
+      - "records each model call as a step, and each tool call as an effect"
+    reading: An agent that already runs in a job needs only the adapter and its import. Its tools need no decorators.
+    tests:
+      - tests/recipes/test_tools.py::test_crash_repeats_no_turn_and_no_refund
+      - tests/recipes/loops/test_crashes.py::test_kills_repeat_no_call_and_no_action
+      - clients/typescript/test/loop-crashes.test.ts::killed loops neither pay nor act twice
+
+examples/README.md:
+  - quotes:
+      - "Each agent's container shares a Unix socket with its sidecar's"
+      - "compose.yaml up"
+    reading: Real Docker builds and starts the file, the link works, and a killed container is replaced.
+    tests:
+      - tests/deploy/guest/checks.py::test_docker_compose_example
+
+docs/reference/protocol.md:
+  - quotes:
+      - "Run the generator in `proto/`"
+    reading: Standard generators accept the files, and an agent works without a client library.
+    tests:
+      - scripts/check_generators.py::main
+      - tests/examples/test_other_languages.py::test_stub_only_agent_survives_faults_without_duplicates
+
+chaos/README.md:
+  - quotes:
+      - "These programs inject faults and check Tenure's guarantees"
+    reading: Both run the product, and would notice a bug in it.
+    tests:
+      - tests/chaos/sim/test_mutants.py::test_mutant_is_caught
+      - tests/chaos/sim/test_simulation.py::test_short_campaign_has_no_violations
+      - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
+
+  - quotes:
+      - "The same replicas run with the default TTL"
+      - "A lost pod costs nearly a TTL"
+    reading: The figure is the pause between writes at a store, with the default TTL. No two functions overlap.
+    tests:
+      - chaos/live/scenarios/failover/failover.yaml::agent-deploy
+      - chaos/live/scenarios/failover/failover.yaml::agent-kill
+      - chaos/live/scenarios/failover/failover.yaml::isolate
+      - chaos/live/scenarios/failover/failover.yaml::pod-kill
+
+  - quotes:
+      - "A blocked leader costs its heartbeat timeout plus a TTL"
+    reading: Each is its own fault, and an old leader that resumes really tries to write.
+    tests:
+      - chaos/live/scenarios/failover/failover.yaml::agent-pause
+      - chaos/live/scenarios/failover/failover.yaml::leader-waits
+      - chaos/live/scenarios/failover/failover.yaml::leader-blocks
+
+docs/guide/steps-and-effects.md:
+  - quotes:
+      - "the client observes an effect's HTTP requests"
       - "`strict` is off by default"
     reading: An HTTP write before a rejection happens once, and a write to a file in every attempt.
     tests:
@@ -256,19 +250,15 @@ README.md:
       - tests/docs/test_strict_guarantees.py::test_unseen_write_repeats_only_on_authors_word
       - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_after_a_rejection
 
+docs/design/raft.md:
   - quotes:
-      - "It runs about a hundred lines of pysyncobj"
-      - "which lost acknowledged writes under faults"
+      - "runs about a hundred lines of pysyncobj"
     reading: The replacement keeps those writes, and the library cannot change unnoticed.
     tests:
       - tests/consensus/test_log_store.py::test_sigkill_loses_no_acknowledged_entry
       - tests/consensus/test_raft.py::test_late_duplicate_append_does_not_shorten_log
       - tests/consensus/test_raft.py::test_other_pysyncobj_version_is_rejected
     untested: No test counts the lines, or runs the unmodified library under faults.
-
-  - quotes:
-      - "Tenure is not a workflow engine"
-    untested: It promises nothing.
 
 docs/start/guarantees.md:
   - quotes:

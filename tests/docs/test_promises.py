@@ -1,4 +1,4 @@
-"""promises.yaml ties claims of the README, and every passage of the guarantees, to tests."""
+"""promises.yaml ties claims of the README and the manual, and every passage of the guarantees, to tests."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from tests.docs.page import block
 
 ROOT = Path(__file__).resolve().parents[2]
 PROMISES = yaml.safe_load(Path(__file__).with_name("promises.yaml").read_text())
+GUARANTEES = "docs/start/guarantees.md"
 # Code blocks have their own tests. Comments, headings and the rules of tables claim nothing.
 NOT_PROSE = re.compile(r"^```.*?^```$|<!--.*?-->|^#[^\n]*|^\|[ |:-]+$", re.DOTALL | re.MULTILINE)
 BOUNDARY = re.compile(r"\n\s*\n|\n(?= *(?:[*|-]|\d+\.) )")
@@ -55,9 +56,9 @@ def find_problems(text: str, entries: list[dict], complete: bool) -> Iterator[st
         yield from (f"no such test: {test}" for test in entry.get("tests", ()) if not exists(test))
 
 
-@pytest.mark.parametrize(("page", "complete"), [("README.md", False), ("docs/start/guarantees.md", True)])
-def test_every_claim_is_tied_to_tests(page: str, complete: bool) -> None:
-    problems = list(find_problems((ROOT / page).read_text(), PROMISES[page], complete))
+@pytest.mark.parametrize("page", sorted({GUARANTEES, *PROMISES}))
+def test_every_claim_is_tied_to_tests(page: str) -> None:
+    problems = list(find_problems((ROOT / page).read_text(), PROMISES[page], complete=page == GUARANTEES))
     assert not problems, "update tests/docs/promises.yaml:\n" + "\n".join(problems)
 
 
