@@ -1,6 +1,4 @@
 # The values from which `make manifests` renders deploy/kubernetes.
-image:
-  repository: example.com/tenure
 agents:
   agents:
     image: example.com/your-agent:1.0.0

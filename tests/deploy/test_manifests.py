@@ -87,7 +87,7 @@ def test_voter_manifest_matches_sidecar_settings():
     replicated = one(VOTERS, "StatefulSet")
     pod = replicated["template"]["spec"]
     (voter,) = pod["containers"]
-    assert voter["image"] == f"example.com/tenure:{tenure.__version__}"
+    assert voter["image"] == f"tenure:{tenure.__version__}"
 
     # They start together, and find each other before they are ready.
     assert service["clusterIP"] == "None" and service["publishNotReadyAddresses"]

@@ -4,7 +4,7 @@ image:
   repository: tenure  # build the Dockerfile, and push the image to your registry
   tag: ""  # default: the chart's appVersion
   digest: ""  # sha256:...; wins over the tag
-  pullPolicy: ""  # default: IfNotPresent, but Never for the bare name tenure, which would come from a public registry
+  pullPolicy: IfNotPresent
   pullSecrets: []  # such as [{name: registry}]
 
 fixedIds: true  # run as user and group 10001. Set false where the platform assigns them, as OpenShift does

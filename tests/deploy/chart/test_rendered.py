@@ -197,12 +197,3 @@ def test_monitors_select_their_targets():
 def test_invalid_values_are_rejected(values, said):
     done = helm("template", "tenure", CHART, f"--set={values}")
     assert done.returncode != 0 and said in done.stderr
-
-
-@pytest.mark.parametrize(
-    ("value", "policy"),
-    [("tag=mine", "Never"), ("repository=ours/tenure", "IfNotPresent"), ("pullPolicy=Always", "Always")],
-)
-def test_default_image_is_not_pulled_from_a_public_registry(value, policy):
-    pods = pods_of(render(f"--set=image.{value}"))
-    assert {each["imagePullPolicy"] for pod in pods for each in pod["spec"]["containers"]} == {policy}

@@ -68,7 +68,7 @@ tenure/agent-of: {{ include "tenure.name" . }}
 {{- define "tenure.container" -}}
 {{- with .Values.image -}}
 image: "{{ .repository }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ .tag | default $.Chart.AppVersion }}{{ end }}"
-imagePullPolicy: {{ .pullPolicy | default (eq .repository "tenure" | ternary "Never" "IfNotPresent") }}
+imagePullPolicy: {{ .pullPolicy }}
 {{- end }}
 securityContext:
   runAsNonRoot: true
