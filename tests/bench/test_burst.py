@@ -51,6 +51,7 @@ async def complete_runs(node: Node, session: str) -> None:
     assert [type(each) for each in await asyncio.gather(*reports)] == [Done] * SLOTS
 
 
+@pytest.mark.gate
 async def test_the_runs_of_a_burst_share_log_entries_and_stay_cheap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

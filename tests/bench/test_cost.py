@@ -139,6 +139,7 @@ def test_cost_grows_only_with_the_answer(dimension: str, tmp_path: Path, monkeyp
     assert not grown, "\n".join(grown)
 
 
+@pytest.mark.gate
 async def test_every_call_and_command_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: set[str] = set()
     commands: set[type] = set()
@@ -165,6 +166,7 @@ async def test_every_call_and_command_is_measured(tmp_path: Path, monkeypatch: p
     assert commands == set(AnyCommand.__args__), "add the command to bench/cost/scenes.py"
 
 
+@pytest.mark.gate
 def test_benchmark_fails_when_an_aim_is_missed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -45,6 +45,7 @@ async def paste(cluster: Cluster, text: str, label: str) -> str:
     return (await asyncio.to_thread(Console(cluster[0].address, "default", Path()).paste, command)).text
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("owner", "status"), [("", 0), ("mail", 1)])
 async def test_only_owned_election_changes_exit_status(cluster: Cluster, owner: str, status: int) -> None:
     await fail_terms(cluster, "poller", "KeyError: \x1b[2J'inbox'", owner)
@@ -92,6 +93,7 @@ async def test_pasted_retirement_forgets_the_election(cluster: Cluster, monkeypa
     assert not (await get_lease(cluster.stubs(), "poller")).HasField("election")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("work", [{}, {"job": "digest"}, {"lease": "poller"}])
 async def test_stuck_replica_gets_a_working_command(cluster: Cluster, work: dict[str, str]) -> None:
     stubs, session = await start_replica(cluster)
@@ -129,6 +131,7 @@ async def test_crashes_that_page_nobody_are_counted(cluster: Cluster) -> None:
     assert "3 of the last 5 finished terms (2 session expired, 1 not started)" in text and "PROBLEM" not in text
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("limit", "scope"), [("ELECTIONS_MAX", "cluster"), ("ELECTIONS_PER_TENANT_MAX", "default")])
 async def test_retiring_deletes_checkpoint_and_ends_warning(cluster: Cluster, monkeypatch, limit, scope) -> None:
     monkeypatch.setattr(election_health, "NO_LEADER_MS", 0)

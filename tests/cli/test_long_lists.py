@@ -135,6 +135,7 @@ async def test_approvals_cut_by_old_sidecar_are_counted(
         assert len(await client.list_approvals()) == 2 and "13 more approvals are pending" in caplog.text
 
 
+@pytest.mark.gate
 async def test_fleet_kill_names_every_unacknowledged_run(cluster: Cluster) -> None:
     await apply(cluster.stubs(), *(definition(f"j{number}", "other") for number in range(60)))
     async with worker(cluster.stubs(local=True), ["*"], slots=60, tenant="other", ttl_ms=600_000) as one:

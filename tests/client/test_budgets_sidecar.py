@@ -68,6 +68,7 @@ async def serving(cluster, handler, **options):
             await working
 
 
+@pytest.mark.gate
 async def test_concurrent_calls_wait_and_use_up_the_budget(cluster):
     async def handler(run):
         async def call():

@@ -90,6 +90,7 @@ def test_only_renewal_sent_after_disconnect_restores_validity() -> None:
     assert not state.cut
 
 
+@pytest.mark.gate
 @given(
     st.lists(st.tuples(st.sampled_from(["renewed", "attached", "disconnected"]), st.integers(0, 20_000)), max_size=30)
 )

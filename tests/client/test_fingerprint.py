@@ -55,6 +55,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.gate
 @given(JSON, st.randoms())
 def test_the_order_of_keys_and_a_round_trip_change_nothing(payload: object, rng: random.Random) -> None:
     def shuffled(value: object) -> object:

@@ -69,6 +69,7 @@ def test_retry_after_date_uses_local_clock_without_date_header() -> None:
         providers.retry_after([30])  # type: ignore[arg-type]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("error", "after"),
     [

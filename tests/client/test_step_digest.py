@@ -47,6 +47,7 @@ SHAPES: dict[str, Callable[[object, object], object]] = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("shape", SHAPES)
 def test_digests_follow_every_edit_of_a_conversation(shape: str) -> None:
     conversations = Conversations()

@@ -235,6 +235,7 @@ def test_reported_costs_and_tools_raise_any_price(response, micros, warnings):
     assert not names and not warnings()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("response", "name"),
     [

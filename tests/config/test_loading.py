@@ -280,6 +280,7 @@ def test_address_without_valid_host_and_port_is_rejected(host: str, port: str) -
     assert ":" not in found or host.startswith("[")
 
 
+@pytest.mark.gate
 @given(nodes=st.dictionaries(st.from_regex(r"[a-z][a-z0-9-]{0,5}", fullmatch=True), st.integers(1, 65_535), max_size=7))
 def test_peers_setting_round_trips(nodes: dict[str, int]) -> None:
     peers = {node: f"10.0.0.1:{port}" for node, port in nodes.items()}

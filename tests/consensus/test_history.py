@@ -98,6 +98,7 @@ def test_default_listen_time_covers_two_failed_dials():
     assert listen_s >= max(2 * (dialing.backoff_max_s + dialing.connect_timeout_s), dialing.silence_s + 1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("old", "new"), [(b"identity a", b"identity b"), (b"identity a", b""), (b"", b"")])
 def test_second_cluster_from_partition_is_rejected_and_reported(old, new):
     cluster = grow(old)

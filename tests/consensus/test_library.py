@@ -126,6 +126,7 @@ async def applied(member: Member, payload: bytes) -> None:
     await eventually(lambda: payload in member.application.applied)
 
 
+@pytest.mark.gate
 async def test_no_byte_from_a_file_reaches_an_unpickler(tmp_path: Path, tripwire: Tripwire) -> None:
     """Bombs as payloads go through log, snapshot, and their way back; then each file is replaced by a bomb."""
     target = tmp_path / "exploded"

@@ -579,6 +579,7 @@ def test_a_missing_wal_is_noticed(image: Path) -> None:
     refuses(image, "committed transactions are gone")
 
 
+@pytest.mark.gate
 def test_truncated_wal_is_detected(image: Path, tmp_path: Path) -> None:
     whole = (image / "log.sqlite3-wal").read_bytes()
     for length in range(0, len(whole), 1_111):
@@ -758,6 +759,7 @@ def test_read_only_database_is_not_reported_as_full_disk(
         fill(store, entries(1, 1))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("kept", "usual_bytes", "free_bytes", "shrinks"),
     [

@@ -10,6 +10,7 @@ from tests.consensus.harness import Cluster
 from tests.support.proposing import ProposingCluster
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("link_bytes_per_s", "entry_bytes"), [(320 << 10, 40 << 10), (14 << 10, 5 << 10)])
 def test_a_big_snapshot_over_a_narrow_link_arrives_once(link_bytes_per_s: int, entry_bytes: int) -> None:
     """R09, smaller: several megabytes, and then a link on which each chunk takes longer than an election."""
@@ -52,6 +53,7 @@ def test_a_big_snapshot_over_a_narrow_link_arrives_once(link_bytes_per_s: int, e
     assert (leader.raft.leads(), leader.raft.term()) == (True, term)
 
 
+@pytest.mark.gate
 def test_a_restart_replays_no_more_than_the_log_that_is_kept() -> None:
     """R10: however many entries there have been."""
     cluster = Cluster(1, compact_entries=100)
@@ -82,6 +84,7 @@ def test_long_replay_does_not_block_node() -> None:
     assert cycles >= 14
 
 
+@pytest.mark.gate
 def test_stalled_leader_costs_one_election_and_no_lease() -> None:
     """R11: for two seconds, ten times, with work going on at the other nodes."""
     cluster = ProposingCluster(3)

@@ -70,6 +70,7 @@ def test_wrong_replay_is_not_stored(monkeypatch):
     cluster.run_until(lambda: host.store.snapshot.index >= index and is_healthy(cluster))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("level", [5, LEVEL])
 @pytest.mark.parametrize("is_wiped", [False, True])
 def test_empty_node_gets_a_state_that_no_replay_gives(level, is_wiped):
@@ -90,6 +91,7 @@ def test_empty_node_gets_a_state_that_no_replay_gives(level, is_wiped):
     assert not host.raft.replacements and not host.node.warnings()
 
 
+@pytest.mark.gate
 def test_leader_with_a_full_disk_sends_its_stored_snapshot():
     cluster = start()
     leader = cluster.lead()

@@ -391,6 +391,7 @@ def test_node_votes_once_per_term_and_repeats_its_vote() -> None:
 # ---- fast election after a reset connection -------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 def test_crashed_leader_is_replaced_before_election_timeout() -> None:
     for seed in range(20):
         cluster = Cluster(3, seed=seed)
@@ -429,6 +430,7 @@ def test_one_reset_connection_changes_nothing() -> None:
         assert leader.raft.term() == term
 
 
+@pytest.mark.gate
 def test_hung_leader_is_replaced_before_election_timeout() -> None:
     for seed in range(20):
         cluster = Cluster(3, seed=seed)
@@ -1128,6 +1130,7 @@ def test_a_gap_after_the_snapshot_is_reported_with_its_exact_entries():
         host.boot()
 
 
+@pytest.mark.gate
 def test_many_small_entries_are_sent_within_frame_limit():
     """The encoding adds a few bytes to each entry, which the limit on the size of the entries does not count."""
     cluster = Cluster(entry_bytes_max=100, append_bytes_max=17_000, snapshot_chunk_bytes=32)

@@ -228,6 +228,7 @@ def test_a_restored_node_does_not_follow_a_cluster_that_was_never_restored() -> 
     assert_recovers(cluster, b"first")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("index", [9, 17, 40])
 def test_leader_lacking_backup_checksum_overwrites_restored_follower(index: int) -> None:
     cluster = moved_on()

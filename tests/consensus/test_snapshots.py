@@ -75,6 +75,7 @@ def test_different_contents_get_different_file_names(store: FileSnapshotStore) -
     assert (store.read(first), store.read(second)) == (b"a", b"b")
 
 
+@pytest.mark.gate
 def test_a_flipped_bit_anywhere_is_noticed(store: FileSnapshotStore, tmp_path: Path) -> None:
     meta = store.write(9, 2, 2, [PAYLOAD[:700]])
     path = tmp_path / "snapshots" / meta.file

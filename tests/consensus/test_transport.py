@@ -228,6 +228,7 @@ class Raw:
 # ---- honest peers ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 def test_ipv6_wildcard_accepts_ipv4_connections(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
         ours = authorities["ours"]
@@ -240,6 +241,7 @@ def test_ipv6_wildcard_accepts_ipv4_connections(run: Run, authorities: dict[str,
     run(scenario())
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("secure", [True, False])
 def test_three_nodes_find_each_other_and_frames_keep_their_order(
     run: Run, authorities: dict[str, Path], secure: bool
@@ -302,6 +304,7 @@ def test_without_a_connection_nothing_is_queued(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.gate
 def test_peer_is_found_at_its_new_address(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
         ours = authorities["ours"]
@@ -374,6 +377,7 @@ async def test_failed_handshake_is_named_as_the_cause() -> None:
         await eventually(lambda: "cluster-b" in one.describe_unreachable("n2"))
 
 
+@pytest.mark.gate
 def test_blackholed_link_is_detected_and_reconnected(run: Run, authorities: dict[str, Path]) -> None:
     """The other side is noticed to be silent, and found again when the link is whole."""
 
@@ -990,6 +994,7 @@ def test_incomplete_handshake_times_out(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.gate
 def test_unauthenticated_connections_do_not_crowd_out_peers(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
         ours = authorities["ours"]
@@ -1013,6 +1018,7 @@ def test_unauthenticated_connections_do_not_crowd_out_peers(run: Run, authoritie
 # ---- certificates ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 def test_certificate_from_another_ca_is_rejected_both_ways(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
         ours = authorities["ours"]
@@ -1029,6 +1035,7 @@ def test_certificate_from_another_ca_is_rejected_both_ways(run: Run, authorities
     run(scenario())
 
 
+@pytest.mark.gate
 def test_certificate_of_another_node_or_cluster_is_rejected(
     run: Run, authorities: dict[str, Path], tmp_path: Path
 ) -> None:
@@ -1080,6 +1087,7 @@ def test_peer_without_certificate_or_tls_is_rejected(run: Run, authorities: dict
     run(scenario())
 
 
+@pytest.mark.gate
 def test_renewed_certificates_apply_to_new_connections(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
         ours = authorities["ours"]

@@ -39,6 +39,7 @@ def rows(world):
     return list(world.machine.audit_entries())
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("pauses", "rejected", "accepted"),
     [
@@ -68,6 +69,7 @@ def test_only_fleet_operator_overrides_pause_after_restore():
     assert isinstance(override(world, OPERATOR, True), OccurrenceCreated)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("scope", [JOB, TENANT, FLEET])
 def test_a_later_pause_stops_a_trigger_that_has_not_started(scope):
     world = World()
@@ -147,6 +149,7 @@ def delete(world, name):
     assert isinstance(result, JobDeleted)
 
 
+@pytest.mark.gate
 def test_largest_apply_evicts_no_audit_entries():
     world = World()
     apply(world, "first")
@@ -156,6 +159,7 @@ def test_largest_apply_evicts_no_audit_entries():
     assert rows(world)[1:] == before
 
 
+@pytest.mark.gate
 def test_audit_flood_evicts_only_entries_of_same_kind(monkeypatch):
     monkeypatch.setattr(audit, "AGENT_PARTITION_MAX", 3)
     monkeypatch.setattr(audit, "DEFINITIONS_PARTITION_MAX", 3)

@@ -94,6 +94,7 @@ CASES = [
 ]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("kind", "size", "add", "as_quota"),
     [*((*case, as_quota) for case in CASES for as_quota in (False, True)), ("tokens", 20, Store.token, True)],

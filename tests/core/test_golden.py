@@ -17,6 +17,7 @@ from tests.core.golden import Scenario, play
 SCRIPTS = sorted((Path(__file__).parent / "testdata").glob("*.txt"))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_golden_scenario_matches_recorded_output(path: Path) -> None:
     script = path.read_text()

@@ -32,6 +32,7 @@ def test_core_is_deterministic(path: Path) -> None:
             assert not isinstance(node.iter, ast.Set), f"{where}: a walk through a set"
 
 
+@pytest.mark.gate
 def test_every_core_struct_is_frozen() -> None:
     for path in MODULES:
         for node in ast.walk(ast.parse(path.read_text())):

@@ -36,11 +36,13 @@ def check_restart(node):
     assert node.machine.digest() == digest
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", [name for name in logs.SITUATIONS if name.startswith(("snapshot", "restarted"))])
 def test_restart_loses_no_write(name):
     check_restart(logs.play(name, LEVEL))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", logs.SITUATIONS)
 def test_log_of_0_5_keeps_its_meaning(name):
     scenario = logs.read_logs()[name]

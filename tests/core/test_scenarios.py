@@ -28,10 +28,12 @@ def read(release: str) -> list[Scenario]:
     return scenarios
 
 
+@pytest.mark.gate
 def test_scenarios_replay_to_recorded_digests(release: str) -> None:
     assert [found for each in read(release) if (found := find_difference(each))] == []
 
 
+@pytest.mark.gate
 def test_occurrences_keep_their_invariants_after_every_entry(release: str) -> None:
     for scenario in read(release):
         machine = restore(scenario.before)
@@ -40,6 +42,7 @@ def test_occurrences_keep_their_invariants_after_every_entry(release: str) -> No
             check_occurrences(machine)
 
 
+@pytest.mark.gate
 def test_snapshots_restore_to_recorded_digests(release: str) -> None:
     for scenario in read(release):
         machine = restore(scenario.after)

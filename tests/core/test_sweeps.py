@@ -244,6 +244,7 @@ def test_sweeps_have_the_outcome_of_an_immediate_change(seed):
     walk(seed)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("jobs", [1, 30])
 @pytest.mark.parametrize("change", ["pause", "resume", "kill", "kill tenant", "delete"])
 def test_one_log_entry_changes_a_bounded_number_of_rows(change, jobs):

@@ -60,6 +60,7 @@ def test_a_lower_quota_stops_the_growth_of_an_outbox_and_keeps_its_backlog() -> 
     assert cluster.outboxes() == {"a": [2, 3, 4], "b": [6]}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("on_stream", [False, True])
 @pytest.mark.parametrize("level", [2, 3])
 def test_a_full_request_cache_has_a_reserve_for_small_tenants(level: int, on_stream: bool) -> None:

@@ -65,6 +65,7 @@ def test_machine_missing_a_seam_cannot_be_constructed(rule: str, monkeypatch: py
         Machine()
 
 
+@pytest.mark.gate
 def test_no_attribute_of_the_core_defaults_to_a_lambda() -> None:
     for path in Path(sidecar.core.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):

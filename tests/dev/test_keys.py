@@ -39,6 +39,7 @@ async def test_each_key_keeps_its_meaning(prefix):
     assert (controller.mock_calls, forwarded) == (list(CALLS.values()), b"")
 
 
+@pytest.mark.gate
 @given(st.lists(st.sampled_from([*CALLS, b"q", b"\r", b"\x14", "é".encode()])).map(b"".join), st.integers(0, 9))
 def test_replica_gets_exactly_what_was_typed(text, split):
     forwarded = bytearray()

@@ -130,6 +130,7 @@ def keep_as_older_release(root: Path, text: str) -> None:
     os.utime(root / MARKER, (1, 1))  # A real start takes longer than a tick of the file system's clock.
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(8))
 def test_exactly_the_kept_data_survives_any_history(tmp_path: Path, seed: int) -> None:
     choose = random.Random(seed).choice

@@ -55,6 +55,7 @@ def test_linked_files_of_the_repository_become_pages(tmp_path: Path) -> None:
     assert "py\npass\n" in (source / "repository/ci/run.py.md").read_text()
 
 
+@pytest.mark.gate
 def test_llms_txt_links_to_the_markdown_of_every_page(tmp_path):
     prepare(ROOT, tmp_path)
     write_llms_txt(tmp_path / "source", tmp_path / "site")

@@ -33,6 +33,7 @@ def create_sender(**options):
     return send, sent
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("later", ["", "bob", "bob eve", "eve ann bob", "bob eve ann", "Ann Bob"])
 def test_changed_path_is_held_despite_keys(strict, later):
     send, sent = create_sender(key="to")
@@ -74,6 +75,7 @@ def test_key_merges_calls_and_excuses_other_arguments(strict):
     assert (state, sent) == ("succeeded", ["ann"])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("word", [{}, {"one_write": True}, {"in_doubt": "repeat"}, {"in_doubt": lambda: None}])
 def test_unseen_write_repeats_only_on_authors_word(strict, word):
     rows = []

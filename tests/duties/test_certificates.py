@@ -65,6 +65,7 @@ class Cluster(Notifying):
         return len(self.delivered)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", [each for each in FORMATS if each != "alertmanager"])
 def test_each_stage_is_sent_once(name):
     cluster = Cluster()

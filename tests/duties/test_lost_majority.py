@@ -47,6 +47,7 @@ def empty(cluster, names, **settings):
         cluster.restart(name, **settings)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("bootstrap", [False, True])
 @pytest.mark.parametrize(("size", "count"), [(3, 2), (4, 2), (5, 3), (5, 4)])
 @pytest.mark.parametrize("leader_survives", [False, True])

@@ -149,6 +149,7 @@ def test_leader_change_does_not_trigger_notified_job_twice(first_attempt_rejecte
     assert len(leader.machine.occurrences("default", "pager", None, 10)) == 1
 
 
+@pytest.mark.gate
 def test_late_job_is_notified_once() -> None:
     telling = Telling()
     often = Schedule(kind=ScheduleKind.INTERVAL, interval_ms=60_000)

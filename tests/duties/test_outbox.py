@@ -122,6 +122,7 @@ def test_undeliverable_message_is_skipped_after_timeout(level, on_recovery, answ
     assert events(world.delivered) == ["j recovered"] and len(list_undelivered(world.machine)) == 1
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("answer", [DOWN, REJECTED])
 def test_receiver_gets_everything_in_order_after_outage(answer):
     world = Notifying(on_failure=URL, on_recovery=URL)
@@ -134,6 +135,7 @@ def test_receiver_gets_everything_in_order_after_outage(answer):
     assert events(world.delivered) == ["j failed", "j recovered"] * 3
 
 
+@pytest.mark.gate
 def test_mass_failure_and_recovery_produce_few_chat_messages():
     world = Notifying()
     names = jobs(world, 200, on_failure=CHAT, on_recovery=CHAT)
@@ -152,6 +154,7 @@ def test_mass_failure_and_recovery_produce_few_chat_messages():
     assert set(re.findall(r"t/(j\d+)", " ".join(chat(world)))) == set(names)
 
 
+@pytest.mark.gate
 def test_failure_of_200_jobs_opens_only_four_alerts_and_resolves_them():
     world = Notifying()
     names = jobs(world, 200, on_failure=PAGER)
@@ -288,6 +291,7 @@ def test_approval_requests_are_separate_and_pager_gets_no_link():
     assert not pager(world).open
 
 
+@pytest.mark.gate
 def test_a_backlog_is_not_read_again_for_each_message(monkeypatch):
     world = Notifying(on_failure=URL)
     for _ in range(300):

@@ -30,6 +30,7 @@ def minutes(first_ms: int, count: int) -> list[int]:
     return [first_ms + step * MINUTE_MS for step in range(count)]
 
 
+@pytest.mark.gate
 def test_each_minute_is_due_once_and_on_time(cluster: SchedulingCluster) -> None:
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
@@ -61,6 +62,7 @@ def test_leader_death_before_due_time_loses_no_occurrence(cluster: SchedulingClu
         assert all(row.created_wall_ms - row.due_ms < 5_000 for row in rows)
 
 
+@pytest.mark.gate
 def test_deposed_leader_creates_no_duplicates(cluster: SchedulingCluster) -> None:
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
@@ -74,6 +76,7 @@ def test_deposed_leader_creates_no_duplicates(cluster: SchedulingCluster) -> Non
     cluster.run_until(cluster.agree)
 
 
+@pytest.mark.gate
 def test_a_clock_that_steps_back_fires_nothing_twice(cluster: SchedulingCluster) -> None:
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
@@ -83,6 +86,7 @@ def test_a_clock_that_steps_back_fires_nothing_twice(cluster: SchedulingCluster)
     assert due_times(cluster) == minutes(first_ms, 2)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("misfire", "caught_up"),
     [(Misfire.SKIP, []), (Misfire.LATEST, [59]), (Misfire.ALL, [50, 51, 52, 53, 54, 55, 56, 57, 58, 59])],
@@ -99,6 +103,7 @@ def test_hour_long_stall_applies_misfire_policy(
     expect_an_hour_caught_up(cluster, first_ms, caught_up)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("misfire", "caught_up"), [(Misfire.SKIP, []), (Misfire.LATEST, [59])])
 def test_hour_long_outage_applies_misfire_policy(
     cluster: SchedulingCluster, misfire: Misfire, caught_up: list[int]
@@ -153,6 +158,7 @@ def test_leader_with_skewed_clock_transfers_and_fires_nothing(cluster: Schedulin
     assert due_times(cluster) == [first_ms]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("jump_ms", [60 * MINUTE_MS, -60 * MINUTE_MS])
 def test_clock_jump_after_the_poll_misses_no_occurrence(cluster, monkeypatch, jump_ms):
     cluster.apply("report", every_minute(starting_deadline_ms=10 * MINUTE_MS))
@@ -195,6 +201,7 @@ def test_skewed_leader_that_cannot_transfer_fires_nothing(
     assert due_times(cluster) == [first_ms]
 
 
+@pytest.mark.gate
 def test_new_leader_measures_clocks_before_firing(cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
@@ -258,6 +265,7 @@ def apply_many(cluster: SchedulingCluster, tenant: str, count: int) -> None:
     cluster.await_call(cluster.lead().submit(ApplyJobs(jobs=definitions, actor="a person"), timeout_ms=10_000))
 
 
+@pytest.mark.gate
 def test_thousand_jobs_due_at_once_are_scheduled_in_batches(cluster: SchedulingCluster) -> None:
     apply_many(cluster, "default", 1_000)
     leading = cluster.leading()
@@ -271,6 +279,7 @@ def test_thousand_jobs_due_at_once_are_scheduled_in_batches(cluster: SchedulingC
         assert [row.due_ms for row in leading.history(f"job-{number:04}")] == [first_ms]
 
 
+@pytest.mark.gate
 def test_small_tenant_does_not_wait_behind_busy_tenants(cluster, monkeypatch) -> None:
     apply_many(cluster, "a-noisy", 300)
     apply_many(cluster, "b-noisy", 20)
@@ -313,6 +322,7 @@ def test_edit_waits_for_occurrences_due_under_old_schedule(cluster: SchedulingCl
     assert leading.job("report").revision == 2
 
 
+@pytest.mark.gate
 def test_tzdata_change_recomputes_due_times_without_refiring(
     cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -330,6 +340,7 @@ def test_tzdata_change_recomputes_due_times_without_refiring(
     assert due_times(cluster) == minutes(first_ms, 2)
 
 
+@pytest.mark.gate
 def test_uncomputable_schedule_blocks_no_other_job(cluster: SchedulingCluster) -> None:
     unknown = Schedule(kind=ScheduleKind.CRON, cron="* * * * *", zone="Atlantis/Capital")
     cluster.apply("report", every_minute())
@@ -344,6 +355,7 @@ def test_uncomputable_schedule_blocks_no_other_job(cluster: SchedulingCluster) -
     assert due_times(cluster, "lost") == [first_ms + MINUTE_MS]
 
 
+@pytest.mark.gate
 def test_a_schedule_that_cannot_be_computed_is_reported_once(cluster: SchedulingCluster) -> None:
     cluster.run(500)
     cluster.leading().proposer.submit(SetLevel(level=3, release="0.3.0", actor="ann"), lambda _: None, timeout_ms=1_000)
@@ -371,6 +383,7 @@ def test_job_created_under_skewed_leader_starts_at_true_time(
     assert abs(wrong.job("report").settled_ms - cluster.clock.wall_ms()) < 1_000
 
 
+@pytest.mark.gate
 def test_rejected_scheduling_plan_of_one_job_does_not_block_others(
     cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

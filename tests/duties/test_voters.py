@@ -48,6 +48,7 @@ class Cluster(Notifying):
         return [each.body for each in self.delivered]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", ["generic", "pagerduty", *CHATS])
 @pytest.mark.parametrize(("health", "cause"), [(LOST, b"no answer"), (STUCK, b"a disk write hangs")])
 def test_one_message_despite_changes_of_leader(name, health, cause):

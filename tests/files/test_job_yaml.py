@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pytest
 import yaml
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -35,6 +36,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.gate
 @settings(deadline=None, max_examples=300)
 @example(value=[{"a": [[1, {"b": "x\ny"}], []], "c": {}}])
 @example(value="\xad")

@@ -78,6 +78,7 @@ def test_foreign_duration_format_gets_suggestion(text: str, meant: str) -> None:
     assert str(caught.value).partition("; did you mean ")[2] == (f"{meant}?" if meant else "")
 
 
+@pytest.mark.gate
 @given(hours=st.integers(0, 14), sign=st.sampled_from("+-"), prefix=st.sampled_from(["UTC", "GMT", "gmt ", ""]))
 def test_suggested_zone_has_the_given_offset(hours: int, sign: str, prefix: str) -> None:
     with pytest.raises(zones.UnknownZoneError) as caught:

@@ -64,6 +64,7 @@ def parts(least: int, most: int) -> st.SearchStrategy[str]:
     return st.lists(st.just("*") | steps | number.map(str) | ranges, min_size=1, max_size=3).map(",".join)
 
 
+@pytest.mark.gate
 @given(days=parts(1, 31), weekdays=parts(0, 6))
 def test_converted_days_match_kubernetes(days: str, weekdays: str) -> None:
     here = pattern(cronjob.convert_day_fields(f"0 9 {days} * {weekdays}"))

@@ -161,6 +161,7 @@ def test_import_never_replaces_existing_job() -> None:
 SAVED = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
 
 
+@pytest.mark.gate
 @given(
     encoding=st.sampled_from(SAVED), ends=st.sampled_from(["\n", "\r\n", "\r"]),
     name=st.text(alphabet="aé–漢😀 ", min_size=1, max_size=8),

@@ -14,6 +14,7 @@ def convert(text):
     return [(each.definition, each.command) for each in cronjobs(text)[0]]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", ["CronJob", "List", "CronJobList"])
 def test_only_unused_keys_may_repeat(kind):
     document = yaml.safe_load(FULL)

@@ -23,6 +23,7 @@ def compute(results=(), events=()):
     return checksums.value
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("log", "recorded"), [("0_5", 553882363), ("0_5_budgets", 349051527), ("0_5_effects", 3789928055)]
 )

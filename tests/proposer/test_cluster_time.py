@@ -15,6 +15,7 @@ def test_cluster_time_counts_from_last_received_entry():
     assert host.proposer.cluster_now_ms() == pytest.approx(502_000, abs=1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("leads", [False, True])
 def test_cluster_time_continues_from_replayed_entry(leads):
     cluster, follower = follower_with()

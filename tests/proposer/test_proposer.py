@@ -529,6 +529,7 @@ def test_renewal_without_leader_fails_in_time() -> None:
 # ---- the leader's side of time ------------------------------------------------------------
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("ttl_ms", [2_000, 10_000, 60_000])
 def test_sessions_expire_on_time_in_few_entries(cluster: ProposingCluster, ttl_ms: int) -> None:
     """L07: never before its ttl, and the time after it does not grow with the ttl."""
@@ -853,6 +854,7 @@ def test_forbidden_forwarded_command_does_not_enter_log() -> None:
 # ---- each item once ------------------------------------------------------------
 
 
+@pytest.mark.gate
 @given(st.lists(st.tuples(st.sampled_from(["n1/1", "n1/2", "n2/1"]), st.integers(1, 40)), max_size=200))
 def test_dedup_window_accepts_each_item_once(items: list[tuple[str, int]]) -> None:
     window = AppliedWindow()
@@ -961,6 +963,7 @@ class _Skewed:
         return 0
 
 
+@pytest.mark.gate
 @given(
     st.lists(
         st.tuples(

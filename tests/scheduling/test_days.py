@@ -84,6 +84,7 @@ def test_fully_excluded_schedule_is_rejected() -> None:
 START = datetime(2026, 1, 1, tzinfo=UTC)
 
 
+@pytest.mark.gate
 @given(
     windows=st.lists(st.tuples(st.integers(0, 400), st.integers(0, 20)), max_size=5),
     every=st.sampled_from([DAY_MS, 5 * DAY_MS, 7 * 3_600_000]),

@@ -7,6 +7,7 @@ from sidecar.scheduling.density import most_due
 from sidecar.scheduling.schedules import RECENT_MS, compile_schedule
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "cron",
     ["*/5 9-17 * * 1-5", "0,50-55 1,3,5-9 * * *", "0 0 1,15,L * *", "0 0,23 * * 1,2", "* * * * *", "0 0 * 2 1#5"],

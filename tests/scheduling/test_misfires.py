@@ -237,6 +237,7 @@ specs = st.builds(
 steps = st.one_of(st.integers(0, 3_000), st.integers(0, 3 * MINUTE), st.integers(0, 2 * HOUR), st.integers(-HOUR, -1))
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(specs, st.lists(steps, min_size=1, max_size=25), st.integers(1, 60))
 def test_every_due_time_is_planned_once_despite_clock_jumps(spec: JobSpec, moves: list[int], limit: int) -> None:
@@ -279,6 +280,7 @@ def check_range(compiled: Compiled, gone: MissedRange) -> None:
     assert (times[0], times[-1], len(times)) == (gone.first_due_ms, gone.last_due_ms, gone.count)
 
 
+@pytest.mark.gate
 @settings(max_examples=150, deadline=None)
 @given(specs, st.integers(MISFIRE_THRESHOLD_MS, 3 * HOUR), st.integers(1, 40))
 def test_plan_limit_does_not_change_the_result(spec: JobSpec, behind: int, limit: int) -> None:

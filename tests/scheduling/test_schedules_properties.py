@@ -111,6 +111,7 @@ def agree(schedule: Compiled, after: int, until: int) -> None:
     assert schedule.count(after, middle) + schedule.count(middle, until) == len(due)
 
 
+@pytest.mark.gate
 @settings(max_examples=200, deadline=None)
 @given(expressions(), st.sampled_from(sorted(names())), st.sampled_from((V, K, N, S)), st.data())
 def test_cron_queries_are_consistent_in_all_zones(

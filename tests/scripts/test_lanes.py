@@ -31,6 +31,7 @@ def collects(arguments, file, skipped_directories):
     return False
 
 
+@pytest.mark.gate
 def test_every_test_file_belongs_to_one_lane(pytestconfig):
     skipped = pytestconfig.getini("norecursedirs")
     steps = [list_test_arguments(command) for lane, command in STEPS if lane != "gate"]

@@ -37,6 +37,7 @@ def find_forgotten(texts, version):
     return forgotten
 
 
+@pytest.mark.gate
 def test_every_copy_of_the_version_is_current_and_known():
     texts = read_sources()
     assert [name for name, text in texts.items() if set_version(name, text, __version__) != text] == []

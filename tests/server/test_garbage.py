@@ -37,6 +37,7 @@ def empty(machine):
     machine.restore(b"".join(Machine().capture().encode()))
 
 
+@pytest.mark.gate
 def test_load_gives_way_and_changes_nothing_before_swap(large):
     machine = Machine()
     seen = []
@@ -47,6 +48,7 @@ def test_load_gives_way_and_changes_nothing_before_swap(large):
     assert b"".join(machine.capture().encode()) == large
 
 
+@pytest.mark.gate
 def test_replaced_state_is_freed_in_small_steps(machine):
     empty(machine)
     blocks = [sys.getallocatedblocks()]

@@ -12,6 +12,7 @@ from sidecar.server import sampler
 from sidecar.server.assembly import Assembly
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("why", "probes"), [("rest", 121), ("waiting", 600), ("changes", 600), ("not ready", 600), ("late", 600)]
 )

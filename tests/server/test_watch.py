@@ -263,6 +263,7 @@ async def test_close_ends_every_watch() -> None:
     assert not source.subscribers and all(reader.error is None for reader in readers)
 
 
+@pytest.mark.gate
 @given(st.lists(st.tuples(st.integers(0, 30), st.booleans()), max_size=30), st.integers(5, 60), st.integers(1, 40))
 def test_every_event_is_delivered_once_or_reported_as_compacted(
     steps: list[tuple[int, bool]], events_max: int, from_revision: int

@@ -29,6 +29,7 @@ async def identify(stubs: Stubs, name: str) -> Any:
     return await check(access_pb2.CheckAccessRequest(), timeout=DEADLINE_S, metadata=metadata)
 
 
+@pytest.mark.gate
 async def test_follower_accepts_new_tokens_and_batches_unknown_lookups(
     trio: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

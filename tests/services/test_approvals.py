@@ -94,6 +94,7 @@ async def running_fleet():
         yield fleet
 
 
+@pytest.mark.gate
 async def test_approval_diff_keeps_early_change_after_many_later_edits():
     async with running_fleet() as fleet:
         policy = {**AFTER_CHANGE, "notify": fleet.ours, "otherwise": "DECISION_APPROVE"}
@@ -158,6 +159,7 @@ async def test_change_from_code_shows_author_and_keeps_old_approval_policy():
         assert shown.deadline_wall_ms - shown.asked_wall_ms > 86_000_000
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "schedule",
     [

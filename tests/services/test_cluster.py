@@ -215,6 +215,7 @@ async def test_calls_are_counted(shared: Cluster) -> None:
     assert not counted[(service, "ObserveLease", "CANCELLED")], "how long a stream was open is no latency"
 
 
+@pytest.mark.gate
 async def test_every_node_serves_calls_consistently(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, 3) as cluster:
         session = await open_session(cluster.stubs(cluster.follower))
@@ -251,6 +252,7 @@ async def heard_by_leader(cluster: Cluster) -> None:
     await eventually(lambda: all(contact_ms >= 0 for _, _, contact_ms in peers().peers.values()))
 
 
+@pytest.mark.gate
 async def test_leadership_moves_at_the_request_of_any_node(tmp_path: Path) -> None:
     """A follower passes it on, and answers when it knows the new leader: itself, a third node, or whoever is fit."""
     async with running_cluster(tmp_path, 3) as cluster:

@@ -93,6 +93,7 @@ CASES: list[tuple[Work, list[str]]] = [
 ]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("work", "held"), CASES)
 async def test_deferral_backs_off_only_the_provider_limit(cluster: Cluster, work: Work, held: list[str]) -> None:
     await eventually(lambda: machine(cluster).level == LEVEL)

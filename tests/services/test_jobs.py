@@ -544,6 +544,7 @@ async def test_explain_names_the_overlapping_occurrence(shared: Cluster) -> None
     assert f"{named}it succeeded at " in await why()
 
 
+@pytest.mark.gate
 @pytest.mark.asyncio(loop_scope="function")
 async def test_explain_is_linearizable_on_each_node(trio: Cluster) -> None:
     leader = trio.stubs(trio.leader)

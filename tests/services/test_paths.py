@@ -81,6 +81,7 @@ async def test_steps_report_their_time_and_position(stubs: Stubs) -> None:
     assert [(step.saved_ms >= run.started_ms, step.position) for step in steps] == [(True, 0), (True, 1), (False, 0)]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("field", ["key_definition", "inside", "stands_for", "arguments"])
 async def test_overlong_effect_placement_field_is_named_in_error(stubs: Stubs, field: str) -> None:
     _, _, effect = await start_run(stubs)

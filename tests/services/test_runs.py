@@ -173,6 +173,7 @@ async def test_a_stream_that_attaches_again_finds_its_runs(shared: Cluster) -> N
         assert not three.attached.runs
 
 
+@pytest.mark.gate
 async def test_attach_with_many_large_runs_is_bounded(shared: Cluster) -> None:
     stubs = shared.stubs()
     count = 40
@@ -359,6 +360,7 @@ def _waiters(cluster: Cluster) -> int:
     return len(cluster[0].api.notices.work)
 
 
+@pytest.mark.gate
 @pytest.mark.asyncio(loop_scope="function")
 async def test_a_claim_by_prefix_waits_for_any_of_very_many_jobs(cluster: Cluster) -> None:
     stubs = cluster.stubs()

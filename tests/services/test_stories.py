@@ -141,6 +141,7 @@ async def test_success_names_the_effect_that_was_not_done(scene):
     assert action(story) == "retry"
 
 
+@pytest.mark.gate
 async def test_notices_outlast_thousands_of_calls(scene):
     await scene.start()
     async with agent(scene.stubs.address) as one:
@@ -192,6 +193,7 @@ async def test_waits_and_switches_have_words_and_an_action(scene):
     assert action(await scene.story()) == "retry"
 
 
+@pytest.mark.gate
 async def test_long_timeline_says_what_it_omits(scene):
     await scene.start(retry={"attempts_max": 40, "initial_ms": 1, "max_ms": 1})
     async with agent(scene.stubs.address) as one:
@@ -214,6 +216,7 @@ async def test_job_payload_does_not_stand_in_for_a_dropped_one(scene):
     assert await scene.value() is None
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "wrong", [{"number": 0}, {"state": job_pb2.CALL_STATE_SETTLED}, {"traceback": "x" * 9_000}, {"offset_ms": -1}]
 )
@@ -268,6 +271,7 @@ async def test_late_outcome_is_listed(cluster, scene, happened):
     assert attempts(story)[0].calls[0].duration_ms == record.ended_ms - record.begun_ms
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("answer", "expected"),
     [

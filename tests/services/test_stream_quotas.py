@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from tenure.v1 import lease_pb2, session_pb2, tenant_pb2
 
 from sidecar.core.commands import Limits, SetQuotas
@@ -16,6 +17,7 @@ from tests.services.test_watch import take, watch
 from tests.support.waiting import eventually
 
 
+@pytest.mark.gate
 async def test_tenant_at_limits_does_not_affect_other_watchers(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, limits=Limits(events_max=10), watchers_max=20) as cluster:
         stubs = cluster.stubs()

@@ -249,6 +249,7 @@ async def test_kill_interrupts_runs_and_reports_progress(shared: Cluster) -> Non
     await clear_switch(stubs, row.switch_id, "default")
 
 
+@pytest.mark.gate
 @pytest.mark.asyncio(loop_scope="function")
 async def test_a_kill_is_in_force_on_every_node_at_once(trio: Cluster) -> None:
     """K01: nothing is answered from what a node remembers; settling goes on; other scopes do not notice."""

@@ -217,6 +217,7 @@ async def test_disconnected_caller_leaves_queue(shared: Cluster) -> None:
     assert (await acquire(stubs, waiter, "ghosts", request_id="fresh")).token > token
 
 
+@pytest.mark.gate
 async def test_random_cancellations_leave_no_holder_or_waiter(shared: Cluster) -> None:
     stubs = shared.stubs()
     sessions = [await open_session(stubs) for _ in range(4)]

@@ -116,6 +116,7 @@ async def test_watch_filters_by_prefix_and_tenant(shared: Cluster) -> None:
     await eventually(lambda: shared[0].runtime.hub.count == 0)
 
 
+@pytest.mark.gate
 async def test_compacted_revision_is_rejected(tmp_path: Path) -> None:
     """Every event is delivered, or reported as compacted."""
     async with running_cluster(tmp_path, limits=Limits(events_max=20)) as cluster:

@@ -82,6 +82,7 @@ def kubernetes(tmp_path):
         server.shutdown()
 
 
+@pytest.mark.gate
 def test_rerun_rewrites_only_changed_secrets(kubernetes):
     assert sorted(kubernetes.run_job()) == sorted(kubernetes.secrets)
     assert kubernetes.run_job() == []
@@ -91,6 +92,7 @@ def test_rerun_rewrites_only_changed_secrets(kubernetes):
     assert ownership.uris_of(certificate) == ["tenure://tenure/tenant/other/agent"]
 
 
+@pytest.mark.gate
 def test_year_of_renewals_has_no_warning_or_mismatch(kubernetes):
     kubernetes.run_job()
     authorities = 0
@@ -113,6 +115,7 @@ def test_job_writes_nothing_after_conflict_on_ca_secret(kubernetes):
     assert kubernetes.written == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("method", ["GET", "PUT"])
 def test_one_rejected_secret_does_not_block_others(kubernetes, method):
     kubernetes.refusals[method, "tenure-0-tls"] = 403
@@ -145,6 +148,7 @@ def test_secret_with_another_key_is_not_replaced(kubernetes, tmp_path, name):
     assert name not in kubernetes.written
 
 
+@pytest.mark.gate
 def test_emptied_ca_secret_reissues_own_certificates(kubernetes):
     kubernetes.run_job()
     del kubernetes.secrets[PLAN.authority]["data"]

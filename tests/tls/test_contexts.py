@@ -92,6 +92,7 @@ def test_intermediate_ca_alone_is_accepted(tmp_path: Path) -> None:
     accepted(tmp_path, (node, middle), (middle, root))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("names", [("old", "new"), ("same", "same")])
 def test_expired_ca_beside_new_one_is_harmless(names: tuple[str, str], tmp_path: Path) -> None:
     old = sign(names[0], authority=True, days=(-20, -1))

@@ -119,6 +119,7 @@ def test_wrong_name_chain_or_date_is_rejected(call, fault, cause, tmp_path):
     assert "network policies" not in str(raised.value)
 
 
+@pytest.mark.gate
 def test_no_other_module_uses_default_context():
     default = re.compile(r"create_default_context\(|(urlopen|HTTPSConnection)\((?!.*context=)|\bssl=True")
     sources = Path(sidecar.__file__).parent.rglob("*.py")

@@ -29,6 +29,7 @@ def made(seconds, uris, critical=False):
     return builder.sign(KEY, None)
 
 
+@pytest.mark.gate
 @settings(max_examples=50, deadline=None, derandomize=True)
 @example(AROUND_2050, ["x" * 127, "x" * 128, "x" * 70_000], True)
 @given(st.lists(st.integers(0, 2**37), min_size=2, max_size=2), st.lists(st.text("a:/%", min_size=1)), st.booleans())
@@ -41,6 +42,7 @@ def test_names_and_dates_are_parsed(seconds, uris, critical):
     assert (read.issuer, read.subject) == (written.issuer.public_bytes()[2:], written.subject.public_bytes()[2:])
 
 
+@pytest.mark.gate
 def test_damaged_certificate_raises_only_value_error():
     der = made(AROUND_2050, ["tenure://c/n1"]).public_bytes(Encoding.DER)
     refused = 0

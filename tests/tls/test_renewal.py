@@ -43,6 +43,7 @@ async def connects(sidecar: Path, agent: Path) -> None:
     assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED, refused.value.details()
 
 
+@pytest.mark.gate
 async def test_old_and_renewed_certificates_interoperate(tmp_path: Path) -> None:
     """In whatever order they come to the machines."""
     old = tmp_path / "old"

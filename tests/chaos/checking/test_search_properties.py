@@ -8,6 +8,7 @@ import random
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ LATENCY_US = 10_000
 SUBJECTS = ["lease/x", "lease/y", "record/k", "record/l", "record/m", "switch/j"]
 
 
+@pytest.mark.gate
 @given(seed=st.integers(0, 1 << 32), clients=st.integers(1, 20), lost=st.sampled_from((0.0, 0.05, 0.4)))
 @settings(max_examples=60, deadline=None)
 def test_history_from_correct_server_is_accepted(seed: int, clients: int, lost: float) -> None:
@@ -32,6 +34,7 @@ def test_history_from_correct_server_is_accepted(seed: int, clients: int, lost: 
     assert (verdict.findings, verdict.undecided) == ((), ())
 
 
+@pytest.mark.gate
 @given(seed=st.integers(0, 1 << 32), subject=st.sampled_from(("lease/x", "record/k", "switch/j")))
 @settings(max_examples=400, deadline=None)
 def test_search_agrees_with_brute_force_on_mutated_history(seed: int, subject: str) -> None:
@@ -77,6 +80,7 @@ class Register:
         return f"was {state}"
 
 
+@pytest.mark.gate
 @given(
     asked=st.lists(
         st.tuples(st.sampled_from(("set", "read")), st.sampled_from("ab"), st.integers(0, 9), st.integers(0, 9)),

@@ -3,12 +3,14 @@ from __future__ import annotations
 from random import Random
 from typing import get_args
 
+import pytest
 from msgspec.structs import replace
 
 from chaos.handlers.generator import generate
 from chaos.handlers.trees import Call, Case, Data, Each, Fault, Mode, Node, Tool, Turn, list_defaults, walk
 
 
+@pytest.mark.gate
 def test_every_construct_and_fault_is_drawn() -> None:
     cases = [
         generate(Random(seed), with_loops=loops, with_hand_overs=True, with_unrecorded=True)

@@ -19,6 +19,7 @@ def assert_no_finding(play: Play, case: Case) -> None:
     assert not result.verdict.is_finding, str(minimize(play, result))
 
 
+@pytest.mark.gate
 @settings(max_examples=40)
 @given(st.randoms(use_true_random=False).map(generate))
 def test_drawn_handlers_end_as_undisturbed(case: Case) -> None:
@@ -27,17 +28,20 @@ def test_drawn_handlers_end_as_undisturbed(case: Case) -> None:
     assert result.verdict.kind not in ("violation", "no recovery"), str(result)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("first", range(0, 150, 30))
 def test_async_handlers_end_as_undisturbed(first: int) -> None:
     for seed in range(first, first + 30):
         assert_no_finding(play_async, generate(Random(seed)))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", [356, 680, 834, 1601, 3440, 3550, 7290, 7295, 7719, 9329, 10879, 13286, 19611, 19918])
 def test_earlier_finding_stays_fixed(seed: int) -> None:
     assert_no_finding(play_async, generate(Random(seed)))
 
 
+@pytest.mark.gate
 def test_sync_handlers_end_as_undisturbed() -> None:
     for seed in range(150, 250):
         case = generate(Random(seed))
@@ -55,6 +59,7 @@ def test_agent_loops_end_as_undisturbed(first: int) -> None:
             assert_no_finding(play_sync, case)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", [156, 178, 217, 371, 385, 397, 533, 681, 1513, 1577])
 def test_earlier_finding_in_loops_stays_fixed(seed: int) -> None:
     assert_no_finding(play_async, generate(Random(seed), with_loops=True))
@@ -74,6 +79,7 @@ def test_sub_agent_finds_its_turns_beside_parallel_tools() -> None:
     assert_no_finding(play_async, generate(Random(566), with_loops=True, with_hand_overs=True))
 
 
+@pytest.mark.gate
 def test_seed_repeats_its_history() -> None:
     for seed in range(10):
         assert play_async(generate(Random(seed))) == play_async(generate(Random(seed)))

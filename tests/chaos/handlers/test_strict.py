@@ -27,11 +27,13 @@ def assert_guarantee(case: Case) -> None:
         assert_no_finding(play_sync, case)
 
 
+@pytest.mark.gate
 def test_no_success_skips_an_effect() -> None:
     for seed in range(20):
         assert_guarantee(STRICT.draw(seed))
 
 
+@pytest.mark.gate
 def test_no_success_depends_on_a_wait() -> None:
     with disable_waits():
         for seed in range(20, 40):
@@ -44,11 +46,13 @@ def test_handed_over_loops_keep_the_guarantee() -> None:
         assert_guarantee(STRICT._replace(loops=True, hand_overs=True).draw(seed))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", [47, 80, 130, 162, 171, 234, 323, 961, 978, 1193])
 def test_earlier_finding_stays_fixed(seed: int) -> None:
     assert_guarantee(STRICT.draw(seed))
 
 
+@pytest.mark.gate
 def test_same_handlers_fail_without_strict() -> None:
     lenient = STRICT._replace(strict=False)
     assert any(check(play_async, lenient.draw(seed)).verdict.reason == UNREACHED for seed in range(20))

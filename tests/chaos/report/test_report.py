@@ -137,6 +137,7 @@ def test_report_without_runs_is_untested(tmp_path: Path) -> None:
     assert "Nothing was tested" in Page(report.write([], tmp_path)).text
 
 
+@pytest.mark.gate
 def test_several_runs_produce_one_report(tmp_path: Path) -> None:
     """They are read one after another."""
     makers = [sample_runs.clean, sample_runs.empty, sample_runs.clean]
@@ -173,6 +174,7 @@ def test_report_of_hour_long_run_stays_small(tmp_path: Path) -> None:
     assert report.write([(history, verdict)], tmp_path).stat().st_size < 500_000
 
 
+@pytest.mark.gate
 def test_displayed_findings_are_capped(tmp_path: Path) -> None:
     history, verdict = sample_runs.broken()
     many = msgspec.structs.replace(verdict, findings=verdict.findings[:1] * 300)

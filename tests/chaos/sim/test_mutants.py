@@ -67,6 +67,7 @@ def test_product_does_not_import_chaos() -> None:
     assert done.stdout.strip() == "[]"
 
 
+@pytest.mark.gate
 def test_surviving_mutant_fails_the_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -1,5 +1,7 @@
 """The behaviour of the core at thresholds that seeds seldom cross. test_thresholds.py checks that these tests do."""
 
+import pytest
+
 from sidecar.core import commands as c
 from sidecar.core.coordination import records, steps
 from sidecar.core.extensions.access import tokens
@@ -162,6 +164,7 @@ def end_next_run(world, job, command, **how):
     world.do(command(tenant="t", session=run.session, run=run.run, token=run.token, **how))
 
 
+@pytest.mark.gate
 def test_recovery_of_election_is_bounded() -> None:
     """Neither a long gap nor a long stalled term delays a recovery beyond its bound."""
     e = Campaign(level=7)

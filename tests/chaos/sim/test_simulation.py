@@ -253,6 +253,7 @@ def test_run_does_not_depend_on_python_hash_seed() -> None:
     assert one == here, "a run depends on what ran before it in the same process"
 
 
+@pytest.mark.gate
 def test_different_seeds_give_different_runs() -> None:
     assert simulate("net", 1).digest != simulate("net", 2).digest
 
@@ -267,6 +268,7 @@ def test_the_worst_finding_decides_the_status() -> None:
     assert pick_worst_status([EXIT_CODE, EXIT_SAFETY, EXIT_LIVENESS]) == EXIT_SAFETY
 
 
+@pytest.mark.gate
 def test_clean_campaign_reports_no_violations(capsys: pytest.CaptureFixture[str]) -> None:
     assert campaign.main(["--profile", "quiet", "--seeds", "0-1", "--jobs", "1"]) == EXIT_CLEAN
     assert "seeds 2, violations: none" in capsys.readouterr().out
@@ -281,6 +283,7 @@ def test_failing_seed_prints_reproduction_command(capsys: pytest.CaptureFixture[
     assert re.search(r"python -m chaos sim --profile core --seed \d+ .*--mutant grant-to-a-dead-waiter", output)
 
 
+@pytest.mark.gate
 def test_verbose_trace_describes_key_events(capsys: pytest.CaptureFixture[str]) -> None:
     campaign.main(["--profile", "kill9", "--seed", "0", "-v"])
     output = capsys.readouterr().out

@@ -248,6 +248,7 @@ def run_named(test: str) -> list[Recording]:
     return recordings
 
 
+@pytest.mark.gate
 def test_every_number_of_the_core_is_classified() -> None:
     numbers = set(numbers_of_core())
     fixed = set()
@@ -274,6 +275,7 @@ def test_imported_constant_is_lowered_and_put_back() -> None:
     assert occurrence_rows.TIMELINE_MAX == run_costs.TIMELINE_MAX == 64
 
 
+@pytest.mark.gate
 def test_threshold_that_is_not_reached_is_not_crossed() -> None:
     recording = run_named("chaos/sim/test_rare_thresholds.py::test_budgets_are_bounded")[0]
     names = (*thresholds.CONSTANTS, *Limits.__struct_fields__)

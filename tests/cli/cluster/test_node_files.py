@@ -38,6 +38,7 @@ def contents():
     return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("node", "listen"), [("n1", "0.0.0.0:7071"), ("n2", "10.0.0.2:9001"), ("n3", "[fd00::3]:7071")]
 )
@@ -50,6 +51,7 @@ def test_copied_directory_passes_config_check(node, listen):
     assert check("host") == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "calls",
     [
@@ -69,6 +71,7 @@ def test_files_pass_config_check_as_written(calls, monkeypatch):
         assert check(max(Path("prod").glob("*/tenure.toml")).parent) == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("directory", ["/", "prod", "prod/n1", "prod/n2"])
 def test_config_check_passes_in_other_directories(directory, tmp_path, monkeypatch):
     init(THREE)
@@ -207,6 +210,7 @@ def test_check_names_what_kept_the_old_address(capsys):
     assert capsys.readouterr().out.endswith("no errors found\n")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("pinned", "status"), [("127.0.0.1:7070", 2), ("10.0.0.1:7070", 0), ("0.0.0.0:9000", 0)])
 def test_check_names_a_pinned_peer_listener(pinned, status, capsys):
     init("n1=10.0.0.9")

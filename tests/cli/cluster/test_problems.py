@@ -392,6 +392,7 @@ async def test_suggested_raise_covers_what_a_call_reserves(scene):
     assert not (await scene.extend(await scene.agent.claim("mail"), needed={"usd_micros": 100_000})).refused_by
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("command", "status"), [("tenure status", 0), ("tenure status --all", 1)])
 async def test_verdict_comes_first(scene, command, status):
     assert await paste(command) == Output(0, "Nothing needs attention. n1 is ready: 1 node, 1 agent, 1 job.\n")
@@ -441,6 +442,7 @@ async def test_deferral_is_no_error(scene):
     assert "reason    no stock" in text and "error" not in text
 
 
+@pytest.mark.gate
 async def test_group_names_its_jobs_and_leads_to_their_retry(scene):
     for name in ("to-a", "to-b", "to-c", "to-d"):
         await scene.define(name)

@@ -97,6 +97,7 @@ BLANKS = st.text(alphabet=" \t", min_size=1, max_size=3)
 COMMANDS = st.lists(st.text(alphabet="ab/-|&.\"'$\\(\xa0\x0b\u2028", min_size=1, max_size=6), min_size=1, max_size=4)
 
 
+@pytest.mark.gate
 @given(data=st.data(), gaps=st.lists(BLANKS, min_size=7, max_size=7), words=COMMANDS, user_field=st.booleans())
 def test_any_whitespace_separates_crontab_fields(
     data: st.DataObject, gaps: list[str], words: list[str], *, user_field: bool

@@ -95,6 +95,7 @@ def test_old_starts_after_switch_over_need_no_history(schedule):
     assert [(row.old_ms, row.tenure) for row in rows] == [(start, "no record") for start in starts[1:]]
 
 
+@pytest.mark.gate
 @given(st.lists(st.builds("{} {}:{}".format, st.integers(27, 29), st.integers(0, 22), st.sampled_from(["00", "59"]))))
 def test_comparison_has_row_for_every_old_run_and_due_time(starts):
     rows = compared({"cron": "0 */6 * * *"}, starts).rows

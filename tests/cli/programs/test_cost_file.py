@@ -27,6 +27,7 @@ def append(costs, data):
 TEXT = b"\xef\xbb\xbfusd=.5 tokens=10\r\nusd=1.5e-06\ntokens=5"
 
 
+@pytest.mark.gate
 @given(cuts=strategies.sets(strategies.integers(0, len(TEXT))))
 def test_the_sum_does_not_depend_on_where_writes_are_split(tmp_path_factory, cuts):
     costs = CostFile(tmp_path_factory.mktemp("cost") / "cost")

@@ -65,6 +65,7 @@ def run_python(program: str) -> None:
     subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=60)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("release", releases.RELEASES)
 def test_released_modules_and_names_can_be_imported(release: str) -> None:
     missing = []

@@ -178,6 +178,7 @@ def test_rejection_names_field_and_quotes_nothing(value: object, message: str) -
     assert CLEAR not in "".join(traceback.format_exception(raised.value))
 
 
+@pytest.mark.gate
 def test_secrets_and_sets_are_found_in_any_nesting() -> None:
     for outer, middle, inner in itertools.product(WRAPPERS, repeat=3):
         with pytest.raises(TypeError, match="is a secret"):
@@ -214,6 +215,7 @@ RELEASED = st.recursive(
 )
 
 
+@pytest.mark.gate
 @given(RELEASED | st.binary())
 def test_released_values_keep_their_bytes(value: object) -> None:
     # These are the rules of release 0.6.0.
@@ -235,6 +237,7 @@ def test_serializers_run_in_the_users_thread() -> None:
         assert client.trigger_job("job", key="a", payload=convert(thread)).repeated
 
 
+@pytest.mark.gate
 async def test_handler_returns_what_its_step_returned() -> None:
     sent: list[str] = []
 

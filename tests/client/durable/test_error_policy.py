@@ -67,18 +67,21 @@ async def run_effect(style, send, script, *, strict=True, **options):
         return (await run(style, work, strict=strict)).state, server.requests
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("send", [post, request, chat])
 @pytest.mark.parametrize("strict", [False, True])
 async def test_rejection_of_the_only_write_is_retried(style, send, strict):
     assert await run_effect(style, send, ["429", "200"], strict=strict, one_write=True) == ("succeeded", 2)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("send", "strict"), [(post, True), (request, True), (chat, True), (chat, False)])
 async def test_rejection_without_one_write_names_the_remedy(style, send, strict, caplog):
     assert await run_effect(style, send, ["429", "200"], strict=strict) == ("held", 1)
     assert f"{REMEDY}True" in caplog.text
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize(
     ("send", "script"),
@@ -117,12 +120,14 @@ async def test_frozen_exception_is_still_judged(style):
     assert await run_effect(style, send, ["429"]) == ("held", 1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("in_doubt", ["repeat", lambda: None])
 @pytest.mark.parametrize(("send", "fault"), [(post, "429"), (post, "reset"), (post_with_retry, "reset")])
 async def test_repeat_and_lookup_keep_their_meaning(style, in_doubt, send, fault):
     assert await run_effect(style, send, [fault, "200"], in_doubt=in_doubt) == ("succeeded", 2)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("fault", "options", "strict", "state"),
     [
@@ -141,6 +146,7 @@ async def test_retry_that_may_duplicate_is_held(style, fault, options, strict, s
     assert await run_effect(style, send, [fault, "200"], strict=strict, one_write=True) == (state, 2)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_wrapped", [False, True])
 @pytest.mark.parametrize("is_enclosed", [False, True])
 async def test_not_done_speaks_only_for_its_own_effect(style, is_wrapped, is_enclosed):
@@ -158,6 +164,7 @@ async def test_not_done_speaks_only_for_its_own_effect(style, is_wrapped, is_enc
     assert (ended.state, ended.in_doubt) == (("held", ("outer",)) if is_enclosed else ("retrying", ()))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("approval", [False, True])
 @pytest.mark.parametrize("form", ["effect", "one_write", "step"])
 async def test_enclosing_effect_needs_its_own_word(style, form, approval, caplog):
@@ -201,6 +208,7 @@ async def test_caught_rejection_succeeds_only_with_one_write(style, one_write):
     assert (server.requests, REMEDY in str(notes)) == (3, not one_write)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("one_write", "doubts"), [(False, ("act",)), (True, ())])
 async def test_deferral_after_a_rejection_needs_one_write(style, one_write, doubts):
     @style.effect(one_write=one_write)
@@ -211,6 +219,7 @@ async def test_deferral_after_a_rejection_needs_one_write(style, one_write, doub
         assert (await run(style, act)).in_doubt == doubts
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_decorated", [False, True])
 @pytest.mark.parametrize(("script", "state"), [(["429"], "succeeded"), (["reset", "200"], "held")])
 async def test_answer_counts_unless_it_hides_a_duplicate(style, is_decorated, script, state):

@@ -54,6 +54,7 @@ async def run_effect(function):
     return (await testing.run(handler, attempts=2)).state
 
 
+@pytest.mark.gate
 @every_library
 async def test_rejection_beside_other_requests_is_retried(send):
     async def refund():
@@ -87,6 +88,7 @@ async def test_refused_connection_after_a_login_is_retried():
         assert await run_effect(refund) == "retrying"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("method", "path"),
     [*[("POST", each) for each in ("/v1/tokens", "/users/7/token", "/v1/logs", "/pay?next=/login")], ("GET", "/sms")],
@@ -101,6 +103,7 @@ async def test_success_before_a_rejection_is_never_repeated(method, path):
     assert server.requests == 2
 
 
+@pytest.mark.gate
 @every_library
 @pytest.mark.parametrize(
     ("path", "body", "status", "state"),
@@ -135,6 +138,7 @@ async def test_idempotent_repeat_needs_no_warning(method, headers, status, caplo
     assert "twice" not in caplog.text
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("form", ["raises", "returns", "decorated"])
 @pytest.mark.parametrize(("status", "state", "refunds"), [("504", "held", 1), ("429", "succeeded", 2)])
 async def test_model_is_told_of_rejections_but_not_of_doubts(form, status, state, refunds):

@@ -80,6 +80,7 @@ def find(found: int | None) -> Any:
     return look
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("in_doubt", "state", "result", "sent"),
     [

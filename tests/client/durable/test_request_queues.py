@@ -122,6 +122,7 @@ async def run_all(function, count, **options):
     return await testing.run(tenure.Agent("bot", strict=bool(options)).job("send")(handler), attempts=2)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("options", [{}, {"one_write": True}])
 @pytest.mark.parametrize(
     ("kind", "script", "state"),
@@ -166,6 +167,7 @@ async def test_rejection_of_another_message_proves_nothing():
     assert chat.delivered[1] == 1
 
 
+@pytest.mark.gate
 async def test_concurrent_rejections_retry_even_after_a_queue():
     chat = Chat()
     post = Chain(chat, 3).send
@@ -185,6 +187,7 @@ async def test_concurrent_rejections_retry_even_after_a_queue():
     assert chat.delivered == Counter(range(8))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("earlier", "status", "state"),
     [(None, 200, "succeeded"), (None, 429, "held"), (None, "lost", "held"), (429, 200, "held"), ("lost", 200, "held")],
@@ -250,6 +253,7 @@ async def test_cancellation_during_the_wait_keeps_the_success():
     assert chat.delivered[0] == 1
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("status", "state"), [(200, "succeeded"), (429, "succeeded"), ("lost", "held")])
 def test_pool_started_by_a_plain_effect_sends_once(status, state, monkeypatch):
     chat = Chat({1: status})
@@ -290,6 +294,7 @@ def break_down(*_, **__):
     raise ZeroDivisionError
 
 
+@pytest.mark.gate
 @every_library
 @pytest.mark.parametrize(
     ("module", "name"),

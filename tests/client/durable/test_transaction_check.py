@@ -36,6 +36,7 @@ def list_committed(db):
     return sorted(each for (each,) in db.execute("select * from bookings"))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "options", [{}, {"in_doubt": "repeat"}, {"in_doubt": lambda _: None}, {"approval": True}, {"scope": "job"}]
 )
@@ -151,6 +152,7 @@ async def test_concurrent_effect_answers_for_its_transaction(db, commits, state,
     assert commits or "book has left" in result.error
 
 
+@pytest.mark.gate
 def test_threads_share_a_connection_under_a_lock(db):
     lock = threading.Lock()
 
@@ -196,6 +198,7 @@ def test_enclosing_effect_does_not_hide_the_handlers_transaction(db):
     assert testing.run(strict(lambda run: [db.execute("begin").close(), order()]), attempts=2).state == "held"
 
 
+@pytest.mark.gate
 def test_explore_finds_a_missing_commit(db):
     outbox = []
 

@@ -129,6 +129,7 @@ async def bot(server, impatient, monkeypatch, caplog):
         await of_threads.client.close()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("stop", [Bot.shut_down, Bot.transfer, Bot.remove])
 @pytest.mark.parametrize("form", ["send", "by_hand", "in_task", "in_thread", "in_pool"])
 async def test_open_key_is_recorded_before_the_cancellation(bot, caplog, form, stop):
@@ -165,6 +166,7 @@ def beside_slow_key(bot, caplog, send, tasks):
     return work
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("form", ["send", "by_hand", "in_thread", "in_pool"])
 async def test_nested_keys_start_and_others_never_do(bot, caplog, form):
     async with bot.leading(beside_slow_key(bot, caplog, getattr(bot, form), []), lambda: bot.send("goodbye")):

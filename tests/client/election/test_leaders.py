@@ -81,6 +81,7 @@ def raise_falsy():
     raise Empty
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_async", [True, False])
 @pytest.mark.parametrize(
     ("end", "fails"),

@@ -33,6 +33,7 @@ async def test_removed_leader_hands_over_and_standby_leaves(server, form):
             await eventually(lambda: not server.waiting.get("poller"))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_functions_remove_themselves_and_are_freed(server, is_async):
     agent = tenure.Agent("mail", server.address)

@@ -69,6 +69,7 @@ async def lose(cluster, run):
     await cluster.stubs().session.CloseSession(close, timeout=DEADLINE_S)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("level", "budget", "expected"), [(3, "lab", (30, 20, 70)), (2, "lab", (30, 0, 70)), (3, "", (0, 0, 0))]
 )
@@ -92,6 +93,7 @@ async def test_the_cost_shows_while_the_run_continues_and_is_counted_once(folder
         assert cost.estimate.tokens == (10 if level == 3 else 30)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("ending", ["success", "failure", "deferral", "interrupt", "loss"])
 async def test_unconfirmed_cost_persists_until_operator_settles_it(folder, ending):
     runs = []
@@ -143,6 +145,7 @@ async def test_killed_agent_leaves_reported_and_unconfirmed_cost(folder, budget,
         assert (booked(cluster), metric(cluster, "job_spent_total")) == (expected, 30)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("money", [{}, {"usd": 0}], ids=["no money", "zero dollars"])
 async def test_free_job_tokens_do_not_charge_exhausted_usd_budget(folder, money):
     async def handler(run):

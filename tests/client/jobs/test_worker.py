@@ -522,6 +522,7 @@ FAILURES: list[tuple[BaseException, str, bool, int]] = [
 ]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("error", "text", "retryable", "after_ms"), FAILURES)
 async def test_exception_is_reported_as_failure(
     server: Double, error: BaseException, text: str, retryable: bool, after_ms: int, caplog: pytest.LogCaptureFixture
@@ -976,6 +977,7 @@ async def test_handler_exceeding_grace_period_is_logged_once(server: Double, cap
         await eventually(lambda: sum("has not stopped" in record.message for record in caplog.records) == 1)
 
 
+@pytest.mark.gate
 async def test_keepalives_are_frequent_only_while_serving(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock) as client:
@@ -1169,6 +1171,7 @@ async def test_slow_runs_are_cancelled_and_reported_before_work_returns(server: 
         assert server.served[-1][2] == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("asked", [True, False])
 @pytest.mark.parametrize(
     ("error", "fault"),

@@ -33,6 +33,7 @@ async def test_run_decides_and_lists_requests(given, expected):
     assert sorted(arguments["order"] for _, arguments in ended.approval_requests) == [2, 3]
 
 
+@pytest.mark.gate
 async def test_run_reports_endless_requests():
     async def changing(run):
         await refund(2, uuid.uuid4().hex)

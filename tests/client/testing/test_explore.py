@@ -84,6 +84,7 @@ def test_killed_run_may_stay_incomplete_and_its_cleanup_counts(outbox: list[Any]
     assert (result.twice, result.never) == (["email"], [])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", ["list", "mock", "function"])
 def test_effects_after_simulated_crash_are_ignored(outbox: list[Any], kind: str) -> None:
     send = Mock(return_value=None) if kind == "mock" else outbox.append
@@ -140,6 +141,7 @@ def test_varying_effect_text_is_not_a_duplicate(outbox: list[Any], model: str) -
     explore(handler, effects={"email": outbox, "model": drafts}, may_repeat=["model"]).assert_ok()
 
 
+@pytest.mark.gate
 def test_nondeterministic_recipients_are_tolerated(outbox: list[Any]) -> None:
     chance = random.Random(2)
 
@@ -152,6 +154,7 @@ def test_nondeterministic_recipients_are_tolerated(outbox: list[Any]) -> None:
     assert "varies without any interruption" in str(result)
 
 
+@pytest.mark.gate
 def test_effect_keys_reveal_both_duplicated_and_lost_effects() -> None:
     send = create_autospec(lambda text: None, return_value=None)
     chance = random.Random(3)
@@ -164,6 +167,7 @@ def test_effect_keys_reveal_both_duplicated_and_lost_effects() -> None:
     assert (result.twice, result.never) == (["email"], ["email"])
 
 
+@pytest.mark.gate
 def test_effects_in_handler_threads_are_explored(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         with ThreadPoolExecutor(3) as pool:
@@ -172,6 +176,7 @@ def test_effects_in_handler_threads_are_explored(outbox: list[Any]) -> None:
     explore(handler, effects={"email": outbox}).assert_ok()
 
 
+@pytest.mark.gate
 async def test_explore_works_in_event_loop_with_sync_tool(outbox: list[Any]) -> None:
     @tenure.once
     def send(to: str) -> None:
@@ -226,6 +231,7 @@ def test_a_call_that_a_mock_rejects_has_not_happened() -> None:
     explore(handler, effects={"email": send}).assert_ok()
 
 
+@pytest.mark.gate
 def test_a_handler_that_cannot_resume_is_reported(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         if run.last_checkpoint:
@@ -326,6 +332,7 @@ def test_a_handler_may_reserve_and_spend(outbox: list[Any]) -> None:
     explore(handler, effects={"email": outbox}).assert_ok()
 
 
+@pytest.mark.gate
 def test_a_deferral_may_name_a_limit(outbox: list[Any]) -> None:
     async def handler(run: tenure.Run) -> None:
         if run.attempt == 1:
@@ -362,6 +369,7 @@ def test_failed_assertion_leaves_no_active_run(outbox: list[Any]) -> None:
     assert not has_active_runs()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_async", [False, True])
 def test_hand_over_finds_a_rolled_back_effect(is_async: bool) -> None:
     bookings: list[int] = []

@@ -119,6 +119,7 @@ def test_explore_finds_concurrent_tool_bugs(bug: str, found: dict[str, list[str]
     assert kinds(explore(triage, effects={"ticket": tickets})) == found
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("bug", "found"), [version(""), version("swallows every error", never=["reminder"])])
 def test_explore_finds_swallowed_error_bugs(bug: str, found: dict[str, list[str]]) -> None:
     send = Mock(return_value=None)

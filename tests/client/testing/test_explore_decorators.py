@@ -180,6 +180,7 @@ def test_explore_restores_clock_and_keeps_deadlines_valid(outbox: list[Any]) -> 
     assert clocks() == before
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("reaction", "fault", "found"),
     [
@@ -243,6 +244,7 @@ def test_explore_finds_handler_that_needs_result_of_resolved_effect(outbox: list
     explore(handler, effects={"email": outbox}, faults=["crash", "timeout"]).assert_ok()
 
 
+@pytest.mark.gate
 def test_effect_argument_hidden_in_closure_is_reported(outbox: list[Any]) -> None:
     def released(run: tenure.SyncRun) -> None:
         for to in CUSTOMERS:

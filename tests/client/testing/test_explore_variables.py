@@ -69,6 +69,7 @@ def run_agent(tools: list[Callable[[], object]], deps: object = None, prompt: st
         run_blocking(loop.tool(IN_THREAD, 0, name, {}, Kind.EFFECT, tool, str))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("setup", [None, CART.clear])
 def test_global_is_lost_in_a_crash(setup: Any) -> None:
     result = crash(shop, setup=setup)
@@ -77,6 +78,7 @@ def test_global_is_lost_in_a_crash(setup: Any) -> None:
     assert (set(CART), sys.getprofile(), threading.getprofile()) == (set(ITEMS), None, None)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_checked_in_setup", [False, True])
 def test_bookkeeping_stays_intact(is_checked_in_setup: bool) -> None:
     drafts: list[list[str]] = []
@@ -99,6 +101,7 @@ def test_bookkeeping_stays_intact(is_checked_in_setup: bool) -> None:
     assert all(counts)
 
 
+@pytest.mark.gate
 def test_dict_behind_a_tests_function_gets_only_a_note() -> None:
     rows: dict[str, int] = {}
     fakes = {"save": lambda item: rows.update({item: 1}), "load": lambda: list(rows)}
@@ -114,6 +117,7 @@ def test_declared_state_survives_a_crash() -> None:
     assert_clean(crash(shop, state=[CART]))
 
 
+@pytest.mark.gate
 def test_assigned_closure_is_lost() -> None:
     total = 0
 
@@ -130,6 +134,7 @@ def test_assigned_closure_is_lost() -> None:
     assert_lost(crash(handler), "total")
 
 
+@pytest.mark.gate
 def test_approval_alone_empties_the_handlers_variable() -> None:
     def handler(run: tenure.SyncRun) -> None:
         basket = Basket()
@@ -179,6 +184,7 @@ def test_caches_logs_and_scripts_pass() -> None:
     assert_clean(crash(handler, setup=lambda: script.extend("abcdef")))
 
 
+@pytest.mark.gate
 def test_possible_fake_gets_only_a_note() -> None:
     rows: dict[str, int] = {}
 
@@ -195,6 +201,7 @@ def test_possible_fake_gets_only_a_note() -> None:
     assert '"insert" changes the variable rows' in str(result)
 
 
+@pytest.mark.gate
 def test_changed_prompt_is_one_note() -> None:
     result = crash(lambda run: run_agent([lambda: ORDERS.append("tea")], prompt=time.strftime("Today is %Y-%m-%d")))
     result.assert_ok()

@@ -85,6 +85,7 @@ async def close_session(address: str, session_id: str) -> None:
         await session_pb2_grpc.SessionServiceStub(channel).CloseSession(request, timeout=30)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("row", TABLE, ids=str)
 async def test_run_helper_outcomes_match_lifecycle_table(row: Row) -> None:
     receiver = Receiver()

@@ -47,6 +47,7 @@ def test_strict_must_be_a_bool(value):
         tenure.Agent("shop", strict=value)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("body", "advice"),
     [
@@ -62,6 +63,7 @@ def test_explore_finds_the_hold_and_its_remedy(body, advice):
         explore(body).assert_ok()
 
 
+@pytest.mark.gate
 def test_explore_finds_a_missing_one_write():
     unmarked = define("unmarked", one_write=False)
     with pytest.raises(AssertionError, match="one_write=True"):

@@ -223,6 +223,7 @@ def test_slow_entries_are_applied_in_separate_cycles(monkeypatch: pytest.MonkeyP
     assert max(applied_by_cycle) == 1
 
 
+@pytest.mark.gate
 def test_replay_after_repair_notifies_no_waiters() -> None:
     cluster, follower, _, _ = wants_a_state()
     cluster.leader().application.to_propose.extend(b"%d" % number for number in range(APPLY_ENTRIES_PER_CYCLE + 50))
@@ -258,6 +259,7 @@ def test_partitioned_node_is_repaired_later() -> None:
     assert follower.application.restored == 1
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("away", [False, True])
 def test_captured_state_is_freed_when_no_longer_needed(away: bool) -> None:
     cluster = filled()
@@ -555,6 +557,7 @@ def run_until_in_a_cycle(cluster: Cluster, host: Host, reached: Callable[[], boo
     raise AssertionError(f"it never happened: {cluster.describe()}")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("keep", range(4))
 @pytest.mark.parametrize("moment", ["asked", "receiving", "received", "replaced", "right"])
 def test_a_crash_at_any_step_leaves_a_node_that_can_be_repaired(moment: str, keep: int) -> None:
@@ -617,6 +620,7 @@ def strike(cluster: Cluster, rng: random.Random) -> None:
         leader.application.to_propose.append(b"%d" % rng.randrange(1 << 30))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(20))
 def test_diverged_minority_is_repaired_under_random_faults(seed: int) -> None:
     rng = random.Random(seed)

@@ -130,6 +130,7 @@ def test_checksums_of_an_outvoted_leader_stop_no_restarted_node():
     assert not cluster.bodies(ComparisonRequest) and not replaying.node.mismatches.warnings()
 
 
+@pytest.mark.gate
 def test_without_a_majority_nodes_alert_and_continue():
     cluster = start()
     leader, (follower, away) = cluster.lead(), cluster.follow()
@@ -204,6 +205,7 @@ def add_learner(cluster):
     return learner
 
 
+@pytest.mark.gate
 def test_diverged_learner_is_promoted_only_after_a_new_start():
     cluster = start()
     damage(add_learner(cluster))
@@ -220,6 +222,7 @@ def test_diverged_learner_is_promoted_only_after_a_new_start():
     cluster.run_until(lambda: is_healthy(cluster))
 
 
+@pytest.mark.gate
 def test_learner_is_not_promoted_before_it_has_checked_its_entries():
     cluster = start()
     learner = add_learner(cluster)
@@ -265,6 +268,7 @@ def test_mismatch_survives_a_snapshot_and_a_restart():
     cluster.run_until(lambda: follower.raft.replacements and is_healthy(cluster))
 
 
+@pytest.mark.gate
 def test_failing_repairs_end_in_an_alert():
     cluster = start(proposer=ProposerSettings(compare_ms=200_000))
     follower = cluster.follow()[0]
@@ -325,6 +329,7 @@ def strike(cluster, rng):
     rng.choice(faults)()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_damaged", [False, True])
 @pytest.mark.parametrize("seed", range(12))
 def test_only_a_diverged_minority_is_repaired_under_faults(seed, is_damaged, caplog):

@@ -24,6 +24,7 @@ def world():
     return world
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("order", list(itertools.permutations((2, 3, 4))))
 def test_delayed_write_never_replaces_a_later_one(world, order):
     for sequence, highest in zip(order, itertools.accumulate(order, max), strict=True):
@@ -36,6 +37,7 @@ def test_only_a_retry_may_repeat_its_number(world):
     write(world, 1, b"other", Reason.CHECKPOINT_SUPERSEDED)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "replace",
     [
@@ -73,6 +75,7 @@ def test_paused_or_stopping_leader_writes_without_events(world, ask):
     assert (len(world.row.checkpoint.state), world.machine.revision) == (16_384, revision)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("state", [b"", b"7"])
 def test_only_retiring_deletes_a_checkpoint(world, state, monkeypatch):
     monkeypatch.setattr(elections, "ELECTIONS_PER_TENANT_MAX", 1)

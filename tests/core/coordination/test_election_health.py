@@ -32,6 +32,7 @@ def test_abandoned_election_alerts_and_is_forgotten() -> None:
     assert not e.machine.elections()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("end", [TermEnd.RETURNED, TermEnd.SHUTDOWN, TermEnd.NONE])
 def test_rounds_and_deploys_raise_nothing(end: TermEnd) -> None:
     e = Campaign()
@@ -131,6 +132,7 @@ def test_owned_election_alerts_until_it_is_retired(level: int) -> None:
     assert not e.machine.elections()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("limit", "tenant"), [("ELECTIONS_PER_TENANT_MAX", "t"), ("ELECTIONS_MAX", "u")])
 def test_owned_election_gives_way_only_after_a_week(monkeypatch: pytest.MonkeyPatch, limit: str, tenant: str) -> None:
     monkeypatch.setattr(elections, limit, 1)

@@ -63,6 +63,7 @@ HEALTHY = {
 FALSE_PAGES = ("disconnect every 45 s", "SIGKILL rollback after 30 s")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", SICK)
 def test_sick_election_pages_or_shows_crashes(name):
     situation, by = SICK[name]
@@ -75,11 +76,13 @@ def test_sick_election_pages_or_shows_crashes(name):
         assert race.world.row.alerting == (name not in ("fixed crash loop", "blocked past its timeout"))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", HEALTHY)
 def test_healthy_election_pages_nobody(name):
     assert len(Race(**HEALTHY[name]).pages) == FALSE_PAGES.count(name)
 
 
+@pytest.mark.gate
 def test_restored_twins_page_alike():
     assert Race(each(90, CRASH), 1, kubernetes, twins=True).pages == [1_241]
 

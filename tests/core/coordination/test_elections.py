@@ -12,6 +12,7 @@ from sidecar.core.kernel.results import Reason
 from tests.core.coordination.campaign import BY, SPEC, WALL_MS, Campaign, X
 
 
+@pytest.mark.gate
 def test_terms_record_why_they_ended() -> None:
     e = Campaign()
     e.lead(TermEnd.RETURNED, times=4)
@@ -102,6 +103,7 @@ def test_only_unused_election_can_be_retired() -> None:
     e.do(retire, Reason.ELECTION_NOT_FOUND)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("mode", "tenant", "name"), [(SwitchMode.PAUSE, "t", "x"), (SwitchMode.DRAIN, "t", ""), (SwitchMode.PAUSE, "", "")]
 )

@@ -77,6 +77,7 @@ def test_restore_keeps_the_journal():
     assert world.pages == [b"a"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("lose", "pages"), [(evict, []), (drop, [b"a"])])
 def test_loss_marks_the_effects_that_may_depend_on_it(lose, pages):
     world = ReplayWorld(limits=SMALL)
@@ -105,6 +106,7 @@ def test_evicted_journal_counts_from_its_first_page():
     assert (after_loss(world), world.machine.loss_of(progress_key(world.row))) == ({"between"}, None)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("resolution", [c.Resolution.COMPLETED, c.Resolution.RETRY, c.Resolution.FAILED])
 def test_hold_of_the_whole_path_is_never_an_effect(resolution):
     world = ReplayWorld(limits=SMALL)

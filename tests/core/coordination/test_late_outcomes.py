@@ -43,6 +43,7 @@ class Outage(ReplayWorld):
         assert (self.record("pay"), self.row) == before
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("how", "state"),
     [
@@ -86,6 +87,7 @@ def test_run_that_skipped_the_doubt_is_repeated():
     assert (world.row.state, world.row.attempt) == (State.RUNNING, 3)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("resolution", [c.Resolution.COMPLETED, c.Resolution.FAILED, c.Resolution.RETRY])
 def test_late_outcome_never_overrides_an_operator(resolution):
     world = Outage().hold()
@@ -129,6 +131,7 @@ def test_report_needs_both_sessions_and_its_attempt():
     world.check_rejected(Reason.INVALID_COMMAND, attempt=0, retryable=True, took_effect=True)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_agent_cannot_report_for_an_operator(has_ended):
     world = Outage()
@@ -143,6 +146,7 @@ def test_agent_cannot_report_for_an_operator(has_ended):
     assert not world.report(session=world.do(opening).session, attempt=2).already_completed
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("was_held", [False, True])
 def test_restore_rejects_earlier_attempts(was_held):
     world = Outage().hold() if was_held else Outage()
@@ -161,6 +165,7 @@ def test_doubt_from_before_the_upgrade_stays():
     world.check_rejected(Reason.RECORD_NOT_RUNNING)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("owner_loss", c.OwnerLoss)
 def test_full_store_takes_a_small_late_result(owner_loss):
     world = Outage(owner_loss=owner_loss)

@@ -34,6 +34,7 @@ class Tickets(ReplayWorld):
         return {(True, False, False, False): 1, (True, True, True, False): 30}[tuple(found)]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("level", "days"), [(6, 1), (7, 30)])
 def test_trigger_key_keeps_its_month(level, days):
     world = Tickets(level, history_age_ms=60_000)
@@ -41,6 +42,7 @@ def test_trigger_key_keeps_its_month(level, days):
     assert world.count_days("ticket") == days
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("call", "days"),
     [
@@ -94,6 +96,7 @@ def test_effect_of_failure_keeps_its_month():
     assert world.count_days(world.key("mail")) == 30
 
 
+@pytest.mark.gate
 def test_retried_success_replays_its_effects():
     world = Tickets()
     world.perform("mail")
@@ -142,6 +145,7 @@ def test_later_job_scope_keeps_the_month():
     assert world.count_days(world.key("mail")) == 30
 
 
+@pytest.mark.gate
 def test_restore_keeps_extensions():
     world = Tickets(history_age_ms=60_000)
     world.complete()

@@ -35,6 +35,7 @@ def filled() -> tuple[Machine, str]:
     return machine, opened.session
 
 
+@pytest.mark.gate
 def test_all_records_expire_at_exact_retention_time(filled: tuple[Machine, str]) -> None:
     machine, session = filled
     before, _ = machine.apply(Stamp(RETENTION_MS - 1, 0), begin(session, COUNT - 1))
@@ -47,6 +48,7 @@ def test_all_records_expire_at_exact_retention_time(filled: tuple[Machine, str])
     check_derived(machine)
 
 
+@pytest.mark.gate
 def test_expired_records_are_removed_incrementally(filled: tuple[Machine, str]) -> None:
     machine, _ = filled
     for left in (COUNT - FORGOTTEN_PER_TICK_MAX, 0):

@@ -56,6 +56,7 @@ def test_defaults_hold_a_thousand_unfinished_loops():
     assert loops.machine.counts()["step_bytes"] > 210_000_000
 
 
+@pytest.mark.gate
 def test_results_cost_at_most_half_again_in_memory():
     loops = Loops()
     count = 40

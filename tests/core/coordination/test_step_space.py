@@ -52,6 +52,7 @@ def holder(run):
     return {"tenant": run.tenant, "session": run.session, "run": run.run, "token": run.token}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("level", "kept"), [(3, [1, *[1] * 9, 0]), (4, [1, 0, 0, *[1] * 7, 2])])
 def test_largest_failing_job_gives_way_oldest_first(level, kept):
     store = Store(level)
@@ -59,6 +60,7 @@ def test_largest_failing_job_gives_way_oldest_first(level, kept):
     assert store.kept(*runs) == kept
 
 
+@pytest.mark.gate
 def test_held_results_go_last_and_effects_stay():
     store = Store()
     held = store.failed("a", 4, held=True)
@@ -69,6 +71,7 @@ def test_held_results_go_last_and_effects_stay():
     assert (store.machine.loss_of(progress_key(held)).count, store.machine.effect_counts(held)) == (4, (1, 1))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("occurrences", "steps"), [(1, 9), (9, 1)])
 def test_unfinished_work_leaves_space_for_other_jobs(occurrences, steps):
     store = Store()
@@ -78,6 +81,7 @@ def test_unfinished_work_leaves_space_for_other_jobs(occurrences, steps):
     assert (sum(store.kept(*runs)), store.kept(held, store.start("healthy"))) == (7, [1, 1])
 
 
+@pytest.mark.gate
 def test_results_that_never_fitted_are_counted_once():
     store = Store()
     store.start("runaway", 7)
@@ -93,6 +97,7 @@ def test_results_that_never_fitted_are_counted_once():
         run = store.machine.run(store.machine.occurrence("t", "runaway", run.due_ms, run.sequence).run)
 
 
+@pytest.mark.gate
 def test_deleted_job_gives_up_even_held_results():
     store = Store()
     runs = [store.failed("gone", 5, held=True), store.failed("gone", 5)]
@@ -100,6 +105,7 @@ def test_deleted_job_gives_up_even_held_results():
     assert store.kept(*runs, store.start("healthy", 7)) == [0, 0, 7]
 
 
+@pytest.mark.gate
 def test_tenant_never_evicts_a_smaller_tenant():
     store = Store()
     small = store.failed("a", 4, tenant="small")
@@ -109,6 +115,7 @@ def test_tenant_never_evicts_a_smaller_tenant():
     assert store.kept(small, store.start("d", tenant="new")) == [0, 1]
 
 
+@pytest.mark.gate
 def test_quota_evicts_only_the_tenants_own_results():
     store = Store()
     store.do(c.SetQuotas(tenant="t", most=(("step_bytes", 20_000),), **WHO))
@@ -117,6 +124,7 @@ def test_quota_evicts_only_the_tenants_own_results():
     assert store.kept(other, own, store.failed("b"), store.start("c")) == [7, 0, 1, 1]
 
 
+@pytest.mark.gate
 def test_retried_occurrence_is_protected_again():
     store = Store()
     retried = store.failed("a", 4)

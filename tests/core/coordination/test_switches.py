@@ -316,6 +316,7 @@ def test_switches_in_force_are_bounded_but_the_fleet_can_always_be_stopped() -> 
     life.set(KILL)
 
 
+@pytest.mark.gate
 def test_switches_list_newest_first_with_bounded_history() -> None:
     life = Life()
     ids = [life.set(PAUSE, "t") for _ in range(ENDED_MAX + 5)]
@@ -363,6 +364,7 @@ def test_killed_lease_keeps_queue_across_restart() -> None:
     assert life.machine.session_leases(standby)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("end", ["cleared", "expired", "replaced", "evicted"])
 def test_killed_lease_token_stays_stale(end: str) -> None:
     life = Life()

@@ -20,6 +20,7 @@ def transferring(**fields: Any) -> tuple[Campaign, str]:
     return e, holder
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", ["release", "close", "timeout"])
 def test_target_follows_the_end_of_the_hold(how: str) -> None:
     e, holder = transferring()
@@ -30,6 +31,7 @@ def test_target_follows_the_end_of_the_hold(how: str) -> None:
     assert e.transfer(e.a).token == 0, "a waiter that is granted the lease steps down too"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("lock_delay_ms", [0, 1_000])
 def test_expiry_transfers_unless_lock_delay_applies(lock_delay_ms: int) -> None:
     e, _ = transferring(lock_delay_ms=lock_delay_ms)
@@ -48,6 +50,7 @@ def test_queue_follows_if_target_is_gone(wait_ms: int) -> None:
     assert e.leader == e.a
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("mode", SwitchMode)
 def test_switch_prevents_pending_transfer(mode: SwitchMode) -> None:
     e, _ = transferring()
@@ -64,6 +67,7 @@ def test_older_holder_is_replaced_at_once() -> None:
     assert e.transfer(e.a).token == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("stop_timeout_ms", [5_000, 20_000], ids=["holder-is-late", "holder-expires"])
 @pytest.mark.parametrize("now_ms", [11_000, 12_000])
 def test_expired_target_is_granted_nothing(stop_timeout_ms: int, now_ms: int) -> None:

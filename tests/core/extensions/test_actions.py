@@ -138,6 +138,7 @@ def test_asking_only_for_decided_actions_uses_up_attempts():
     assert world.outcome == (State.FAILED, Why.ATTEMPTS_USED, False)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("overlap", Overlap)
 def test_waiting_occurrence_neither_blocks_nor_is_replaced(overlap):
     world = Asking(overlap=overlap, history_count=1)
@@ -259,6 +260,7 @@ def test_doubt_holds_occurrence_before_anything_is_asked():
     assert world.ask("ann")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", [{}, {"worker_stopped": True, "nothing_done": True}])
 def test_interrupted_run_asks_for_nothing(how):
     world = Asking(timeout_ms=1_000)

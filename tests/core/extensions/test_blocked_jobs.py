@@ -31,6 +31,7 @@ def settle(world, tenant="t", **facts):
     world.do(c.SettleDue(settlements=(c.Settlement(tenant=tenant, name="j", **at, **facts),)))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("policy", list(WhenSpent))
 def test_exhausted_budget_sends_one_blocked_and_one_recovery_alert(policy):
     world = CostWorld(**HOOKS)
@@ -55,6 +56,7 @@ def test_approval_request_is_sent_instead_of_blocked_notification():
     assert [each.split()[0] for each in sent(world)] == ["needs_approval"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("level", [3, 4])
 def test_blocked_notification_mentions_a_request_that_has_no_target(level):
     world = CostWorld(level, **HOOKS)
@@ -65,6 +67,7 @@ def test_blocked_notification_mentions_a_request_that_has_no_target(level):
     assert ("'tenure approval ls --tenant=a'" in row.reason) == (level == 4)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("estimate", "expected"), [(1, []), (11, ["held budget"])])
 def test_budget_about_to_reset_notifies_only_if_run_can_never_fit(estimate, expected):
     world = CostWorld(**HOOKS)
@@ -115,6 +118,7 @@ def test_each_auto_pause_notifies_and_success_recovers():
     assert sent(world)[2:] == ["recovered"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("for_ms", "expected"), [(10_000, []), (LONG_WAIT_MS * 3, ["held limit"])])
 @pytest.mark.parametrize("queued_first", [False, True])
 def test_only_long_limit_backoff_sends_blocked_notification(for_ms, expected, queued_first):
@@ -138,6 +142,7 @@ def _with_limit(world):
     return c.JobDefinition(tenant="t", name="j", spec=spec)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("overlap", [Overlap.SKIP, Overlap.BUFFER_ONE, Overlap.CANCEL_RUNNING])
 def test_repeated_overlap_skips_send_blocked_notification(overlap):
     world = World(overlap=overlap, **HOOKS)
@@ -148,6 +153,7 @@ def test_repeated_overlap_skips_send_blocked_notification(overlap):
         world.wait(60_000)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("cause", ["long run", "pause", "no worker"])
 def test_ordinary_wait_sends_no_notification(cause):
     world = World(**HOOKS)

@@ -26,6 +26,7 @@ def with_budget(window=Window.MONTH, **spec):
     return world
 
 
+@pytest.mark.gate
 def test_each_budget_window_sends_warning_exhausted_and_recovered_once():
     world = with_budget(Window.HOUR)
     for _ in range(2):
@@ -61,6 +62,7 @@ def test_reservation_sends_no_alert():
     assert sent(world) == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("spent", "expected"), [(60, []), (90, ["warning", "exhausted"])])
 def test_budget_blocking_a_run_alerts_as_exhausted_once_80_percent_spent(spent, expected):
     world = with_budget(estimated_cost_micros=usd(50).usd_micros)
@@ -69,6 +71,7 @@ def test_budget_blocking_a_run_alerts_as_exhausted_once_80_percent_spent(spent, 
     assert sent(world) == expected
 
 
+@pytest.mark.gate
 def test_only_large_correction_resets_alert():
     world = with_budget()
     run = world.spend(usd(80))
@@ -94,6 +97,7 @@ def test_cap_changes_update_alert_state():
     assert (sent(world)[5:], rows(world)[-1].target) == (["recovered"], URL)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("tenant", "notify", "defaults", "expected"),
     [
@@ -116,6 +120,7 @@ def test_alert_target_is_chosen_by_budget_scope(tenant, notify, defaults, expect
     assert [(row.tenant, row.target) for row in rows(world)] == [(tenant, target) for target in expected]
 
 
+@pytest.mark.gate
 def test_parent_budget_alert_ignores_spending_above_tenant_cap():
     world = CostWorld()
     world.budget("", 100, notify=FLEET_URL, all_jobs=False)

@@ -20,6 +20,7 @@ def world():
     return world
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", [None, {"retryable": False}, {"retryable": True}, {"retryable": True, "not_now": True}])
 def test_ended_run_cost_is_corrected_up_and_down_per_unit(world, how):
     holder = world.start()
@@ -51,6 +52,7 @@ def test_correction_adds_cost_to_run_without_cost_or_budget():
     assert (world.row.cost, world.costs.total, world.costs.recent) == (usd(2), usd(2), (usd(2),))
 
 
+@pytest.mark.gate
 def test_correction_changes_only_its_run_in_recent_costs(world):
     runs = [world.spend(usd(2)) for _ in range(9)]
     world.correct(runs[0], 1)
@@ -77,6 +79,7 @@ def test_correction_does_not_affect_later_window(world):
         assert (world.account("a", Window.HOUR).spent, world.account().spent) == (usd(7), usd(7 + dollars))
 
 
+@pytest.mark.gate
 def test_correction_refunds_each_window_only_what_it_was_charged(world):
     holder = world.start()
     world.do(c.ExtendAllowance(**holder, spent=usd(50)))
@@ -99,6 +102,7 @@ def test_correction_does_not_affect_recreated_budget_or_job(world):
     assert world.account().spent == world.costs.total == usd(7)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("policy", WhenSpent)
 def test_correction_releases_occurrence_blocked_by_wrong_estimate(world, policy):
     world.budget("a", 100, when_spent=policy)
@@ -146,6 +150,7 @@ def test_correcting_lost_run_frees_its_reservation_under_cost_cap(world):
     assert run_caps.remaining(world.machine.job("a", "j").spec, world.row).usd_micros == usd(3).usd_micros
 
 
+@pytest.mark.gate
 def test_free_job_runs_again_after_correction_to_zero(world):
     world.job("a", free=True, estimated_cost_micros=0)
     run = world.spend(usd(5))
@@ -157,6 +162,7 @@ def test_free_job_runs_again_after_correction_to_zero(world):
     assert world.start(trigger=False)
 
 
+@pytest.mark.gate
 def test_budget_created_during_run_is_refunded_only_what_it_was_charged(world):
     holder = world.start()
     world.do(c.ExtendAllowance(**holder, spent=usd(30), needed=Cost(), wanted=Cost()))
@@ -201,6 +207,7 @@ def test_the_audit_log_has_the_old_and_the_new_amounts(world):
     assert next(world.machine.audit_entries()).detail == "j: $5,000 -> $2, 70 tokens"
 
 
+@pytest.mark.gate
 def test_only_lost_runs_from_before_upgrade_can_be_corrected():
     world = CostWorld(level=2)
     world.budget("a", 100)
@@ -214,6 +221,7 @@ def test_only_lost_runs_from_before_upgrade_can_be_corrected():
     assert (world.account().spent, world.account().in_doubt) == (usd(9), Cost())
 
 
+@pytest.mark.gate
 def test_cost_history_is_bounded_and_keeps_expensive_runs(monkeypatch):
     monkeypatch.setattr(run_costs, "RETIRED_PER_JOB", 2)
     world = CostWorld(history_count=1)
@@ -231,6 +239,7 @@ def test_cost_history_is_bounded_and_keeps_expensive_runs(monkeypatch):
     assert world.machine.run_costs.table.keys() == set(recent)
 
 
+@pytest.mark.gate
 def test_cost_history_evicts_cheapest_run_of_largest_tenant(monkeypatch):
     monkeypatch.setattr(run_costs, "RETIRED_MAX", 3)
     world = CostWorld(history_count=1)
@@ -248,6 +257,7 @@ def second_attempt(world, first_cost):
     return first["run"], world.start(trigger=False)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("level", "total"), [(3, usd(3)), (2, usd(4))])
 def test_an_attempt_that_only_reuses_results_is_free(level, total):
     world = CostWorld(level)

@@ -87,6 +87,7 @@ STRICTER = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("change", STRICTER)
 def test_stricter_budget_withdraws_earlier_allowance(change):
     budgets, make_change = STRICTER[change]
@@ -145,6 +146,7 @@ def test_approved_overspend_survives_change_to_another_budget():
     assert world.ask(needed=100, in_use=0).granted == tokens(100)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("confirmation", "charged"),
     [(None, 4_000), ({}, 4_000), ({"in_use": 700, "version": 9}, 4_000), ({"in_use": 700}, 700)],

@@ -47,6 +47,7 @@ def test_election_without_owner_sends_nothing() -> None:
     assert e.state == "stalled" and not sent(e)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("how", "on_recovery"), [("return", ""), ("retire", ""), ("pause", PAGER), ("disown", "")])
 def test_pager_alert_is_resolved_once(how: str, on_recovery: str) -> None:
     e = notifying(PAGER, on_recovery)

@@ -32,6 +32,7 @@ def exhausted(caps=CAPS, **spec):
     return world
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize(
     ("options", "charged"),

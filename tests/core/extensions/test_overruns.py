@@ -22,6 +22,7 @@ def left(world):
     return [world.left(tenant).usd_micros // 10**6 for tenant in "abc"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("own", [{}, {"parent": "all"}])
 def test_an_overrun_blocks_only_its_tenant_until_it_is_corrected(own):
     world = fleet(window=Window.HOUR, **own)
@@ -53,6 +54,7 @@ def test_overrun_of_uncapped_tenant_blocks_all_tenants():
     assert (world.account("").spent, left(world)) == (usd(5_540), [0, 0, 0])
 
 
+@pytest.mark.gate
 def test_a_waiting_tenant_resumes_when_a_reservation_is_released():
     world = fleet()
     world.spend(usd(5_000))
@@ -89,6 +91,7 @@ def test_budget_raise_does_not_apply_retroactively():
     assert left(world) == [50, 70, 70]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("spent", "expected"), [(None, [70, 70, 70]), (usd(45), [55, 70, 70])])
 def test_approved_overspend_reduces_fleet_budget_for_all_tenants(spent, expected):
     world = fleet(when_spent=WhenSpent.ASK)
@@ -102,6 +105,7 @@ def test_approved_overspend_reduces_fleet_budget_for_all_tenants(spent, expected
     assert left(world) == expected
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("later", [False, True])
 def test_a_late_report_of_a_lost_run_is_an_overrun_too(later):
     world = fleet(window=Window.HOUR)

@@ -26,6 +26,7 @@ def started(caps=NOTHING, **options):
     return world
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("options", [{}, {"free": True}, {"budget": "team"}, AT_MOST_ONCE])
 def test_run_fails_at_its_cap_despite_remaining_budget(options):
     world = started(usd(1_000_000), **options)
@@ -46,6 +47,7 @@ def test_a_cap_needs_no_budget_and_limits_only_its_unit():
     assert world.extend(Cost(0, 101)).refused_by == "max_tokens"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", [{}, {"not_now": True}, {"worker_stopped": True}])
 def test_later_attempt_gets_remaining_cap(how):
     world = started()

@@ -17,6 +17,7 @@ def next_attempt(world):
     return world.start(trigger=False)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("ending", [{}, {"worker_stopped": True}, {"actions": (c.ActionRequest("k", "send", "{}"),)}])
 @pytest.mark.parametrize(("level", "dollars"), [(4, 6), (5, 5)])
 def test_replay_is_free_however_it_ends(level, dollars, ending):
@@ -26,6 +27,7 @@ def test_replay_is_free_however_it_ends(level, dollars, ending):
     assert world.account().spent == usd(dollars)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("level", "dollars"), [(4, 6), (5, 5)])
 def test_replay_after_a_late_report_is_free(level, dollars):
     world = budgeted(level)
@@ -36,6 +38,7 @@ def test_replay_after_a_late_report_is_free(level, dollars):
     assert world.account().spent == usd(dollars)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("earlier", "dollars"), [(usd(1), 2), (None, 3)])
 def test_replay_after_a_kill_is_free_if_the_job_reports(earlier, dollars):
     world = budgeted(5)

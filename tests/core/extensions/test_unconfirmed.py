@@ -37,6 +37,7 @@ def alerts(world):
     return [row for row in world.machine.notifications.values() if row.budget]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("need", "advised"), [(90, True), (91, False)])
 def test_rejection_advises_settling_only_if_that_helps(need, advised):
     world = world_with_budget()
@@ -61,6 +62,7 @@ def fail_at_cap(level, unconfirmed, error):
     return world
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("error", ["reworded", f"(x). If the unconfirmed cost was not billed, run: {COMMAND}"])
 @pytest.mark.parametrize("unconfirmed", [1, 2])
 def test_cause_of_a_reached_cap_does_not_depend_on_the_error(unconfirmed, error):
@@ -68,6 +70,7 @@ def test_cause_of_a_reached_cap_does_not_depend_on_the_error(unconfirmed, error)
     assert is_capped_by_unconfirmed(world.machine, world.row) is (unconfirmed == 2)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("unconfirmed", [1, 2])
 def test_cause_of_a_reached_cap_survives_the_upgrade(unconfirmed):
     world = fail_at_cap(4, unconfirmed, "")
@@ -93,6 +96,7 @@ def test_level_3_keeps_its_texts():
     assert world.account().causes == ()
 
 
+@pytest.mark.gate
 def test_each_window_counts_only_its_own_causes():
     world = world_with_budget()
     holder = world.start()
@@ -119,6 +123,7 @@ def test_lost_runs_own_report_replaces_its_cause():
     assert world.account().causes == ERRORS
 
 
+@pytest.mark.gate
 def test_stored_causes_are_bounded():
     world = world_with_budget()
     runs = [fail(world, 0, 1, ((f"http_{500 + at}", 1),)) for at in range(CAUSES_MAX + 2)]
@@ -128,6 +133,7 @@ def test_stored_causes_are_bounded():
     assert world.account().causes == ()
 
 
+@pytest.mark.gate
 def test_runs_beyond_the_unsettled_table_are_still_listed(monkeypatch):
     monkeypatch.setattr(run_costs, "UNSETTLED_MAX", 2)
     world = world_with_budget()
@@ -137,6 +143,7 @@ def test_runs_beyond_the_unsettled_table_are_still_listed(monkeypatch):
     assert not world.machine.run_costs.unconfirmed_of_tenant("b")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("budgets", [1, 5])
 @pytest.mark.parametrize("chat", CHATS)
 def test_chat_message_has_the_cause_and_a_command(chat, budgets):

@@ -59,6 +59,7 @@ def queue(kind, **options):
     return world
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("mode", [c.SwitchMode.PAUSE, c.SwitchMode.DRAIN])
 def test_queued_work_outlasts_any_switch(queued, mode):
     switch = queued.switch(mode)
@@ -71,12 +72,14 @@ def test_queued_work_outlasts_any_switch(queued, mode):
     assert queued.row.state is State.RUNNING
 
 
+@pytest.mark.gate
 def test_queued_work_outlasts_starting_deadline(queued):
     queued.wait(30 * DAY_MS)
     queued.join()
     assert queued.row.state is State.RUNNING
 
 
+@pytest.mark.gate
 def test_queued_work_is_held_after_31_days(queued):
     queued.wait(32 * DAY_MS)
     assert queued.outcome == (State.UNKNOWN, "starting_deadline: no worker", True)
@@ -85,6 +88,7 @@ def test_queued_work_is_held_after_31_days(queued):
     assert queued.row.state is State.RUNNING
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("mode", [None, *c.SwitchMode])
 def test_restore_holds_queued_work_and_stops_fleet(queued, mode):
     if mode is not None:
@@ -158,6 +162,7 @@ def test_one_shot_due_during_pause_does_not_cancel_run():
     assert world.machine.run(run).interrupt_cause == ""
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("rollback", [False, True])
 def test_queued_work_survives_schedule_change(queued, rollback):
     queued.switch(c.SwitchMode.PAUSE)
@@ -180,6 +185,7 @@ def test_queued_work_survives_schedule_change(queued, rollback):
     assert queued.row.state is State.RUNNING
 
 
+@pytest.mark.gate
 def test_an_upgrade_extends_the_deadline_of_queued_work(kind):
     world = queue(kind, level=2)
     world.upgrade()
@@ -229,6 +235,7 @@ def test_a_job_with_a_held_one_shot_is_not_evicted_for_a_new_job():
     assert isinstance(world.define("other"), results.JobsApplied)
 
 
+@pytest.mark.gate
 def test_deferral_past_deadline_holds_queued_work(queued):
     queued.wait(31 * DAY_MS - 60_000)
     queued.join()
@@ -256,6 +263,7 @@ def decide(world, decision):
     world.do(c.DecideApproval(tenant="t", approval=world.row.question.approval, decision=decision, actor="ann"))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("policy", [WhenSpent.SKIP, WhenSpent.WAIT])
 def test_queued_work_waits_for_exhausted_budget(kind, policy):
     world = queue_over_budget(kind, policy)
@@ -266,6 +274,7 @@ def test_queued_work_waits_for_exhausted_budget(kind, policy):
     assert world.row.state is State.RUNNING
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("policy", list(WhenSpent))
 def test_queued_work_is_held_if_budget_never_allows_it(kind, policy):
     world = queue_over_budget(kind, policy)
@@ -278,12 +287,14 @@ def test_queued_work_is_held_if_budget_never_allows_it(kind, policy):
     assert world.row.state is State.RUNNING
 
 
+@pytest.mark.gate
 def test_operator_can_reject_request_to_exceed_budget(kind):
     world = queue_over_budget(kind, WhenSpent.ASK)
     decide(world, Decision.REJECT)
     assert world.outcome == (State.SKIPPED, "rejected: by ann", False)
 
 
+@pytest.mark.gate
 def test_budget_raise_during_pause_does_not_start_work(kind):
     world = queue_over_budget(kind, WhenSpent.SKIP)
     switch = world.switch(c.SwitchMode.PAUSE)
@@ -293,6 +304,7 @@ def test_budget_raise_during_pause_does_not_start_work(kind):
     assert world.row.state is State.RUNNING
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("by_default", [False, True])
 def test_an_approval_during_a_pause_takes_effect_after_the_pause(kind, by_default):
     world = queue(
@@ -309,6 +321,7 @@ def test_an_approval_during_a_pause_takes_effect_after_the_pause(kind, by_defaul
     assert world.row.state is State.RUNNING
 
 
+@pytest.mark.gate
 def test_resume_neither_approves_nor_extends_approval_request(kind):
     world = queue(
         kind, approval=ApprovalPolicy(required=ApprovalCondition.ALWAYS, within_ms=60_000, otherwise=Decision.REJECT)
@@ -322,6 +335,7 @@ def test_resume_neither_approves_nor_extends_approval_request(kind):
     assert world.row.question is not None
 
 
+@pytest.mark.gate
 def test_history_limit_keeps_killed_payloads_retryable():
     world = World(history_count=2)
     world.leave()

@@ -142,6 +142,7 @@ class Backlog(World):
         return order
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("level", "order"), [(4, "aaabbc"), (5, "abcaba")])
 @pytest.mark.parametrize("slots", [1, 9])
 def test_jobs_of_equal_priority_alternate(level, order, slots):

@@ -57,6 +57,7 @@ def test_blame_needs_the_failed_work_to_succeed_elsewhere():
     assert not fleet.blamed
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("retry", [Retry(attempts_max=1), Retry(on_failure=False)])
 def test_single_attempt_needs_no_evidence(retry):
     fleet = beside_an_export(attempts=1)

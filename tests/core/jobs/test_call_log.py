@@ -31,6 +31,7 @@ def reported(store, job, count, tenant="t"):
     return run
 
 
+@pytest.mark.gate
 def test_later_report_replaces_the_call():
     store = Store()
     run = store.start("a", 0)
@@ -47,6 +48,7 @@ def test_ended_run_cannot_report():
     assert not logged(store, run)
 
 
+@pytest.mark.gate
 def test_successes_give_way_before_an_older_failure():
     store = Store()
     failed = reported(store, "a", 4)
@@ -103,6 +105,7 @@ def test_notices_are_the_last_to_give_way(monkeypatch):
     assert [each.number for each in logged(store, run)] == [1, 3]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("level", [4, 5])
 def test_resolved_success_gives_way_on_every_node(level):
     store = Store(level)

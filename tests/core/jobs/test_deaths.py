@@ -37,6 +37,7 @@ class Crashes(World):
         return self.machine.most_lost(self.machine.job("t", "j")) == self.row
 
 
+@pytest.mark.gate
 def test_third_death_names_the_agent_for_15_minutes():
     world = Crashes().crash(2)
     assert not world.dying()
@@ -47,6 +48,7 @@ def test_third_death_names_the_agent_for_15_minutes():
     assert not world.dying() and not world.crash(2).dying()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("host", "dying"), [("h1", []), ("h2", ["app"])])
 def test_success_on_that_host_ends_the_series(host, dying):
     world = Crashes().crash(3)
@@ -55,6 +57,7 @@ def test_success_on_that_host_ends_the_series(host, dying):
     assert world.dying() == dying
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("steps", ["leave", "fail kill", "complete trigger kill"])
 def test_closed_idle_and_proven_replicas_do_not_die(steps):
     world = Crashes().crash(2)
@@ -64,6 +67,7 @@ def test_closed_idle_and_proven_replicas_do_not_die(steps):
     assert not world.dying()
 
 
+@pytest.mark.gate
 def test_oldest_series_gives_way(monkeypatch):
     monkeypatch.setattr(deaths, "AGENTS_MAX", 1)
     assert Crashes().crash(3).crash(3, agent="other").dying() == ["other"]
@@ -73,6 +77,7 @@ def test_level_6_counts_no_deaths():
     assert not Crashes(6).crash(3).dying()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "relief", [World.complete, World.fail, World.restore, lambda world: world.step("a", b"")], ids=lambda f: f.__name__
 )
@@ -85,6 +90,7 @@ def test_fifth_loss_names_the_occurrence_until_it_moves_on(relief):
     assert not world.losing
 
 
+@pytest.mark.gate
 def test_graceful_stops_are_no_losses():
     world = Crashes()
     for _ in range(5):
@@ -95,6 +101,7 @@ def test_graceful_stops_are_no_losses():
     assert world.row.disturbed_in_a_row == 5 and not world.losing
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_replaced", [True, False])
 def test_run_that_a_deploy_chases_is_named_only_with_a_new_victim(is_replaced):
     world = Crashes()

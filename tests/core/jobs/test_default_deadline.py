@@ -49,6 +49,7 @@ def upgraded(way):
     return author
 
 
+@pytest.mark.gate
 def test_old_definition_keeps_its_hour_until_it_changes(way):
     author = upgraded(way)
     settled_ms = author.machine.job("t", "d").settled_ms
@@ -62,6 +63,7 @@ def test_old_definition_keeps_its_hour_until_it_changes(way):
     assert author.machine.job("t", "d").settled_ms == settled_ms
 
 
+@pytest.mark.gate
 def test_removing_a_chosen_hour_is_a_change(way):
     author = Author(way, level=7)
     assert author.write(starting_deadline_ms=HOUR_MS) == (1, 1)
@@ -86,6 +88,7 @@ def test_rollback_restores_whether_the_hour_was_chosen(level, expected):
     assert author.write() == expected
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(4))
 def test_restarts_during_a_deploy_change_nothing(seed):
     rng = random.Random(seed)

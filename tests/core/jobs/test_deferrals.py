@@ -71,6 +71,7 @@ def test_the_backoff_starts_with_the_upgrade_to_level_3():
     assert [defer(world, 120) for _ in range(3)] == [1, 2, 4]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "progress",
     [
@@ -109,6 +110,7 @@ def test_a_requested_delay_is_never_shortened():
     assert world.row.state is State.MISSED
 
 
+@pytest.mark.gate
 def test_endless_deferrals_end_at_the_deadline_and_a_retry_starts_afresh():
     world = scheduled(starting_deadline_ms=600_000)
     while world.row.state is State.RUNNING:
@@ -119,6 +121,7 @@ def test_endless_deferrals_end_at_the_deadline_and_a_retry_starts_afresh():
     assert defer(world, 120) == 1
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("source", list(Source))
 def test_deferral_backs_off_limit_only_if_delay_source_is_unknown(source):
     world = World()
@@ -135,6 +138,7 @@ def fail_at_provider(world):
         world.wait(world.row.ready_ms - world.now_ms)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("start", [started, scheduled])
 def test_endless_provider_failures_end_as_a_failure(start):
     world = start(level=5, starting_deadline_ms=20_000)
@@ -146,6 +150,7 @@ def test_endless_provider_failures_end_as_a_failure(start):
     assert world.now_ms - began_ms >= 20_000
 
 
+@pytest.mark.gate
 def test_progress_restarts_the_wait_for_a_provider():
     world = started(level=5, starting_deadline_ms=5_000)
     for number in range(4):
@@ -167,6 +172,7 @@ def started_after_report(level=5, late_ms=0):
     return world
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("level", "late_ms", "state"), [(5, 0, State.RETRYING), (5, 40_000, State.MISSED), (4, 0, State.MISSED)]
 )
@@ -182,6 +188,7 @@ def test_outage_uses_no_attempt_after_a_wait_for_a_report():
     assert (world.row.attempt, world.row.attempts_counted) == (2, 1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", [{"handed_over": True}, {"nothing_done": True}])
 def test_returned_run_is_not_skipped_for_its_earlier_wait_for_a_report(how):
     world = started_after_report()

@@ -52,6 +52,7 @@ def test_rollback_survives_restart_of_replica_with_new_code(world):
     assert world.spec == OLD
 
 
+@pytest.mark.gate
 def test_operator_edit_persists_until_code_definition_changes(world):
     world.edit(replace(NEW, owner="ann"))
     world.leave(world.last)

@@ -38,6 +38,7 @@ def shown(world):
     return [each.notice for each in world.machine.doubtful_successes.of_job("t", "j", world.now_ms)]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("notice", [Notice.STATE_NOT_RESTORED, Notice.IN_TRANSACTION])
 @pytest.mark.parametrize("then", ["returns", "replays", "replays its parent", "runs it again"])
 def test_warning_counts_only_after_a_replay(notice, then):
@@ -50,6 +51,7 @@ def test_warning_counts_only_after_a_replay(notice, then):
     assert shown(world) == ([notice] if then.startswith("replays") else [])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("definition", "keyed", "is_shown"), [("", False, True), ("k", False, False), ("", True, False)]
 )
@@ -109,6 +111,7 @@ def test_success_outlasts_history_calls_and_job_for_a_day():
     assert summarize(world.machine, ["t"], world.now_ms + 1_000) is None
 
 
+@pytest.mark.gate
 def test_tenants_are_separate_and_the_largest_gives_way(monkeypatch):
     monkeypatch.setattr(doubtful_successes, "JOBS_MAX", 3)
     store = Store(7)

@@ -50,6 +50,7 @@ def test_at_most_once_restarts_only_after_an_operator():
     assert (world.row.state, world.row.attempt) == (State.RUNNING, 3)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("mode", c.SwitchMode)
 def test_restart_obeys_switches_like_a_retry(mode):
     def state_after(**how):
@@ -106,6 +107,7 @@ def test_at_most_once_run_is_not_handed_over():
     assert world.outcome == (State.UNKNOWN, "at most once: stopped", True)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("mode", "state"), [("PAUSE", "RETRYING"), ("DRAIN", "RUNNING"), ("KILL", "CANCELLED")])
 def test_hand_over_obeys_switches(mode, state):
     world = ReplayWorld()

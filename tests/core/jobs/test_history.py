@@ -76,6 +76,7 @@ UNRECORDED = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("release", RELEASES)
 def test_released_log_replays_to_recorded_digest(release: str) -> None:
     machine = replay((DATA / f"history_{release}.bin").read_bytes())
@@ -90,6 +91,7 @@ def test_released_snapshot_restores_to_recorded_digest(release: str) -> None:
     assert Expected(machine.digest(), machine.revision, machine.last_token) == RELEASES[release]
 
 
+@pytest.mark.gate
 def test_recorded_logs_cover_all_events_and_reasons() -> None:
     """Together: every kind of event, and every reason to refuse but a full state."""
     kinds: list[Kind] = []

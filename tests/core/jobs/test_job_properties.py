@@ -33,6 +33,7 @@ def test_long_walk_under_tight_limits_satisfies_model(seed: int) -> None:
     live(World(random.Random(seed).choice, TIGHT_LIMITS), WALK_STEPS)
 
 
+@pytest.mark.gate
 def test_log_replay_gives_same_digest() -> None:
     world = World(random.Random(1_000).choice)
     live(world, WALK_STEPS)

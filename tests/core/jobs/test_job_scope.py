@@ -103,6 +103,7 @@ def test_repeated_request_survives_a_reopened_failure():
     assert world.machine.apply(world.machine.stamp, request)[0].reason is Reason.RECORD_NOT_FOUND
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("placement", [{"job_scope": True}, {}, {"job_scope": True, "stands_for": "old"}])
 @pytest.mark.parametrize(("resolution", "outcome"), list(zip(c.Resolution, [COMPLETED, FAILED, NEW, NEW], strict=True)))
 def test_doubt_holds_only_its_own_occurrence(placement, resolution, outcome):
@@ -121,6 +122,7 @@ def test_doubt_holds_only_its_own_occurrence(placement, resolution, outcome):
     assert world.pay_next().outcome is outcome
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("succeeds", "outcome"), [(True, NEW), (False, COMPLETED)])
 def test_added_scope_honours_occurrences_that_can_continue(succeeds, outcome):
     world = Invoices(level=4)
@@ -147,6 +149,7 @@ def test_own_result_goes_first():
     assert world.pay().result == b"own"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("ending", "attempt"), [(REJECTED, 1), ({"retryable": True}, 2)])
 def test_next_occurrence_takes_over_a_failed_try(ending, attempt):
     world = Invoices(history_age_ms=90 * DAY_MS)
@@ -164,6 +167,7 @@ def test_next_occurrence_takes_over_a_failed_try(ending, attempt):
     assert world.outcome == (State.SUCCEEDED, "", False)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("days", "outcome"), [(29, COMPLETED), (30, NEW)])
 def test_pressure_does_not_shorten_the_retention(days, outcome):
     world = paid(limits=replace(c.Limits(), records_max=2))
@@ -217,6 +221,7 @@ def test_effect_running_at_the_backup_is_claimed():
 # ---- approvals
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("job_scope", [True, False])
 def test_request_claims_the_effect_until_it_is_done(job_scope):
     world = asked(job_scope)
@@ -260,6 +265,7 @@ def test_approval_of_a_failed_occurrence_claims_nothing():
     assert world.outcome == (State.SUCCEEDED, "", False)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_lifted", [True, False])
 def test_rejection_stands_for_thirty_days_unless_lifted(is_lifted):
     world = asked(history_age_ms=DAY_MS)

@@ -15,6 +15,7 @@ from tests.core.job_world import WHO, World
 URL = "http://127.0.0.1/chat"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("mode", [c.SwitchMode.KILL, c.SwitchMode.DRAIN, c.SwitchMode.PAUSE])
 @pytest.mark.parametrize("resumes_early", [False, True])
 def test_long_backlog_is_swept_in_slices(mode, resumes_early):

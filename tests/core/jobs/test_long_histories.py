@@ -45,6 +45,7 @@ def tick_until(world, wanted):
     assert size(world) == wanted
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", ["count", "long count", "age", "deleted", "created again"])
 def test_long_history_shrinks_in_steps(how):
     world = World(level=7, history_count=62_000)
@@ -61,6 +62,7 @@ def test_long_history_shrinks_in_steps(how):
     tick_until(world, wanted)
 
 
+@pytest.mark.gate
 def test_lowered_count_applies_in_steps():
     with thresholds.applied(LOWERED):  # test_thresholds.py calls this without fixtures.
         world = World(level=7)
@@ -78,6 +80,7 @@ def test_level_6_shrinks_at_once():
     assert size(world) == 1
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_quota", [False, True])
 @pytest.mark.parametrize(("kind", "most"), [("occurrences", 10), ("job_bytes", 10_000)])
 def test_long_history_gives_way_to_other_rows(kind, most, is_quota):
@@ -100,6 +103,7 @@ def test_long_history_gives_way_to_other_rows(kind, most, is_quota):
         assert ("quota of occurrences" if is_quota else "limits_occurrences_max") in warning
 
 
+@pytest.mark.gate
 def test_sudden_large_request_takes_the_extra_bytes():
     world = World(c.Limits(job_bytes_max=12_000), level=7, history_count=62_000)
     succeed(world, 8, bytes(1_000))
@@ -117,6 +121,7 @@ def test_extra_rows_keep_no_key_past_its_retention():
     assert (size(world), world.machine.counts()["records"]) == (5, 2)
 
 
+@pytest.mark.gate
 def test_retry_of_an_extra_row_keeps_the_counts():
     world = World(level=7, history_count=62_000)
     created = []

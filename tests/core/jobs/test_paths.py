@@ -113,6 +113,7 @@ def test_only_retryable_failure_can_be_marked_rejected(ending):
 # ---- checkpoints and steps
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("ending", [{}, REJECTED, IN_DOUBT, {"retryable": False, "took_effect": True}])
 def test_effect_records_whether_it_ended_before_checkpoint(ending):
     world = Paths()
@@ -217,6 +218,7 @@ def test_resolving_as_new_path_applies_until_effect_is_held_again():
     assert not world.record("new").effect.cleared
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("name", "resolution"), [("old", RETRY), ("new", RETRY), ("new", FAILED), ("new", COMPLETED)])
 def test_only_resolving_as_new_path_lets_earlier_effects_be_skipped(name, resolution):
     world = changed_path(**IN_DOUBT)
@@ -300,6 +302,7 @@ def test_old_client_may_continue_if_no_effect_is_decorated():
 # ---- outcomes
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("level", "not_kept", "reason"),
     [(4, "", "effects_not_done: 2"), (4, "big", "result_not_kept: big; effects_not_done: 2"), (3, "", "")],
@@ -313,6 +316,7 @@ def test_successful_occurrence_reports_number_of_effects_not_done(level, not_kep
     assert world.outcome == (State.SUCCEEDED, reason, False)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("tried", "reason"), [(False, ""), (True, "effects_not_done: 1")])
 def test_resolved_effect_counts_as_not_done_only_if_attempted(tried, reason):
     world = changed_path()

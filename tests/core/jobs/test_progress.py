@@ -28,6 +28,7 @@ def time_out(world):
     world.do(c.AcknowledgeInterrupt(**world.holder))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("end", [World.complete, World.fail, lambda world: world.fail(retryable=False), time_out])
 def test_a_doubt_holds_the_occurrence_and_uses_no_attempt(end):
     world = in_doubt(retry=Retry(attempts_max=1), timeout_ms=60_000, pause_after_failures=1)

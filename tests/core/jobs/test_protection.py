@@ -96,6 +96,7 @@ def test_an_agent_cannot_send_a_payload_through_a_notification(life, options, de
     assert (row.next_ms >= 0, "is protected" in row.trouble) == (is_sent, not is_sent)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("replaces", [False, True])
 def test_no_definition_from_code_changes_the_job(replaces):
     world = Code()

@@ -46,6 +46,7 @@ def test_rejected_retry_drops_nothing():
     assert len(world.machine.steps_of(world.row)) == 2
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("level", [3, 4])
 def test_drop_before_a_checkpoint_is_rejected(level):
     world = Paths(level)
@@ -84,6 +85,7 @@ def test_older_client_gets_no_effects_after_a_drop():
     assert world.row.state is State.PENDING and world.row.needs_newer_client
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("level", [3, 4])
 def test_result_is_added_once_and_between_runs(level):
     world = Paths(level)

@@ -83,6 +83,7 @@ class History(World):
 # ---- forgotten due times ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("outcome", ["complete", "fail"])
 def test_backfill_leaves_out_runs_that_left_the_history(outcome):
     world = History(retry=Retry(attempts_max=1))
@@ -101,6 +102,7 @@ def test_expired_history_is_forgotten():
     assert world.row is None and world.backfill(5_000) == "forgotten"
 
 
+@pytest.mark.gate
 def test_due_times_that_never_ran_need_no_flag():
     world = History()
     missed = world.miss(2) + world.miss(1)  # The second row pushes the first out of the history.
@@ -110,6 +112,7 @@ def test_due_times_that_never_ran_need_no_flag():
     world.succeed(*missed, *before_creation)
 
 
+@pytest.mark.gate
 def test_old_failure_stays_retryable_among_forgotten_successes():
     world = History()
     for _ in range(SPANS_MAX):
@@ -298,6 +301,7 @@ def restored_trigger(**spec):
     return world
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("flag", ["repeat_at_most_once", "nothing_since_backup"])
 def test_restored_at_most_once_retry_needs_a_confirmation(flag):
     world = restored_trigger(**AT_MOST_ONCE)
@@ -305,6 +309,7 @@ def test_restored_at_most_once_retry_needs_a_confirmation(flag):
     assert isinstance(world.retry(**{flag: True}), results.Done)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("vouched_for_first", [False, True])
 def test_statement_about_one_backup_never_covers_another(vouched_for_first):
     world = restored_trigger()
@@ -345,6 +350,7 @@ def continue_after_restore(world, *effects):
         assert world.begin(name).outcome is BeginOutcome.UNKNOWN
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_held", [False, True])
 @pytest.mark.parametrize("first_answer", [c.Resolution.COMPLETED, c.Resolution.RETRY])
 def test_stopped_before_ends_the_questions_at_any_time(first_answer, is_held):

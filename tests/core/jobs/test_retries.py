@@ -53,6 +53,7 @@ def test_manual_retry_resets_attempt_budget():
         world.retry()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("mode", [c.SwitchMode.PAUSE, c.SwitchMode.DRAIN])
 def test_a_retry_waits_for_the_end_of_a_pause(mode):
     world = failed()
@@ -129,6 +130,7 @@ def test_a_backfill_of_the_same_due_time_supersedes_a_retry():
     assert cause(world.retry()) == "superseded"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("nothing_since_backup", [False, True])
 def test_after_a_restore_unrecorded_effects_are_in_doubt(nothing_since_backup):
     world = failed()

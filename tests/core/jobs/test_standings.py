@@ -85,6 +85,7 @@ class Fleet(World):
         return [row.session for row in self.machine.failing_replicas(("t",))]
 
 
+@pytest.mark.gate
 def test_delay_doubles_until_a_success():
     fleet = Fleet().sicken()
     fleet.add(count=15)
@@ -105,6 +106,7 @@ def test_backoff_spares_other_handlers():
     assert not fleet.runs()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "how", [{"retryable": False}, {"not_now": True, "retry_after_ms": 9_000}, {"worker_stopped": True}], ids=str
 )
@@ -160,6 +162,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("loss", LOSSES)
 def test_backoff_needs_a_substitute(loss):
     fleet = Fleet().sicken()
@@ -170,6 +173,7 @@ def test_backoff_needs_a_substitute(loss):
     assert len(fleet.runs()) == 2
 
 
+@pytest.mark.gate
 def test_shared_outage_blames_nobody_and_leaves_no_delay():
     fleet = Fleet().sicken()
     fleet.add(count=16)

@@ -85,6 +85,7 @@ ENDS = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("level", [6, 7])
 @pytest.mark.parametrize("end", ENDS)
 def test_key_keeps_the_last_end(end, level):
@@ -99,6 +100,7 @@ def test_key_keeps_the_last_end(end, level):
     assert "secret" not in repr(world.machine.record("t", "a"))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("options", [{"history_count": 1}, {"limits": c.Limits(occurrences_max=1)}])
 def test_end_outlasts_eviction_and_restore_at_no_cost(options):
     world = started(**options)

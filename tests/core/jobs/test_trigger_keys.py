@@ -43,6 +43,7 @@ def test_key_lasts_as_long_as_held_occurrence():
     assert is_repeat_of(world.trigger(key="a"), first) and world.row.held
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("limits", "reason"),
     [

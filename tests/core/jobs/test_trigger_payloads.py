@@ -21,6 +21,7 @@ def test_reordered_keys_are_a_repeat():
     assert isinstance(trigger(world, REORDERED), TriggerRepeated)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("first", "second"),
     [

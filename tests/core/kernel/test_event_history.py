@@ -54,6 +54,7 @@ def test_event_quota_limits_retained_events_of_tenant() -> None:
     assert len(log.read("a")) == 5
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(3))
 def test_no_event_is_skipped_across_an_upgrade_and_snapshots(seed: int) -> None:
     chance = random.Random(seed)

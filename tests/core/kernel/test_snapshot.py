@@ -57,6 +57,7 @@ def test_capture_is_unaffected_by_later_commands() -> None:
     assert picture.digest() == digest
 
 
+@pytest.mark.gate
 def test_capture_encodes_on_another_thread_during_writes() -> None:
     steps = random_history(4, 2_000)
     machine = Machine()

@@ -151,6 +151,7 @@ async def unseen(channel: grpc.aio.Channel, methods: Methods, seen: Asked) -> li
     return found
 
 
+@pytest.mark.gate
 async def test_no_method_bypasses_authorization(registered: Methods, monkeypatch: pytest.MonkeyPatch) -> None:
     """This covers all methods that ``tenure serve`` registers, including health and reflection."""
     async with serving() as (sidecar, folder), grpc.aio.insecure_channel(f"unix:{folder / 't.sock'}") as channel:
@@ -261,6 +262,7 @@ SIGNED: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.gate
 def test_actor_comes_from_caller_not_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """No operation takes the name from the request itself: once callers must prove one, all of them do."""
 

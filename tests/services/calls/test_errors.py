@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import grpc
+import pytest
 from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from hypothesis import given
 from hypothesis import strategies as st
@@ -73,6 +74,7 @@ def test_not_enabled_feature_is_rejected_permanently() -> None:
     assert (error.message, error.retry_delay_ms) == (message, 0)
 
 
+@pytest.mark.gate
 @given(
     st.sampled_from(Reason),
     st.text(max_size=5_000),

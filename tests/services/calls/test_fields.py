@@ -60,6 +60,7 @@ def test_invalid_or_unknown_tenant_is_rejected(tenant: str) -> None:
         assert tenant.isascii()
 
 
+@pytest.mark.gate
 @given(st.text(), st.text(min_size=1), st.text(max_size=3_000))
 def test_page_token_round_trips_only_in_its_scope(prefix: str, after: str, noise: str) -> None:
     scope = ("leases", "default", prefix)
@@ -73,6 +74,7 @@ def test_page_token_round_trips_only_in_its_scope(prefix: str, after: str, noise
             assert caught.value.reason == "PAGE_TOKEN_INVALID"
 
 
+@pytest.mark.gate
 @given(st.data())
 def test_arbitrary_request_bytes_are_proposed_or_rejected(data: st.DataObject) -> None:
     """Whatever parses is proposed or refused, never anything else."""

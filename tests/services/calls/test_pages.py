@@ -41,6 +41,7 @@ def test_every_list_has_pages_or_states_its_bound() -> None:
         assert paged or re.search(r"Never cut: .*at most", source), f"add pages to {name}, or state why it is never cut"
 
 
+@pytest.mark.gate
 async def test_agent_receives_the_default_maximum_of_switches(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +100,7 @@ async def test_long_page_of_jobs_continues_on_the_next(cluster: Cluster, monkeyp
         assert [job.name for job in await every(stubs.job.ListJobs, request, "jobs")] == ["a", "b", "c"]
 
 
+@pytest.mark.gate
 async def test_list_across_many_tenants_pages_and_yields(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tenants = [f"t{number:03}".ljust(field_bounds.TENANT_BYTES_MAX - 1, "x") for number in range(100)]
     async with running_cluster(tmp_path, tenants=tuple(tenants)) as cluster:

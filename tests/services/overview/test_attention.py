@@ -13,6 +13,7 @@ from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed
 from tests.services.work import apply, definition, set_switch, trigger
 
 
+@pytest.mark.gate
 async def test_holds_hide_no_failure_and_no_blocker(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sidecar.services.overview.operations.HOLDS_STEP", 2)
     monkeypatch.setattr("sidecar.services.overview.health.RECENT_SCAN_MAX", 2)
@@ -36,6 +37,7 @@ async def test_holds_hide_no_failure_and_no_blocker(cluster: Cluster, monkeypatc
     assert [(each.name, each.doubt_cause) for each in member.progress.entries] == [("book", job_pb2.DOUBT_CAUSE_ERROR)]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("mode", ["PAUSE", "DRAIN", "KILL"])
 async def test_switch_hides_no_failure(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
     monkeypatch.setattr("sidecar.services.overview.health.RECENT_SCAN_MAX", 2)

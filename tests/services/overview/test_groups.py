@@ -25,6 +25,7 @@ def test_ids_and_numbers_do_not_distinguish_errors(one: str, other: str) -> None
     assert error_signature(one) == error_signature(other) != error_signature(f"another: {other}")
 
 
+@pytest.mark.gate
 async def test_jobs_with_same_cause_form_one_group(cluster: Cluster) -> None:
     named = {f"mail-{name}": f"no template for mail-{name}" for name in ("ann", "bob")}
     # The name "disk" is also an ordinary word of the error.
@@ -42,6 +43,7 @@ async def test_jobs_with_same_cause_form_one_group(cluster: Cluster) -> None:
     assert not (await overview(cluster, group_id="gone")).jobs
 
 
+@pytest.mark.gate
 async def test_many_distinct_errors_do_not_hide_other_causes(cluster: Cluster) -> None:
     await fail_jobs(cluster, {f"j{at}": "z" * (at + 1) for at in range(GROUPS_MAX + 5)})
     await apply(cluster.stubs(), definition("typo", budget="lab"), actor="ann")

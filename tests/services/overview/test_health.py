@@ -15,6 +15,7 @@ from tests.services.work import apply, assigned, definition, machine, set_switch
 from tests.support.waiting import eventually
 
 
+@pytest.mark.gate
 async def test_each_cause_of_blocked_job_is_reported(cluster: Cluster) -> None:
     await eventually(lambda: machine(cluster).level == LEVEL)
     stubs = cluster.stubs(local=True)

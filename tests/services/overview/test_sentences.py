@@ -15,6 +15,7 @@ def test_every_cause_of_doubt_has_words():
     assert {job_pb2.DOUBT_CAUSE_UNSPECIFIED, *DOUBTS} == set(job_pb2.DoubtCause.values())
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("error", "brief"),
     [

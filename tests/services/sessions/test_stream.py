@@ -584,6 +584,7 @@ async def test_repeated_open_request_restarts_session_ttl(shared: Cluster) -> No
             assert two.attached.session.deadline_ms >= asked_ms + 60_000
 
 
+@pytest.mark.gate
 async def test_slow_reader_is_disconnected(shared: Cluster) -> None:
     stubs = shared.stubs()
     one = Agent(stubs)
@@ -676,6 +677,7 @@ async def test_quorum_loss_pushes_jeopardy_and_keeps_token(folder: Path) -> None
             assert (await one.acquire(2, "jeopardy")).token == token
 
 
+@pytest.mark.gate
 async def test_session_moves_to_another_node(folder: Path) -> None:
     async for cluster in _trio(folder):
         first = cluster.leader
@@ -692,6 +694,7 @@ async def test_session_moves_to_another_node(folder: Path) -> None:
                 assert not (await get_lease(cluster.stubs(first), "move")).holders
 
 
+@pytest.mark.gate
 async def test_operation_can_be_repeated_after_leader_loss(folder: Path) -> None:
     async for cluster in _trio(folder):
         leader = cluster.leader

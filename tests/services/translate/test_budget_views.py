@@ -1,5 +1,7 @@
 """The most expensive runs that a budget's details list."""
 
+import pytest
+
 from sidecar.core import commands as c
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.services.translate import budget_views
@@ -11,6 +13,7 @@ def costliest(world, tenants="a"):
     return [run.run_id for run in budget.costliest_runs]
 
 
+@pytest.mark.gate
 def test_costliest_runs_follow_corrections_and_tenants():
     world = CostWorld()
     world.budget("", 1_000)
@@ -22,6 +25,7 @@ def test_costliest_runs_follow_corrections_and_tenants():
     assert costliest(world, "ab") == [foreign, *(runs[dollars] for dollars in (1, 6, 5, 4))]
 
 
+@pytest.mark.gate
 def test_costs_of_earlier_windows_hide_no_run():
     world = CostWorld()
     world.budget("", 1_000, Window.HOUR)

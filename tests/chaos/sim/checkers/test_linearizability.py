@@ -8,6 +8,7 @@ from chaos.sim.mutants import apply_mutant
 from chaos.sim.simulation import Part, simulate
 
 
+@pytest.mark.gate
 def test_history_is_linearizable_under_faults() -> None:
     outcome = simulate("stubborn", 2)
     assert not outcome.violations

@@ -48,6 +48,7 @@ def test_only_one_package_patches_the_host_process() -> None:
     assert {each.name for each in functions if intrusive.search(ast.unparse(each))} == {"adopt_orphans", "fork_program"}
 
 
+@pytest.mark.gate
 def test_client_never_makes_its_host_adopt_orphans() -> None:
     """This is the guard's one function that changes the calling process, and only the CLI may ask for it."""
     files = Path(host_process.__file__).parents[3].rglob("*.py")

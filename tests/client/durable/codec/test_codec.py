@@ -209,6 +209,7 @@ def random_value(dice: random.Random, depth: int) -> Any:
     )
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(5))
 def test_random_nested_values_round_trip(seed: int) -> None:
     dice = random.Random(seed)
@@ -502,6 +503,7 @@ def test_private_connections_and_api_keys_are_dropped_with_warning(caplog: pytes
     assert "_api_key of a result is stored as None" in caplog.text
 
 
+@pytest.mark.gate
 def test_cyclic_or_huge_values_are_rejected_but_shared_references_work() -> None:
     cycle: list[Any] = []
     cycle.append(Frozen(cycle))

@@ -123,6 +123,7 @@ CASES = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("case", CASES)
 async def test_keys_equal_those_of_the_release(case):
     assert await list_keys(CASES[case]) == read_keys(case)

@@ -123,6 +123,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", CHANGES)
 async def test_replay_restores_changes(name, caplog):
     tools = [lambda context, code=code: exec(code, globals(), {"s": context.data}) for code in CHANGES[name]]
@@ -131,6 +132,7 @@ async def test_replay_restores_changes(name, caplog):
     assert NOTICE not in caplog.text
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("decorate", [lambda tool: tool, tenure.step, tenure.effect], ids=["plain", "step", "effect"])
 @pytest.mark.parametrize("error", [None, TryAgain, tenure.NotDone])
 async def test_changes_come_with_results_and_told_errors(decorate, error, caplog):
@@ -173,6 +175,7 @@ async def test_conversation_with_shared_context_continues():
     assert len(asked) == 3
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("crash_after", range(2, 9))
 @pytest.mark.parametrize("share", [lambda cart: cart, lambda cart: Cart(cart.items)], ids=["same", "wrapped"])
 async def test_delegate_restores_state_and_usage(share, crash_after):
@@ -197,6 +200,7 @@ async def test_merged_effect_changes_the_state_once():
     assert await replay(lambda: run_agent(Cart(), add, add)) == [Cart(["tea"])] * 2
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("state", ["same", "new", "wrapped", "reset"])
 async def test_loop_that_is_tried_again_adds_nothing_twice(state):
     async def handler(_):
@@ -289,6 +293,7 @@ def overlapping(decorate, *, counts=False, in_threads=False, is_interrupted=Fals
     return handler
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("in_threads", [False, True])
 @pytest.mark.parametrize("decorate", [tenure.step, tenure.effect])
 async def test_parallel_changes_keep_their_order(decorate, in_threads):
@@ -301,6 +306,7 @@ async def test_interrupted_tool_adds_its_item_once():
     assert ended.json() == [["fast", "slow"], 0]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", ["counts", "in_threads"])
 async def test_change_mixed_with_an_interrupted_tool_is_lost(how):
     ended = await tenure.testing.run(overlapping(tenure.step, is_interrupted=True, **{how: True}), attempts=3)
@@ -352,6 +358,7 @@ async def test_tools_of_a_turn_may_replay_in_another_order(result):
     assert (await tenure.testing.run(handler, attempts=2)).json() == 2
 
 
+@pytest.mark.gate
 @KINDS
 @pytest.mark.parametrize("last", [(0, 1), (1, 0)])
 @pytest.mark.parametrize("second", [(0, 1), (1,)], ids=["after a replay", "before a replay"])
@@ -476,6 +483,7 @@ async def test_growing_state_stores_only_additions(saved):
     assert len(change.values) < 250
 
 
+@pytest.mark.gate
 @KINDS
 @pytest.mark.parametrize(
     "tool",

@@ -60,6 +60,7 @@ def field_of(code):
     return "".join(itertools.takewhile(lambda each: each.isalpha() or each == "_", code.partition("s.")[2]))
 
 
+@pytest.mark.gate
 @KINDS
 @pytest.mark.parametrize("code", OMITTED)
 async def test_hidden_change_warns_and_then_holds(code, kind, caplog, saved):  # noqa: F811
@@ -77,6 +78,7 @@ async def test_hidden_change_warns_and_then_holds(code, kind, caplog, saved):  #
     assert "hunter2" not in why + caplog.text + repr(list(map(detach, saved)))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("form", ["step", "effect"])
 @pytest.mark.parametrize("code", ["s.total = 7", "s._lines.clear()", "s.booking_token = 'a'", "s._items.append(1)"])
 @pytest.mark.parametrize("fails", [False, True], ids=["result", "error"])
@@ -171,6 +173,7 @@ async def test_objects_that_have_the_change_are_not_held(caplog):
     assert "Create that object inside the handler" in caplog.text
 
 
+@pytest.mark.gate
 @KINDS
 @pytest.mark.parametrize("item", ["tea", iter([])], ids=["stored", "lost"])
 async def test_shared_object_without_the_change_holds(kind, item):
@@ -180,6 +183,7 @@ async def test_shared_object_without_the_change_holds(kind, item):
     assert "inside the handler" in why
 
 
+@pytest.mark.gate
 @KINDS
 @pytest.mark.parametrize("later", [lambda: None, lambda: Line([])], ids=["gone", "misfit"])
 async def test_other_state_holds(kind, later):
@@ -189,6 +193,7 @@ async def test_other_state_holds(kind, later):
     assert "deps.items, which" in await play(twice(work))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("build", [lambda: "x" * 900_001, lambda: iter([])], ids=["large", "iterator"])
 async def test_lost_change_repeats_a_step_and_holds_an_effect(build):
     assert "other" in await play(twice(lambda _: run_agent(Cart(), setting(build))))
@@ -237,6 +242,7 @@ async def test_replayed_cancellation_holds():
     assert "fill has changed items" in await play(twice(work))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", sorted(CHANGES.keys() - {"dict", "model", "attributes", "new alias", "cycle"}))
 async def test_restored_state_and_usage_are_silent(name, caplog):
     assert not await play(twice(lambda _: run_agent(build_state(), *running(*CHANGES[name]), usage=Cart())))
@@ -292,6 +298,7 @@ async def test_lookup_and_large_state_keep_their_notice(caplog, monkeypatch):
     assert "too large" in caplog.text
 
 
+@pytest.mark.gate
 @KINDS
 @pytest.mark.parametrize("has_changed", [True, False])
 async def test_checkpoint_that_skips_a_change_holds(kind, has_changed):
@@ -336,6 +343,7 @@ async def fill_cache(basket):
 SHARED = Cart()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("build", "tool", "field"), [(Cart, book, "booking_token"), (lambda: SHARED, adding(1), "items")]
 )

@@ -68,6 +68,7 @@ OMITTED = [
 ]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("code", OMITTED)
 @pytest.mark.parametrize("is_in_loop", [True, False], ids=["tool", "plain effect"])
 async def test_omitted_change_is_named_only_in_a_replay(code, is_in_loop, caplog):
@@ -93,6 +94,7 @@ async def test_change_to_an_omitted_cache_does_not_hold():
     assert second.index is None
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "code",
     [
@@ -111,6 +113,7 @@ async def test_secret_text_is_not_stored(code, saved, caplog):  # noqa: F811
     assert "hunter2" not in repr(list(map(detach, saved))) + caplog.text
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "text",
     [
@@ -147,6 +150,7 @@ async def test_state_too_large_to_compare_is_named(caplog, monkeypatch):
     assert "the state is too large" in caplog.text
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("wrap", [Cart, lambda items: {"items": items}], ids=["object", "dict"])
 async def test_finished_loops_release_their_data(wrap):
     async def work():

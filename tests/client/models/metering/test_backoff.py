@@ -63,6 +63,7 @@ class Provider:
                 await self.ask(str(number))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("fault", [500, "refused", *UNCONFIRMED])
 async def test_patient_run_waits_and_only_unconfirmed_failures_pause(fault):
     provider = Provider(fault)
@@ -128,6 +129,7 @@ async def test_500_inside_an_effect_holds_at_once(cluster):
     assert (provider.failures, occurrences(cluster)[0].attempt) == (1, 1)
 
 
+@pytest.mark.gate
 async def test_replica_joins_the_pause_and_defers_untried_runs(cluster):
     provider = Provider(502)
     await set_budget(cluster.stubs(), amount=100_000)
@@ -152,6 +154,7 @@ async def test_replica_joins_the_pause_and_defers_untried_runs(cluster):
     assert provider.failures == 6
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("is_metered", "tokens"), [(True, 7), (False, 100)])
 async def test_failed_replays_cost_nothing(cluster, is_metered, tokens):
     retry = {"attempts_max": 3, "initial_ms": 1}

@@ -44,6 +44,7 @@ def cost_of_block(send, *urls):
     return ended.spent.usd
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("script", "usd"), SCRIPTS)
 def test_reservation_is_charged_if_earlier_request_may_be_billed(script, usd):
     with serving(Http, *script) as server:

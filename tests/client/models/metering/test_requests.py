@@ -137,6 +137,7 @@ VALUES = strategies.recursive(
 )
 
 
+@pytest.mark.gate
 @given(strategies.dictionaries(KEYS, VALUES, max_size=4))
 def test_a_malformed_request_still_has_a_bound(body):
     request = read(body)

@@ -143,6 +143,7 @@ def test_large_response_is_parsed_with_long_values_dropped(monkeypatch, size):
     assert reader.latest == {"id": 'a"]', "data": [], "usage": usage, "output": [{"text": ""}], "text": ""}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("start", "filler", "end", "found"),
     [

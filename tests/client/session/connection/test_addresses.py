@@ -14,6 +14,7 @@ from tenure._session.connection.addresses import parse_addresses
 SEPARATING = " ,\t\n"
 
 
+@pytest.mark.gate
 @given(
     names=st.lists(st.text(min_size=1, max_size=20).filter(lambda name: not set(name) & set(SEPARATING)), min_size=1)
 )

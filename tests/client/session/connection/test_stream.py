@@ -323,6 +323,7 @@ async def test_block_error_is_kept_when_lease_is_also_lost(server: Double) -> No
         assert "is lost: operator" in caught.value.__notes__[0]
 
 
+@pytest.mark.gate
 async def test_lease_is_released_only_after_block_exits(server: Double) -> None:
     """L04: however long the body takes to stop, its lease is renewed until it has."""
     clock = Clock()
@@ -438,6 +439,7 @@ async def test_cancelled_release_still_completes(server: Double) -> None:
         await lease.release()
 
 
+@pytest.mark.gate
 async def test_random_cancellations_leave_nothing_behind(server: Double) -> None:
     """L12."""
     seed = random.randrange(2**32)
@@ -476,6 +478,7 @@ async def test_only_one_task_per_client_holds_a_lease(server: Double) -> None:
         assert second.token > first.token
 
 
+@pytest.mark.gate
 async def test_many_acquires_and_releases_leave_no_renewal_behind(server: Double) -> None:
     """L13."""
     rng = random.Random(7)

@@ -135,6 +135,7 @@ STATIC = {
 }
 
 
+@pytest.mark.gate
 @in_module_loop
 @pytest.mark.parametrize("rule", authority.NEEDS_OPERATOR)
 async def test_operator_only_request_is_rejected_for_agents(agents, operator, rule):
@@ -206,6 +207,7 @@ async def test_an_agent_cannot_retry_what_an_operator_killed(agents, operator):
     assert (await call(operator, "RetryOccurrence", **which)).occurrence.state == job_pb2.OCCURRENCE_STATE_PENDING
 
 
+@pytest.mark.gate
 @in_module_loop
 async def test_an_agent_cannot_use_an_operators_session(agents, operator):
     session = await open_session(operator, "a")
