@@ -24,10 +24,13 @@ async def request_async(path):
         pass
 
 
+# Decorating loads a part of the client. Inside a handler, that would count against a short run_timeout.
+@tenure.effect
 def send(customer):
     request(f"email/{customer}")
 
 
+@tenure.effect
 async def send_async(customer):
     await request_async(f"email/{customer}")
 
@@ -37,7 +40,7 @@ def plain(run):
         for customer in CUSTOMERS:
             request(f"track/{customer}")
             request(f"tracked/{customer}")
-            tenure.effect(send)(customer)
+            send(customer)
     finally:
         request(f"ended/{run.attempt}")
 
@@ -50,7 +53,7 @@ async def coroutine(run):
             else:
                 await request_async(f"track/{customer}")
             request(f"tracked/{customer}")
-            await tenure.effect(send_async)(customer)
+            await send_async(customer)
     finally:
         request(f"ended/{run.attempt}")
 
