@@ -31,6 +31,7 @@ from sidecar.files.errors import FileError
 from sidecar.files.job_fields import Fields, Problem, Report, forms_of, join_names, suggest_key
 from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node, Text, YamlError, as_list
 from sidecar.text import display
+from sidecar.text.durations import AS_MS, AS_WALL_MS
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -555,7 +556,7 @@ def _format_milliseconds(text: str) -> str:
         return text
     write = format_moment if subject["wall"] else times.write_duration
     rest = _NUMBER.sub(lambda number: write(int(number[0])), text[subject.end() :])
-    return subject[0] + rest.replace(", in milliseconds since 1970", "").replace(" milliseconds", "")
+    return subject[0] + rest.replace(AS_WALL_MS, "").replace(AS_MS, "")
 
 
 def format_moment(ms: int) -> str:

@@ -29,7 +29,7 @@ from sidecar.scheduling.exclusions import ALLOWED as EXCLUDE_ALLOWED
 from sidecar.scheduling.exclusions import Exclusions, TimesWithExclusions
 from sidecar.scheduling.zones import DAY_MS, UnknownZoneError, Zone, zone
 from sidecar.text import clauses
-from sidecar.text.durations import exact_duration
+from sidecar.text.durations import AS_MS, AS_WALL_MS, exact_duration
 
 COMPILED_MAX = 16_384
 # 2026-01-01. Validation checks that a schedule without an end date fires at least once, and searches from this date. A
@@ -326,7 +326,7 @@ def _validate(spec: Schedule) -> list[Problem]:
 
 
 def _validate_window(spec: Schedule) -> list[Problem]:
-    allowed = f"0 (open) to {WALL_MAX_MS}, in milliseconds since 1970"
+    allowed = f"0 (open) to {WALL_MAX_MS}{AS_WALL_MS}"
     found = [
         Problem(name, str(value), allowed)
         for name, value in (("start_ms", spec.start_ms), ("end_ms", spec.end_ms))
@@ -359,11 +359,11 @@ def _validate_kind(spec: Schedule) -> list[Problem]:
 def _validate_interval(spec: Schedule) -> list[Problem]:
     found = []
     if not INTERVAL_MIN_MS <= spec.interval_ms <= INTERVAL_MAX_MS:
-        allowed = f"{INTERVAL_MIN_MS} to {INTERVAL_MAX_MS} milliseconds"
+        allowed = f"{INTERVAL_MIN_MS} to {INTERVAL_MAX_MS}{AS_MS}"
         why = "the shortest interval is one second" if spec.interval_ms < INTERVAL_MIN_MS else ""
         found.append(Problem("interval_ms", str(spec.interval_ms), allowed, why))
     if not 0 <= spec.anchor_ms <= WALL_MAX_MS:
-        found.append(Problem("anchor_ms", str(spec.anchor_ms), f"0 to {WALL_MAX_MS}, in milliseconds since 1970"))
+        found.append(Problem("anchor_ms", str(spec.anchor_ms), f"0 to {WALL_MAX_MS}{AS_WALL_MS}"))
     return found
 
 
@@ -372,11 +372,11 @@ def _validate_time_or_delay(spec: Schedule) -> list[Problem]:
     has_delay = spec.after_ms >= 0
     delay_is_allowed = spec.kind is ScheduleKind.ONCE and not spec.at_ms and spec.after_ms <= AFTER_MAX_MS
     if has_delay and not delay_is_allowed:
-        allowed = f"0 to {AFTER_MAX_MS} milliseconds, for a schedule that is due once and has no other time"
+        allowed = f"0 to {AFTER_MAX_MS}{AS_MS}, for a schedule that is due once and has no other time"
         return [Problem("after_ms", str(spec.after_ms), allowed)]
     has_valid_time = 0 < spec.at_ms <= WALL_MAX_MS
     if spec.kind is ScheduleKind.ONCE and not (has_delay or has_valid_time):
-        allowed = f"1 to {WALL_MAX_MS}, in milliseconds since 1970"
+        allowed = f"1 to {WALL_MAX_MS}{AS_WALL_MS}"
         return [Problem("at_ms", str(spec.at_ms), allowed, "a time is required")]
     return []
 

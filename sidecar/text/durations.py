@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
+# These follow numbers in the API's errors. Job files have durations and dates instead, so their errors omit them.
+AS_MS = " milliseconds"
+AS_WALL_MS = ", in milliseconds since 1970"
+
 _UNITS = (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000), ("ms", 1))
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -20,7 +20,6 @@ Rules
 from __future__ import annotations
 
 import itertools
-import re
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -45,6 +44,7 @@ from tenure._durable.changes.objects import (
 from tenure._durable.changes.unrestored import Unrestored
 from tenure._durable.changes.values import ValueEncoder
 from tenure._durable.codec.credentials import mask_text
+from tenure._durable.codec.encoder import Unstorable
 
 __all__ = ["Change", "Root", "Tracker", "Watch"]
 
@@ -497,12 +497,12 @@ def _list_omitted(found: list[_Found], paths: list[Path], *, only_private: bool 
 
 
 def _explain_unstored(found: list[_Found], error: Exception) -> str:
-    """Reword the codec's "result[2] cannot be stored: ..." so that it names the attribute or key of ``found[2]``."""
-    match = re.match(r"result\[(\d+)\].* cannot be stored: (.*?)\.(?: |$)", str(error))
-    if not match:
+    """Name the attribute or key that cannot be stored. The codec's advice is for results, so it is left out."""
+    part = error.__context__
+    if not isinstance(part, Unstorable) or not isinstance(part.index, int):
         return errors.format_error(error)
-    index, why = match.groups()
-    edit = found[int(index)]
+    why: str = part.args[0]
+    edit = found[part.index]
     return f"in the {type(edit.value).__name__} {edit.key!r}, {why}" if type(edit.key) is str else why
 
 

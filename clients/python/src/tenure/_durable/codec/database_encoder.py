@@ -59,7 +59,7 @@ class DatabaseEncoder(Encoder):
         if is_django_model(cls):
             return self._encode_model_once(value, cls)
         if reason := find_orm_obstacle(value, cls):
-            raise Unsupported(f"{name_object(cls)} {reason}")
+            raise Unsupported(f"{name_object(cls)} {reason.cause}", reason.advice)
         if not object_state.has(cls, "_sa_class_manager"):
             self._ordinary.add(cls)
         return None
@@ -77,23 +77,24 @@ class DatabaseEncoder(Encoder):
         try:
             return ["model", self._register_class(reference_to(cls)), number, *self._encode_model(model, cls)]
         except CustomPrefetch as relation:
-            raise Unsupported(f"its prefetch of {relation} has a custom query and no to_attr. {RETURN_KEYS}") from None
+            raise Unsupported(f"its prefetch of {relation} has a custom query and no to_attr", RETURN_KEYS) from None
         except Unsupported as error:
             advice = "Or return primary keys instead of models"
-            if any(each in str(error) for each in (advice, RETURN_KEYS, RETURN_ROWS)):
+            if error.args[-1] in (advice, RETURN_KEYS, RETURN_ROWS):
                 raise
-            raise Unsupported(f"{error}. {advice}") from None
+            raise Unsupported(*error.args, advice) from None
         finally:
             self._open = outer
             self._unfinished.remove(id(model))
 
     def _encode_model(self, model: Any, cls: type) -> list[Any]:
         if cls not in self._layouts:
-            if object_state.has(cls, "__del__") or object_state.has(cls, "get_secret_value"):
-                raise Unsupported(f"{name_object(cls)} {object_state.obstacle(cls)}")
+            reason = object_state.obstacle(cls)
+            if reason and (object_state.has(cls, "__del__") or object_state.has(cls, "get_secret_value")):
+                raise Unsupported(f"{name_object(cls)} {reason.cause}", reason.advice)
             self._layouts[cls] = object_state.Layout(cls)
             self._layouts[cls].cached |= _list_cached_properties(cls)
-            self._needs_own_tags |= bool(object_state.obstacle(cls) or object_state.obstacle(type(model._state)))
+            self._needs_own_tags |= bool(reason or object_state.obstacle(type(model._state)))
         attributes, state, files, prefetched = split_model(model)
         # A column such as ``_password`` becomes deferred. If it were stored as None, ``save`` would erase it.
         columns = (field.attname for field in model._meta.concrete_fields)

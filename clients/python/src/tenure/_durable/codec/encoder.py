@@ -30,11 +30,20 @@ VALUES_MAX = 1_000_000
 _INT_BITS_MAX = 2000
 
 
-class Unsupported(TypeError):
+class Unstorable(Exception):
+    """The context of each error from `encode_root`. Its arguments are sentences: the cause, and then any advice."""
+
+    index: object = None  # of the item that failed, if the whole value is a list
+
+    def __str__(self) -> str:
+        return ". ".join(self.args)
+
+
+class Unsupported(Unstorable, TypeError):
     """A part of the value has no stored form."""
 
 
-class Unbounded(ValueError):
+class Unbounded(Unstorable, ValueError):
     """The value is circular, too deep or too large."""
 
 
@@ -61,15 +70,22 @@ class Encoder:
 
     def encode_root(self, value: object) -> Any:
         try:
+            return self._encode_whole(value)
+        except Unstorable as error:
+            if type(value) is list and len(self._path) > 1:
+                _, error.index = self._path[1]
+            kind = TypeError if isinstance(error, Unsupported) else ValueError
+            raise kind(f"{self._location()} cannot be stored: {error}.") from error.__cause__
+
+    def _encode_whole(self, value: object) -> Any:
+        try:
             return self._encode(value, "result", None)
-        except Unsupported as error:
-            raise TypeError(f"{self._location()} cannot be stored: {error}.") from None
-        except Unbounded as error:
-            raise ValueError(f"{self._location()} cannot be stored: {error}.") from None
+        except Unstorable:
+            raise
         except RecursionError:
-            raise ValueError(f"{self._location()} cannot be stored: it is nested too deeply.") from None
+            raise Unbounded("it is nested too deeply") from None
         except Exception as error:  # the value's own code failed, or another thread changed the value
-            raise TypeError(f"{self._location()} cannot be stored: reading it raised {error!r}.") from error
+            raise Unsupported(f"reading it raised {error!r}") from error
 
     def _location(self) -> str:
         """Return the path to the current part, such as ``result['a'][0]``, without the middle of a long one."""
@@ -94,7 +110,7 @@ class Encoder:
         # The path is shortened again only after a success, so that an error can name the part that has failed.
         self._path.append((form, key))
         if id(value) in self._open:
-            raise Unbounded("it refers back to an object that contains it. Remove the cycle")
+            raise Unbounded("it refers back to an object that contains it", "Remove the cycle")
         if len(self._path) > DEPTH_MAX:
             raise Unbounded(f"it is nested more than {DEPTH_MAX} levels deep")
         self._open.add(id(value))
@@ -170,12 +186,14 @@ class Encoder:
         """Encode an object as its class, the parts of its standard base type, and its attributes."""
         if cls not in self._layouts:
             if reason := object_state.obstacle(cls):
-                raise Unsupported(f"{name_object(cls)} {reason}")
+                raise Unsupported(f"{name_object(cls)} {reason.cause}", reason.advice)
             self._layouts[cls] = object_state.Layout(cls)
         layout = self._layouts[cls]
         state = layout.read(value)
         if object_state.may_hold_credentials(cls, state):
-            raise Unsupported(f"{name_object(cls)} is a client or a request, which can hold credentials. Leave it out")
+            raise Unsupported(
+                f"{name_object(cls)} is a client or a request, which can hold credentials", "Leave it out"
+            )
         if private := state.get("__pydantic_private__"):
             state["__pydantic_private__"] = _select_private(cls, private)
 

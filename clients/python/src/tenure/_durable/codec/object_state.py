@@ -7,7 +7,7 @@ import inspect
 from contextlib import suppress
 from functools import cached_property
 from types import BuiltinFunctionType, MemberDescriptorType, SimpleNamespace
-from typing import Any, Generic
+from typing import Any, Generic, NamedTuple
 
 from tenure._durable.codec.standard_types import base_of
 
@@ -33,7 +33,12 @@ def declares_fields(cls: type) -> bool:
     return is_model(cls) or any(has(cls, name) for name in ("__dataclass_fields__", "__attrs_attrs__", "_fields"))
 
 
-def obstacle(cls: type) -> str | None:
+class Obstacle(NamedTuple):
+    cause: str  # It follows the name of the object.
+    advice: str
+
+
+def obstacle(cls: type) -> Obstacle | None:
     """Return why instances of a class cannot be stored, or None if they can.
 
     The decoder makes this check too. Otherwise, stored data could name a class with a finalizer and so cause that
@@ -42,15 +47,15 @@ def obstacle(cls: type) -> str | None:
     is_lazy = any(has(cls, name) for name in ("__next__", "__anext__", "__await__"))
     # An iterator with ``__enter__``, such as a file, is reported as a resource below.
     if is_lazy and not has(cls, "__enter__"):
-        return "produces its values later. Await it, or collect its items in a list"
+        return Obstacle("produces its values later", "Await it, or collect its items in a list")
     if _is_resource(cls):
-        return "is a client or an open resource. Return the data that you read from it"
+        return Obstacle("is a client or an open resource", "Return the data that you read from it")
     if has(cls, "get_secret_value"):
-        return "is a secret, and stored results are not encrypted. Leave it out of the result"
+        return Obstacle("is a secret, and stored results are not encrypted", "Leave it out of the result")
     if has(cls, "__call__") and not declares_fields(cls) and base_of(cls).cls not in PLAIN_BASES:
-        return "is code, not data. Leave it out of the result"
+        return Obstacle("is code, not data", "Leave it out of the result")
     if cls is object or any(map(_is_native, _own_classes(cls))):
-        return "keeps its state outside of Python attributes. Convert it to lists, dicts or a dataclass"
+        return Obstacle("keeps its state outside of Python attributes", "Convert it to lists, dicts or a dataclass")
     return None
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from tenure._durable.codec import sqlalchemy_rows
 from tenure._durable.codec.loaded_classes import derives
-from tenure._durable.codec.object_state import has, is_model
+from tenure._durable.codec.object_state import Obstacle, has, is_model
 
 __all__ = ["RETURN_KEYS", "RETURN_ROWS", "find_orm_obstacle", "is_promise", "is_query"]
 
@@ -30,18 +30,18 @@ def is_promise(cls: type) -> bool:
     return derives(cls, "django.utils.functional", "Promise") and cls.__name__ == "__proxy__"
 
 
-def find_orm_obstacle(value: Any, cls: type) -> str | None:
+def find_orm_obstacle(value: Any, cls: type) -> Obstacle | None:
     """Return why a query, a lazy text or a SQLAlchemy object cannot be stored, or None for any other value."""
     if is_promise(cls):
-        return "is lazy, so its value depends on when it is read. Convert it first, for example with str()"
+        return Obstacle("is lazy, so its value depends on when it is read", "Convert it first, for example with str()")
     if is_query(cls):
-        return f"is a query or a cursor. {RETURN_ROWS}"
+        return Obstacle("is a query or a cursor", RETURN_ROWS)
     if sqlalchemy_rows.is_outdated(cls):
-        return "needs SQLAlchemy 2.0.11 or later to be stored. Upgrade it, or return dicts or tuples"
+        return Obstacle("needs SQLAlchemy 2.0.11 or later to be stored", "Upgrade it, or return dicts or tuples")
     is_mapped = has(cls, "_sa_class_manager")
     if is_mapped and is_model(cls):
         # SQLModel's objects are stored like other pydantic models, where defaults would replace unloaded columns.
         is_mapped = not vars(value).keys() >= getattr(cls, "model_fields", {}).keys()
     if is_mapped or derives(cls, "sqlalchemy.orm.state", "InstanceState"):
-        return f"belongs to a database session. {RETURN_KEYS}"
+        return Obstacle("belongs to a database session", RETURN_KEYS)
     return None
