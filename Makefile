@@ -64,17 +64,17 @@ $(VENV)/.test: $(MANIFESTS) | $(BIN)/python
 	@echo "installing into $(VENV), with the test dependencies"
 	@$(call install,test)
 	@$(compile_tests)
-	@touch $@ $(VENV)/.run $(VENV)/.examples
+	@touch $@ $(VENV)/.run
 
 $(VENV)/.dev: $(MANIFESTS) | $(BIN)/python
 	@echo "installing into $(VENV), with the development tools"
 	@$(call install,dev)
 	@$(compile_tests)
-	@touch $@ $(VENV)/.run $(VENV)/.examples $(VENV)/.test $(VENV)/.bench
+	@touch $@ $(VENV)/.run $(VENV)/.test $(VENV)/.bench
 
-$(VENV)/.bench $(VENV)/.examples: $(VENV)/.%: $(MANIFESTS) | $(BIN)/python
-	@echo "installing into $(VENV), with the dependencies of $*/"
-	@$(call install,$*)
+$(VENV)/.bench: $(MANIFESTS) | $(BIN)/python
+	@echo "installing into $(VENV), with the benchmark dependencies"
+	@$(call install,bench)
 	@touch $@ $(VENV)/.run
 
 # One more group beside the development tools, such as .with-page.
@@ -313,7 +313,7 @@ test-guest: $(VENV)/.dev $(VENV)/compose/bin/docker-compose  ## systemd and Dock
 
 ##@ Fault injection
 
-smoke: $(VENV)/.examples  ## example agents under kills, a partition and a kill switch; counts repeated, missing and partial work (SMOKE="agent llm")
+smoke: $(VENV)/.test  ## example agents under kills, a partition and a kill switch; counts repeated, missing and partial work (SMOKE="agent llm")
 	@$(BIN)/python -m chaos smoke $(SMOKE)
 
 sim: $(VENV)/.dev  ## a short simulation (SEEDS=0-99 PROFILE=all)

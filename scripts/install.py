@@ -14,8 +14,8 @@ import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-# A pin without a wheel should fail at once, and not after an attempt to compile it. These two are pure Python source.
-ONLY_WHEELS = ["--only-binary=:all:", "--no-binary=pysyncobj", "--no-binary=yattag"]
+# A pin without a wheel should fail at once, and not after an attempt to compile it. The exceptions are pure Python.
+ONLY_WHEELS = ["--only-binary=:all:", "--no-binary=tenure-sidecar", "--no-binary=pysyncobj", "--no-binary=yattag"]
 
 
 def list_requirements(groups: Mapping[str, list[str | dict[str, str]]], names: Iterable[str]) -> Iterator[str]:

@@ -12,6 +12,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from scripts.check_newest import find_uv
 from scripts.install import list_requirements
 from scripts.source_files import ROOT
 
@@ -39,17 +40,18 @@ def test_image_has_the_tested_versions(file):
     assert locked and locked <= set(PIN.findall(CONSTRAINTS)), "run 'make lock'"
 
 
-# ---- the real Makefile and pip, with a small project and a directory as the index ----------------------------------
+# ---- the real Makefile and installers, with a small project and a directory as the index ---------------------------
 
 MANIFEST = """
 build-system = {requires = ["builder"], build-backend = "backend", backend-path = ["."]}
+project = {name = "tenure-sidecar", dynamic = ["version", "dependencies"]}
 dependency-groups = {test = [{include-group = "inner"}], inner = ["pytest>=1"]}
 """
 BACKEND = """
 import builder, pathlib, shutil
 def build_editable(directory, *_):
     pathlib.Path("built-with").write_text(builder.VERSION)
-    return pathlib.Path(shutil.copy("project-1-py3-none-any.whl", directory)).name
+    return pathlib.Path(shutil.copy("tenure_sidecar-1-py3-none-any.whl", directory)).name
 """
 
 
@@ -74,11 +76,20 @@ def checkout(tmp_path):
     (checkout / "pyproject.toml").write_text(MANIFEST)
     (checkout / "backend.py").write_text(BACKEND)
     code = "import library\ndef main(): print('ran with', library.VERSION)"
-    write_wheel(checkout, "project", 1, code=code, metadata="Requires-Dist: library<4", scripts="tenure=project:main")
+    write_wheel(
+        checkout,
+        "tenure_sidecar",
+        1,
+        code=code,
+        metadata="Requires-Dist: library<4",
+        scripts="tenure=tenure_sidecar:main",
+    )
     for version in (1, 3, 4):
         write_wheel(tmp_path, "library", version)
         write_wheel(tmp_path, "builder", version)
-        write_wheel(tmp_path, "pytest", version, code="import project; project.main(); print('pytest', VERSION)")
+        write_wheel(
+            tmp_path, "pytest", version, code="from tenure_sidecar import main; main(); print('pytest', VERSION)"
+        )
     # This version has a wheel only for an older Python. Its source must not be tried.
     write_wheel(tmp_path, "library", 2, tag="cp310-cp310-linux_x86_64")
     (tmp_path / "library-2.tar.gz").touch()
@@ -89,34 +100,39 @@ def pin(checkout, library):
     (checkout / "constraints.txt").write_text(f"builder==1\nlibrary=={library}\npytest==1\n")
 
 
-def make(checkout, target):
-    """Run a target without uv. Return its exit status and output."""
+@pytest.fixture(params=[pytest.param("pip", marks=pytest.mark.gate), pytest.param("uv", marks=pytest.mark.process)])
+def uv(request, tmp_path):
+    """The path of uv, or "" for pip."""
+    return find_uv(tmp_path / "uv") if request.param == "uv" else ""
+
+
+def make(checkout, target, uv=""):
+    """Run a target. Return its exit status and output."""
     offline = {"PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": checkout.parent.as_uri()}
-    environment = {"PATH": os.environ["PATH"], "PIP_NO_CACHE_DIR": "1", **offline}
-    command = ["make", target, "UV=", f"PYTHON={sys.executable}"]
+    offline |= {"UV_NO_CONFIG": "1", "UV_OFFLINE": "1", "UV_FIND_LINKS": checkout.parent.as_uri()}
+    environment = {"PATH": os.environ["PATH"], "PIP_NO_CACHE_DIR": "1", "UV_NO_CACHE": "1", **offline}
+    command = ["make", target, f"UV={uv}", f"PYTHON={sys.executable}"]
     done = subprocess.run(
         command, cwd=checkout, env=environment, capture_output=True, text=True, timeout=300, check=False
     )
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.gate
-def test_run_and_test_follow_the_constraints(checkout):
+def test_run_and_test_follow_the_constraints(checkout, uv):
     pin(checkout, library=1)
     for target, printed in (("run", "ran with 1\n"), ("test", "ran with 1\npytest 1\n")):
-        status, output = make(checkout, target)
+        status, output = make(checkout, target, uv)
         assert status == 0 and printed in output and "ranges" not in output, output
         assert (checkout / "built-with").read_text() == "1"
-    assert make(checkout, "run") == (0, "ran with 1\n")
+    assert make(checkout, "run", uv) == (0, "ran with 1\n")
     pin(checkout, library=3)
-    assert "ran with 3\n" in make(checkout, "run")[1]
+    assert "ran with 3\n" in make(checkout, "run", uv)[1]
 
 
-@pytest.mark.gate
-def test_missing_wheel_falls_back_to_the_ranges(checkout):
+def test_missing_wheel_falls_back_to_the_ranges(checkout, uv):
     pin(checkout, library=2)
     for target, printed in (("run", "ran with 3\n"), ("test", "ran with 3\npytest 4\n")):
-        status, output = make(checkout, target)
+        status, output = make(checkout, target, uv)
         assert status == 0 and printed in output and "library-2.tar.gz" not in output, output
         assert "library==2" in output and "Installing from the ranges" in output and "untested versions" in output
 
