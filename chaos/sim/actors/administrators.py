@@ -7,6 +7,7 @@ In every fourth seed, it also plays the replicas of a few elections.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -38,6 +39,7 @@ class Administrator(Operator):
         self._signed: dict[str, Any] = {"actor": self.name, "reason": _REASON}
         self._token_names = [""]
         self._last_election: dict[str, Any] = {}
+        self._sequences = itertools.count(1)  # An acquire can return a term that has already stored a checkpoint.
 
     def _live(self) -> Step:
         world = self._world
@@ -200,7 +202,9 @@ class Administrator(Operator):
         level = (yield from self._read_state(lambda machine: machine.level)) or 0
         if level >= Feature.LEASE_CHECKPOINTS and world.chance(300):
             state = self._new_name("offset").encode()
-            yield from self._call(c.CheckpointLease(**held, session=session, sequence=1, state=state))
+            yield from self._call(
+                c.CheckpointLease(**held, session=session, sequence=next(self._sequences), state=state)
+            )
         if world.chance(850):
             end = c.TermEnd(world.between(0, c.TermEnd.SHUTDOWN))
             yield from self._call(c.ReleaseLease(**held, session=session, end=end))
