@@ -83,7 +83,7 @@ README.md:
       - chaos/live/scenarios/failover/failover.yaml::agent-kill
 
   - quotes:
-      - "Once the replicas serve it, trigger it from a second terminal"
+      - "Once the view shows the job, trigger it from a second terminal"
       - "Another runs the handler from the top, and emails only Bob and Eve"
       - "shows both attempts"
     reading: The example works as pasted, and a receiver counts one email each, also from a plain function.
