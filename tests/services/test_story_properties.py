@@ -1,4 +1,4 @@
-"""What users are shown follows from the core's facts, in random histories of one job."""
+"""Explanations and actions follow from the core's facts, in random histories of one job."""
 
 import random
 from functools import cache
