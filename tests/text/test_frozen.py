@@ -7,8 +7,6 @@ import pytest
 from tenure._api.jobs.calls import TRIGGER_REASON
 from tenure._base import errors
 from tenure._durable import effects
-from tenure._durable.changes import tracker
-from tenure._durable.codec import codec
 from tenure._jobs.slot_warning import WAITS_FOR_SLOT
 from tenure._session.records.older_formats import mark_interrupted
 from tenure.v1 import election_pb2, job_pb2, story_pb2
@@ -106,13 +104,6 @@ def test_clients_store_the_released_words():
     assert all(each in (source / "jobs/client/calls.ts").read_text() for each in ('"triggered"', "} by a program`"))
     assert '"because the run waits for an approval"' in (source / "session/records/evidence.ts").read_text()
     assert "AwaitingApproval" in errors.format_error(errors.AwaitingApproval())
-
-
-def test_unstored_change_is_named_by_its_attribute():
-    value = object()
-    with pytest.raises(TypeError) as raised:
-        codec.encode([value])
-    assert tracker._explain_unstored([Mock(key="lock", value=value)], raised.value).startswith("in the object 'lock', ")
 
 
 # ---- read by other releases ------------------------------------------------------------------------------------------

@@ -84,6 +84,11 @@ async def test_omitted_change_is_named_only_in_a_replay(code, is_in_loop, caplog
     assert await replay(work) == [(False, True), (True, False)]
 
 
+async def test_unstorable_change_is_named_by_its_attribute(caplog):
+    await replay(lambda: run_agent(Basket(), *running("s.count = 1; s.rows = [iter([])]"), kind=Kind.STEP))
+    assert "in the list 'rows', " in caplog.text
+
+
 async def test_private_connection_is_no_change(caplog):
     await replay(lambda: run_agent(Basket(), *running("s._lock = threading.Lock()", "s._lock = None")))
     assert NOTICE not in caplog.text
