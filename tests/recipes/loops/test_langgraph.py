@@ -215,7 +215,7 @@ async def test_task_that_was_an_effect_is_replayed(address, monkeypatch):
     research, asked = deep_agent()
     monkeypatch.setattr(
         "tenure.frameworks.langchain.find_kind",
-        lambda tool, *_: Kind.DECORATED if tool.name == "search" else Kind.EFFECT,
+        lambda tool, *_, **__: Kind.DECORATED if tool.name == "search" else Kind.EFFECT,
     )
 
     async def work():
