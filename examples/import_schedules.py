@@ -3,6 +3,7 @@
 Disabled and paused entries are left out. A failed assertion names a schedule that you must convert by hand.
 """
 
+import json
 from collections.abc import Iterable
 from datetime import date, datetime
 from typing import Any
@@ -24,6 +25,14 @@ def import_jobs(client: tenure.SyncClient, jobs: Jobs, prefix: str = "") -> None
             )
         except tenure.JobConflict as conflict:
             print("not imported:", conflict)
+
+
+def check_json(name: str, payload: object) -> None:
+    """Reject an argument such as a date or a decimal. Tenure would store it, but the old task would get a string."""
+    try:
+        json.dumps(payload)
+    except TypeError as error:
+        raise TypeError(f"{name}: convert its arguments or options by hand: {error}") from None
 
 
 def from_celery(app: Any) -> Jobs:
@@ -48,6 +57,7 @@ def from_celery(app: Any) -> Jobs:
             when = " ".join(fields)
         payload = {"task": entry["task"], "args": entry.get("args", []), "kwargs": entry.get("kwargs", {})}
         payload["options"] = entry.get("options") or {}
+        check_json(name, payload)
         schedule = f"every {round(when * 1000)}ms" if isinstance(when, (int, float)) else when
         yield name, {"schedule": schedule, "zone": str(app.timezone), "payload": payload}
 
@@ -72,6 +82,7 @@ def from_apscheduler(scheduler: Any) -> Jobs:
         window["anchor"] = window["start"] if hasattr(job.trigger, "interval") else None
         jitter = getattr(job.trigger, "jitter", None)
         payload = {"function": job.func_ref, "args": job.args, "kwargs": job.kwargs}
+        check_json(job.id, payload)
         zone = str(getattr(job.trigger, "timezone", "UTC"))
         yield job.id, {"schedule": when, "zone": zone, "jitter": jitter, "payload": payload, **window}
 

@@ -6,8 +6,10 @@ import sqlite3
 import subprocess
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
+from uuid import UUID
 
 import pytest
 import tenure
@@ -81,6 +83,19 @@ def test_beat_import_drops_no_option_silently(client):
         app.conf.beat_schedule = {"odd": {"task": "t", "schedule": 60} | extra}
         with pytest.raises((AssertionError, TypeError), match=message):
             import_jobs(client, from_celery(app))
+
+
+@pytest.mark.parametrize("value", [FROM, timedelta(days=1), Decimal("9.99"), UUID(int=1)], ids=repr)
+def test_import_changes_no_argument_into_a_string(client, value):
+    from apscheduler.schedulers.background import BackgroundScheduler
+
+    app = celery.Celery(set_as_current=False)
+    app.conf.beat_schedule = {"typed": {"task": "t", "schedule": 60, "kwargs": {"values": [value]}}}
+    scheduler = BackgroundScheduler(timezone="UTC")
+    scheduler.add_job(json.dumps, "cron", args=[value], id="typed", hour=8)
+    for jobs in (from_celery(app), from_apscheduler(scheduler)):
+        with pytest.raises(TypeError, match=f"typed: convert .* {type(value).__name__} is not JSON"):
+            import_jobs(client, jobs)
 
 
 def test_apscheduler_interval_keeps_anchor_and_jitter(client):
