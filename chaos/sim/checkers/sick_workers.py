@@ -44,6 +44,9 @@ class SickWorkerChecker:
                 self._on_start(host, event, machine)
             elif event.kind is Kind.RUN_ENDED and event.run in self._streaks.runs:
                 self._on_end(command, event)
+            elif event.kind is Kind.RUN_ENDED and event.cause in ("failed", "timeout"):
+                # The run started below level 6, so it is in no streak. Its retry still avoids this session.
+                self._failures[event.subject, event.due_ms, event.sequence][event.session] = (event.cluster_ms, False)
             elif event.kind is Kind.SESSION_OPENED and isinstance(command, OpenSession):
                 self._dying.open(event.session, command, event.cluster_ms)
             elif event.kind in (Kind.SESSION_CLOSED, Kind.SESSION_EXPIRED):
