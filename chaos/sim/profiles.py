@@ -619,6 +619,12 @@ PROFILES: dict[str, Profile] = {
         swarm=False,
         seconds=(10, 12),
     ),
+    "jobs-overruns": Profile(
+        "short runs that spend without a reservation, and so exceed their budgets",
+        replace(_JOBS, agents=0, busy=True, job_count=5, faults=(("snapshot", 1),), switch_weight=0, budgets=True),
+        nodes=(1,),
+        seconds=(6, 8),
+    ),
     "jobs-effects": Profile(
         "scheduled jobs with steps and effects in doubt, which operators settle while agents and sidecars die",
         replace(

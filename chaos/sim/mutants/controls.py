@@ -152,7 +152,7 @@ def keep_an_allowance_above_a_lowered_cap() -> Patches:
     yield Coverage, "_overcommitted_units", lambda self, row, known: iter(())
 
 
-@register_mutant("jobs-budgets", breaks="spent")
+@register_mutant("jobs-overruns", breaks="spent")
 def count_an_overrun_against_every_tenant() -> Patches:
     """Charge a fleet budget with a tenant's overrun of its own cap as if it were ordinary spending."""
     yield overruns, "overrun_in", lambda *amounts: NOTHING
