@@ -126,12 +126,13 @@ def count_no_failed_terms() -> Patches:
 def forget_an_election_with_its_candidates() -> Patches:
     """Forget an election as soon as its last candidate has left."""
     yield election_health, "forgotten_ms", lambda row: row.unused_since_ms
+    yield election_health, "is_kept_for_owner", lambda row, level: False
 
 
 @register_mutant("sick-leaders", breaks="sickness-unreported")
 def name_no_replica() -> Patches:
     """Explain an election's problem without naming the replica."""
-    yield election_health, "_describe_replica", lambda term: "an agent"
+    yield election_health, "_describe_replica", lambda term, **_: "an agent"
 
 
 # ---- and raises no false alarm ---------------------------------------------------------------------------------------
