@@ -234,6 +234,20 @@ async def test_a_guard_that_hangs_is_replaced(monkeypatch: pytest.MonkeyPatch) -
         await eventually(lambda: not any(map(alive, written())))
 
 
+async def test_guard_that_dies_right_after_its_fork_leaves_no_descendant(monkeypatch, here) -> None:
+    (here / "frozen.py").write_text(
+        "import os, runpy, signal\n"
+        "os.register_at_fork(after_in_parent=lambda: os.kill(os.getpid(), signal.SIGSTOP))\n"
+        f"runpy.run_path({child.GUARD_SCRIPT!r}, run_name='__main__')"
+    )
+    monkeypatch.setattr(child, "GUARD_SCRIPT", "frozen.py")
+    async with start_child("./work & wait") as program:
+        await eventually(written)
+        os.kill(program.guard_pid, signal.SIGKILL)
+        await program.wait_descendants()
+        await eventually(lambda: not any(map(alive, written())))
+
+
 OWNER = """
 import asyncio, os, sys
 from tenure._jobs.commands.child import GuardedChild

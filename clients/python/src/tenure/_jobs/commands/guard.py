@@ -175,7 +175,6 @@ class Guard:
             self._report(f"errno {error.errno}")
             self._report(f"failed {error.strerror}")
             return False
-        self._report(f"started {self._program_pid}")
         return True
 
     def watch(self) -> None:
@@ -385,6 +384,8 @@ def fork_program(program: str, arguments: list[str], report: Callable[[str], Non
         # If the guard died before the prctl call, the kernel will never send the SIGKILL, so exit now.
         if os.getppid() != guard_pid:
             os._exit(status)
+        # The guard may hang or die right after the fork. The owner then needs this pid to kill the process group.
+        report(f"started {os.getpid()}")
         restore_default_signals()
         # A signal that the terminal sent before the fork, such as Ctrl-C, did not reach this process. Deliver it now.
         if not grouped:
