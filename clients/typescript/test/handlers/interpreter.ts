@@ -2,6 +2,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setTimeout as sleep } from "node:timers/promises";
+import { compileFunction } from "node:vm";
 import { ApprovalRejected, effect, NotNow, step } from "../../src/index.js";
 import { AgentRun, type Body } from "./agents.js";
 import { type Process, Rejection, readAnswer, Timeout } from "./services.js";
@@ -221,6 +222,11 @@ export class Interpreter {
 
   callWrapped(node: Step | Effect | Nested | Agent, site: string, value: string, body: Body): Promise<unknown> {
     const wrapped = findFunction(functionOf(node), this.process.services.plan.is_strict);
+    if (wrapped === functions.sample) {
+      // Only their lines tell identical steps apart, so each node gets its own, as in a real handler.
+      const call = compileFunction("return step(input)", ["step", "input"], { filename: `line-${node.label}` });
+      return behaviour.run({ body }, () => call(wrapped, { site, value }));
+    }
     if (node.kind !== "effect") return behaviour.run({ body }, () => wrapped.call(undefined, { site, value }));
     const { attempt } = this.process;
     const amount = node.amounts[attempt - 1] ?? node.amounts.at(-1) ?? 0;
