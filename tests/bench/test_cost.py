@@ -42,6 +42,7 @@ BOUNDS = {
     "sidecar.services.calls.pages.SCAN_MAX": 8,
     "sidecar.services.translate.job_views.RECENT_SCAN_MAX": 5,
     "sidecar.services.overview.changes.SCAN_MAX": 12,
+    "sidecar.services.overview.failure_places.SAMPLE_MAX": 5,
     "sidecar.services.overview.health.PASSED_OVER_MAX": 5,
     "sidecar.services.overview.health.RECENT_SCAN_MAX": 5,
     "sidecar.services.overview.history.SCAN_MAX": 8,
