@@ -279,6 +279,30 @@ describe("order and identical steps", { concurrency: 4 }, () => {
     assert.deepEqual(seen, Array(2).fill([{ status: "fulfilled", value: 2 }, 3]));
   });
 
+  // The second receipt is the limit that the guide states under "Caught errors".
+  for (const [which, laterPurpose, expected, repeats] of [
+    ["different", "receipt", "succeeded", []],
+    ["identical", "letter", "held", ["receipt-1"]],
+  ] as const) {
+    test(`${which} steps on a shared line end as ${expected}`, async (t) => {
+      const { accepted, send } = await startMailServer(t, { email: [429] });
+      let numbers = 0;
+      const newNumber = step("number", (_purpose: string) => ++numbers);
+      const draw = async (purpose: string) => {
+        await Promise.resolve(); // Until its first `await`, the helper's callers still tell the steps apart.
+        return newNumber(purpose);
+      };
+      const post = effect("post", send);
+      const state = await outcome(t, sidecar, async (run) => {
+        await post("email").catch(() => draw("letter"));
+        await post(`receipt-${await draw(laterPurpose)}`);
+        // The second attempt finishes nothing new, so the third tries the email again.
+        if (run.attempt < 3) throw new Retry();
+      });
+      assert.deepEqual([state, accepted], [expected, ["receipt-2", "email", ...repeats]]);
+    });
+  }
+
   test("a race has the same winner", async (t) => {
     const { accepted, email } = await mailer(t);
     const quote = step("quote", (shop: string) => eventually(() => (shop === "fast" || accepted.length > 0) && shop));

@@ -477,6 +477,31 @@ async def test_retried_item_takes_no_later_items_password(start, style, mail):
     assert len(set(accounts)) == len(USERS)
 
 
+@pytest.mark.parametrize(("later_purpose", "repeats"), [("receipt", []), ("letter", ["receipt-1"])])
+async def test_shared_line_needs_steps_with_different_arguments(start, style, mail, later_purpose, repeats):
+    """The second receipt is the limit that the guide states under "Caught errors"."""
+    mail.faults = {"email": [429]}
+    numbers = itertools.count(1)
+    new_number = style.step(lambda purpose: next(numbers), name="new_number")
+    send = style.effect(mail.send)
+
+    async def draw(purpose):
+        return await new_number(purpose)
+
+    async def handler(run):
+        try:
+            await send("email")
+        except requests.HTTPError:
+            await draw("letter")
+        await send(f"receipt-{await draw(later_purpose)}")
+        if run.attempt < 3:  # The second attempt finishes nothing new, so the third tries the email again.
+            raise tenure.NotNow(after=0.01)
+
+    async with start(handler) as job:
+        assert (await job.reaches("UNKNOWN" if repeats else "SUCCEEDED")).held == bool(repeats)
+    assert mail.received == ["receipt-2", "email", *repeats]
+
+
 async def test_password_of_an_item_that_left_the_list_is_not_mailed(start, style, mail):
     mail.faults = {"bob": [429]}
     new_password = style.step(lambda: uuid.uuid4().hex, name="new_password")
