@@ -31,6 +31,7 @@ RELEASES = {
     "0.4.0": "e8b983188f3d73c9cf059e4eceeaeaf05d35e753",
     "0.5.0": "f37c4f5a228a8127d070264c569a3e5afcdd1ae6",
     "0.6.0": "83e9b9a1cd8502932c1169a154fe276632f7e19d",
+    "0.7.0": "24c4611f6593bc54209b8e0c1c381776152b45d5",
 }
 # Packages that the releases import but the current code does not. They are installed as test dependencies.
 PACKAGES = ("typer",)

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 import msgspec
 
 # The release that introduced each feature level. LEVEL is the highest level that this version supports.
-RELEASES = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0", 6: "0.6.0", 7: "0.7.0"}
+RELEASES = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0", 6: "0.6.0", 7: "0.7.0", 8: "0.8.0"}
 LEVEL = max(RELEASES)
 
 
@@ -141,6 +141,7 @@ class Feature(IntEnum):
     TIMELINE_PIDS = 7
     TRIGGER_ENDS = 7
     VOTER_ALERTS = 7
+    # Release 0.8.0
 
 
 T = TypeVar("T", bound=msgspec.Struct)
