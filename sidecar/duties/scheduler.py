@@ -16,6 +16,8 @@ Rules:
 4. A job whose schedule cannot be computed (because this node's tzdata lacks its zone) does not block other jobs. It is
    settled with no next due time, until it is changed or a leader with different tzdata recomputes all jobs. A job whose
    settlement the core rejects is also set aside.
+5. A job that a wrong clock has settled into the future waits, because it may have run early. The leader reports it in
+   an empty settlement, a few jobs at a time, so that their notifications do not push others out of the outbox.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Protocol
 
 import msgspec
@@ -36,6 +39,7 @@ from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Rejected
 from sidecar.duties.timer import round_to_beat
 from sidecar.proposer import Failed, Outcome, Proposer
+from sidecar.scheduling.ahead import waits_for_clock
 from sidecar.scheduling.misfires import Plan, plan
 from sidecar.scheduling.schedules import compile_schedule
 from sidecar.scheduling.zones import tzdata_version
@@ -68,6 +72,9 @@ MEASURE_S = 1.0
 # which takes a second or two.
 UNMEASURED_WAIT_S = 5.0
 MEASURING = "the other nodes' clocks are being measured"
+# How often the leader looks for jobs that are settled ahead, and how many it then reports (rule 5).
+AHEAD_SCAN_S = 5.0
+AHEAD_JOBS_MAX = 100
 
 JobKey = tuple[str, str]
 
@@ -108,6 +115,7 @@ class Scheduler:
         self._drift_ms: int | None = None
         self._measure_until_s = 0.0  # the end of the scheduling pause that follows a clock jump
         self._rotation_until_s = -math.inf  # the end of the period in which proposals stay small (rule 3)
+        self._ahead_scan_s = -math.inf  # the time of the next scan for rule 5
         self._schedule: Callable[[float], None] = lambda when_s: None
 
     def attach(self, schedule: Callable[[float], None]) -> None:
@@ -171,6 +179,7 @@ class Scheduler:
             return
         self._propose_tzdata()
         has_more = self._settle(now_s, wall_ms)
+        self._report_ahead(now_s, wall_ms)
         self._schedule(now_s + PAUSE_S if has_more else self._next_s(now_s, wall_ms))
 
     def _next_s(self, now_s: float, wall_ms: int) -> float:
@@ -305,6 +314,25 @@ class Scheduler:
             settlements.append(settlement)
             capacity -= len(settlement.due)
         return settlements, capacity <= 0
+
+    def _report_ahead(self, now_s: float, wall_ms: int) -> None:
+        """Report the next jobs that wait because a clock was ahead, unless a switch stops them anyway (rule 5)."""
+        machine = self._machine
+        if now_s < self._ahead_scan_s or machine.level < Feature.CLOCK_ALERTS:
+            return
+        self._ahead_scan_s = now_s + AHEAD_SCAN_S
+        skipped = self._in_flight | self._refused
+        reports = (
+            msgspec.structs.replace(_build_settlement(job, wall_ms, 1, machine.level), ahead=True)
+            for job in machine.all_jobs()
+            if job.is_settled_ahead(wall_ms)  # The cheapest checks come first.
+            and machine.is_schedule_news(job)
+            and (job.tenant, job.name) not in skipped
+            and machine.effective_switch(job.tenant, job.name) is None
+            and waits_for_clock(job, wall_ms)
+        )
+        if settlements := list(islice(reports, AHEAD_JOBS_MAX)):
+            self._propose(settlements)
 
     def _propose(self, settlements: list[Settlement]) -> None:
         keys = [(each.tenant, each.name) for each in settlements]

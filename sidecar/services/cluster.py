@@ -16,6 +16,7 @@ from sidecar.core import commands
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.kernel import field_bounds
 from sidecar.runtime import Runtime
+from sidecar.scheduling.ahead import waits_for_clock
 from sidecar.scheduling.zones import tzdata_version
 from sidecar.services import levels, members
 from sidecar.services.calls import fields as check
@@ -34,9 +35,6 @@ BACKUP_CONFIRM_MS = 10_000
 BACKUP_PART_BYTES = 1 << 20
 WARNINGS_EVERY_MS = 60_000
 FLAGS_SHOWN_MAX = 10
-# The status shows a warning if the scheduler has already processed a job's due times this far into the future. That
-# happens only if some node's clock was ahead.
-SETTLED_AHEAD_MS = 60_000
 
 
 def open_access(runtime: Runtime) -> str:
@@ -170,7 +168,7 @@ class Cluster(Resource):
 
         Such a job is not due again until the real time passes the last processed due time.
         """
-        ahead = [row for row in self._jobs() if row.settled_ms > wall_ms + SETTLED_AHEAD_MS]
+        ahead = [row for row in self._jobs() if waits_for_clock(row, wall_ms)]
         if not ahead:
             return []
         last = max(ahead, key=lambda row: row.settled_ms)

@@ -420,3 +420,42 @@ def test_rejected_scheduling_plan_of_one_job_does_not_block_others(
     cluster.until_wall(first_ms + 3 * MINUTE_MS + 500)
     assert due_times(cluster, "poison-0")[-1] == first_ms + 3 * MINUTE_MS
     assert not any("poison-0" in warning for warning in cluster.leading().scheduler.warnings())
+
+
+def jump_ahead_and_back(by_ms: int, specs: dict[str, JobSpec], level: int = 8) -> SchedulingCluster:
+    cluster = SchedulingCluster()
+    cluster.await_call(cluster.lead().submit(SetLevel(level=level, release=f"0.{level}.0", actor="ann"), "level"))
+    cluster.clock.wall_offset_ms += by_ms
+    cluster.run(2_000)
+    jobs = tuple(JobDefinition(tenant="default", name=name, spec=spec) for name, spec in specs.items())
+    cluster.await_call(cluster.lead().submit(ApplyJobs(jobs=jobs, actor="ann"), "jobs"))
+    cluster.run(2_000)
+    cluster.clock.wall_offset_ms -= by_ms
+    return cluster
+
+
+def list_blocked(cluster: SchedulingCluster) -> list[str]:
+    rows = cluster.lead().machine.notifications.values()
+    return [row.job for row in rows if row.reason.startswith("schedule: a clock was ahead")]
+
+
+def test_waiting_schedules_notify_once_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scheduler, "AHEAD_JOBS_MAX", 2)
+    spec = every_minute(on_missed="https://h")
+    manual = msgspec.structs.replace(spec, schedule=Schedule(kind=ScheduleKind.MANUAL))
+    rare = cron("0 0 29 2 *", on_missed="https://h")
+    specs = {"no-target": every_minute(), "manual": manual, "rare": rare, **dict.fromkeys("abc", spec)}
+    cluster = jump_ahead_and_back(60 * MINUTE_MS, specs)
+    cluster.run_until(lambda: list_blocked(cluster) == ["a", "b"])
+    cluster.crash(cluster.leader().name)
+    cluster.run(12_000)
+    assert list_blocked(cluster) == ["a", "b", "c"]
+    assert not any(cluster.leading().history(name) for name in specs)
+
+
+@pytest.mark.parametrize(("by_ms", "level"), [(55_000, 8), (60 * MINUTE_MS, 7)])
+def test_small_jump_or_old_level_notifies_nobody(by_ms: int, level: int) -> None:
+    cluster = jump_ahead_and_back(by_ms, {"a": every_minute(on_missed="https://h")}, level)
+    cluster.run(7_000)
+    assert not list_blocked(cluster)
+    assert not cluster.leading().scheduler.warnings()

@@ -154,6 +154,7 @@ class Settlement(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     due: tuple[Due, ...] = ()
     missed: tuple[Missed, ...] = ()
     failed: Annotated[bool, Since(Feature.ALERTS)] = False  # True if the leader cannot compute the schedule
+    ahead: Annotated[bool, Since(Feature.CLOCK_ALERTS)] = False  # True if the job waits because a clock was ahead
 
     def problem(self) -> str | None:
         start_ms = self.settled_ms

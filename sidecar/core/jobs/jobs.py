@@ -69,6 +69,8 @@ from sidecar.core.kernel.results import (
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 NOT_COMPUTED = -1
+# Only a wrong clock settles due times further into the future than this.
+AHEAD_MS = 60_000
 # The suggested retry delay for JOB_BEHIND. It is short, because the leader processes due times promptly.
 BEHIND_RETRY_DELAY_MS = 100
 # Each job revision counts this many bytes against ``job_bytes_max``, in addition to its texts and its payload.
@@ -124,6 +126,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     within_floor_ms: Annotated[int, Since(Feature.STRICT_APPROVALS)] = 0
     # The cluster time and the fencing token of the job's latest run. They decide its queue time (runs/starts.py).
     last_start: Annotated[tuple[int, int], Since(Feature.JOB_ROTATION)] = (0, 0)
+
+    def is_settled_ahead(self, wall_ms: int) -> bool:
+        return self.settled_ms > wall_ms + AHEAD_MS
 
     @property
     def follows_zone(self) -> bool:

@@ -214,6 +214,9 @@ class Occurrences(OccurrenceTable):
             if settlement.failed:
                 for listener in self._context.overriding(JobListener, "on_schedule_failed"):
                     listener.on_schedule_failed(job)
+            if settlement.ahead:
+                for listener in self._context.overriding(JobListener, "on_schedule_ahead"):
+                    listener.on_schedule_ahead(job)
             for missed in settlement.missed:
                 self._miss(job, missed.first_due_ms, missed.last_due_ms, missed.count, missed.reason)
             # A switch also skips a due time within its lifetime if it was cleared before this entry.

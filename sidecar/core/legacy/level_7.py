@@ -1,4 +1,5 @@
 """Feature level 7, of release 0.7.0.
 
 Features that level 7 lacks
+  * CLOCK_ALERTS: no notification reports a schedule that waits because a clock was ahead.
 """

@@ -16,12 +16,13 @@ from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.jobs import reasons
-from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.jobs import AHEAD_MS, Job
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
 from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
 from sidecar.core.wiring import CLUSTER_ACTOR
+from sidecar.scheduling.ahead import waits_for_clock
 from sidecar.scheduling.expected import expected_ms
 from sidecar.services.translate.caveats import FAILED_TRIGGER_HOURS
 from sidecar.services.translate.doubts import DoubtKind
@@ -43,6 +44,7 @@ _LATE = JobCondition.JOB_CONDITION_LATE
 _LEAST_TROUBLE = JobCondition.JOB_CONDITION_UNSERVED
 # A failing job is often late or in a backoff as well, which is no second problem.
 _SYMPTOMS = (JobCause.JOB_CAUSE_OVERDUE, JobCause.JOB_CAUSE_WAITING)
+_CLOCK_WAS_AHEAD = "a clock was ahead"
 
 
 class FailedTriggers(NamedTuple):
@@ -82,6 +84,10 @@ class JobHealth(NamedTuple):
     losses: int = 0
 
     @property
+    def is_ahead(self) -> bool:
+        return self.detail == _CLOCK_WAS_AHEAD
+
+    @property
     def troubled(self) -> bool:
         return self.condition >= _LEAST_TROUBLE
 
@@ -101,12 +107,18 @@ class HealthCheck:
         found = self._check_all(job, waiting)
         if losing := self._check_losses(job):
             found = [losing, *(each for each in found if each.cause != JobCause.JOB_CAUSE_WAITING)]
-        by_urgency = [*holds, *found]
+        by_urgency = [*holds, *self._check_clock(job), *found]
         first, *rest = by_urgency
         is_deferred = waiting is not None and waiting.is_deferred and not waiting.wait
         if is_deferred:
             first = first._replace(postponed=waiting)
         return [first, *(each for each in rest if each.troubled)]
+
+    def _check_clock(self, job: Job) -> Iterator[JobHealth]:
+        """Report a schedule that waits because a clock was ahead, unless a switch has stopped its job."""
+        if waits_for_clock(job, self._views.wall_ms()) and not self._machine.effective_switch(job.tenant, job.name):
+            # Released clients cannot print a new cause.
+            yield JobHealth(job, _LATE, JobCause.JOB_CAUSE_WAITING, detail=_CLOCK_WAS_AHEAD)
 
     def _check_losses(self, job: Job) -> JobHealth | None:
         """Report an occurrence that keeps losing its replica, unless a switch has stopped its job."""
@@ -279,6 +291,9 @@ class HealthCheck:
         """Yield a job's recent finished occurrences, newest first, except for held, skipped and cancelled ones."""
         rows = islice(self._machine.walk_occurrences(job.tenant, job.name), RECENT_SCAN_MAX + PASSED_OVER_MAX)
         relevant = (row for row in rows if not row.held and row.state not in _NEUTRAL_STATES)
+        # A job that was recreated after a clock jump inherits outcomes from the future, which would hide its own.
+        present_ms = max(job.settled_ms, self._views.wall_ms()) + AHEAD_MS
+        relevant = (row for row in relevant if row.created_wall_ms <= present_ms)
         newest = islice(relevant, RECENT_SCAN_MAX)
         return (row for row in newest if row.state in ENDED)
 

@@ -361,6 +361,8 @@ class Overviews(Resource):
         """Explain a job's problem, or return "" if there is nothing to add to its condition."""
         job = health.job
         about = health.about
+        if health.is_ahead:
+            return f"a clock was ahead, so its due times through {utc(job.settled_ms)} count as processed"
         if health.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
             return f"it cannot run, because its budget {job.spec.budget} does not exist"
         if about is not None:
@@ -377,6 +379,8 @@ class Overviews(Resource):
         about = health.about
         if health.condition == JobCondition.JOB_CONDITION_HELD:
             return self._describe_end_of_hold(about)
+        if health.is_ahead:
+            return "its schedule starts nothing until then, unless the job is exported, deleted and applied again"
         if health.failed_triggers.total:
             return "the work of these triggers stays undone, even if later occurrences succeed"
         if health.cause == JobCause.JOB_CAUSE_AUTOMATIC_PAUSE:

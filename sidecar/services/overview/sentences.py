@@ -65,6 +65,8 @@ def _describe_outcome(health: JobHealth, count: int) -> str:
 
 def _describe_obstacle(health: JobHealth, jobs: str, are: str) -> str:
     detail = health.detail
+    if health.is_ahead:
+        return f"A clock was ahead, so {jobs} {are} not due until that time comes"
     if health.shortage is not None:
         subject = f"Job {jobs}" if are == "is" else jobs
         return f'{subject} {are} blocked: the budget "{detail}" {_describe_shortage(health.shortage)}'

@@ -305,7 +305,7 @@ async def unschedulable_job(site, how):
 async def clock_was_ahead(site, how):
     await site.start()
     site.move_clock(DAY_MS)
-    await apply(site.stubs, definition("tick", schedule=YEARLY))
+    await apply(site.stubs, definition("tick", schedule=EACH_SECOND))
     site.move_clock(-DAY_MS)
     yield
     if how == "waited":

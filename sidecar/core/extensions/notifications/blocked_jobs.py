@@ -1,15 +1,16 @@
 """Notifications that Tenure itself keeps a job from running.
 
 Rules
-  * A job is *held* at once if it is paused for ``pause_after_failures``, if its schedule cannot be computed, if its
-    budget is missing, or if an exhausted budget skips it or blocks it for more than a minute.
+  * A job is *held* at once if it is paused for ``pause_after_failures``, if its schedule cannot be computed or waits
+    because a clock was ahead, if its budget is missing, or if an exhausted budget skips it or blocks it for more than a
+    minute.
   * A job is also held if no run starts for five minutes, and either a shared limit, other runs' reservations or an old
     client is the cause, or later occurrences are dropped for overlap meanwhile. If a limit is on hold for at least that
     long, the next occurrence of the job does not wait for the five minutes to pass.
   * A switch and an approval request hold nothing, because a person has chosen them. An occurrence that is missed or
     needs review has its own notification (webhooks.py).
   * The job's ``on_missed`` target is notified once for each cause, until an occurrence succeeds or fails.
-  * A success is no recovery while the job is still paused for its failures, or still waits for an exhausted budget.
+  * A success is no recovery while the job is still paused for its failures, or waits for a budget or the clock.
 
 Terms
   * A *watch* is a job's row here. ``check_ms`` is when its wait becomes long, or 0 if nothing waits. ``dropped`` notes
@@ -93,6 +94,14 @@ class BlockedJobs(JobListener):
     def on_schedule_failed(self, job: Job) -> None:
         self._report_blocked(job, SCHEDULE, "the leader cannot compute the job's due times; its log has the error")
 
+    def on_schedule_ahead(self, job: Job) -> None:
+        detail = "a clock was ahead, so the job is not due until that time comes; 'tenure status' shows the repair"
+        self._report_blocked(job, SCHEDULE, detail)
+
+    def is_schedule_news(self, job: Job) -> bool:
+        """Return whether a report about the job's schedule would notify anyone."""
+        return self._is_watched(job) and SCHEDULE not in self._watch_of(job).causes
+
     def on_budget_blocked(self, job: Job, row: Occurrence, shortage: Shortage | None) -> None:
         """Report that a budget blocks a job, unless the wait is short. ``shortage`` is None for a missing budget."""
         if shortage is None:
@@ -164,10 +173,14 @@ class BlockedJobs(JobListener):
         return bool(watch.causes)
 
     def _is_still_held(self, watch: WatchedJob) -> bool:
-        """Return whether a reported pause or exhausted budget still blocks the job."""
+        """Return whether a reported pause, clock jump or exhausted budget still blocks the job."""
         key = (watch.tenant, watch.job)
         if PAUSED in watch.causes and self._switches.of_scope(*key) is not None:
             return True
+        if SCHEDULE in watch.causes and self._context.has(Feature.CLOCK_ALERTS):
+            job = self._jobs.table.get(key)
+            if job is not None and job.is_settled_ahead(self._context.stamp.wall_ms):
+                return True
         if BUDGET not in watch.causes:
             return False
         return any(row.wait is not None and row.wait.spent for row in self._occurrences.special(key))
