@@ -105,6 +105,9 @@ class Runtime:
         why = f": {self.scheduler.held_reason}" if self.scheduler.held_reason else ""
         return f"schedules are {lag_ms // 1000} s behind{why}"
 
+    def _is_stuck(self) -> bool:
+        return bool(self.describe_stall()) or self.node.cannot_catch_up()
+
     def vitals_now(self) -> Vitals:
         """Return the health report that this node sends to its peers. It contains no job names."""
         memory, memory_max = memory_bytes()
@@ -120,7 +123,7 @@ class Runtime:
         if self.node.is_leader():
             found += warn_of_clocks(self.clock_offsets_ms())
         return Vitals(
-            is_stuck=bool(self.describe_stall()),
+            is_stuck=self._is_stuck(),
             lost_voters=self._lost_majority.diagnose(),
             awaits_admission=self.node.awaits_admission(),
             roster_index=self.node.latest_roster().index,
@@ -167,9 +170,7 @@ class Runtime:
         """Return the health of each member, including this node."""
         status = self.node.status()
         roster = self.node.latest_roster()
-        own = Vitals(
-            not_ready=self.ready(), is_stuck=bool(self.describe_stall()), awaits_admission=self.node.awaits_admission()
-        )
+        own = Vitals(not_ready=self.ready(), is_stuck=self._is_stuck(), awaits_admission=self.node.awaits_admission())
         found = {}
         for node in sorted({self.settings.node_id, *status.peers}):
             health = MemberHealth(roster.addresses.get(node, ""), node in roster.voters)

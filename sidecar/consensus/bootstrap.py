@@ -1,4 +1,4 @@
-"""Bootstraps a cluster, and admits nodes whose store is empty or was restored from a backup.
+"""Bootstraps a cluster, and admits nodes whose store is empty, outdated or restored from a backup.
 
 An empty store may be new. It may also replace a lost disk, in which case the node has forgotten its votes and the
 entries that it acknowledged. The node cannot tell these cases apart, so its first write marks the store as empty
@@ -21,6 +21,9 @@ A restored store may also replace a lost disk, so the restore marks it in the sa
 restored node needs no ``bootstrap`` setting. Instead of an empty log, every other node must report the same backup and
 no entry after it. restored.py describes how the node compares its state with a leader's.
 
+A store that a peer proves to be outdated (starts.py) is marked in the same way. It keeps its log, and waits for
+admission.
+
 Crashes cannot block the first election. No log grows before a majority has durably become voters, and that majority can
 admit the remaining nodes.
 
@@ -34,9 +37,10 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 
-from sidecar.consensus.messages import Admit, Body, Hello, VotingStatus
+from sidecar.consensus.messages import Admit, Body, Hello, Reminder, VotingStatus
 from sidecar.consensus.ports import NOT_A_VOTER_YET, Clock, LogStore, Origin
 from sidecar.consensus.restored import PeerStartStates
+from sidecar.consensus.starts import Starts
 
 logger = logging.getLogger("tenure.consensus")
 
@@ -70,6 +74,7 @@ class Bootstrap:
         # candidate no longer counts that vote.
         self._forgotten_after_s = clock.monotonic_s() + EMPTY_WAIT_ELECTIONS * election_max_s
         self.restored = PeerStartStates(store, self._peers)
+        self.starts = Starts(store)
         self._unasked: set[str] = set()  # connected peers that have not reported their starting state yet
         # Peers that reported the same starting state as this node's, each with its term and the time of the report.
         self._same_start: dict[str, tuple[int, float]] = {}
@@ -91,7 +96,7 @@ class Bootstrap:
     # ---- voting status ---------------------------------------------------------------------------------------------
 
     def is_voter(self) -> bool:
-        """Return False if this node started empty or restored, and has not yet bootstrapped or been admitted."""
+        """Return False if the store is empty, restored or outdated, until this node bootstraps or is admitted."""
         return self._store.amnesiac_term != NOT_A_VOTER_YET
 
     def may_vote_in(self, term: int) -> bool:
@@ -120,7 +125,22 @@ class Bootstrap:
         The leader of ``term`` has confirmed that this node holds every entry that it may have acknowledged before it
         lost its store.
         """
+        self.starts.on_admitted()
         self._store.set_amnesiac_term(term)
+
+    def on_reminder(self, peer: str, reminder: Reminder) -> bool:
+        """Mark the store, and return True, if ``peer`` proves that this voter has forgotten something."""
+        is_outdated = self.is_voter() and (self.starts.lacks_start(peer, reminder) or self.starts.lacks_entry(reminder))
+        if is_outdated:
+            logger.warning(
+                "the data directory is outdated: %s remembers votes or writes of this node that it lacks. This node "
+                "does not vote until it has caught up with a leader",
+                peer,
+            )
+            self._store.set_amnesiac_term(NOT_A_VOTER_YET)
+            self.starts.on_outdated(peer)
+        self.starts.on_reminded(peer, reminder.start)
+        return is_outdated
 
     # ---- bootstrap -------------------------------------------------------------------------------------------------
 
@@ -154,6 +174,7 @@ class Bootstrap:
         if self.is_allowed() and all(self._has_confirmed(peer) for peer in self._peers):
             start = "every node has the same backup" if self._store.origin else "every node's log is empty"
             logger.info("%s: this node is a voter of the new cluster", start)
+            self.starts.on_admitted()
             # Remove the mark that withholds this node's vote.
             self._store.set_amnesiac_term(None)
             return True

@@ -37,12 +37,11 @@ Duplicate node ids
   only once the junior has sent a keepalive or a frame.
 
 Outdated data directories
-  A Hello also carries ``continues``, the incarnation that the sender's data comes from (0 if it was not a voter).
-  Each node durably records the last incarnation of each peer. A peer whose ``continues`` is lower than that record
-  has forgotten votes and acknowledgements, so it is rejected as ``outdated``. It must exit immediately, because a node
-  that lacks the record might count its votes. The peer is accepted again once its data directory is empty.
-  Two cases are not detected. One is a copy of the directory that was made since the node last started. The other is an
-  old store that was last opened at a later wall-clock time than the first opening of the store that replaced it.
+  A node recognises its own outdated directory from its peers' reminders (starts.py). A weaker check remains for peers
+  before release 0.8.0, and for the first contact after an upgrade. A Hello carries ``continues``, the incarnation that
+  the sender's data comes from (0 if it was not a voter). If that is lower than the last incarnation that this node has
+  met, the peer is rejected as ``outdated``, and exits. Its next start is accepted. The verdict is never stored, because
+  it can be wrong: the incarnation that was met may have promised nothing.
 
 Membership
   A Hello lists the cluster's initial voters. Both sides must agree on that list, unless an empty node is joining a
@@ -67,7 +66,7 @@ import msgspec
 
 from sidecar.consensus.connection import NONCE_BYTES, Connection, Link, TransportSettings
 from sidecar.consensus.members import Contacts
-from sidecar.consensus.messages import agreed_protocol
+from sidecar.consensus.messages import Reminder, agreed_protocol, first_protocol
 from sidecar.consensus.ports import SILENT_RELEASE, Introduction
 
 # The version of the handshake. It must never change, because release 0.1.0 rejects any other value. Nodes negotiate the
@@ -131,6 +130,7 @@ class HandshakeOwner(Protocol):
     links: dict[str, Link]
     met: dict[str, int]
     is_empty: Callable[[], bool]
+    can_remind: Callable[[str], bool]
     on_displaced: Callable[[str], None]
 
     def introduction(self) -> Introduction: ...
@@ -263,11 +263,13 @@ class Handshake:
         has_restarted = connection.incarnation != last_met
         was_voter = connection.continues > 0  # Only a voter has made promises that older data would break.
         has_older_data = was_voter and connection.continues < last_met
+        protocol = agreed_protocol(self._owner.introduction().protocols, connection.about.protocols) or 0
+        checks_itself = protocol >= first_protocol(Reminder) and self._owner.can_remind(link.peer)
         if self._is_duplicate(connection, link.current):
             reason = "double"
             detail = "another process with this node id and a different data directory is already connected"
             advice = "stop the wrong process, or give each its own node_id"
-        elif has_restarted and has_older_data:
+        elif has_restarted and has_older_data and not checks_itself:
             reason = "outdated"
             detail = "its data directory is an older copy"
             advice = "restore the newer directory, or empty the directory and start the node without bootstrap"

@@ -19,10 +19,8 @@ Files in the data directory
   ``lock``                   Locked with flock while a process uses the directory.
   ``log.sqlite3-shm``        Left over from the read-only check, and ignored.
 
-The store cannot detect that the whole directory was replaced with an older copy. Peers can, if they have connected to a
-later incarnation of the node. Each store records the last incarnation of each peer (``set_met``), and each voter
-reports the incarnation that its data comes from (``continues``). To recover a node, erase its directory and let it
-rejoin. Never restore the directory from a copy.
+The store cannot detect that the whole directory was replaced with an older copy. It keeps the evidence with which peers
+can: ``starts`` for starts.py, and ``met`` and ``continues`` for the older check in handshake.py.
 """
 
 from __future__ import annotations
@@ -54,7 +52,16 @@ from sidecar.consensus.files import (
     write_new,
     wrong_owner_error,
 )
-from sidecar.consensus.ports import NOT_A_VOTER_YET, Entry, Origin, SnapshotMeta, StoreError, StoreIdentity
+from sidecar.consensus.ports import (
+    NO_START,
+    NOT_A_VOTER_YET,
+    Entry,
+    Origin,
+    SnapshotMeta,
+    StartRecord,
+    StoreError,
+    StoreIdentity,
+)
 
 FORMAT = 1
 
@@ -114,6 +121,8 @@ class _State(msgspec.Struct, kw_only=True):
     origin: Origin | None = None
     cluster_identity: str = ""  # a copy of the identity in the replicated state; empty below feature level 3
     matched_index: int = 0
+    # Releases up to 0.7.0 drop this field when they write the row, which loses evidence but invents none.
+    starts: StartRecord = msgspec.field(default_factory=StartRecord)
 
 
 class _Unloaded(msgspec.Struct, frozen=True):
@@ -235,6 +244,7 @@ class SqliteLogStore:
         self._fresh = self._never_used()
         promised_nothing = self._fresh or self._state.amnesiac_term == NOT_A_VOTER_YET
         self._continues = 0 if promised_nothing else self._state.incarnation
+        self._state.starts = adopt_starts(self._state.starts, self._state.commit_index, self._continues)
 
         self._state.incarnation = next_incarnation(self._state.incarnation, time.time_ns() // 1_000_000)
         self._state.store_id = self._state.store_id or os.urandom(_STORE_ID_BYTES)
@@ -516,6 +526,10 @@ class SqliteLogStore:
         return self._continues
 
     @property
+    def starts(self) -> StartRecord:
+        return self._state.starts
+
+    @property
     def met(self) -> Mapping[str, int]:
         """Each peer's incarnation at its most recent connection."""
         return self._state.met
@@ -622,6 +636,10 @@ class SqliteLogStore:
     def set_amnesiac_term(self, term: int | None) -> None:
         self._mark_dirty()
         self._state.amnesiac_term = term
+
+    def set_starts(self, starts: StartRecord) -> None:
+        self._mark_dirty()
+        self._state.starts = starts
 
     def set_origin(self, origin: Origin | None) -> None:
         self._mark_dirty()
@@ -869,6 +887,14 @@ def _encode_watermark(transaction: int) -> bytes:
     # Cut off the checksum's placeholder, and append the checksum of the remaining bytes.
     body = _WATERMARK.pack(_WATERMARK_MAGIC, transaction, 0)[:-4]
     return body + struct.pack("<I", zlib.crc32(body))
+
+
+def adopt_starts(starts: StartRecord, commit_index: int, continues: int) -> StartRecord:
+    """Return the record for a new opening. A voter's store from an older release covers the starts up to its last one.
+
+    The result must be stored together with the new incarnation, or a copy could pass for new after a crash.
+    """
+    return StartRecord(covered=(commit_index, continues)) if continues and starts.covered == NO_START else starts
 
 
 def next_incarnation(last: int, wall_ms: int) -> int:

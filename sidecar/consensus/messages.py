@@ -16,7 +16,7 @@ from typing import Annotated
 import msgspec
 
 # Lowest and highest protocol version that this release supports. Two nodes use the highest version they share.
-PROTOCOLS = (1, 3)
+PROTOCOLS = (1, 4)
 ENVELOPE_BYTES_MAX = 64 << 10  # maximum size of a frame, not counting its entries' commands or its snapshot chunk
 # The encoding adds up to 15 bytes to each entry's command. With this many entries, that still fits into the envelope.
 APPEND_ENTRIES_MAX = ENVELOPE_BYTES_MAX // 16
@@ -249,6 +249,21 @@ class ChangeReply(msgspec.Struct, frozen=True, array_like=True, tag=22):
     reason: str
 
 
+class Reminder(msgspec.Struct, frozen=True, array_like=True, tag=24):
+    """The first message on each connection: what the sender remembers of the receiver. See starts.py."""
+
+    start: tuple[Count, Count]  # from the receiver's latest ``Voting``; zeros if there was none
+    term: Count
+    index: Count  # the last entry that the receiver acknowledged to the sender as the leader of ``term``, or 0
+    index_term: Count  # the term of that entry; 0 if it was compacted
+
+
+class Voting(msgspec.Struct, frozen=True, array_like=True, tag=25):
+    """The response to a ``Reminder``. The sender withholds it until it votes or acknowledges as a voter."""
+
+    start: tuple[Count, Count]  # see ``Start`` in ports.py
+
+
 Body = (
     Append
     | Appended
@@ -273,6 +288,8 @@ Body = (
     | Broadcast
     | Change
     | ChangeReply
+    | Reminder
+    | Voting
 )
 
 _FIRST_PROTOCOL: dict[type, int] = {
@@ -282,6 +299,8 @@ _FIRST_PROTOCOL: dict[type, int] = {
     Change: 2,
     ChangeReply: 2,
     ComparisonRequest: 3,
+    Reminder: 4,
+    Voting: 4,
 }
 
 

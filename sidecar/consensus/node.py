@@ -39,6 +39,7 @@ from sidecar.consensus.divergence.digests import Digests
 from sidecar.consensus.divergence.mismatches import Mismatches
 from sidecar.consensus.handover import Handover, is_slow
 from sidecar.consensus.history import LISTENING, ListenPeriod, OtherClusters
+from sidecar.consensus.lag import Lag
 from sidecar.consensus.members import Contacts, with_roster
 from sidecar.consensus.messages import (
     ENVELOPE_BYTES_MAX,
@@ -57,9 +58,12 @@ from sidecar.consensus.messages import (
     MalformedFrame,
     ReadReply,
     ReadRequest,
+    Reminder,
     Roster,
+    SnapshotChunk,
     StateDigest,
     StateRequest,
+    Voting,
     decode,
     encode,
     first_protocol,
@@ -252,6 +256,7 @@ class Node:
         # of this node's log, if this node is behind.
         self._leader_commit: tuple[float, int] | None = None
         self._current_s: float | None = None  # the last time at which the state was known to be up to date
+        self._lag = Lag(settings.election_min_ms / 1000)
         self._was_paused = False
         # ``_input_is_stale`` is set after this process was paused or out of contact. The leader's messages may have
         # been queued meanwhile, so they do not prove that this node is up to date. ``_confirming_current`` is set while
@@ -518,7 +523,12 @@ class Node:
         body = self._raft.receive(item.peer, envelope, item.arrived_s)
         if body is not None:
             self._on_message(item.peer, body)
-        if isinstance(envelope.body, Append) and (envelope.term, item.peer) == (self._raft.term(), self._raft.leader()):
+        if (envelope.term, item.peer) != (self._raft.term(), self._raft.leader()):
+            return
+        if isinstance(envelope.body, SnapshotChunk):
+            self._lag.on_message(envelope.body.index, self._raft.commit_index(), item.arrived_s)
+        elif isinstance(envelope.body, Append):
+            self._lag.on_message(envelope.body.commit_index, self._raft.commit_index(), item.arrived_s)
             self._leader_commit = (item.arrived_s, envelope.body.commit_index)
             if self._current_s is not None and item.arrived_s - self._current_s > self._raft.settings.election_min_s:
                 self._input_is_stale = True
@@ -593,6 +603,10 @@ class Node:
             self._transport.send(message.peer, frame)
         self._transport.flush()
 
+    def _send_now(self, peer: str, body: Broadcast | Reminder) -> None:
+        """Pass a message to the transport outside the cycles. It promises nothing, and carries no term."""
+        self._transport.send(peer, encode(0, 0, self._clock.wall_ms(), body, self._versions.protocol_with(peer)))
+
     def _announce_role(self) -> None:
         """Notify the application if the role, the term or the leader has changed since the last call."""
         current = (self._raft.role(), self._raft.term(), self._raft.leader())
@@ -642,6 +656,14 @@ class Node:
             self._admitted_peers.add(peer)
         self._versions.record_peer(peer, about)
         self._enqueue(_Connected(peer))
+        if self._versions.protocol_with(peer) >= first_protocol(Reminder):
+            # This cannot wait for the next cycle, because one that is syncing will send on the new connection.
+            self._send_now(peer, self._raft.build_reminder(peer))
+            self._transport.flush()
+
+    def can_remind(self, peer: str) -> bool:
+        """Return True if ``peer`` has connected before with a release that reports its starts."""
+        return peer in self._raft.starts.record.witnessed
 
     def peer_disconnected(self, peer: str, *, reset: bool) -> None:
         self._enqueue(_Disconnected(peer, reset))
@@ -671,7 +693,8 @@ class Node:
     def frame_received(self, peer: str, frame: bytes) -> None:
         """Decode a frame and add it to the inbox.
 
-        If the inbox is full, the frame is dropped to bound memory use. Raft recovers from lost messages.
+        If the inbox is full, the frame is dropped to bound memory use. Raft recovers from lost messages, but a
+        ``Reminder`` is sent only once.
         """
         try:
             envelope = decode(frame, self.settings.frame_bytes_max(), self.settings.protocols)
@@ -691,7 +714,12 @@ class Node:
             if peer in self._admitted_peers:
                 self.on_broadcast(peer, body.payload)
             return
-        if (
+        elif isinstance(body, Voting):
+            # The peer may reconnect before the next cycle, and must then be reminded of this start.
+            self._raft.starts.witness(peer, body.start)
+            self._wake()
+            return
+        if not isinstance(body, Reminder) and (
             len(self._inbox) >= self.settings.inbox_frames_max
             or self._inbox_bytes + len(frame) > self.settings.inbox_bytes_max
         ):
@@ -729,8 +757,13 @@ class Node:
         return peer in self._raft.connected_peers
 
     def awaits_admission(self) -> bool:
-        """Return True if this node started empty or restored, and has neither bootstrapped nor been admitted."""
+        """Return True if the store is empty, restored or outdated, until this node bootstraps or is admitted."""
         return self._store.amnesiac_term == NOT_A_VOTER_YET
+
+    def cannot_catch_up(self) -> bool:
+        """Return True if this follower stays behind its leader without any progress."""
+        raft = self._raft
+        return raft.leader() is not None and raft.incoming is None and self._lag.is_stuck(raft.commit_index())
 
     def has_had_leader(self) -> bool:
         """Return True if the log has grown beyond its empty or restored start."""
@@ -817,6 +850,14 @@ class Node:
         writing_s = now - self._writes_since_s if self._cycle is not None else 0.0
         if writing_s > raft.settings.election_max_s:
             return f"a disk write has not finished after {writing_s:.1f} s"
+        if self.cannot_catch_up():
+            return self._lag.describe(raft.commit_index())
+        if witness := raft.starts.record.outdated_by:
+            wait = "" if raft.leader() else ". No leader is known. What to do: start the other voters"
+            return (
+                f"its data directory is outdated ({witness} remembers a newer one), so it does not vote until it has "
+                f"caught up with a leader{wait}"
+            )
         if raft.leader() is None:
             return self._describe_missing_leader()
         if raft.incoming is not None:
@@ -839,7 +880,9 @@ class Node:
             return f"not a voter yet: waiting for 'tenure cluster promote {self.settings.node_id} --reason ...'"
         # A node that started with an empty store serves agents before it can vote. Report it as not ready until then,
         # so that a rolling restart waits for it.
-        return "" if raft.is_voter() else "not a voter yet: it lost its store (or is new) and is catching up"
+        if not raft.is_voter():
+            return "not a voter yet: it lost its store (or is new) and is catching up"
+        return self._lag.describe(raft.commit_index())
 
     def _describe_slow_write(self, write_s: float) -> str:
         """Describe a write that is slow enough to explain why this node has read no message, or return ""."""
@@ -901,7 +944,7 @@ class Node:
         for peer in sorted(self._admitted_peers):
             protocol = self._versions.protocol_with(peer)
             if self._transport.connected(peer) and protocol >= first_protocol(Broadcast):
-                self._transport.send(peer, encode(0, 0, self._clock.wall_ms(), Broadcast(payload), protocol))
+                self._send_now(peer, Broadcast(payload))
         self._transport.flush()
 
     def write_s(self) -> float:

@@ -129,6 +129,20 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     checksum: str  # empty if release 0.2.0 restored the store
 
 
+# A start in which a node voted or acknowledged: its commit index then, and a serial number of at least its incarnation.
+Start = tuple[int, int]
+NO_START: Start = (0, 0)
+
+
+class StartRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A store's memory of its own starts and its peers'. See starts.py."""
+
+    covered: Start = NO_START  # the store lacks nothing from the starts up to this one, unless it awaits admission
+    told: dict[str, Start] = {}  # the last start that each peer may remember of this node
+    witnessed: dict[str, Start] = {}  # each peer's last start; NO_START if it can report one, but has not yet
+    outdated_by: str = ""  # the peer that proved the store outdated, until it is admitted
+
+
 class StoreIdentity(msgspec.Struct, frozen=True, array_like=True):
     cluster_id: str
     node_id: str
@@ -189,8 +203,10 @@ class LogStore(Protocol):
         """
 
     @property
+    def starts(self) -> StartRecord: ...
+    @property
     def amnesiac_term(self) -> int | None:
-        """The voting restriction of a node that started with an empty or restored store, or None if there is none.
+        """The voting restriction of a node with an empty, restored or outdated store, or None if there is none.
 
         The value is 0 while the node may not vote at all. When an existing cluster admits the node, the value becomes
         the current term, and the node votes only in later terms. The value returns to None when a later term starts.
@@ -229,6 +245,7 @@ class LogStore(Protocol):
     def set_matched_index(self, index: int) -> None: ...
     def set_snapshot(self, meta: SnapshotMeta) -> None: ...
     def set_amnesiac_term(self, term: int | None) -> None: ...
+    def set_starts(self, starts: StartRecord) -> None: ...
     def set_origin(self, origin: Origin | None) -> None: ...
     def set_common(self, level: int, since_wall_ms: int) -> None: ...
     def set_cluster_identity(self, identity: str) -> None: ...

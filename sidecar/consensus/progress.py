@@ -1,7 +1,7 @@
 """The leader's replication progress and flow control for each follower. This module does no I/O.
 
-* ``match`` only increases within a term, unless the follower may have lost its store. ``next_index`` runs ahead of it
-  (pipelining), and an acceptance never lowers it.
+* ``match`` starts at 0 on each connection, because the follower may have another store. ``next_index`` runs ahead of
+  it (pipelining), and an acceptance never lowers it.
 * A rejection rewinds ``next_index`` once. Rejections of messages sent before the rewind are ignored, so a burst of them
   cannot rewind it repeatedly (hole N1).
 * After a new connection or a rejection, the leader sends a single probe. Pipelining resumes when the probe is accepted.
@@ -106,6 +106,7 @@ class Progress:
     def __init__(self, next_index: int) -> None:
         self.next_index = next_index
         self.match = 0
+        self.acknowledged = 0  # the highest ``match`` that has counted in this term, on any connection
         self.commit_sent = 0
         # True if the follower forwarded a request. Its agents wait for the result, so the leader sends this follower
         # the next commit index without delay.
@@ -135,9 +136,8 @@ class Progress:
         if self.match:
             # Resend everything after the last acknowledged entry.
             self.next_index = max(self.match + 1, FIRST_NEXT_INDEX)
-        if self.standing in (VotingStatus.EMPTY, VotingStatus.ASKING):
-            # The follower may have lost its store again, and its status would not show that.
-            self._forget_store()
+        # The follower may have restarted with another store, and its status would not show that.
+        self._forget_store()
         self.probing = True
         for transfer in (self.transfer, self.repair):
             if transfer is not None:

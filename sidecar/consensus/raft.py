@@ -73,6 +73,7 @@ from sidecar.consensus.messages import (
     LogEntry,
     PreVote,
     PreVoteRequest,
+    Reminder,
     Roster,
     SnapshotChunk,
     SnapshotReceived,
@@ -83,6 +84,7 @@ from sidecar.consensus.messages import (
     VotingStatus,
 )
 from sidecar.consensus.ports import (
+    NO_START,
     Application,
     Clock,
     Entry,
@@ -117,6 +119,8 @@ COMMIT_DELAY_MAX_S = 0.002
 # The leader sends its commit index to the followers before it applies an entry of at least this size. All nodes then
 # apply the entry in parallel.
 LARGE_ENTRY_BYTES = 8 << 10
+# The messages with which a voter takes part in elections and quorums.
+_PROMISES = (Vote, VoteRequest, Append, Appended, SnapshotChunk, SnapshotReceived)
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -245,6 +249,7 @@ class Raft(Library):
             election_max_s=settings.election_max_s,
         )
         self.restored = self._bootstrap.restored
+        self.starts = self._bootstrap.starts
         super().__init__(
             Member(settings.node_id),
             [self.members[node_id] for node_id in sorted(settings.peers)],
@@ -445,6 +450,7 @@ class Raft(Library):
         self._transfer_campaign = False
         self._note_joined()
         self.replicate()
+        self._report_start()
 
     def patience_s(self) -> float:
         """Return how much longer a leader and its followers wait for each other, because this node's disk is slow.
@@ -559,6 +565,7 @@ class Raft(Library):
         self.member_connected(Member(peer))
         if peer in self.progress:
             self.progress[peer].on_connected(self._now())
+            self._count_match(peer, self.progress[peer])
             self._heartbeat_due = True
         self._bootstrap.on_connected(peer)
 
@@ -566,6 +573,7 @@ class Raft(Library):
         """Handle a lost connection. ``reset`` means that the peer closed it, so the peer has probably exited."""
         use_clock(self.clock)
         self.connected_peers.discard(peer)
+        self.starts.on_disconnected(peer)
         self.member_disconnected(Member(peer))
         if reset:
             self.suspect(peer)
@@ -644,6 +652,8 @@ class Raft(Library):
                 self._on_admit(peer, body)
             case Hello():
                 self._bootstrap.on_hello(peer, envelope.term, body)
+            case Reminder():
+                self._on_reminder(peer, body)
             case StaleTerm():
                 # Only its term matters, which ``receive`` has handled.
                 pass
@@ -1155,11 +1165,16 @@ class Raft(Library):
             progress.on_accepted(envelope.round, body.match)
         else:
             progress.on_rejected(envelope.round, body.match, body.retry_from, self.round)
-        if peer in self.members:
-            # pysyncobj commits by these indexes. A node that awaits admission must not count towards a quorum.
-            self.match_indexes[self.members[peer]] = progress.match if progress.standing is VotingStatus.VOTER else 0
+        self._count_match(peer, progress)
         if progress.standing is not VotingStatus.VOTER:
             self._admit_if_ready(peer, progress)
+
+    def _count_match(self, peer: str, progress: Progress) -> None:
+        """Update the index by which pysyncobj commits. A node that awaits admission must not count towards a quorum."""
+        counted = progress.match if progress.standing is VotingStatus.VOTER else 0
+        progress.acknowledged = max(progress.acknowledged, counted)
+        if peer in self.members:
+            self.match_indexes[self.members[peer]] = counted
 
     def _note_contact(self, peer: str, progress: Progress, envelope: Envelope, arrived_s: float) -> None:
         """Record when a follower responded, and measure its write latency and clock offset.
@@ -1456,6 +1471,27 @@ class Raft(Library):
             keep_entries -= 1
         if first_kept > 0:
             self.store.truncate_to(first_kept)
+
+    # ---- outdated stores, see starts.py -----------------------------------------------------------------------------
+
+    def build_reminder(self, peer: str) -> Reminder:
+        """Return what the store of a peer that has just connected must remember."""
+        index = self.progress[peer].acknowledged if peer in self.progress else 0
+        return Reminder(self.starts.witness(peer, NO_START), self.term(), index, self.term_at(index) or 0)
+
+    def _on_reminder(self, peer: str, reminder: Reminder) -> None:
+        """Stop leading or campaigning, and withdraw this cycle's promises, if the store turns out to be outdated."""
+        if self._bootstrap.on_reminder(peer, reminder):
+            self.outbox = [message for message in self.outbox if not isinstance(message.body, _PROMISES)]
+            self.set_role(Role.FOLLOWER)
+            self.leading_member = None
+
+    def _report_start(self) -> None:
+        """Queue this start's reports ahead of its promises. They carry no term, so that they depose no leader."""
+        if self.starts.unreported and self._bootstrap.is_voter():
+            promises = any(isinstance(message.body, _PROMISES) for message in self.outbox)
+            self.outbox[:0] = [Outgoing(peer, 0, 0, body) for peer, body in self.starts.report(promises=promises)]
+        self.starts.save()
 
     # ---- admitting nodes with an empty store, see bootstrap.py ------------------------------------------------------
 

@@ -75,6 +75,7 @@ class TcpPeerTransport:
         self.settings = settings
         self.contacts = Contacts(dict.fromkeys(settings.peers, ""), tuple(sorted((settings.node_id, *settings.peers))))
         self.is_empty: Callable[[], bool] = lambda: False  # True until the node has bootstrapped or been admitted
+        self.can_remind: Callable[[str], bool] = lambda peer: False  # see ``Node.can_remind``
         self.loop = asyncio.get_running_loop()
         self.counters = TransportCounters()
         self._server_tls = server_tls

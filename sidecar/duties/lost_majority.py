@@ -1,6 +1,6 @@
 """Recognises a cluster that can never elect a leader, because too many voters have lost their data.
 
-A node that starts without its data votes only after a leader has admitted it (consensus/bootstrap.py). If the other
+A node with an empty or outdated store votes only after a leader has admitted it (consensus/bootstrap.py). If the other
 voters are no majority, that leader never comes. The diagnosis rests on the nodes' health reports:
 
 1. Only a node that has entries from a leader decides. Without such entries, the cluster may be on its first start.
@@ -66,8 +66,9 @@ class LostMajority:
         if not lost or self._node.status().leader:
             return ""
         return (
-            f"the cluster cannot recover by itself: the data of {', '.join(lost)} is gone, and the other voters are "
-            "no majority. What to do: follow docs/operate/runbook-sidecars.md, 'A majority is lost for good'"
+            f"the cluster cannot recover by itself: the data of {', '.join(lost)} is gone or outdated, and the other "
+            "voters are no majority. What to do: restart them on their newest data directories, or else follow "
+            "docs/operate/runbook-sidecars.md, 'A majority is lost for good'"
         )
 
     def _connected_peers(self) -> dict[str, Vitals]:

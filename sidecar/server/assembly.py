@@ -123,6 +123,7 @@ class Assembly:
             self._listen_alone()
         self._use_contacts(contacts)
         self.node.on_contacts = self._use_contacts
+        self.transport.can_remind = self.node.can_remind
 
         self.node.free_states_with(collect_gradually)
         proposer.start(self.node, self.loop.wake)

@@ -15,7 +15,7 @@ from chaos.sim.world.images import LogImage, Operation
 from chaos.sim.world.invariants import Checkers
 from chaos.sim.world.timeline import Timeline
 from sidecar.consensus import log_store
-from sidecar.consensus.ports import Entry, Origin, SnapshotMeta, SnapshotRefused, StoreError
+from sidecar.consensus.ports import Entry, Origin, SnapshotMeta, SnapshotRefused, StartRecord, StoreError
 
 NO_SPACE = "no space left on the device"
 _INCOMING = "incoming.tmp"
@@ -132,6 +132,9 @@ class SimLogStore:
         self._unsafe = 0  # number of queued changes that must be durable before a message may be sent
         self._taken = 0
         volume.durable.created = True
+        was_voter = volume.durable.entries and volume.durable.amnesiac_term != 0
+        continues = max(0, volume.durable.incarnation) if was_voter else 0
+        volume.durable.starts = log_store.adopt_starts(volume.durable.starts, volume.durable.commit_index, continues)
         # The incarnation is a number that identifies this start of the process. ``LogStore`` requires it to be durable
         # before anything else happens.
         volume.durable.incarnation = log_store.next_incarnation(volume.durable.incarnation, wall_ms)
@@ -178,6 +181,10 @@ class SimLogStore:
     @property
     def incarnation(self) -> int:
         return self.image.incarnation
+
+    @property
+    def starts(self) -> StartRecord:
+        return self.image.starts
 
     @property
     def amnesiac_term(self) -> int | None:
@@ -246,6 +253,9 @@ class SimLogStore:
 
     def set_snapshot(self, meta: SnapshotMeta) -> None:
         self._change("snapshot", meta)
+
+    def set_starts(self, starts: StartRecord) -> None:
+        self._change("starts", starts)
 
     def set_origin(self, origin: Origin | None) -> None:
         self._change("origin", origin)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sidecar.consensus.ports import Entry, Origin, SnapshotMeta
+from sidecar.consensus.ports import Entry, Origin, SnapshotMeta, StartRecord
 
 Operation = tuple[str, object]
 
@@ -20,6 +20,7 @@ class LogImage:
         self.amnesiac_term: int | None = None
         self.origin: Origin | None = None
         self.incarnation = 0
+        self.starts = StartRecord()
         self.created = False
 
     def copy(self) -> LogImage:
