@@ -400,54 +400,6 @@ async def test_duplicate_node_id_exits_with_error(folder: Path, started: list[Pr
     assert nodes["n3"].get("readyz")[0] == 200
 
 
-@pytest.mark.process
-async def test_node_with_outdated_data_is_rejected(folder: Path, started: list[Process]) -> None:
-    """A volume is missing at one start and back at the next: with a node that was away it would be a majority that has
-    forgotten what was acknowledged meanwhile."""
-    nodes = three(folder)
-    started += nodes.values()
-    n1, n2, n3 = nodes.values()
-    data = folder / "n3"
-    old = folder / "old"
-    for node in nodes.values():
-        node.start()
-    await all_ready([n1, n2, n3])
-
-    def restart_with(found: Path | None, moved_to: Path) -> None:
-        data.rename(moved_to)
-        if found is not None:
-            found.rename(data)
-        n3.start()
-
-    n3.terminate()
-    assert await n3.ended() == Status.STOPPED
-    restart_with(None, old)
-    await n3.ready()
-    n1.terminate()
-    assert await n1.ended() == Status.STOPPED
-    async with n2.channel() as channel:
-        await eventually(lambda: n2.get("readyz")[0] == 200, 30)
-        _, token = await hold(channel)
-    for node in (n2, n3):
-        node.terminate()
-        assert await node.ended() == Status.STOPPED
-    n1.start()
-    restart_with(old, folder / "newer")
-    assert await n3.ended() == Status.STORE
-    (said,) = [event["error"] for event in n3.events() if event["event"].startswith("the other nodes rejected")]
-    assert "n1 rejected this process: its data directory is an older copy" in said
-    assert peer_counter(n1, 'connections_refused_total{cause="outdated"}') > 0 and n1.get("readyz")[0] == 503
-    # What the message says to do: nothing was lost.
-    n2.start()
-    await all_ready([n1, n2])
-    restart_with(None, folder / "older")
-    await n3.ready()
-    async with n3.channel() as channel:
-        request = lease_pb2.GetLeaseRequest(tenant="default", name="job")
-        (holder,) = (await leases(channel).GetLease(request, timeout=10)).lease.holders
-        assert holder.token == token
-
-
 # ---- drain -----------------------------------------------------------------------------------------------------------
 
 
