@@ -1,4 +1,5 @@
 # docs/operate/kubernetes.md explains these values. values.schema.json refuses unknown ones.
+# It accepts `enabled` for the condition of an umbrella chart. This chart does not read that value.
 
 image:
   repository: tenure  # build the Dockerfile, and push the image to your registry
@@ -25,6 +26,7 @@ voters:
   spread:
     hosts: required  # or preferred, for a test cluster with fewer machines than voters
     zones: preferred  # or required, if every machine has a zone label
+  podLabels: {}  # the chart's own labels win
   podAnnotations: {}
   pod: {}  # fields of the pod's spec, such as tolerations, priorityClassName or more volumes
   container: {}  # fields of the voter's container, such as more env or volumeMounts

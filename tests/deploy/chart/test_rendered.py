@@ -197,3 +197,21 @@ def test_monitors_select_their_targets():
 def test_invalid_values_are_rejected(values, said):
     done = helm("template", "tenure", CHART, f"--set={values}")
     assert done.returncode != 0 and said in done.stderr
+
+
+def test_voters_take_labels_but_keep_their_selector():
+    (plain,) = of_kind(render(), "StatefulSet")
+    own = plain["spec"]["template"]["metadata"]["labels"]
+    labels = json.dumps(dict.fromkeys([*own, "team"], "ours"))
+    (labelled,) = of_kind(render(f"--set-json=voters.podLabels={labels}"), "StatefulSet")
+    assert labelled["spec"]["template"]["metadata"]["labels"] == own | {"team": "ours"}
+
+
+def test_umbrella_condition_is_accepted():
+    assert render("--set=enabled=true") == render()
+
+
+def test_claim_templates_name_their_kind():
+    (voters,) = of_kind(render("--set=voters.backups.enabled=true"), "StatefulSet")
+    kinds = [(each["apiVersion"], each["kind"]) for each in voters["spec"]["volumeClaimTemplates"]]
+    assert kinds == [("v1", "PersistentVolumeClaim")] * 2

@@ -63,8 +63,8 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: tenure
-        {{ include "tenure.voterLabel" . }}
+        {{- $labels := merge (dict "app.kubernetes.io/name" "tenure") (include "tenure.voterLabel" . | fromYaml) }}
+        {{- merge $labels ($voters.podLabels | default dict) | toYaml | nindent 8 }}
       annotations:
         {{- $annotations := merge (dict "kubectl.kubernetes.io/default-container" "tenure") $voters.podAnnotations }}
         {{- if $voters.restore }}
@@ -78,7 +78,9 @@ spec:
   volumeClaimTemplates:
     {{- range $volume, $claim := dict "data" $voters.storage "backups" $voters.backups }}
     {{- if or (eq $volume "data") $claim.enabled }}
-    - metadata: {name: {{ $volume }}}
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: {{ $volume }}}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with $claim.className }}
