@@ -9,6 +9,8 @@
 # job name for a shell.
 #
 # Jobs beyond `metrics_jobs_max` share one alert for each tenant, without a name or an owner. Its `next` finds them.
+#
+# The target labels `cluster`, `namespace` and `job` tell clusters apart. Each may be missing, but must be equal on all voters of one.
 groups:
   - name: tenure-jobs
     rules:
@@ -17,16 +19,16 @@ groups:
       - record: tenure:node_behind
         expr: >-
           tenure_raft_leader_contact_seconds < 0
-          or (tenure_raft_leader_contact_seconds > 30 and on () (tenure_raft_leader_contact_seconds >= 0 <= 30))
+          or (tenure_raft_leader_contact_seconds > 30 and on (cluster, namespace, job) (tenure_raft_leader_contact_seconds >= 0 <= 30))
 
       - record: tenure:job_runbook
-        expr: topk by (tenant, job_name, owner) (1, max by (tenant, job_name, owner, runbook_url) (tenure_job_info unless on (instance) tenure:node_behind))
+        expr: topk by (cluster, namespace, job, tenant, job_name, owner) (1, max by (cluster, namespace, job, tenant, job_name, owner, runbook_url) (tenure_job_info unless on (cluster, namespace, job, instance) tenure:node_behind))
 
       - alert: TenureJobMissed
         expr: >-
-          (time() - max by (tenant, job_name, owner)
-          (tenure_job_last_failure_timestamp_seconds{outcome="missed"} unless on (instance) tenure:node_behind) < 600)
-          * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
+          (time() - max by (cluster, namespace, job, tenant, job_name, owner)
+          (tenure_job_last_failure_timestamp_seconds{outcome="missed"} unless on (cluster, namespace, job, instance) tenure:node_behind) < 600)
+          * on (cluster, namespace, job, tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: critical}
         annotations:
           summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} did not run when it was due"
@@ -43,9 +45,9 @@ groups:
 
       - alert: TenureJobFailed
         expr: >-
-          (time() - max by (tenant, job_name, owner, outcome)
-          (tenure_job_last_failure_timestamp_seconds{outcome!="missed"} unless on (instance) tenure:node_behind) < 600)
-          * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
+          (time() - max by (cluster, namespace, job, tenant, job_name, owner, outcome)
+          (tenure_job_last_failure_timestamp_seconds{outcome!="missed"} unless on (cluster, namespace, job, instance) tenure:node_behind) < 600)
+          * on (cluster, namespace, job, tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: warning}
         annotations:
           summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} {{ if eq $labels.outcome `failed` }}has failed, retries included{{ else }}ended without a known outcome{{ end }}"
@@ -62,10 +64,10 @@ groups:
 
       - alert: TenureJobWithoutWorker
         expr: >-
-          (max by (tenant, job_name, owner) (tenure_job_workers unless on (instance) tenure:node_behind) == 0
-          and max by (tenant, job_name, owner) (tenure_job_next_due_timestamp_seconds unless on (instance) tenure:node_behind) > 0
-          and max by (tenant, job_name, owner) (tenure_job_stopped unless on (instance) tenure:node_behind) == 0)
-          + on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
+          (max by (cluster, namespace, job, tenant, job_name, owner) (tenure_job_workers unless on (cluster, namespace, job, instance) tenure:node_behind) == 0
+          and max by (cluster, namespace, job, tenant, job_name, owner) (tenure_job_next_due_timestamp_seconds unless on (cluster, namespace, job, instance) tenure:node_behind) > 0
+          and max by (cluster, namespace, job, tenant, job_name, owner) (tenure_job_stopped unless on (cluster, namespace, job, instance) tenure:node_behind) == 0)
+          + on (cluster, namespace, job, tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -76,8 +78,8 @@ groups:
 
       - alert: TenureJobLate
         expr: >-
-          (time() - (max by (tenant, job_name, owner) (tenure_job_waiting_since_timestamp_seconds unless on (instance) tenure:node_behind) > 0) > 180)
-          * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
+          (time() - (max by (cluster, namespace, job, tenant, job_name, owner) (tenure_job_waiting_since_timestamp_seconds unless on (cluster, namespace, job, instance) tenure:node_behind) > 0) > 180)
+          * on (cluster, namespace, job, tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         for: 2m  # Five minutes in all. A long run that is handed over in a deploy keeps its old place in the queue.
         labels: {severity: warning}
         annotations:
@@ -91,9 +93,9 @@ groups:
 
       - alert: TenureJobNotDoneInTime
         expr: >-
-          ((time() - (max by (tenant, job_name, owner) (tenure_job_expected_by_timestamp_seconds unless on (instance) tenure:node_behind) > 0) > 0)
-          and max by (tenant, job_name, owner) (tenure_job_stopped unless on (instance) tenure:node_behind) == 0)
-          * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
+          ((time() - (max by (cluster, namespace, job, tenant, job_name, owner) (tenure_job_expected_by_timestamp_seconds unless on (cluster, namespace, job, instance) tenure:node_behind) > 0) > 0)
+          and max by (cluster, namespace, job, tenant, job_name, owner) (tenure_job_stopped unless on (cluster, namespace, job, instance) tenure:node_behind) == 0)
+          * on (cluster, namespace, job, tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: critical}
         annotations:
           summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} should have succeeded {{ $value | humanizeDuration }} ago"
@@ -106,8 +108,8 @@ groups:
 
       - alert: TenureJobHeld
         expr: >-
-          (max by (tenant, job_name, owner) (tenure_job_unknown unless on (instance) tenure:node_behind) > 0)
-          * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
+          (max by (cluster, namespace, job, tenant, job_name, owner) (tenure_job_unknown unless on (cluster, namespace, job, instance) tenure:node_behind) > 0)
+          * on (cluster, namespace, job, tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: warning}
         annotations:
           summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} has occurrences held for review"
@@ -118,8 +120,8 @@ groups:
       # The objective: 99 of 100 due times that were not skipped on purpose succeed.
       - record: tenure:due_times_kept:ratio1d
         expr: >-
-          max by (tenant, owner) (increase(tenure_owner_due_times_total{outcome="succeeded"}[1d]))
-          / (sum by (tenant, owner) (max by (tenant, owner, outcome) (increase(tenure_owner_due_times_total{outcome=~"succeeded|failed|missed"}[1d]))) > 0)
+          max by (cluster, namespace, job, tenant, owner) (increase(tenure_owner_due_times_total{outcome="succeeded"}[1d]))
+          / (sum by (cluster, namespace, job, tenant, owner) (max by (cluster, namespace, job, tenant, owner, outcome) (increase(tenure_owner_due_times_total{outcome=~"succeeded|failed|missed"}[1d]))) > 0)
 
       - alert: TenureObjectiveMissed
         expr: tenure:due_times_kept:ratio1d < 0.99
@@ -132,7 +134,7 @@ groups:
 
       # The sidecars decide what alerts: only an election with an owner does, and "no_leader" only after five minutes.
       - alert: TenureElectionUnhealthy
-        expr: max by (tenant, election, owner, runbook_url, problem) (tenure_election_alerting unless on (instance) tenure:node_behind) > 0
+        expr: max by (cluster, namespace, job, tenant, election, owner, runbook_url, problem) (tenure_election_alerting unless on (cluster, namespace, job, instance) tenure:node_behind) > 0
         labels: {severity: critical}
         annotations:
           summary: 'election {{ $labels.election }} of {{ $labels.owner }}: {{ $labels.problem | reReplaceAll "_" " " }}'
@@ -143,7 +145,7 @@ groups:
 
       - alert: TenureBudgetNearlySpent
         expr: >-
-          max by (tenant, budget, owner) (tenure_budget_spent / (tenure_budget_allowed > 0) unless on (instance) tenure:node_behind) >= 0.8
+          max by (cluster, namespace, job, tenant, budget, owner) (tenure_budget_spent / (tenure_budget_allowed > 0) unless on (cluster, namespace, job, instance) tenure:node_behind) >= 0.8
         labels: {severity: warning}
         annotations:
           summary: "budget {{ $labels.budget }} is {{ $value | humanizePercentage }} spent"
@@ -152,12 +154,12 @@ groups:
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureBudgetNearlySpent"
 
       - record: tenure:budget_skipped
-        expr: max by (tenant, budget, owner) (tenure_budget_skipped_total unless on (instance) tenure:node_behind)
+        expr: max by (cluster, namespace, job, tenant, budget, owner) (tenure_budget_skipped_total unless on (cluster, namespace, job, instance) tenure:node_behind)
 
       - alert: TenureBudgetSpent
         expr: >-
-          max by (tenant, budget, owner) (min_over_time(tenure_budget_waiting[5m])
-          and tenure_budget_waiting and tenure_budget_waiting offset 5m unless on (instance) tenure:node_behind) > 0
+          max by (cluster, namespace, job, tenant, budget, owner) (min_over_time(tenure_budget_waiting[5m])
+          and tenure_budget_waiting and tenure_budget_waiting offset 5m unless on (cluster, namespace, job, instance) tenure:node_behind) > 0
           or tenure:budget_skipped - min_over_time(tenure:budget_skipped[10m]) > 0
         labels: {severity: critical}
         annotations:
@@ -168,8 +170,8 @@ groups:
 
       - alert: TenureCostNotReported
         expr: >-
-          (max by (tenant, job_name, owner) (tenure_job_unreported_runs unless on (instance) tenure:node_behind) >= 3)
-          * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
+          (max by (cluster, namespace, job, tenant, job_name, owner) (tenure_job_unreported_runs unless on (cluster, namespace, job, instance) tenure:node_behind) >= 3)
+          * on (cluster, namespace, job, tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: warning}
         annotations:
           summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} has a budget and reports no cost"
@@ -182,8 +184,8 @@ groups:
 
       - alert: TenureApprovalWaits
         expr: >-
-          (time() - max by (tenant, job_name, owner) (tenure_job_approval_asked_timestamp_seconds unless on (instance) tenure:node_behind) > 900)
-          * on (tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
+          (time() - max by (cluster, namespace, job, tenant, job_name, owner) (tenure_job_approval_asked_timestamp_seconds unless on (cluster, namespace, job, instance) tenure:node_behind) > 900)
+          * on (cluster, namespace, job, tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
         labels: {severity: warning}
         annotations:
           summary: "{{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} waits for an approval"
@@ -194,8 +196,8 @@ groups:
       # Some limits have a series only during a hold, so this divides by the number of scrapes.
       - alert: TenureSharedLimitHeld
         expr: >-
-          max by (tenant, limit) (sum_over_time(tenure_shared_limit_held[10m])
-          / on (instance) group_left () max by (instance) (count_over_time(tenure_ready[10m])) unless on (instance) tenure:node_behind) > 0.5
+          max by (cluster, namespace, job, tenant, limit) (sum_over_time(tenure_shared_limit_held[10m])
+          / on (cluster, namespace, job, instance) group_left () max by (cluster, namespace, job, instance) (count_over_time(tenure_ready[10m])) unless on (cluster, namespace, job, instance) tenure:node_behind) > 0.5
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -206,14 +208,28 @@ groups:
 
   - name: tenure-cluster
     rules:
+      # Beside other clusters, one is missed for a week while Prometheus has its targets, and otherwise for an hour.
       - alert: TenureAway
-        expr: absent(tenure_ready)
+        expr: >-
+          (group by (cluster, namespace, job) (last_over_time(tenure_ready[1h]) or (last_over_time(tenure_ready[1w]) and on (cluster, namespace, job) up == 0))
+          unless on (cluster, namespace, job) tenure_ready)
+          or on () absent(tenure_ready)
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "no node of Tenure answers Prometheus"
           next: "tenure status"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureAway"
+
+      # Each voter has its own five minutes, so a rolling restart does not add up. A partitioned one is only "not ready".
+      - alert: TenureVoterDown
+        expr: max by (cluster, namespace, job, voter) (tenure_raft_voter_connected) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "voter {{ $labels.voter }} is down: stop no other"
+          next: "tenure status"
+          runbook_url: "http://127.0.0.1:8322/#/runbook/TenureVoterDown"
 
       - alert: TenureNotReady
         expr: tenure_ready == 0
@@ -225,7 +241,7 @@ groups:
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureNotReady"
 
       - alert: TenureStandsStill
-        expr: sum(tenure_scheduler_running) == 0
+        expr: sum by (cluster, namespace, job) (tenure_scheduler_running) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -243,7 +259,7 @@ groups:
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureStateDiffers"
 
       - alert: TenureDiskSlow
-        expr: histogram_quantile(0.99, sum by (instance, le) (rate(tenure_log_sync_seconds_bucket[5m]))) > 0.1
+        expr: histogram_quantile(0.99, sum by (cluster, namespace, job, instance, le) (rate(tenure_log_sync_seconds_bucket[5m]))) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -262,8 +278,8 @@ groups:
 
       - alert: TenureLimitNearlyReached
         expr: >-
-          max by (limit) (tenure_limit_used_ratio unless on (instance) tenure:node_behind) > 0.8
-          or max by (tenant, limit) (tenure_quota_used_ratio unless on (instance) tenure:node_behind) > 0.8
+          max by (cluster, namespace, job, limit) (tenure_limit_used_ratio unless on (cluster, namespace, job, instance) tenure:node_behind) > 0.8
+          or max by (cluster, namespace, job, tenant, limit) (tenure_quota_used_ratio unless on (cluster, namespace, job, instance) tenure:node_behind) > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -273,7 +289,7 @@ groups:
 
       # A tenant's request quota is the remedy, so its rejections do not count.
       - alert: TenureOverloaded
-        expr: sum by (instance) (rate(tenure_shed_total{cause!="share"}[5m])) > 0
+        expr: sum by (cluster, namespace, job, instance) (rate(tenure_shed_total{cause!="share"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -74,6 +74,7 @@ class Metrics:
         self.last_index = self._gauge("raft_last_index", "last log index stored on this node")
         self.leader_changes = self._counter("raft_leader_changes", "leader changes observed by this node")
         self.peers_connected = self._gauge("raft_peers_connected", "peers with a live connection")
+        self.voter_connected = self._gauge("raft_voter_connected", "1 for this node and each connected voter", "voter")
         self.leader_contact = self._gauge(
             "raft_leader_contact_seconds", "time since a leader confirmed this node's state; -1 if never"
         )

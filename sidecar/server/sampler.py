@@ -299,6 +299,9 @@ class Sampler:
         metrics.snapshot_index.set(status.snapshot_index)
         metrics.snapshot_missing.set(status.snapshot_missing_bytes)
         metrics.peers_connected.set(sum(connected for connected, _, _ in status.peers.values()))
+        metrics.voter_connected.clear()  # A removed voter must lose its series.
+        for voter in runtime.node.roster().voters:
+            metrics.voter_connected.labels(voter).set(voter == runtime.settings.node_id or runtime.is_connected(voter))
         contact_ms = status.leader_contact_ms
         metrics.leader_contact.set(contact_ms / 1000 if contact_ms >= 0 else -1)
         metrics.state_differs.set(bool(status.differs))

@@ -64,6 +64,20 @@ def majority_is_lost(fleet):
     fleet.expect(after=2)
 
 
+@scenario("VoterDown", nodes=3)
+def dead_voter_pages_but_slow_rolling_restart_does_not(fleet):
+    for name in fleet.names:
+        fleet.crash(name)
+        fleet.expect(after=4)
+        fleet.restart(name)
+    fleet.expect(after=1)
+    fleet.crash("n2")
+    down = alert("VoterDown", "critical", "voter n2 is down: stop no other", "tenure status", {"voter": "n2"})
+    fleet.expect(down, after=7)
+    fleet.restart("n2")
+    fleet.expect(after=1)
+
+
 @scenario("StandsStill", nodes=3)
 def clocks_disagree(fleet):
     stop_schedules(fleet)
