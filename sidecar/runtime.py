@@ -128,6 +128,7 @@ class Runtime:
             awaits_admission=self.node.awaits_admission(),
             roster_index=self.node.latest_roster().index,
             not_ready=self.ready()[:TEXT_MAX],
+            address=self.own_address_of(self.settings.node_id),
             warnings=tuple(warning[:TEXT_MAX] for warning in dict.fromkeys(found))[:WARNINGS_MAX],
             host_warnings_start=host_warnings_start,
             uptime_ms=self.uptime_ms(),
@@ -183,6 +184,12 @@ class Runtime:
                 silent_s = self.vitals.silent_s.get(node, 0.0)
                 found[node] = health.with_report(self._last_report(node), silent_s, status.versions[node].level)
         return found
+
+    def own_address_of(self, node: str) -> str:
+        """Return the address that a member's own settings give it, or "" if that is not known."""
+        if node == self.settings.node_id:
+            return self.settings.peers.get(node, "")
+        return self._last_report(node).address if self.is_connected(node) else ""
 
     def _last_report(self, peer: str) -> Vitals:
         report = self.vitals.reports.get(peer)

@@ -152,9 +152,10 @@ class ForeignStore(StoreError):
 def corruption_error(path: Path, reason: str) -> CorruptStore:
     """Return the error for a damaged file. All such errors give the same recovery instructions."""
     message = (
-        f"{path}: the store is corrupt ({reason}). It was not changed. What to do: check the disk. If a majority of "
-        "the cluster is running without this node, move its data directory elsewhere and start it with an empty one "
-        "and without bootstrap; it then copies all data from the other nodes"
+        f"{path}: the store is corrupt ({reason}). It was not changed. What to do: check the disk. If this is the only "
+        "voter, move its data directory elsewhere and run 'tenure backup restore' with the newest backup: see "
+        "docs/operate/runbook-sidecars.md#restore-a-backup. If a majority of the cluster is running without this node, "
+        "start it with an empty directory and without bootstrap instead; it then copies all data from the other nodes"
     )
     return CorruptStore(message, reason)
 

@@ -553,7 +553,6 @@ class Sidecar:
     async def stop(self) -> None:
         """Stop all components, in reverse order of startup."""
         await self._cleanup.aclose()
-        log.info("stopped", node=self.settings.node_id)
 
 
 def _passed_through_core(error: BaseException) -> bool:
@@ -573,12 +572,15 @@ async def serve(settings: Settings) -> Status:
         try:
             await sidecar.start()
             notify_started()
-            return await sidecar.run()
+            status = await sidecar.run()
         except StartError as error:
             log.critical("cannot start", status=error.status.name.lower(), error=str(error))
             return error.status
         finally:
             await sidecar.stop()
+        if status is Status.STOPPED:  # After a failure, the last line must be the one with its cause.
+            log.info("stopped", node=settings.node_id)
+        return status
 
 
 def run(loaded: Loaded) -> int:

@@ -3,7 +3,8 @@
 The newest file's name determines when the next backup is due, so the schedule survives restarts. A failed backup is
 retried, and the status shows a warning until one succeeds. Backups beyond ``backups_kept`` are deleted, oldest first.
 A file counts only if both its name and its header are this node's, so the directory can be shared. A cluster that was
-bootstrapped again under the same id therefore keeps the backups of its predecessor.
+bootstrapped again under the same id therefore keeps the backups of its predecessor. Unless it was restored, it also
+warns about them, because nothing else shows that all data was lost.
 """
 
 from __future__ import annotations
@@ -12,11 +13,12 @@ import asyncio
 import datetime
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from sidecar.consensus.files import UNFINISHED, new_file
 from sidecar.consensus.ports import StoreError
-from sidecar.consensus.snapshots import read_header
+from sidecar.consensus.snapshots import Header, read_header
 from sidecar.observability.logs import Log
 from sidecar.runtime import Runtime
 
@@ -37,11 +39,13 @@ class ScheduledBackups:
         self._name_pattern = re.escape(self._name_prefix) + r"\d{8}T\d{6}Z\.backup"
         self._every = datetime.timedelta(milliseconds=settings.backup_every_ms)
         self._problem = ""
-        runtime.warnings.append(lambda: [self._problem] if self._problem else [])
+        self._newest: dict[str, Path] = {}  # by cluster identity, the newest backup with this cluster's id
+        runtime.warnings.append(lambda: [each for each in (self._warn_of_predecessor(), self._problem) if each])
 
     async def run(self) -> None:
         """Write a backup whenever one is due and the node is ready, until cancelled."""
         while True:
+            self._newest = await asyncio.to_thread(self._find_newest)
             await asyncio.sleep(POLL_S)
             not_ready_reason = self._runtime.ready()
             if not_ready_reason:
@@ -54,6 +58,32 @@ class ScheduledBackups:
                 self._problem = f"cannot write a scheduled backup in {self._directory}: {error}"
                 log.error("cannot write a scheduled backup", folder=str(self._directory), error=str(error))
                 await asyncio.sleep(RETRY_S)
+
+    def _find_newest(self) -> dict[str, Path]:
+        """Return the newest backup of each cluster that has had this id, newest first, whichever node wrote it."""
+        found = []
+        with suppress(OSError):  # The next backup reports an unusable directory.
+            for path in self._directory.glob("*.backup"):
+                header = _read_header(path)
+                if header and header.cluster_identity and header.cluster_id == self._runtime.settings.cluster_id:
+                    found.append((header.wall_ms, path, header.cluster_identity))
+        newest: dict[str, Path] = {}
+        for _, path, identity in sorted(found, reverse=True):
+            newest.setdefault(identity, path)
+        return newest
+
+    def _warn_of_predecessor(self) -> str:
+        # Both facts come from the state, so a node that is still catching up cannot misjudge them.
+        machine = self._runtime.proposer.machine
+        path = next((path for identity, path in self._newest.items() if identity != machine.cluster_identity), None)
+        if path is None or not machine.cluster_identity or machine.is_restored_cluster():
+            return ""
+        # Peers receive only the start of a long warning, so the path comes last.
+        return (
+            "this cluster started empty beside an earlier one's backups, so work may repeat. Restore the newest "
+            "(docs/operate/runbook-sidecars.md#restore-a-backup), or move it and older ones away to dismiss this: "
+            f"{path}"
+        )
 
     async def _list_backups(self) -> list[Path]:
         """Return this node's backup files, oldest first."""
@@ -70,11 +100,8 @@ class ScheduledBackups:
 
     def _is_own(self, path: Path, identity: str) -> bool:
         """Return True if this node wrote the backup in this cluster. A backup without an identity also counts."""
-        if not re.fullmatch(self._name_pattern, path.name) or not path.is_file():
-            return False
-        try:
-            header = read_header(path)
-        except (StoreError, PermissionError, FileNotFoundError):
+        header = _read_header(path) if re.fullmatch(self._name_pattern, path.name) else None
+        if header is None:
             return False
         settings = self._runtime.settings
         same_ids = (header.cluster_id, header.node_id) == (settings.cluster_id, settings.node_id)
@@ -108,6 +135,13 @@ class ScheduledBackups:
         oldest_first = await self._list_backups()
         for old in oldest_first[: -self._runtime.settings.backups_kept]:
             old.unlink(missing_ok=True)
+
+
+def _read_header(path: Path) -> Header | None:
+    try:
+        return read_header(path) if path.is_file() else None
+    except (StoreError, PermissionError, FileNotFoundError):
+        return None
 
 
 def _write(path: Path, pieces: Iterable[bytes]) -> int:

@@ -95,7 +95,7 @@ class Cluster(Resource):
             voter=status.voter,
             draining=runtime.draining,
             peers=self._peers(status.peers),
-            members=members.list_members(runtime.node.roster()),
+            members=members.list_members(runtime),
             sessions=counts["sessions"],
             leases=counts["leases"],
             waiters=counts["waiters"],

@@ -45,7 +45,7 @@ class Members(Resource):
         if changed:
             write_audit_line(by, "", "done", note.actor, note.reason)
             self._proposer.submit(note, lambda _: None, timeout_ms=AUDIT_TIMEOUT_MS, by=by)
-        members = list_members(self._runtime.node.roster())
+        members = list_members(self._runtime)
         return cluster_pb2.ChangeMemberResponse(changed=changed, members=members, warnings=warnings(self._runtime))
 
     async def _make(self, change: Change, timeout_ms: int) -> bool:
@@ -146,9 +146,16 @@ def _can_be_dialled(address: str) -> bool:
     return port > 0 and host.isprintable() and not is_wildcard and not has_separator
 
 
-def list_members(roster: Roster) -> list[cluster_pb2.Member]:
-    members = sorted(roster.addresses.items())
-    return [cluster_pb2.Member(node_id=node, address=at, voter=node in roster.voters) for node, at in members]
+def list_members(runtime: Runtime) -> list[cluster_pb2.Member]:
+    roster = runtime.node.roster()
+    members = []
+    for node, address in sorted(roster.addresses.items()):
+        member = cluster_pb2.Member(node_id=node, address=address, voter=node in roster.voters)
+        # Peers also dial the addresses in their settings, so a cluster keeps working with outdated ones in its log.
+        if roster.index and (own := runtime.own_address_of(node)) != address:
+            member.own_address = own
+        members.append(member)
+    return members
 
 
 def warnings(runtime: Runtime) -> list[str]:

@@ -186,7 +186,7 @@ async def test_store_of_another_cluster_is_rejected(folder: Path, started: list[
     node.settings["cluster_id"] = "c2"
     node.start()
     assert await node.ended() == Status.STORE
-    assert "c1" in node.lines()[-2] and "c2" in node.lines()[-2]
+    assert "c1" in node.lines()[-1] and "c2" in node.lines()[-1]
 
 
 @pytest.mark.process
@@ -203,7 +203,7 @@ async def test_changed_voter_list_is_rejected_at_restart(folder: Path, started: 
     node.settings["peers"] = f"{alone},n2=127.0.0.1:1,n3=127.0.0.1:2"
     node.start()
     assert await node.ended() == Status.STORE
-    assert "voters n1," in node.lines()[-2] and "n1, n2, n3" in node.lines()[-2]
+    assert "voters n1," in node.lines()[-1] and "n1, n2, n3" in node.lines()[-1]
     node.settings["peers"] = alone
     node.start()
     await node.ready()

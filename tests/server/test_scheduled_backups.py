@@ -30,7 +30,8 @@ class Node:
         self.now_ms = 1_800_000_000_000
         self.settings = SimpleNamespace(cluster_id="prod", node_id="n1", backup_every_ms=HOUR_MS, backups_kept=2)
         self.clock = SimpleNamespace(wall_ms=lambda: self.now_ms)
-        self.proposer = SimpleNamespace(read_barrier=self.read_barrier)
+        self.machine = SimpleNamespace(cluster_identity="ours", is_restored_cluster=lambda: False)
+        self.proposer = SimpleNamespace(read_barrier=self.read_barrier, machine=self.machine)
         self.node = SimpleNamespace(cluster_identity=lambda: "ours")
         self.metrics = Metrics()
         self.warnings: list[Any] = []
@@ -108,3 +109,26 @@ async def test_only_own_backups_count_and_are_deleted(tmp_path: Path, node: Node
     await eventually(lambda: of_older_release not in names(tmp_path))
     task.cancel()
     assert names(tmp_path) == sorted([*kept, "prod-n1-20270115T080000Z.backup"])
+
+
+async def test_only_a_predecessor_causes_a_warning(tmp_path: Path, node: Node) -> None:
+    files = {
+        "a.backup": header(cluster_identity="earlier"),
+        "b.backup": header(cluster_identity="earlier", node_id="n2"),
+        "neighbour.backup": header(cluster_id="other", cluster_identity="theirs"),
+        "older-release.backup": header(cluster_identity=""),
+        "peer.backup": header(node_id="n2"),
+        "secret.backup": b"encrypted",
+    }
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+    task = asyncio.create_task(ScheduledBackups(node, tmp_path).run())
+    await eventually(node.warned)
+    node.machine.cluster_identity = ""  # as in a replaced node that is catching up
+    assert not node.warned()
+    node.machine.cluster_identity = "ours"
+    for name in ("b.backup", "a.backup"):
+        await eventually(lambda name=name: node.warned()[0].endswith(f"/{name}"))
+        (tmp_path / name).unlink()
+    await eventually(lambda: not node.warned())
+    task.cancel()

@@ -225,7 +225,7 @@ def describe_restored(machine: Machine) -> list[str]:
     machine.apply(machine.stamp, Request(command=Tick()))
     switch = machine.effective_switch("", "")  # the fleet's switch
     counts = machine.counts()
-    rewound = sum(row.checkpoint is not None for row in machine.elections())
+    rewound = sorted(f"{row.tenant}/{row.name}" for row in machine.elections() if row.checkpoint is not None)
     if switch is None or not (counts["jobs"] or rewound):
         return []
 
@@ -239,10 +239,12 @@ def describe_restored(machine: Machine) -> list[str]:
     else:
         lines = ["All jobs are paused until you resume the fleet."]
     if rewound:
-        lines.append(
-            f"After that, {display.pluralize(rewound, 'election')} will continue from the backup's checkpoint, and may "
-            "repeat later work."
-        )
+        lines += [
+            f"After that, {display.pluralize(len(rewound), 'election')} will continue from the backup's checkpoint, "
+            "and may repeat later work:",
+            *(f"  {display.one_line(name)}" for name in rewound),
+            "Stop their agents before you resume: see docs/operate/runbook-sidecars.md#advance-a-checkpoint",
+        ]
     if not any(held.values()):
         return [*lines, "No occurrences are held for review.", *resume]
 

@@ -100,12 +100,18 @@ async def members(target: Target) -> None:
             role = "voter"
         else:
             role = "not yet a voter"
-        rows.append((member.node_id, member.address, role, connected.get(member.node_id, "NO")))
+        rows.append((member.node_id, member.own_address or member.address, role, connected.get(member.node_id, "NO")))
     calls.print_list(target, now.members, ("node", "address", "role", "connected"), rows)
     if not target.json:
         if not now.ready:
             output.line(f"{now.node_id} is not ready: {now.not_ready_reason}")
         print_peer_problems(now)
+        for member in now.members:
+            if member.own_address:
+                node = member.node_id
+                output.line(f"The cluster has recorded {member.address} for {node}. If that is outdated, run:")
+                address = display.pasteable(member.own_address)
+                output.line(f"    tenure cluster move {node} {address} --reason moved{target.connection_flags}")
 
 
 @calling

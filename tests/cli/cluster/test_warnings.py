@@ -30,6 +30,7 @@ from sidecar.tls.issue import write_certificates
 from tests.cli.agent import agent
 from tests.cli.cluster.test_problems import EACH_SECOND, YEARLY, paste
 from tests.server.test_process import settings
+from tests.server.test_scheduled_backups import header
 from tests.services.api import acquire
 from tests.services.cluster import Sidecar, running_cluster
 from tests.services.overview.sickness import abandon
@@ -155,6 +156,17 @@ async def missing_backup_directory(site):
     await site.serve(backup_dir=site.folder / "backups")
     yield
     (site.folder / "backups").mkdir()
+
+
+@case("beside an earlier one's backups")
+async def predecessor(site):
+    site.patch.setattr(scheduled_backups, "POLL_S", 0.05)
+    file = site.folder / "backups/state.backup"
+    file.parent.mkdir()
+    file.write_bytes(header(cluster_id=settings(site.folder).cluster_id))
+    await site.serve(backup_dir=file.parent)
+    yield
+    file.rename(site.folder / file.name)
 
 
 async def serve_with_certificate(site, age_days, ca_age_days=0):

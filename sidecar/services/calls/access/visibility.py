@@ -139,7 +139,7 @@ _TABLE: Mapping[Visibility, str] = {
         ListTenantsResponse default_shares
         ListUnsettledRunsResponse next_page_token
         LostAgent tenant agent host node_id
-        Member node_id address
+        Member node_id address own_address
         NodeSummary node_id release unreachable_reason not_ready_reason warnings
         Occurrence tenant job run_id session_id idempotency_key approval_id why_no_retry lost_steps
         Occurrence no_retry_cause
