@@ -726,7 +726,9 @@ PROFILES: dict[str, Profile] = {
         seconds=(20, 26),
     ),
     "relays-reconnect": Profile(
-        "stalled streams and slow attaches, behind relays", replace(_RECONNECTING, route="relay"), seconds=(20, 26)
+        "like client-reconnect, behind relays that are also killed just after a stream breaks",
+        replace(_RECONNECTING, route="relay"),
+        seconds=(20, 26),
     ),
     "client-freeze": Profile(
         "real clients that never check run.valid, and freeze when a run arrives or a keepalive has just left",

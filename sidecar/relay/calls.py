@@ -19,16 +19,16 @@ from sidecar.relay import lag, rejections
 from sidecar.relay.rejections import Code, Context
 from sidecar.relay.stream import CONNECT, RelayedStream, read_first_message
 from sidecar.relay.voters import Voters
+from sidecar.services.calls.disconnects import OUTLIVE_S
 from sidecar.services.calls.rejection import ApiError
 
 VOTER_WAIT_S = 2.0
 # An agent that uses only unary calls has no stream to show that it is connected. The relay counts such an agent as
 # connected for this long after the agent opens or renews its session.
 UNARY_QUIET_S = 5.0
-# A relay that is shutting down stays up for this long after an agent's stream ends. When a stream ends, the voter
-# shortens the session to the disconnect grace period. But a client that finds the socket gone assumes that its session
-# keeps the full TTL, so the socket must not disappear at once.
-STREAM_QUIET_S = 0.5
+# A relay that is shutting down stays up for this long after an agent's stream ends. It must outlive the stream, and
+# then reach the voter, or a crashed agent would keep its leases for the full TTL.
+STREAM_QUIET_S = OUTLIVE_S + 0.3
 _OPEN = "/tenure.v1.SessionService/OpenSession"
 _RENEW = "/tenure.v1.SessionService/RenewSession"
 # The relay inspects these unary calls to keep its list of each session's leases and runs current. The calls change that

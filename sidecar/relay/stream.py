@@ -7,7 +7,8 @@ Rules:
    services/sessions/stream.py). The relay does so only if the agent agreed to that rule (calls/disconnects.py), has
    used this stream, ended it, and was not already silent. In every other case the relay cancels the call, which leaves
    the session's deadline unchanged.
-3. A relay that shuts down shortens no session, because a client that finds the socket gone relies on the full TTL.
+3. A client that finds the socket gone relies on the full TTL. So the relay closes its sending side only OUTLIVE_S after
+   the agent's stream has ended, and not if it is shutting down. An empty request reports the start of that wait.
 4. The relay reattaches with the generation number that the agent gave its stream. It therefore never takes a session
    away from a newer stream of that agent.
 5. The relay may give up on an attach request that still reaches a voter later. That request takes the session away from
@@ -86,6 +87,7 @@ class RelayedStream:
             # Give the request an id, so that a retry at another voter cannot open a second session.
             first.attach.open.request_id = uuid.uuid4().hex
         self.session = ""
+        self.closing: asyncio.Task[None] | None = None  # shortens the session after ``run`` has ended
         self._stopping = stopping
         self.conversation = StreamState()
         self._now = asyncio.get_running_loop().time
@@ -118,25 +120,26 @@ class RelayedStream:
             self._agent_left = True
             raise
         finally:
-            # Shield the cleanup, because gRPC may cancel this task while it is already in this block.
-            failures = await asyncio.shield(self._shut_down(relaying, tasks))
+            if self._may_shorten_session():
+                # The agent's call must not wait for this, because the agent counts its grace period from its end.
+                self._to_voter.put_nowait((ConnectRequest(), self._now()))
+                self.closing = asyncio.create_task(self._shorten_session(relaying, tasks))
+                failures = []
+            else:
+                # Shield the cleanup, because gRPC may cancel this task while it is already in this block.
+                failures = await asyncio.shield(_stop(tasks))
         if failures:
             raise failures[0]
 
-    async def _shut_down(self, relaying: asyncio.Task[None], tasks: tuple[asyncio.Task[None], ...]) -> list[Exception]:
-        """Stop the stream's tasks and return their errors.
-
-        If rule 2 allows it, first close the stream to the voter gracefully, which shortens the session.
-        """
-        if self._may_shorten_session():
+    async def _shorten_session(self, relaying: asyncio.Task[None], tasks: tuple[asyncio.Task[None], ...]) -> None:
+        """Outlive the agent's stream, close the stream to the voter gracefully, and stop the tasks (rules 2 and 3)."""
+        # Unblock ``_deliver``, because nothing is written to the agent any more.
+        self._delivered.set()
+        await asyncio.wait([relaying], timeout=disconnects.OUTLIVE_S)
+        if not relaying.done() and self._may_shorten_session():
             self._to_voter.put_nowait(None)  # This makes ``_send`` close the sending side.
-            # Unblock ``_deliver``, because nothing is written to the agent any more.
-            self._delivered.set()
             await asyncio.wait([relaying], timeout=CLOSE_TIMEOUT_S)
-        for task in tasks:
-            task.cancel()
-        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
-        return [each for each in outcomes if isinstance(each, Exception)]
+        await _stop(tasks)
 
     def _may_shorten_session(self) -> bool:
         """Return whether the end of this stream may shorten the session to its grace period (rules 2 and 3)."""
@@ -166,7 +169,8 @@ class RelayedStream:
         while (request := await _read(self._context)) is not None:
             self._last_request_s = self._now()
             self._is_in_use = True
-            await self._to_voter.put((request, self._last_request_s))
+            if request.ByteSize():  # The voter would take an empty request for the relay's own report (rule 3).
+                await self._to_voter.put((request, self._last_request_s))
         self._agent_left = True
 
     # ---- The stream to the voter ----
@@ -316,6 +320,14 @@ class RelayedStream:
             self._delivered.clear()
             self._to_agent.put_nowait(response)
             await self._delivered.wait()
+
+
+async def _stop(tasks: tuple[asyncio.Task[None], ...]) -> list[Exception]:
+    """Cancel the tasks, and return their errors."""
+    for task in tasks:
+        task.cancel()
+    outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+    return [each for each in outcomes if isinstance(each, Exception)]
 
 
 async def _write(call: Any, request: ConnectRequest) -> bool:

@@ -37,7 +37,7 @@ from sidecar.observability.logs import Log
 from sidecar.relay import lag
 from sidecar.relay.identity import Identity
 from sidecar.relay.rejections import Code, Context, details_of, rejection
-from sidecar.services.calls.wire import RELAY_CHECKS_SOCKET, RELAYED, RELAYED_CLUSTER, RELAYED_TENANT
+from sidecar.services.calls.wire import RELAY_CHECKS_SOCKET, RELAY_REPORTS_END, RELAYED, RELAYED_CLUSTER, RELAYED_TENANT
 
 log = Log("tenure.relay")
 
@@ -105,7 +105,7 @@ class Voter:
         if agent_context is not None:
             received = agent_context.invocation_metadata() or ()
             metadata = [(key, value) for key, value in received if key == "authorization"]
-        metadata += [(RELAYED_TENANT, self._identity.tenant), (RELAY_CHECKS_SOCKET, "1")]
+        metadata += [(RELAYED_TENANT, self._identity.tenant), (RELAY_CHECKS_SOCKET, "1"), (RELAY_REPORTS_END, "1")]
         if agent_context is not None and self.cluster.identity:
             # This makes a voter of another cluster reject the agent's call. The relay's own status checks omit it,
             # because they need a response even from such a voter.

@@ -386,7 +386,7 @@ class Explainer:
 
 def explain_ineligible(spec: JobSpec, session: Session, worker: Worker) -> str:
     """Explain why a session that serves a job cannot get its runs, or return "" if it can."""
-    if not session.connection:
+    if not session.has_open_stream:
         return "it is disconnected"
     if not worker.slots:
         return "it takes no new runs (0 slots)"

@@ -275,7 +275,10 @@ class Scenario:
     def read_detach(self, line: Line, tenant: str) -> c.Command:
         session, connection = line.words
         unaware = line.text("agent") == "unaware"
-        return c.DetachSession(session=self.id(session), connection=connection, agent_unaware=unaware)
+        provisional = line.text("stage") == "provisional"
+        return c.DetachSession(
+            session=self.id(session), connection=connection, agent_unaware=unaware, provisional=provisional
+        )
 
     def read_close(self, line: Line, tenant: str) -> c.Command:
         return c.CloseSession(tenant=tenant, session=self.id(line.words[0]))

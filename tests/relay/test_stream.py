@@ -44,7 +44,7 @@ class End:
         pass
 
 
-def relayed(agent, calls, stopping=None, generation=7, on_overdue=lambda _: None, **attach):
+def relayed(agent, calls, stopping=None, generation=7, on_overdue=lambda _: None, on_agent_end=lambda: None, **attach):
     left = asyncio.Future()
     calls = iter(calls)
     voter = SimpleNamespace(address="n1", left=left, call=lambda *_: next(calls))
@@ -55,8 +55,39 @@ def relayed(agent, calls, stopping=None, generation=7, on_overdue=lambda _: None
     voters = SimpleNamespace(current=voter, wait_for_voter=wait_for_voter, request_check=lambda: None)
     voters.report_overdue = on_overdue
     first = ConnectRequest(attach={"open": {}, "generation": generation, "socket_id": "1:2:3", **attach})
-    running = stream.RelayedStream(voters, agent, first, stopping or asyncio.Event(), "1:2:3").run()
-    return asyncio.create_task(asyncio.wait_for(running, 30))
+    relaying = stream.RelayedStream(voters, agent, first, stopping or asyncio.Event(), "1:2:3")
+
+    async def run():
+        await relaying.run()
+        on_agent_end()
+        if relaying.closing:
+            await relaying.closing
+
+    return asyncio.create_task(asyncio.wait_for(run(), 30))
+
+
+@pytest.fixture(autouse=True)
+def short_wait(monkeypatch):
+    monkeypatch.setattr(stream.disconnects, "OUTLIVE_S", 0.01)
+
+
+@pytest.mark.parametrize("case", ["outlives", "stops", "loses its voter"])
+async def test_relay_reports_end_and_closes_only_after_wait(case):
+    agent, voter, stopping = End(), End(ATTACHED), asyncio.Event()
+
+    def during_wait():
+        assert not voter.closed_in_order
+        if case == "stops":
+            stopping.set()
+        elif case == "loses its voter":
+            voter.given.put_nowait(Code.ABORTED)
+
+    running = relayed(agent, [voter], stopping, on_agent_end=during_wait)
+    await eventually(lambda: agent.written)
+    agent.given.put_nowait(grpc.aio.EOF)
+    await running
+    assert voter.written[1:] == [b""]
+    assert voter.closed_in_order == (case == "outlives")
 
 
 @pytest.mark.parametrize("case", ["knows", "silent", "stopping", "not attached"])

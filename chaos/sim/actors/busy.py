@@ -11,6 +11,7 @@ import tenure
 from chaos.sim.actors.clients import LEASES, Client
 from chaos.sim.actors.programs import Program
 from chaos.sim.checkers.jobs import PARTS
+from chaos.sim.nodes.relays import RelayHost
 from chaos.sim.profiles import MILLISECOND, SECOND
 
 
@@ -100,14 +101,17 @@ class ReconnectingClient(HoldingClient):
         lasts_us = world.between(500 * MILLISECOND, 6 * SECOND)
         if not program.connections or world.chance(500):
             return
-        # Relays get killed, and a kill just after such a break is outside the guarantee (DEATH_NOTICED_WITHIN).
-        if world.shape.route == "direct" and world.chance(400):
+        if world.chance(400):
             world.reach("client's stream broke before a slow reconnect")
             for link in program.connections[-3:]:
                 # Both ends of a Unix socket learn of its end at once, even while answers are withheld.
                 link.make_half_open()
                 link.loop.call_soon(link.fail)
-            program.partition(program.connections[-1].host.name, (True,), lasts_us // 3)
+            sidecar = program.connections[-1].host
+            program.partition(sidecar.name, (True,), lasts_us // 3)
+            if isinstance(sidecar, RelayHost) and world.chance(500):
+                # The client may take this exit for the cause of the break, and keep its TTL.
+                world.after(world.between(0, 500 * MILLISECOND), sidecar.kill)
         else:
             world.reach("client's attaches are unanswered")
             program.withhold_answers(lasts_us)

@@ -31,6 +31,12 @@ def keep_the_ttl_after_a_used_stream() -> Patches:
     yield Stream, "keeps_ttl", True
 
 
+@register_mutant("relays-reconnect", breaks="expired-early two-holders")
+def shorten_a_session_at_once() -> Patches:
+    """Shorten a session without outliving its stream, although a client that sees the sidecar exit keeps its TTL."""
+    yield disconnects, "OUTLIVE_S", 0
+
+
 # ---- relays ----------------------------------------------------------------------------------------------------------
 
 

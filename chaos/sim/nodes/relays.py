@@ -109,6 +109,11 @@ class RelayHost:
 
     # ---- faults
 
+    def kill(self) -> None:
+        if self.process is not None:
+            self._note("relay killed")
+            self._end(self.process)
+
     def _schedule_fault(self) -> None:
         self._world.after(self._world.between(SECOND, 5 * SECOND), self._inject_fault)
 
@@ -130,8 +135,7 @@ class RelayHost:
             self._note("relay's voter replaced by a second cluster", f": {used}")
             target.redirect(used, second, lasts_us + 2 * SECOND)
         elif what <= 12:
-            self._note("relay killed")
-            self._end(target)
+            self.kill()
         elif what <= 27:
             self._note("relay received SIGTERM")
             target.terminate()

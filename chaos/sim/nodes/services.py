@@ -18,7 +18,6 @@ from sidecar.core.machine import Machine
 from sidecar.proposer import Done, Failed, Failure, Outcome, Proposer
 from sidecar.services.calls.errors import ApiError
 from sidecar.services.calls.notices import EventDispatcher
-from sidecar.services.calls.waiting import propose_until_decided
 from sidecar.services.leases import AcquireCall
 from sidecar.services.sessions import stream
 
@@ -88,7 +87,7 @@ class Services:
             return
         detach = stream.build_detach_command(row, self.machine.level, agent_knows=agent_knows, silent_s=0)
         if detach is not None:
-            propose_until_decided(cast(Any, self), detach)
+            stream.detach_when_safe(cast(Any, self), row, detach)
 
     # ---- proposer interface for the product's services
 

@@ -107,6 +107,9 @@ class DetachSession(Command, frozen=True, tag=13):
     # True if the agent may not have noticed that the stream ended. Such an agent relies on its leases until its TTL has
     # passed, so the session's deadline is not shortened. The session receives no more work.
     agent_unaware: Annotated[bool, Since(Feature.LOST_WORKERS)] = False
+    # True if the sidecar cannot shorten the session yet. The session receives no more work, and a later detach counts
+    # the grace period from this one.
+    provisional: Annotated[bool, Since(Feature.PROVISIONAL_DETACH)] = False
 
 
 class CloseSession(Command, frozen=True, tag=14):

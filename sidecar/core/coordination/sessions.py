@@ -6,6 +6,8 @@ Rules
   * A detach shortens the deadline to the disconnect grace period, if the broken stream is the one that carries the
     session. A grace period of 0 ends the session immediately. If the agent may not have noticed the disconnect, the
     deadline is not shortened.
+  * A provisional detach only stops new work, and records the time from which a later detach counts the grace period.
+    After an attach or a unary renewal, that later detach has no effect.
   * A unary renewal always counts, even for a detached session, because its sender is alive. A keepalive counts only
     while its stream carries the session, because a keepalive that was in flight when the stream broke proves nothing.
   * An attach is rejected if a later stream of the same client has already attached.
@@ -55,6 +57,17 @@ class Session(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     generation: int = 0
     # An operator opened the session, so agents cannot use it.
     of_operator: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
+    # The time of the provisional detach of the session's latest stream, if it had one.
+    stream_ended_ms: Annotated[int | None, Since(Feature.PROVISIONAL_DETACH)] = None
+
+    @property
+    def has_open_stream(self) -> bool:
+        return bool(self.connection) and self.stream_ended_ms is None
+
+    def grace_deadline_ms(self, detached_ms: int) -> int:
+        """Return the end of the disconnect grace period, for a detach at ``detached_ms``."""
+        started_ms = detached_ms if self.stream_ended_ms is None else self.stream_ended_ms
+        return max(detached_ms, started_ms + self.disconnect_grace_ms)
 
     @property
     def pid(self) -> str:
@@ -104,7 +117,7 @@ class Sessions(Part):
     def can_be_given_work(self, session: str) -> bool:
         """Return whether the session has a stream to a node that the leader is in contact with."""
         row = self.table.get(session)
-        return row is not None and bool(row.connection) and row.node not in self.nodes_away
+        return row is not None and row.has_open_stream and row.node not in self.nodes_away
 
     def find(self, tenant: str, session: str) -> Session | Rejected:
         found = self.table.get(session)
@@ -170,6 +183,8 @@ class Sessions(Part):
                 # There is no need to update the agenda. When the old deadline passes, the agenda reads the new one from
                 # this row.
                 table[session] = replace(row, deadline_ms=now_ms + row.ttl_ms)
+                if not connection and row.stream_ended_ms is not None:
+                    self.detach(DetachSession(session=session, connection=row.connection, agent_unaware=True))
         return SessionsRenewed(ended=tuple(ended), superseded=tuple(superseded))
 
     def attach(self, command: AttachSession) -> SessionAttached | Rejected:
@@ -189,6 +204,7 @@ class Sessions(Part):
             node=command.node,
             deadline_ms=deadline_ms,
             generation=max(row.generation, command.generation),
+            stream_ended_ms=None,
         )
         self._replace(row, attached)
         if moved:
@@ -202,9 +218,13 @@ class Sessions(Part):
         if row is None or not row.connection or row.connection != command.connection:
             return
         context = self._context
+        if command.provisional:
+            if row.stream_ended_ms is None:
+                self._replace(row, replace(row, stream_ended_ms=context.now_ms))
+            return
         deadline_ms = row.deadline_ms
         if not command.agent_unaware:
-            deadline_ms = min(deadline_ms, context.now_ms + row.disconnect_grace_ms)
+            deadline_ms = min(deadline_ms, row.grace_deadline_ms(context.now_ms))
         detached = replace(row, connection="", node="", deadline_ms=deadline_ms)
         self._replace(row, detached)
         self._arm(detached)

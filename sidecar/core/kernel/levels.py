@@ -143,6 +143,7 @@ class Feature(IntEnum):
     VOTER_ALERTS = 7
     # Release 0.8.0
     CLOCK_ALERTS = 8
+    PROVISIONAL_DETACH = 8
 
 
 T = TypeVar("T", bound=msgspec.Struct)

@@ -2,4 +2,6 @@
 
 Features that level 7 lacks
   * CLOCK_ALERTS: no notification reports a schedule that waits because a clock was ahead.
+  * PROVISIONAL_DETACH: while a sidecar waits to shorten a session, the session still receives work, and its disconnect
+    grace period has not started.
 """

@@ -11,6 +11,9 @@ RELAYED_TENANT = "tenure-relayed-tenant"
 # The metadata key with which a relay declares that it applies the rule of disconnects.py to its agents. A relay of
 # release 0.2.0 does not, so a voter never shortens the sessions behind it.
 RELAY_CHECKS_SOCKET = "tenure-relay-checks-socket"
+# The metadata key with which a relay declares that an empty request reports the end of its agent's stream. Such a relay
+# drops its agents' own empty requests. Before release 0.8.0, relays forward them, and voters ignore them.
+RELAY_REPORTS_END = "tenure-relay-reports-end"
 # The metadata key in which a relay names the identity of its cluster. A voter with another identity rejects the call.
 RELAYED_CLUSTER = "tenure-relayed-cluster"
 # A relay whose cluster has no identity sends these keys instead: the highest commit index that it has seen, and whether

@@ -193,7 +193,7 @@ class AgentHistory:
         The deadline is not shortened if the agent had already stopped responding when the stream ended.
         """
         row = self._machine.session(event.subject)
-        return row is None or row.deadline_ms == event.cluster_ms + row.disconnect_grace_ms
+        return row is None or row.deadline_ms == row.grace_deadline_ms(event.cluster_ms)
 
     def _count(self, event: Event, change: int) -> None:
         """Add ``change`` to the tenant's agents in the event's minute, and drop minutes older than an hour."""

@@ -10,7 +10,10 @@ Rules:
    expire (SessionJeopardy). The agent is notified again when the session is safe.
 4. When a stream ends, the DetachSession command can shorten the session's deadline to its disconnect grace period. It
    does so only if the agent asked for that in this stream's attach, and is connected directly (calls/disconnects.py).
-   * A relay checks its agent in the same way, and reports the end by closing its sending side (relay/stream.py).
+   * This sidecar must outlive the stream by OUTLIVE_S. It first proposes a provisional detach, so that the session gets
+     no work during the wait, and the cluster counts the wait towards the grace period.
+   * A relay checks its agent and waits in the same way. It asks for the provisional detach with an empty request, and
+     for the final one by closing its sending side (relay/stream.py). Relays before 0.8.0 only do the latter, at once.
    * A stream that resumed a session must also have sent a message since. Otherwise the agent may have abandoned this
      attach, and still be relying on an older stream.
    * The session keeps its full TTL if the agent had stopped responding, or if this sidecar ends the stream.
@@ -44,7 +47,7 @@ from sidecar.core.kernel import results
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Done, Reason, Rejected, SessionsRenewed
-from sidecar.proposer import Failed, Failure, Outcome
+from sidecar.proposer import AsyncProposer, Failed, Failure, Outcome
 from sidecar.runtime import Runtime
 from sidecar.services.calls import disconnects
 from sidecar.services.calls import fields as check
@@ -143,6 +146,7 @@ class AgentStream:
         self._over = asyncio.Event()
         self._end_error: ApiError | None = None  # the error that ends the stream, if any
         self._agent_left = False
+        self._is_end_reported = False  # whether the relay has reported that its agent has left
         # Rule 4 in the module docstring: whether the agent counts on the grace period, and whether it uses this stream.
         self._has_agreed_to_grace = False
         self._is_in_use = False
@@ -328,11 +332,20 @@ class AgentStream:
                     self._agent_left = True
                     self._end(None)
                     return
+                request = require_parsed(message)
+                if self._peer.reports_end and not request.ByteSize():
+                    self._on_end_reported()
+                    continue
                 self._received_s = self._loop.time()
                 self._is_in_use = True
-                self._handle_request(require_parsed(message))
+                self._handle_request(request)
         except ApiError as error:
             self._end(error)
+
+    def _on_end_reported(self) -> None:
+        if not self._is_end_reported:
+            self._is_end_reported = True
+            _detach_provisionally(self._proposer, self._session, self._connection)
 
     def _handle_request(self, request: session_pb2.ConnectRequest) -> None:
         """Process one message from the agent: renew the session, then start and cancel its operations."""
@@ -627,8 +640,16 @@ class AgentStream:
         silent_s = self._loop.time() - self._received_s
         agent_knows = self._has_agreed_to_grace and self._is_in_use
         detach = build_detach_command(row, self._machine.level, agent_knows=agent_knows, silent_s=silent_s)
-        if detach is not None:
+        if detach is None:
+            return
+        if self._peer.relayed:  # The agent dials the relay's socket, so it is the relay that must outlive the stream.
             propose_until_decided(self._proposer, detach)
+            return
+        # A drain waits for the detach. Otherwise an agent that crashes during the drain would keep its full TTL.
+        runtime = self._runtime
+        runtime.streams[self._connection] = lambda _: None
+        forget = partial(runtime.streams.pop, self._connection, None)
+        detach_when_safe(self._proposer, row, detach, lambda: runtime.stopping, forget)
 
     def _taken_over(self) -> ApiError:
         message = f"another stream has attached to session {self._session}"
@@ -652,6 +673,38 @@ def build_detach_command(
     if needs_full_ttl and level < Feature.LOST_WORKERS:
         return None
     return commands.DetachSession(session=row.session, connection=row.connection, agent_unaware=needs_full_ttl)
+
+
+def detach_when_safe(
+    proposer: AsyncProposer,
+    row: Session,
+    detach: commands.DetachSession,
+    is_stopping: Callable[[], bool] = lambda: False,
+    then: Callable[[], object] = lambda: None,
+) -> None:
+    """Propose a detach. If it shortens the session, first outlive the stream (rule 4).
+
+    ``then`` is called at least once, when this sidecar no longer needs to stay up for that.
+    """
+
+    def propose() -> None:
+        if is_stopping():
+            then()
+        else:
+            propose_until_decided(proposer, detach, lambda _: then())
+
+    if detach.agent_unaware or row.disconnect_grace_ms >= row.ttl_ms:
+        propose_until_decided(proposer, detach)
+        then()
+    else:
+        _detach_provisionally(proposer, row.session, row.connection)
+        asyncio.get_running_loop().call_later(disconnects.OUTLIVE_S, propose)
+
+
+def _detach_provisionally(proposer: AsyncProposer, session: str, connection: str) -> None:
+    if proposer.machine.level >= Feature.PROVISIONAL_DETACH:
+        command = commands.DetachSession(session=session, connection=connection, provisional=True)
+        propose_until_decided(proposer, command)
 
 
 def _result(outcome: Outcome, expected: type[Any]) -> Any:

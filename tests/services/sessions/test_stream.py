@@ -713,3 +713,20 @@ async def test_operation_can_be_repeated_after_leader_loss(folder: Path) -> None
                     await one.acquire(number, f"during/{number}")
             leases = await one.do(9, get_lease=lease_pb2.GetLeaseRequest(name="during/7"))
             assert leases.get_lease.lease.holders[0].session_id == one.session
+
+
+@pytest.mark.gate
+async def test_stopping_sidecar_drops_its_waiting_detach(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    runtime = shared[0].runtime
+    counts_as_open = []
+
+    def stop_during_wait(_: object, session: str, connection: str) -> None:
+        counts_as_open.append(connection in runtime.streams)
+        monkeypatch.setattr(runtime, "stopping", True)
+
+    async with agent(shared.stubs(local=True), ttl_ms=600_000, disconnect_grace_ms=0) as one:
+        connection = session_row(shared, one.session).connection
+        monkeypatch.setattr(stream_module, "_detach_provisionally", stop_during_wait)
+    await eventually(lambda: connection not in runtime.streams)
+    assert counts_as_open == [True], "a drain waits for the detach"
+    assert session_row(shared, one.session) is not None

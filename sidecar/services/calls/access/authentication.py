@@ -25,6 +25,7 @@ from sidecar.services.calls.errors import error_from_failure
 from sidecar.services.calls.wire import (
     RELAY_CHECKS_SOCKET,
     RELAY_REMEDY,
+    RELAY_REPORTS_END,
     RELAYED,
     RELAYED_CLUSTER,
     RELAYED_COMMIT_INDEX,
@@ -147,8 +148,11 @@ class RelayAuthenticator(CertificateAuthenticator):
         covers_tenant = tenant and verified.tenant in ("", tenant)
         role = min(verified.role, Role.AGENT) if covers_tenant else Role.NOBODY
         checks_socket = any(key == RELAY_CHECKS_SOCKET for key, _ in metadata)
+        reports_end = any(key == RELAY_REPORTS_END for key, _ in metadata)
         access = Access(verified.identity, role, tenant)
-        return Peer(peer.address, access, peer.token, relayed=True, checks_socket=checks_socket)
+        return Peer(
+            peer.address, access, peer.token, relayed=True, checks_socket=checks_socket, reports_end=reports_end
+        )
 
 
 def hash_bearer_token(context: Context) -> bytes:
