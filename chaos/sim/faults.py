@@ -10,6 +10,7 @@ from chaos.sim.nodes.sidecar import TENANT, CoreProcess
 from chaos.sim.profiles import MILLISECOND, SECOND
 from chaos.sim.world.disk import NO_SPACE
 from chaos.sim.world.world import Host, HostState, World
+from chaos.sim.wrong_disks import WrongDisks
 from sidecar.core.commands import SetSwitch, SettleRun, SwitchMode
 from sidecar.core.kernel.costs import Cost
 from sidecar.core.kernel.events import Event, Kind
@@ -31,6 +32,7 @@ class Faults:
         self._weights = world.shape.faults
         self._total = sum(weight for _, weight in self._weights)
         lost_disks = LostDisks(world, self._note)
+        wrong_disks = WrongDisks(world, self._note)
         self._actions: dict[str, Callable[[], None]] = {
             "reset": self._reset,
             "hold": self._hold,
@@ -64,6 +66,10 @@ class Faults:
             "wipe_first": lost_disks.wipe_first,
             "wipe_twice": lost_disks.wipe_twice,
             "wipe_last_copy": lost_disks.wipe_last_copy,
+            "copy_disk": wrong_disks.copy_disk,
+            "roll_back": wrong_disks.roll_back,
+            "mount_late": wrong_disks.mount_late,
+            "return_disk": wrong_disks.return_disk,
             "cut_off_and_kill": self._cut_off_and_kill,
         }
 

@@ -29,6 +29,7 @@ class Shape:
     # How a host starts after it has lost its disk. With "restore", all hosts come from a backup of another cluster, and
     # most are restored again. With "bootstrap", the cluster only grows, and its first host keeps that setting.
     recovery: str = ""
+    wrong_disks: bool = False  # True if a host may start on a copy of its disk, or on one that it had before
     duration_us: int = 20 * SECOND
     convergence_us: int = 30 * SECOND  # time limit for all nodes to apply a new command after the faults end
 
@@ -228,6 +229,20 @@ _QUICK: dict[str, Any] = {
     "heartbeat_ms": 60,
     "election_ms": (200, 300),
 }
+
+_WRONG_DISKS = Shape(
+    wrong_disks=True,
+    faults=(
+        *(("copy_disk", 15), ("roll_back", 40), ("mount_late", 15), ("return_disk", 25), ("wall_step", 10)),
+        *(("kill", 20), ("kill_in_step", 5), ("power", 5), ("isolate", 10), ("cut", 5), ("reset", 10)),
+        *(("hold", 5), ("pause", 5), ("transfer", 5)),
+    ),
+    gap_us=(20 * MILLISECOND, 900 * MILLISECOND),
+    convergence_us=12 * SECOND,
+    think_us=(20 * MILLISECOND, 300 * MILLISECOND),
+    compact_entries=30,
+    **_QUICK,
+)
 
 _BAD_HOSTS: dict[str, Any] = {
     "faults": (
@@ -464,6 +479,28 @@ PROFILES: dict[str, Profile] = {
         ),
         nodes=(3, 3, 5),
         seconds=(8, 12),
+    ),
+    "wrong-disks": Profile(
+        "disks are rolled back, mounted late, or return after their replacement; clocks step",
+        _WRONG_DISKS,
+        nodes=(3, 3, 5),
+        seconds=(7, 10),
+    ),
+    "wrong-disks-idle": Profile(
+        "like wrong-disks, with so few writes that several starts see the same log",
+        replace(_WRONG_DISKS, think_us=(SECOND, 12 * SECOND), reads_per_thousand=0),
+        seconds=(8, 12),
+    ),
+    "wrong-disks-members": Profile(
+        "like wrong-disks, while members are added and removed",
+        replace(_WRONG_DISKS, founders=3),
+        nodes=(4, 5),
+        seconds=(6, 8),
+    ),
+    "wrong-disks-upgrade": Profile(
+        "like wrong-disks, with agents, while hosts are upgraded from 0.7.0 and rolled back",
+        replace(_WRONG_DISKS, application="core", release="0.7.0", agents=0, compact_entries=100),
+        seconds=(7, 10),
     ),
     "restore": Profile(
         "a cluster starts from a backup; machines that lose their disk later are restored again, or start empty",

@@ -20,6 +20,7 @@ from chaos.sim.actors.members import MemberOperator
 from chaos.sim.actors.operators import JobPopulation
 from chaos.sim.actors.pollers import Poller
 from chaos.sim.actors.workload import RegisterClient
+from chaos.sim.checkers.directories import can_heal, list_left_out
 from chaos.sim.checkers.jobs import JobChecker
 from chaos.sim.checkers.leases import HistoryChecker
 from chaos.sim.faults import Faults
@@ -304,9 +305,13 @@ class Simulation:
             host.name: (host.state.value, host.process.applied_index() if host.process else None)
             for host in world.hosts.values()
         }
-        world.checkers.violation(
-            "no-convergence", "world", f"{self.shape.convergence_us // SECOND} s after the heal: {state}"
-        )
+        text = f"{self.shape.convergence_us // SECOND} s after the heal: {state}"
+        if not self.shape.wrong_disks:
+            world.checkers.violation("no-convergence", "world", text)
+        elif can_heal(world):
+            world.checkers.violation("not-healed", "world", f"{text}; without a vote: {list_left_out(world)}")
+        else:
+            world.reach("too many disks are wrong to heal")
         self._compare_acknowledged()
 
     def _finish_jobs(self, population: JobPopulation) -> None:
@@ -363,6 +368,8 @@ class Simulation:
     def _has_converged(self, probe: int) -> bool:
         processes = [host.process for host in self.world.hosts.values()]
         if any(process is None or not process.holds(probe) for process in processes):
+            return False
+        if self.shape.wrong_disks and list_left_out(self.world):
             return False
         if self.members is not None and not self.members.is_done():
             return False

@@ -12,13 +12,15 @@ from typing import TypeVar
 
 import msgspec
 
+from chaos.sim.checkers.directories import DirectoryChecker
+from chaos.sim.nodes.handshakes import is_rejected
 from chaos.sim.nodes.register import RegisterApplication
 from chaos.sim.nodes.versions import Version, load_current
 from chaos.sim.world.disk import SimLogStore, SimSnapshotStore
 from chaos.sim.world.images import LogImage
 from chaos.sim.world.invariants import Checkers
 from chaos.sim.world.raft_invariants import State
-from chaos.sim.world.world import Host, ProcessStopped, World
+from chaos.sim.world.world import Host, Process, ProcessStopped, World
 from sidecar.consensus.changes import Decided
 from sidecar.consensus.members import Rosters
 from sidecar.consensus.messages import Append, Broadcast, Change, Envelope, Roster, Vote, VoteRequest, decode
@@ -37,12 +39,18 @@ class SimPeerTransport:
     """
 
     def __init__(
-        self, host: Host, store: SimLogStore, checkers: Checkers, sent: Callable[[str, Envelope], None]
+        self,
+        host: Host,
+        store: SimLogStore,
+        checkers: Checkers,
+        sent: Callable[[str, Envelope], None],
+        label: Callable[[str, bytes], object],
     ) -> None:
         self._host = host
         self._store = store
         self._checkers = checkers
         self._sent = sent
+        self._label = label
 
     def start(self, events: PeerEvents) -> None:
         return
@@ -61,7 +69,7 @@ class SimPeerTransport:
             self._sent(peer, envelope)
         if world.verbose:
             world.detail(self._host.name, f"-> {peer} {describe_frame(frame)}")
-        return world.network.send(self._host.name, peer, frame, len(frame))
+        return world.network.send(self._host.name, peer, self._label(peer, frame), len(frame))
 
     def _note_vote(self, peer: str, envelope: Envelope) -> None:
         if isinstance(envelope.body, Vote):
@@ -133,7 +141,7 @@ class NodeRunner:
             application(self.store),
             self.store,
             self.snapshots,
-            SimPeerTransport(host, self.store, world.checkers, self._on_sent),
+            SimPeerTransport(host, self.store, world.checkers, self._on_sent, self._label),
             host.clock,
             world.rng,
             self.wake,
@@ -142,8 +150,9 @@ class NodeRunner:
         configured = (host.name, *settings.peers)
         self.watched = world.raft.watch(host.name, self.store.image, configured, self._read_state())
         self.watched.levels[host.name] = version.level
+        self.directory = DirectoryChecker(host, self.store, self.watched)
 
-    # ---- reports to the checker of Raft's invariants
+    # ---- reports to the checkers
 
     def _read_state(self) -> State:
         raft = self.node._raft
@@ -152,6 +161,9 @@ class NodeRunner:
 
     def _on_sent(self, peer: str, envelope: Envelope) -> None:
         self.host.world.raft.on_send(self.watched, peer, envelope)
+
+    def _label(self, peer: str, frame: bytes) -> object:
+        return self.directory.on_send(peer, frame)
 
     # ---- cycles
 
@@ -180,7 +192,9 @@ class NodeRunner:
 
     def _cycle(self) -> None:
         self._turning = True
+        self.directory.before_step()
         cycle = stop_on_store_error(self.node.begin_cycle)
+        self.directory.after_step()
         self.host.world.raft.after_step(self.watched, self._read_state())
         if cycle.durable is None:
             self._finish(cycle)
@@ -195,6 +209,7 @@ class NodeRunner:
 
     def _finish(self, cycle: Cycle) -> None:
         stop_on_store_error(lambda: self.node.end_cycle(cycle))
+        self.directory.after_cycle()
         self._turning = False
         waiting = self._between_cycles
         self._between_cycles = []
@@ -270,8 +285,25 @@ class NodeProcess:
             return False
         return self._node.contacts().admits(peer, about)
 
+    def shake_hands(self, peer: Process) -> bool:
+        assert isinstance(peer, NodeProcess)
+        if self._rejects(peer) or peer._rejects(self):
+            return False
+        self._runner.store.set_met(peer._host.name, peer._runner.store.incarnation)
+        return True
+
+    def _rejects(self, peer: NodeProcess) -> bool:
+        host = peer._host
+        if not is_rejected(self._runner.store, host.name, peer._runner.store, peer.introduction()):
+            return False
+        self._world.reach("the handshake rejects a directory")
+        peer._runner.directory.on_rejected(self._host.name, self._version.level)
+        host.after(0, lambda: host.crash(f"{self._host.name} has rejected its directory"))
+        return True
+
     def peer_connected(self, peer: str, about: Introduction) -> None:
         self._runner.watched.levels[peer] = about.level
+        self._runner.directory.on_connected(peer)
         self._node.peer_connected(peer, *([about] if self._introduces else []))
 
     def peer_disconnected(self, peer: str, reset: bool) -> None:
@@ -281,8 +313,7 @@ class NodeProcess:
         self._node.peer_silent(peer)
 
     def frame_received(self, peer: str, frame: object) -> None:
-        assert isinstance(frame, bytes)
-        self._node.frame_received(peer, frame)
+        self._node.frame_received(peer, self._runner.directory.on_receive(peer, frame))
 
     def applied_index(self) -> int:
         return self._node.status().applied_index

@@ -8,11 +8,13 @@ plus a random number of the oldest queued changes. Every storage step calls ``Di
 
 from __future__ import annotations
 
+import copy
 import hashlib
 from collections.abc import Callable, Sequence
 
 from chaos.sim.world.images import LogImage, Operation
 from chaos.sim.world.invariants import Checkers
+from chaos.sim.world.promises import Memory
 from chaos.sim.world.timeline import Timeline
 from sidecar.consensus import log_store
 from sidecar.consensus.ports import Entry, Origin, SnapshotMeta, SnapshotRefused, StartRecord, StoreError
@@ -80,7 +82,24 @@ class LogVolume:
         self.common = (0, 0)
         self.matched_index = 0
         self.cluster_identity = ""
-        self.lost: list[LogImage] = []  # the contents of this host's earlier disks, which were wiped
+        self.lost: list[LogImage] = []  # the contents of this host's earlier disks, which were wiped or exchanged
+        self.memory = Memory()
+
+    def copy(self) -> LogVolume:
+        """Return what a snapshot of the volume would hold now."""
+        clone = copy.copy(self)
+        clone.durable = self.durable.copy()
+        clone.queued = []
+        clone.files = {name: content for name, content in self.files.items() if not name.endswith(".tmp")}
+        clone.memory = self.memory.copy()
+        return clone
+
+    def blank(self) -> LogVolume:
+        """Return an empty volume for the same host."""
+        volume = LogVolume(self.host, self.checkers, ideal=self.ideal)
+        volume.lost = self.lost
+        volume.memory = Memory(self.memory.promises)
+        return volume
 
     def covers(self, index: int, term: int) -> bool:
         """Return whether this host counts toward the majority that has stored the entry.
@@ -108,6 +127,10 @@ class LogVolume:
             if kind == "term" and self.checkers is not None:
                 assert isinstance(value, tuple)
                 self.checkers.on_vote(self.host, self.durable.term, *value)
+            elif kind == "amnesiac_term" and value != 0 and self.durable.amnesiac_term == 0:
+                self.memory.admit()
+            elif kind == "amnesiac_term" and value == 0 and self.memory.counts and self.durable.entries:
+                self.lost.append(self.durable.copy())  # Its acknowledgements until now were correct.
             self.durable.apply(operation)
         del self.queued[:count]
 
@@ -117,6 +140,7 @@ class LogVolume:
         self.durable = LogImage()
         self.queued.clear()
         self.files.clear()
+        self.memory = Memory(self.memory.promises)
         self.cluster_identity = ""
 
 
@@ -133,7 +157,7 @@ class SimLogStore:
         self._taken = 0
         volume.durable.created = True
         was_voter = volume.durable.entries and volume.durable.amnesiac_term != 0
-        continues = max(0, volume.durable.incarnation) if was_voter else 0
+        continues = self.continues = max(0, volume.durable.incarnation) if was_voter else 0
         volume.durable.starts = log_store.adopt_starts(volume.durable.starts, volume.durable.commit_index, continues)
         # The incarnation is a number that identifies this start of the process. ``LogStore`` requires it to be durable
         # before anything else happens.
@@ -266,6 +290,10 @@ class SimLogStore:
         Losing this value in a crash would affect only timing, so such a loss is not simulated.
         """
         self._volume.common = (level, since_wall_ms)
+
+    def set_met(self, peer: str, incarnation: int) -> None:
+        """Store a peer's incarnation, and make it durable immediately, which allows the most rejections."""
+        self.image.met = self._volume.durable.met = {**self.image.met, peer: incarnation}
 
     def set_matched_index(self, index: int) -> None:
         self._volume.matched_index = index

@@ -33,6 +33,10 @@ _CONSENSUS = {
     "mismatch": "no node stops because a checksum in the log differs from its own",
     "incarnation": "a node's incarnation number increases with each restart",
 }
+DIRECTORIES = {
+    "copy-takes-part": "an older copy of a disk that has met a witness neither votes nor counts until it is admitted",
+    "intact-condemned": "a disk that holds everything that its node has acknowledged is never marked or rejected",
+}
 _AGENTS = {
     "two-holders": "two agents never rely on holding the same lease at the same time",
     "told-what-is-lost": "a sidecar never confirms a lease that it knows the agent has lost",
@@ -132,6 +136,7 @@ _LIVENESS = {
     "slow-read": "with syncs of up to 500 ms on all voters, every node serves linearizable reads",
     "slow-leader": "a leader whose disk alone is slow or hangs is replaced within seconds",
     "no-convergence": "the cluster accepts a new command within seconds after all faults end",
+    "not-healed": "every node catches up and votes again if a majority of the disks is intact",
     "leak": "agents that have exited leave nothing behind, and every request gets a response",
     "storm": "duplicate proposals do not outnumber the requests that are applied",
     "stalled": "all due times are settled after all faults end",
@@ -142,7 +147,7 @@ _CODE = {
     "stopped": "a node stops itself only because of an injected fault",
 }
 
-GUARANTEES: dict[str, str] = _CONSENSUS | _AGENTS | _ELECTIONS | _JOBS | _LIVENESS | _CODE
+GUARANTEES: dict[str, str] = _CONSENSUS | DIRECTORIES | _AGENTS | _ELECTIONS | _JOBS | _LIVENESS | _CODE
 
 
 def severity(kind: str) -> int:

@@ -22,6 +22,7 @@ class LogImage:
         self.incarnation = 0
         self.starts = StartRecord()
         self.created = False
+        self.met: dict[str, int] = {}  # each peer's incarnation at its last connection
 
     def copy(self) -> LogImage:
         clone = LogImage()

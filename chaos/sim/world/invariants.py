@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Callable
 from typing import NamedTuple
 
-from chaos.sim.world.guarantees import GUARANTEES
+from chaos.sim.world.guarantees import DIRECTORIES, GUARANTEES
 from chaos.sim.world.images import LogImage
 from chaos.sim.world.timeline import Timeline
 from sidecar.consensus.messages import TYPE_ROSTER, Roster, roster_in
@@ -39,6 +39,7 @@ class Checkers:
         self.world = world
         self.violations: dict[str, Violation] = {}
         self.until: frozenset[str] = frozenset()  # the simulation stops at the first violation of any of these kinds
+        self.excused = False  # True once an undetectable copy of a disk has taken part; see checkers/directories.py
         self.acked: dict[int, int] = {}  # command -> index
         self.acks = 0
         self.reads = 0
@@ -61,7 +62,11 @@ class Checkers:
 
     def violation(self, kind: str, host: str, text: str) -> None:
         assert kind in GUARANTEES, f"{kind} is not a known kind of violation"
-        if kind not in self.violations:
+        if self.excused and (self.world.over or kind not in DIRECTORIES):
+            self.world.note(host, f"an undetectable copy causes {kind}: {text}")
+            self.world.reach("an undetectable copy does damage")
+            self.world.end()
+        elif kind not in self.violations:
             self.world.note(host, f"VIOLATION {kind}: {text}")
             self.violations[kind] = Violation(kind, self.world.now_us, host, text)
             if kind in self.until:

@@ -130,7 +130,7 @@ class Network:
         old = self.current.get((host.name, peer))
         if old is not None and old.number > link.number:
             return
-        if not self._admits(host, peer, link.about[peer]):
+        if not self._admits(host, peer, link.about[peer]) or not self._shake_hands(host, self.world.hosts[peer]):
             self._close_end(link, host.name, reset=False)
             return
         if old is not None and old.open[host.name]:
@@ -171,7 +171,11 @@ class Network:
                 self._dial_later(host.name, other)
 
     def _admits(self, host: Host, peer: str, about: Introduction) -> bool:
-        return not self.shape.founders or host.process is None or host.process.admits(peer, about)
+        may_be_stranger = self.shape.founders or self.shape.wrong_disks
+        return not may_be_stranger or host.process is None or host.process.admits(peer, about)
+
+    def _shake_hands(self, host: Host, peer: Host) -> bool:
+        return host.process is None or peer.process is None or host.process.shake_hands(peer.process)
 
     def contacts_changed(self, host: Host) -> None:
         """Disconnect from removed members and dial new ones, as the real transport does."""

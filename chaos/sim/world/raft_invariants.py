@@ -104,6 +104,9 @@ class RaftInvariants:
                 found = roster if held == term else found
         return found
 
+    def committed_roster(self) -> Roster | None:
+        return self._find_roster(None, self._commit_index)
+
     def _find_voters(self, node: Watched, index: int) -> tuple[str, ...]:
         roster = self._find_roster(node.image, index)
         return node.configured if roster is None else roster.voters
