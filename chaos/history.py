@@ -58,7 +58,7 @@ ELECTED = "leader"  # the lease for which the replicas of an election compete
 POLLER = "poller"  # the lease of the guide's poller
 PollerAction = Literal["arrived", "fetched", "triggered", "rejected", "stored", "ran"]
 # A requirement for the duration of one fault. See checking/expectations.py.
-Expectation = Literal["same-leader", "new-leader", "sessions-kept", "runs-finish"]
+Expectation = Literal["same-leader", "new-leader", "sessions-kept", "runs-finish", "rejoins"]
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="type", tag=str.lower):
@@ -240,6 +240,7 @@ class Sample(Record, frozen=True, kw_only=True):
     term: int = 0
     leader: str = ""  # the node that this node considers the leader
     ready: bool = False
+    voter: bool = False
     applied: int = 0
     digest: str = ""  # the digest of the node's state, in samples that requested it
     sessions: int = -1

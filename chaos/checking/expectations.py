@@ -5,6 +5,7 @@
 ``new-leader``     The fault hits the Raft leader, and another node leads when it ends.
 ``sessions-kept``  No session expires or is replaced, and no replica stops or starts leading.
 ``runs-finish``    At least half of the occurrences that are due or triggered during the fault succeed before it ends.
+``rejoins``        When the fault ends, its targets are ready, may vote, and have applied the writes of its first half.
 =================  =====================================================================================================
 
 Each check returns what happened instead, or "". A history without the evidence fails the check.
@@ -84,9 +85,26 @@ def _check_runs(history: History, fault: Fault, during: range) -> str:
     return f"{len(succeeded)} of {len(due)} occurrences succeeded"
 
 
+def _check_rejoins(history: History, fault: Fault, during: range) -> str:
+    halfway_us = (during.start + during.stop) // 2
+    wanted = max((each.applied for each in history.samples if each.at_us <= halfway_us), default=0)
+    last = {each.node: each for each in history.samples if halfway_us < each.at_us < during.stop and each.up}
+    for node in sorted(targets(fault)):
+        if node not in last:
+            return f"{node} did not respond"
+        if last[node].applied < wanted:
+            return f"{node} had applied only {last[node].applied} of {wanted} entries"
+        if not last[node].voter:
+            return f"{node} had no vote"
+        if not last[node].ready:
+            return f"{node} was not ready"
+    return ""
+
+
 _CHECKS: Mapping[Expectation, Callable[[History, Fault, range], str]] = {
     "same-leader": _check_same_leader,
     "new-leader": _check_new_leader,
     "sessions-kept": _check_sessions,
     "runs-finish": _check_runs,
+    "rejoins": _check_rejoins,
 }

@@ -514,16 +514,12 @@ async def _copy_disk(at: Strike) -> AsyncIterator[None]:
     yield
 
 
-@fault("old-disk", "disk of {targets} restored from an old backup; wiped when the fault ends", "n3")
+@fault("old-disk", "disk of {targets} rolled back to its backup, and never repaired", "n3")
 async def _old_disk(at: Strike) -> AsyncIterator[None]:
     await at.each(at.cluster.kill)
     await at.each(at.cluster.restore_disk)
     await at.each(at.cluster.start)
     yield
-    await at.each(at.cluster.kill)
-    for node in at.targets:
-        at.cluster.wipe(node)  # the runbook tells operators to erase an outdated disk
-    await at.each(at.cluster.start)
 
 
 @fault("clock-flicker", "wall clock of {targets} keeps jumping, with offsets of up to {step_ms} ms", "leader",

@@ -182,17 +182,10 @@ def _own_monotonic_clock() -> None:
 
 @mutant("old-copies-are-welcome")
 def _old_copies_are_welcome() -> None:
-    """Accept a node that was restored from an old disk copy, although it has lost entries that it acknowledged."""
-    from sidecar.consensus.connection import Connection, Link
-    from sidecar.consensus.handshake import Handshake
+    """Let a node keep its vote, although a peer remembers a start that its disk lacks."""
+    from sidecar.consensus.starts import Starts
 
-    reject = Handshake._reject_wrong_store
-
-    def accept_old_copy(self: Handshake, connection: Connection, link: Link, *, notify: bool) -> bool:
-        connection.continues = 0
-        return reject(self, connection, link, notify=notify)
-
-    Handshake._reject_wrong_store = accept_old_copy  # type: ignore[method-assign]
+    Starts.lacks_start = lambda *_: False  # type: ignore[method-assign]
 
 
 @mutant("no-news-is-good-news", of="agent")

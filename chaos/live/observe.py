@@ -134,6 +134,7 @@ class Observer:
             term=status.term,
             leader=status.leader_id,
             ready=status.ready,
+            voter=status.voter,
             applied=status.applied_index,
             sessions=status.sessions,
             leases=status.leases,

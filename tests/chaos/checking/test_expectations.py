@@ -72,3 +72,21 @@ def test_expectation_reports_what_happened_instead(expectation: Expectation, cha
 def test_unmet_expectation_fails_the_run() -> None:
     assert exit_status(check_history(history("same-leader"))) == 0
     assert exit_status(check_history(history("new-leader"))) == 3
+
+
+@pytest.mark.parametrize(
+    ("changes", "instead"),
+    [
+        ({}, []),
+        ({"up": False}, ["n1 did not respond"]),
+        ({"at_us": 21 * S}, ["n1 did not respond"]),
+        ({"applied": 49}, ["n1 had applied only 49 of 50 entries"]),
+        ({"voter": False}, ["n1 had no vote"]),
+        ({"ready": False}, ["n1 was not ready"]),
+    ],
+)
+def test_node_rejoins_only_if_it_votes_and_has_caught_up(changes: dict[str, Any], instead: list[str]) -> None:
+    healed = replace(sample(19, "n1", 1, "follower"), applied=50, voter=True, ready=True)
+    samples = [replace(sample(14, "n2", 1), applied=50), replace(healed, **changes)]
+    found = check_expectations(history("rejoins", samples=samples))
+    assert [each.text.partition(", but ")[2] for each in found] == instead
