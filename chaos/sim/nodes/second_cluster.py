@@ -17,7 +17,7 @@ from chaos.sim.world.network import Network
 from chaos.sim.world.world import Host, HostClock, World
 
 
-class _SecondWorld(World):
+class SecondWorld(World):
     """A world whose events, event loops and random draws are those of another world."""
 
     def __init__(self, first: World) -> None:
@@ -43,7 +43,7 @@ class _SecondWorld(World):
 
 def start_second_cluster(first: World) -> Host:
     """Start the second cluster, and return its only host."""
-    world = _SecondWorld(first)
+    world = SecondWorld(first)
     name = "second"
     checker = HistoryChecker(world)
     disk = Disk(world, name, LogVolume(name, world.checkers, ideal=True))
