@@ -1,7 +1,7 @@
 """Checks that a node on the wrong data directory loses its vote, and that no other node does.
 
 A *promise* is a vote, an acknowledgement, a campaign or a leader's ``Append``. A directory is *intact* if it holds all
-promises of its node, or was admitted after those that it lacks. A *witness* has received a promise from a start that
+promises of its node, or was admitted after those that it lacks. A *witness* has heard from a promising start that
 the directory does not know, or still leads the term in which it received an acknowledgement that the directory lacks.
 
 The checker ignores the product's own records of starts, and the messages that carry them. It attaches the truth to each
@@ -13,13 +13,24 @@ guarantee ends the run without failing it.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from chaos.sim.world.disk import SimLogStore
 from chaos.sim.world.images import LogImage
 from chaos.sim.world.raft_invariants import Watched
 from chaos.sim.world.world import Host, World
-from sidecar.consensus.messages import Append, Appended, Vote, VoteRequest, VotingStatus, decode
+from sidecar.consensus.messages import (
+    Append,
+    Appended,
+    Broadcast,
+    SnapshotChunk,
+    SnapshotReceived,
+    Vote,
+    VoteRequest,
+    VotingStatus,
+    decode,
+)
 from sidecar.consensus.ports import NOT_A_VOTER_YET
 
 _FIRST_PROTECTED_LEVEL = 8  # Protection needs release 0.8.0 at both ends of a connection.
@@ -33,12 +44,13 @@ class Evidence(NamedTuple):
     acknowledged: tuple[int, int] = _NOTHING  # the leader's term, and an index
 
 
-class Labelled(NamedTuple):
+@dataclass
+class Labelled:
     """A frame, with what it proves."""
 
     frame: bytes
-    of_sender: Evidence
     of_receiver: Evidence
+    of_sender: Evidence = field(default_factory=Evidence)
 
 
 class DirectoryChecker:
@@ -56,6 +68,7 @@ class DirectoryChecker:
         self._last_promise: object = None
         self._acknowledged: dict[str, tuple[int, int]] = {}
         self._to_tell: dict[str, Evidence] = {}  # what the first frame of each new connection will prove
+        self._sent: list[Labelled] = []  # by the current cycle after its sync, to peers that it has heard
         self._arrived: list[tuple[str, Labelled]] = []
         self._handled: list[tuple[str, Labelled]] = []  # by the current cycle
         self._heard: dict[str, bool] = {}  # peers that have sent a frame on their connection; True once it is handled
@@ -96,21 +109,24 @@ class DirectoryChecker:
             return frame
         envelope = decode(frame, len(frame))
         body = envelope.body
-        counts = isinstance(body, Vote) or (isinstance(body, Appended) and body.standing is VotingStatus.VOTER)
-        proves = Evidence()
-        if counts or isinstance(body, VoteRequest | Append):
-            witness = peer if counts and peer in self._witnesses else self._memory.exposed_by
-            if witness:
+        acknowledges = isinstance(body, Appended) and body.standing is VotingStatus.VOTER
+        transfers = isinstance(body, SnapshotChunk | SnapshotReceived) and self._was_voter
+        if acknowledges or transfers or isinstance(body, Vote | VoteRequest | Append):
+            if witness := self._find_witness():
                 text = f"sends {type(body).__name__} to {peer}, although {witness} knew that its directory is a copy"
                 self._world.checkers.violation("copy-takes-part", self._host.name, text)
             elif envelope.term < self._memory.promises.term and not self._memory.is_intact():
                 self._excuse("returns to an earlier term")
             self._record_promise()
-            # A request binds its sender only once the sender has heard the peer, and its own state is durable.
-            if self._heard.get(peer) and not self._store.in_doubt and _is_voter(self._store.image):
-                match = body.match if isinstance(body, Appended) and body.accepted else 0
-                proves = Evidence(self._host.life, (envelope.term, match) if match else _NOTHING)
-        return Labelled(frame, proves, self._to_tell.pop(peer, Evidence()))
+        item = Labelled(frame, self._to_tell.pop(peer, Evidence()))
+        if self._heard.get(peer) and not self._store.in_doubt and not isinstance(body, Broadcast):
+            self._sent.append(item)
+        if isinstance(body, Appended) and acknowledges and body.accepted:
+            item.of_sender = Evidence(acknowledged=(envelope.term, body.match))
+        return item
+
+    def _find_witness(self) -> str:
+        return self._memory.exposed_by or next(iter(self._witnesses), "")
 
     def _record_promise(self) -> None:
         durable = self._host.disk.volume.durable
@@ -143,6 +159,7 @@ class DirectoryChecker:
         if self._was_voter and not is_voter:
             self._world.note(self._host.name, "marks its directory as an older copy")
             self._world.reach("a copy gives up its vote")
+            self._last_promise = None
             if memory.is_intact():
                 self._world.checkers.violation("intact-condemned", self._host.name, "marks its intact directory")
         elif not self._was_voter and image.amnesiac_term is None and not memory.is_intact():
@@ -152,18 +169,22 @@ class DirectoryChecker:
         self._was_voter = is_voter
 
         vote = (image.term, image.vote)
-        if vote != self._vote and image.vote and not memory.is_intact() and not memory.exposed_by:
+        if vote != self._vote and image.vote and not memory.is_intact() and not self._find_witness():
             has_forgotten = image.term <= memory.promises.term or _last_entry(image) < memory.promises.last_entry
-            if has_forgotten and is_voter and image.vote not in self._witnesses:
+            if has_forgotten and is_voter:
                 self._excuse("votes")
         self._vote = vote
 
     def after_cycle(self) -> None:
         """Record what the node has learned in a cycle that is now durable, and has sent its frames."""
+        if self._last_promise is not None:
+            for item in self._sent:
+                item.of_sender = item.of_sender._replace(start=self._host.life)
+        self._sent = []
         for peer, item in self._handled:
             if item.of_sender.start:
                 self._memory.witnessed[peer] = item.of_sender.start
-                self._acknowledged[peer] = max(self._acknowledged.get(peer, _NOTHING), item.of_sender.acknowledged)
+            self._acknowledged[peer] = max(self._acknowledged.get(peer, _NOTHING), item.of_sender.acknowledged)
         if self._witnesses:
             self._world.reach("a copy meets its witness")
             self._memory.exposed_by = self._witnesses[0]

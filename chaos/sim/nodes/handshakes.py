@@ -1,23 +1,33 @@
-"""Runs the handshake's check of data directories on simulated stores. The product's code makes the decision."""
+"""Runs the handshake's check of data directories on simulated nodes. The product's code makes the decision."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 from chaos.sim.world.disk import SimLogStore
 from sidecar.consensus.handshake import Handshake
 from sidecar.consensus.ports import Introduction
 
 
-def is_rejected(own: SimLogStore, peer: str, theirs: SimLogStore, about: Introduction) -> bool:
-    """Return True if the node with the store ``own`` rejects the directory of ``peer``.
+class End(NamedTuple):
+    """One end of a new connection."""
 
-    This also serves for earlier releases. Their stores witness nothing, which leaves the check that they all have.
+    name: str
+    store: SimLogStore
+    about: Introduction
+    can_remind: Callable[[str], bool]
+
+
+def rejects(own: End, peer: End) -> bool:
+    """Return True if ``own`` rejects the directory of ``peer``.
+
+    This also serves for earlier releases. Their protocols have no reminders, which leaves the check that they all make.
     """
     transport: Any = SimpleNamespace(
-        met=own.image.met, can_remind=lambda name: name in own.witnessed, reject=lambda *_, **__: None
+        met=own.store.image.met, introduction=lambda: own.about, can_remind=own.can_remind, reject=lambda *_, **__: None
     )
-    connection: Any = SimpleNamespace(incarnation=theirs.incarnation, continues=theirs.continues, about=about)
-    link: Any = SimpleNamespace(peer=peer, current=None)
-    return Handshake(transport)._reject_wrong_store(connection, link, notify=False)
+    hello: Any = SimpleNamespace(incarnation=peer.store.incarnation, continues=peer.store.continues, about=peer.about)
+    link: Any = SimpleNamespace(peer=peer.name, current=None)
+    return Handshake(transport)._reject_wrong_store(hello, link, notify=False)

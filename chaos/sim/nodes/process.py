@@ -13,7 +13,7 @@ from typing import TypeVar
 import msgspec
 
 from chaos.sim.checkers.directories import DirectoryChecker
-from chaos.sim.nodes.handshakes import is_rejected
+from chaos.sim.nodes.handshakes import End, rejects
 from chaos.sim.nodes.register import RegisterApplication
 from chaos.sim.nodes.versions import Version, load_current
 from chaos.sim.world.disk import SimLogStore, SimSnapshotStore
@@ -23,9 +23,9 @@ from chaos.sim.world.raft_invariants import State
 from chaos.sim.world.world import Host, Process, ProcessStopped, World
 from sidecar.consensus.changes import Decided
 from sidecar.consensus.members import Rosters
-from sidecar.consensus.messages import Append, Broadcast, Change, Envelope, Roster, Vote, VoteRequest, decode
+from sidecar.consensus.messages import Append, Broadcast, Change, Envelope, Reminder, Roster, Vote, VoteRequest, decode
 from sidecar.consensus.node import Cycle, Node, StateCapture
-from sidecar.consensus.ports import SILENT_RELEASE, Application, Introduction, PeerEvents, Role, StoreError
+from sidecar.consensus.ports import SILENT_RELEASE, Application, Introduction, PeerEvents, Role, StartRecord, StoreError
 
 _LISTEN_MS = 1_500  # how long a bootstrap node listens for an existing cluster; several restarts of a peer fit into it
 _SHORT_BYTES_MAX = 100  # votes, vote requests, acknowledgements and admissions are shorter than this many bytes
@@ -35,7 +35,7 @@ class SimPeerTransport:
     """A simulated ``PeerTransport``. It checks that a frame reports only state that is already durable.
 
     A leader may send entries before they are on its own disk, because sending an entry does not claim
-    that it is durable. A health report without a term contains no Raft state.
+    that it is durable. A health report or a reminder has no term, and promises nothing.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class SimPeerTransport:
             envelope = decode(frame, len(frame))
             if isinstance(envelope.body, Append):
                 self._checkers.on_send(self._host.name, self._store.votes_in_doubt)
-            elif envelope.term or not isinstance(envelope.body, Broadcast):
+            elif envelope.term or not isinstance(envelope.body, Broadcast | Reminder):
                 self._checkers.on_send(self._host.name, in_doubt)
         if len(frame) < _SHORT_BYTES_MAX:
             envelope = decode(frame, _SHORT_BYTES_MAX)
@@ -108,6 +108,8 @@ class NodeRunner:
         world = host.world
         shape = world.shape
         self.store = SimLogStore(host.disk, world.checkers, host.clock.wall_ms())
+        if not hasattr(version.Node, "can_remind"):  # Releases up to 0.7.0 drop this record when they open a store.
+            self.store.image.starts = host.disk.volume.durable.starts = StartRecord()
         self.snapshots = SimSnapshotStore(host.disk)
         self._turning = False
         self._wake_at_us: int | None = None
@@ -292,9 +294,13 @@ class NodeProcess:
         self._runner.store.set_met(peer._host.name, peer._runner.store.incarnation)
         return True
 
+    def _end(self) -> End:
+        can_remind = getattr(self._node, "can_remind", lambda _: False)
+        return End(self._host.name, self._runner.store, self.introduction(), can_remind)
+
     def _rejects(self, peer: NodeProcess) -> bool:
         host = peer._host
-        if not is_rejected(self._runner.store, host.name, peer._runner.store, peer.introduction()):
+        if not rejects(self._end(), peer._end()):
             return False
         self._world.reach("the handshake rejects a directory")
         peer._runner.directory.on_rejected(self._host.name, self._version.level)

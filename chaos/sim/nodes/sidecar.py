@@ -83,8 +83,10 @@ class CoreProcess(NodeProcess):
         """Return the cluster identity that this node would propose, if any. Older releases take no such argument."""
         shape = self._world.shape
         host = self._host
-        can_split = shape.recovery or shape.founders
-        return (f"{host.name}-{host.life}",) if can_split and self._version is load_current() else ()
+        can_split = shape.recovery or shape.founders or shape.wrong_disks
+        # With wrong disks, a restored cluster can meet its predecessor, which has another epoch.
+        epoch = f"-{self._world.epoch_us}" if shape.wrong_disks else ""
+        return (f"{host.name}-{host.life}{epoch}",) if can_split and self._version is load_current() else ()
 
     def _attach(self, host: Host) -> None:
         self.proposer.attach(self._node, self._runner.wake, Alarm(host, self.proposer.poll).set)
