@@ -138,6 +138,7 @@ class StartRecord(msgspec.Struct, frozen=True, array_like=True):
     """A store's memory of its own starts and its peers'. See starts.py."""
 
     covered: Start = NO_START  # the store lacks nothing from the starts up to this one, unless it awaits admission
+    own: tuple[Start, ...] = ()  # the last few starts on this store
     told: dict[str, Start] = {}  # the last start that each peer may remember of this node
     witnessed: dict[str, Start] = {}  # each peer's last start; NO_START if it can report one, but has not yet
     outdated_by: str = ""  # the peer that proved the store outdated, until it is admitted

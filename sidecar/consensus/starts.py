@@ -26,6 +26,8 @@ from msgspec.structs import replace
 from sidecar.consensus.messages import Reminder, Voting
 from sidecar.consensus.ports import NO_START, LogStore, Start
 
+OWN_STARTS_KEPT = 4
+
 
 class Starts:
     """The starts that this node has reported and witnessed. ``save`` must run before each cycle's sync."""
@@ -50,6 +52,8 @@ class Starts:
 
     def lacks_start(self, peer: str, reminder: Reminder) -> bool:
         """Return True if ``peer`` remembers a start that this store never reported to it (rule 2)."""
+        if reminder.start in self.record.own:
+            return False  # A copy from during that start may lack nothing but the report.
         return max(self.record.covered, self.record.told.get(peer, NO_START)) < reminder.start
 
     def lacks_entry(self, reminder: Reminder) -> bool:
@@ -87,6 +91,7 @@ class Starts:
             if not promises:
                 return []
             self._own = self._next_start()
+            self.record = replace(self.record, own=(*self.record.own, self._own)[-OWN_STARTS_KEPT:])
         peers = sorted(self.unreported)
         self.unreported.clear()
         for peer in peers:

@@ -64,6 +64,18 @@ def test_reconnection_outdates_no_copy(cluster):
     assert follower.raft.is_voter()
 
 
+def test_late_first_contact_outdates_no_copy(cluster):
+    follower, other = cluster.followers()
+    cluster.cut(follower.name, other.name)
+    cluster.restart(follower.name)
+    cluster.run(300)
+    copy = copy_disk(follower)
+    cluster.heal()
+    cluster.run(300)
+    start_on(cluster, follower, copy)
+    assert follower.raft.is_voter()
+
+
 def test_start_is_reported_before_the_first_acknowledgement(cluster):
     leader = cluster.leader()
     follower = cluster.followers()[0]
