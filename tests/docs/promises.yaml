@@ -293,6 +293,7 @@ docs/start/guarantees.md:
       - "tells it to stop before the cluster elects another"
     reading: This holds when the old leader hears nothing from the cluster.
     tests:
+      - tests/upgrade/test_broken_sockets.py::test_break_before_sidecar_death_leaves_one_leader
       - tests/client/test_lease_cluster.py::test_next_holder_starts_after_stalled_holder_stops
       - chaos/live/scenarios/election/election.yaml::deaf
       - tests/chaos/live/test_election.py::test_election_checks_catch_mutant
