@@ -64,6 +64,7 @@ class Shape:
     agents: int = 2  # The number of agents that use leases. The "core" application runs ``agents + clients`` of them.
     workers: int = 0
     pollers: int = 0  # number of leaders that store checkpoints; they replace the agents of the "core" application
+    retriers: int = 0  # number of agents whose first tries arrive late; they replace those agents too
     programs: int = 0  # number of agents that run the real Python client; their sidecars serve the whole API
     route: str = "direct"  # how those agents reach a voter: "direct", "forwarder" or "relay"
     second_cluster: bool = False  # if True, a second cluster takes over the addresses of voters at times
@@ -817,6 +818,11 @@ PROFILES: dict[str, Profile] = {
             pollers=5,
             faults=(*NET_FAULTS, *LIFE_FAULTS, ("power", 10), ("power_all", 3), ("transfer", 12), ("snapshot", 8)),
         ),
+        nodes=(3, 3, 5),
+    ),
+    "late-tries": Profile(
+        "the abandoned first try of an acquire arrives beside its retry, or after the retry was acknowledged",
+        replace(_CORE, retriers=5, faults=(*NET_FAULTS, *LIFE_FAULTS, ("transfer", 12), ("snapshot", 8))),
         nodes=(3, 3, 5),
     ),
     "sick-leaders": Profile(

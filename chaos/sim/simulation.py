@@ -19,6 +19,7 @@ from chaos.sim.actors.claimants import Claimant
 from chaos.sim.actors.members import MemberOperator
 from chaos.sim.actors.operators import JobPopulation
 from chaos.sim.actors.pollers import Poller
+from chaos.sim.actors.retriers import Retrier
 from chaos.sim.actors.workload import RegisterClient
 from chaos.sim.checkers.directories import can_heal, list_left_out
 from chaos.sim.checkers.jobs import JobChecker
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from chaos.sim.restores import RestoredWork
     from chaos.sim.slow_hosts import SlowHosts
 
-_POPULATION = ("clients", "agents", "workers", "pollers", "programs", "job_count")
+_POPULATION = ("clients", "agents", "workers", "pollers", "retriers", "programs", "job_count")
 _POLL_US = 100 * MILLISECOND
 # Unix times of a full hour, and of daylight saving changes in New York, Berlin and Lord Howe. See ``_set_epoch``.
 _START_TIMES_S = (
@@ -242,6 +243,10 @@ class Simulation:
     def _populate_with_agents(self) -> None:
         assert self.checker is not None
         self.world.documents = {}
+        if self.shape.retriers:
+            for number in range(self.shape.retriers):
+                Retrier(self.world, self.checker, f"a{number + 1}").start()
+            return
         if self.shape.pollers:
             for number in range(self.shape.pollers):
                 Poller(self.world, self.checker, f"a{number + 1}").start()

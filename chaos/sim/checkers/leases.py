@@ -81,6 +81,8 @@ class HistoryChecker:
         self._executed: dict[str, int] = {}  # request name -> how often it had an effect
         self._never: dict[str, str] = {}  # request name -> the agent that received a definite failure for it
         self._results: dict[str, list[Result]] = {}  # request name -> the results that applying it produced
+        self._received: set[int] = set()  # the fencing tokens that agents have received and wanted
+        self._undone: set[int] = set()  # the fencing tokens that were taken back as undelivered
         self._leases = LeaseHistory(world.checkers, old=world.shape.release == "0.1.0")
         self._records = RecordHistory(world.checkers, self._leases)
         self.checkpoints = CheckpointChecker(world, self._leases.is_current)
@@ -169,6 +171,13 @@ class HistoryChecker:
         self._records.event(host, event)
         if event.kind is Kind.SESSION_EXPIRED:
             self._check_expiry(host, event)
+        elif event.kind is Kind.LEASE_RELEASED and event.cause == "cancelled":
+            self._undone.add(event.token)
+            self._check_undo(host, event.token)
+
+    def _check_undo(self, who: str, token: int) -> None:
+        if token in self._received and token in self._undone:
+            self.checkers.violation("grant-undone", who, f"token {token} was both acknowledged and undone")
 
     def _check_expiry(self, host: str, event: Event) -> None:
         safe_us = self.session_safe.get(event.session)
@@ -220,6 +229,10 @@ class HistoryChecker:
         if ended <= applied_index:
             text = f"{lease} with token {token}, which entry {ended} has ended, after entry {applied_index}"
             self.checkers.violation("told-what-is-lost", host, text)
+
+    def on_grant_received(self, agent: str, token: int) -> None:
+        self._received.add(token)
+        self._check_undo(agent, token)
 
     def on_record_completed(self, agent: str, key: str, result: bytes) -> None:
         known = self.completed_results.setdefault(key, result)

@@ -39,6 +39,7 @@ DIRECTORIES = {
 }
 _AGENTS = {
     "two-holders": "two agents never rely on holding the same lease at the same time",
+    "grant-undone": "an abandoned try never undoes a grant that its agent has received",
     "told-what-is-lost": "a sidecar never confirms a lease that it knows the agent has lost",
     "granted-twice": "a request for a lease is granted at most once, even if it is resent",
     "expired-early": "a session never expires while its agent may still rely on it",
