@@ -57,6 +57,8 @@ export class Operations {
   private repeats = new Set<Call>();
   private readonly cancelled = new Set<bigint>();
   private window = new Window();
+  /** Checkpoints that overtake are counted apart, or they could starve a step that needs the whole window. */
+  private overtaking = new Window();
 
   constructor(
     private readonly post: (answer: Answer) => void,
@@ -110,6 +112,7 @@ export class Operations {
       if (call.abandoned && !needsUndo(call)) this.pending.delete(call.operationId);
     this.repeats = new Set(this.pending.values());
     this.window = new Window();
+    this.overtaking = new Window();
   }
 
   /** Returns the next message. Call it until one has neither operations nor cancellations. */
@@ -141,6 +144,7 @@ export class Operations {
   /** Handles a result. Returns false if it shows that the session has ended. */
   receive({ id, outcome }: OperationResult): boolean {
     this.window.release(id);
+    this.overtaking.release(id);
     const call = this.pending.get(id);
     if (!call) return true;
     if (outcome.case !== "error") {
@@ -207,18 +211,38 @@ export class Operations {
 
   /** Takes the next call to send: a repeat with its old id, or else an unsent call, which gets a new one. */
   private nextCall(): Call | undefined {
-    const [repeat] = this.repeats;
-    if (repeat) {
-      if (!this.admit(repeat, repeat.operationId)) return undefined;
-      this.repeats.delete(repeat);
-      return repeat;
+    let [call] = this.queued();
+    if (!call) return undefined;
+    const idOf = ({ operationId }: Call): bigint => operationId || this.lastId + 1n;
+    if (!this.admit(call, idOf(call))) {
+      call = this.findOvertaker();
+      if (!call || !this.overtaking.admit(idOf(call), call.size)) return undefined;
     }
-    const [call] = this.unsent;
-    if (!call || this.pending.size >= PENDING_MAX || !this.admit(call, this.lastId + 1n)) return undefined;
+    if (this.repeats.delete(call)) return call;
     this.unsent.delete(call);
     call.operationId = ++this.lastId;
     this.pending.set(call.operationId, call);
     return call;
+  }
+
+  private *queued(): Generator<Call> {
+    yield* this.repeats;
+    if (this.pending.size < PENDING_MAX) yield* this.unsent;
+  }
+
+  /**
+   * Returns a lease's checkpoint that waits only behind steps. It must never pass the work that it records.
+   * A run queues reports between its steps. Their order among the steps means nothing, so they go ahead first.
+   */
+  private findOvertaker(): Call | undefined {
+    let report: Call | undefined;
+    for (const call of this.queued()) {
+      const kind = call.body.case;
+      if (kind === "checkpointLease") return report ?? call;
+      if (kind === "reportCalls" || kind === "reportStalls") report ??= call;
+      else if (kind !== "saveStep" && kind !== "getStep") break;
+    }
+    return undefined;
   }
 
   private admit({ body, size }: Call, operationId: bigint): boolean {

@@ -10,6 +10,8 @@ Rules:
   resent with the same id on every new stream (requirement 13 in docs/reference/protocol.md), and the sidecar
   answers a repeat with the original outcome. ``acknowledged_id`` tells the sidecar which responses it may discard
   (requirement 15).
+* Operations are sent in order, except that a lease's checkpoint overtakes steps that wait for the window. Those stay
+  pending, so ``acknowledged_id`` never passes them.
 * An operation is abandoned when its caller stops waiting. If its effect must be undone (a granted lease, a started
   record), it stays pending until its outcome is known. Otherwise it is dropped when the next stream attaches.
 * A session ends once: when the cluster rejects it, when it is closed, or when its ``safe_until`` time passes locally.
@@ -245,6 +247,8 @@ class Session:
         self._pending: dict[int, Operation[Any]] = {}
         self._outbox: deque[int] = deque()
         self._window = Window()
+        # Checkpoints that overtake are counted apart, or they could starve a step that needs the whole window.
+        self._overtaking = Window()
         self._cancelled: list[int] = []
         self._last_id = 0
         self._keep_alives = _KeepAlives()
@@ -306,6 +310,7 @@ class Session:
                 operation.refresh()
         self._outbox = deque(self._pending)
         self._window = Window()
+        self._overtaking = Window()
         self._cancelled = [each.id for each in self._pending.values() if each.abandoned and each.kind is ACQUIRE]
         self.forget_keepalives()
         self.hooks.wake()
@@ -322,9 +327,13 @@ class Session:
         size = 0
         while self._outbox and len(operations) < OPERATIONS_PER_MESSAGE_MAX and size < MESSAGE_BYTES_TARGET:
             operation = self._pending.get(self._outbox[0])
-            if operation is not None and not self._admit(operation):
-                break
-            self._outbox.popleft()
+            if operation is None or self._admit(operation):
+                self._outbox.popleft()
+            else:
+                operation = self._find_overtaker()
+                if operation is None or not self._overtaking.admit(operation.id, operation.size):
+                    break
+                self._outbox.remove(operation.id)
             if operation is not None:
                 operation.sent += 1
                 # An abandoned operation is sent only to learn its outcome, so its caller's deadline no longer applies.
@@ -347,6 +356,21 @@ class Session:
         # These may be queued in the cluster for hours, which must not hold up other operations.
         may_wait = operation.kind is ACQUIRE or operation.kind is BEGIN
         return may_wait or self._window.admit(operation.id, operation.size)
+
+    def _find_overtaker(self) -> Operation[Any] | None:
+        """Return a lease's checkpoint that waits only behind steps. It must never pass the work that it records.
+
+        A run queues reports between its steps. Their order among the steps means nothing, so they go ahead first.
+        """
+        report = None
+        for operation in filter(None, map(self._pending.get, self._outbox)):
+            if operation.kind is CHECKPOINT_LEASE:
+                return report or operation
+            if operation.kind is REPORT_CALLS or operation.kind is REPORT_STALLS:
+                report = report or operation
+            elif operation.kind is not SAVE_STEP and operation.kind is not GET_STEP:
+                break
+        return None
 
     def _compute_acknowledged_id(self) -> int:
         """Return the id up to which no operation is pending. ``_pending`` is in the order of its ids."""
@@ -453,6 +477,7 @@ class Session:
 
     def _on_result(self, result: session_pb2.OperationResult) -> None:
         self._window.release(result.id)
+        self._overtaking.release(result.id)
         if self._outbox:
             self.hooks.wake()
         operation = self._pending.get(result.id)
