@@ -82,6 +82,7 @@ from sidecar.core.kernel.results import (
     RecordBegun,
     Rejected,
     Result,
+    RunClaimed,
     SessionAttached,
     reject,
 )
@@ -264,9 +265,17 @@ class Machine(Reads):
         if refusal := self._requests.ensure_capacity(key):
             return refusal
         result = self._run_as(request, key)
+        if type(command) is BeginRecord and not key.origin:
+            self._share_attempt(command, result)
         if self._should_cache(command, key, result):
             self._requests.remember(key, fingerprint, _without_payload(result))
         return result
+
+    def _share_attempt(self, command: BeginRecord, result: Result) -> None:
+        """Protect a running attempt that a unary begin may report as ``yours``, even under another request id."""
+        is_running = isinstance(result, RecordBegun) and result.outcome is BeginOutcome.IN_PROGRESS
+        if is_running and self._context.has(Feature.SHARED_GRANTS):
+            self._records.share_grant(command)
 
     def _reject_if_expired(self, request: Request) -> Rejected | None:
         if not request.not_after_ms:  # The caller has no deadline.
@@ -311,12 +320,12 @@ class Machine(Reads):
     def _answer_retry(self, command: Command, key: RequestKey, answered: Result) -> Result:
         """Return the answer to a retry, given the cached result of the original request."""
         if isinstance(command, AcquireLease) and isinstance(answered, LeaseQueued | LeaseGranted):
-            # The retry has a new waiter name. Move the wait or the grant to that name, so that a late cancellation of
-            # the original call cannot undo it.
             renamed = self._leases.rename(command, _identity(key), answered)
             if renamed is not answered:
                 self._requests.amend(key, renamed)
             return renamed
+        if isinstance(answered, RunClaimed) and self._context.has(Feature.SHARED_GRANTS):
+            self._runs.share_grant(answered.run)
         if isinstance(command, BeginRecord) and isinstance(answered, RecordBegun) and _has_payload(answered):
             # The cache omits the record's result and error to save space, so read them from the record again.
             return self._records.refill(command, answered)

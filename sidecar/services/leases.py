@@ -12,6 +12,8 @@ Rules:
    that it has cancelled, but duplicates may still be in flight on another stream. Cancelling a stream operation
    therefore also marks its id as used, so that a later duplicate is rejected instead of granted.
 2. If a request was rejected with LEASE_HELD and that holder has since left, a retry does not get the old rejection.
+3. A queue position belongs to the try that was applied last, which may be an abandoned one. When that try's wait ends,
+   a try that still waits proposes the request again. It gets the outcome, or rejoins the queue at its end.
 """
 
 from __future__ import annotations
@@ -404,6 +406,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
         self._given_up = given_up
         self._first_waiter = command.waiter
         self._renames = 0
+        self._queued_until_ms = 0  # in cluster time
         self._adopted: RequestKey | None = None  # the other request whose grant this call has taken over
         self._reported_new_grant = False
         self._token_at_start = 0  # for a cancelled operation: the session's fencing token for this lease, if it has one
@@ -456,6 +459,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
         if isinstance(outcome, LeaseGranted):
             self._on_granted(outcome)
         elif isinstance(outcome, LeaseQueued):
+            self._queued_until_ms = outcome.deadline_ms
             self._on_queued()
         elif isinstance(outcome, Failed) and not outcome.definite and not self._dropped:
             self._on_unknown_outcome(outcome)
@@ -503,8 +507,10 @@ class AcquireCall(WaitingCall[AcquireLease]):
             self._answer(self._lost_error(grant.token))
             return
         if self._given_up and not grant.already_held:
-            self._undo()
-            return
+            if holder.request is not None:
+                self._undo()
+                return
+            grant = replace(grant, already_held=True)  # Another request shares the grant, so it cannot be undone.
         if self._proposer.machine.holder_killed_by(self._command.tenant, self._command.name, holder):
             self._answer(self._lost_error(grant.token))
             return
@@ -534,7 +540,8 @@ class AcquireCall(WaitingCall[AcquireLease]):
 
         If the other call was cancelled, its CancelWait may still be in flight. That command would release the lease
         that this call is about to report as held. To prevent that, resubmit the other call's request with this call's
-        waiter name. The grant then carries the new name, so the old CancelWait no longer matches it.
+        waiter name. The old CancelWait then no longer matches the grant. From SHARED_GRANTS on, the acquire itself
+        has that effect.
         """
         self._adopted = holder.request
         same = replace(self._command, wait_ms=0, lock_delay_ms=holder.lock_delay_ms, metadata=holder.metadata)
@@ -565,17 +572,15 @@ class AcquireCall(WaitingCall[AcquireLease]):
         if self._given_up:
             self._undo()
         elif not self._dropped:  # A dropped call stays in the queue, because its agent may resend it on a new stream.
-            remove_callback = self._notices.waiters.add(self._command.waiter, self._on_event)
+            remove_callback = self._notices.lease_waits.add((self._command.session, self._command.name), self._on_event)
             self._start_waiting(remove_callback, on_timeout=self._undo)
 
     def _on_event(self, event: Event | None) -> None:
+        if event is None or event.waiter != self._command.waiter:
+            self._recheck_wait(has_missed_events=event is None)
+            return
         self._stop_waiting()
-        if event is None:
-            # This node has missed events, so the wait may have ended. Propose the request again under a new waiter
-            # name. The cluster responds with the outcome that it remembers for the request.
-            self._rename_waiter()
-            self._propose()
-        elif event.kind is Kind.LEASE_GRANTED:
+        if event.kind is Kind.LEASE_GRANTED:
             session = self._proposer.machine.session(self._command.session)
             ttl_ms = session.ttl_ms if session else 0
             self._on_granted(
@@ -588,16 +593,35 @@ class AcquireCall(WaitingCall[AcquireLease]):
         else:
             self._answer(_cancelled_error())
 
+    def _recheck_wait(self, *, has_missed_events: bool) -> None:
+        """Propose the request again if its wait may have ended unseen, or under another try's name (rule 3)."""
+        command = self._command
+        machine = self._proposer.machine
+        if machine.level >= Feature.SHARED_GRANTS:
+            if machine.is_queued(command.tenant, command.name, command.session, command.waiter):
+                return
+            # Keep the waiter name. Under a new one, this call would share its own grant, and could not undo it.
+            left_ms = self._queued_until_ms - self._proposer.cluster_now_ms()
+            self._command = replace(command, wait_ms=max(1, min(left_ms, command.wait_ms)))
+        elif has_missed_events:
+            self._rename_waiter()
+        else:
+            return
+        self._stop_waiting()
+        self._propose()
+
     def _undo(self) -> None:
         """Propose CancelWait, which takes this call out of the queue or releases the lease that it was granted."""
         self._stop_waiting()
         command = self._command
         cancel = CancelWait(tenant=command.tenant, name=command.name, session=command.session, waiter=command.waiter)
+        if self._given_up and self._first_key.origin and self._proposer.machine.level >= Feature.SHARED_GRANTS:
+            cancel = replace(cancel, request=replace(self._key, acknowledged=0))
         is_stream_operation = bool(self._key.origin)
         if self._given_up and is_stream_operation:
             # Also use up the operation's id, so that a duplicate in flight is rejected (rule 1). Do so by proposing a
             # command without any effect under the operation's key.
-            no_op = replace(cancel, waiter="")
+            no_op = replace(cancel, waiter="", request=None)
             propose_until_decided(self._proposer, cancel, self._on_cancelled, then=(no_op, self._key))
         else:
             propose_until_decided(self._proposer, cancel, self._on_undone)

@@ -336,6 +336,7 @@ class BeginCall(WaitingCall[BeginRecord]):
                     attempt=begun.attempt,
                     retryable=True,
                     error="begin was not delivered",
+                    is_undo=self._proposer.machine.level >= Feature.SHARED_GRANTS,
                 ),
             )
 

@@ -6,7 +6,7 @@ run. Rules:
    cluster replays the results of those proposals in order, up to the one that granted a run.
 2. The claim is proposed again when one of the requested jobs changes. While an occurrence is pending, the claim is also
    proposed periodically, because no event marks the end of a jitter or backoff delay.
-3. If a claimed run cannot be delivered to the caller, the run is released for a retry.
+3. If a claimed run cannot be delivered to the caller, the run is released for a retry, unless another try has it.
 """
 
 from __future__ import annotations
@@ -402,6 +402,8 @@ class ClaimCall(WaitingCall[ClaimRun]):
                 worker_stopped=self._proposer.machine.level >= Feature.LOST_WORKERS,
                 nothing_done=self._proposer.machine.level >= Feature.STOPPED_RUNS,
                 spent=NOTHING if self._proposer.machine.level >= Feature.BUDGETS else None,
+                # A claim without a request id has no other try, and its own recall must not count as one.
+                is_undo=self._repeatable and self._proposer.machine.level >= Feature.SHARED_GRANTS,
             ),
         )
         self._answer(problem(Problem.WAIT_CANCELLED, "the claim was cancelled"))

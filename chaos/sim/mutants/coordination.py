@@ -169,6 +169,12 @@ def say_yours_from_memory() -> Patches:
     yield AcquireCall, "_on_granted", remember
 
 
+@register_mutant("late-tries", breaks="grant-undone")
+def let_a_late_try_undo() -> Patches:
+    """Give a grant to the try that was applied last, so that an abandoned try can undo what its retry has reported."""
+    yield leases, "_share_grant", lambda holder, waiter, request: replace(holder, waiter=waiter)
+
+
 @register_mutant("core", breaks="granted-twice")
 def forget_what_was_given_up() -> Patches:
     """Undo a cancelled acquire without remembering the cancellation, so that a resend on a new stream is granted."""

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.kernel import field_bounds as bounds
-from sidecar.core.kernel.commands import Command
+from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.field_bounds import (
     Actor,
     Bound,
@@ -243,7 +243,7 @@ class AcquireLease(Command, frozen=True, tag=20):
     # A name for this call, so that CancelWait undoes only this call's wait or grant. Required when wait_ms > 0.
     #
     # A retry has a new ``waiter`` and a smaller ``wait_ms``, but still counts as the same request. It takes over the
-    # original call's queue position or grant.
+    # original call's queue position, or shares its grant.
     waiter: Name = ""
     # Sidecars omit the fields of ELECTIONS below its level, which can rise between a request and its retry.
     election: Annotated[ElectionSpec | None, Since(Feature.ELECTIONS)] = None
@@ -270,6 +270,8 @@ class CancelWait(Command, frozen=True, tag=21):
     name: Name
     session: SessionId
     waiter: Name
+    # Set if an agent has cancelled this stream operation, and so wants the grant of none of its tries.
+    request: Annotated[RequestKey | None, Since(Feature.SHARED_GRANTS)] = None
 
 
 class ReleaseLease(Command, frozen=True, tag=22):
@@ -405,6 +407,8 @@ class FailRecord(Command, frozen=True, tag=32):
     rejected: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
     # For a late outcome, the earlier session that began the attempt (late_outcomes.py).
     lost_session: Annotated[SessionId, Since(Feature.LATE_OUTCOMES)] = ""
+    # True if a sidecar takes back an attempt that it could not deliver. That is rejected for a shared grant.
+    is_undo: Annotated[bool, Since(Feature.SHARED_GRANTS)] = False
 
     def problem(self) -> str | None:
         # An agent that never learned its attempt's number cannot have started the effect (late_outcomes.py).

@@ -27,7 +27,8 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     lock_delay_ms: int = 0
     metadata: str = ""
     # The waiter name and request key of the acquire call that received this slot. CancelWait uses them to release the
-    # slot only if it was granted to the call that is being cancelled.
+    # slot only if it was granted to the call that is being cancelled. A shared grant (requests.py) has no waiter name,
+    # and no request key either if two requests share it.
     waiter: str = ""
     request: RequestKey | None = None
     # The value of the cluster's kill counter when the slot was granted. If the lease, the tenant or the fleet is

@@ -210,6 +210,8 @@ class Leases(Part):
         key = (lease.tenant, lease.name)
         if not self._killed_by(lease, holder):
             updated = replace(holder, steps_down=holder.steps_down or command.steps_down)
+            if self._context.has(Feature.SHARED_GRANTS):
+                updated = _share_grant(updated, command.waiter, request)
             if command.metadata and self._context.has(Feature.LEASE_METADATA):
                 updated = replace(updated, metadata=command.metadata)
             self._rewrite(key, lease, holder, updated)
@@ -298,8 +300,7 @@ class Leases(Part):
         # The call is not queued. Release the session's slot only if this very call was granted it.
         token = self.held.get(command.session, {}).get(key)
         holder = None if token is None else _holder(self.table[key], token)
-        # An empty waiter name identifies no call, so it must not match a grant that has no name either.
-        if holder is None or not command.waiter or holder.waiter != command.waiter:
+        if holder is None or not _may_undo(command, holder):
             return reject(Reason.WAIT_NOT_FOUND, "no wait and no grant of that name")
         self._requests.forget(holder.request)
         self._end_term(key, holder, TermEnd.RELEASED)
@@ -478,7 +479,7 @@ class Leases(Part):
     def rename(
         self, command: AcquireLease, request: RequestKey, remembered: LeaseQueued | LeaseGranted
     ) -> LeaseQueued | LeaseGranted:
-        """Move a request's queue position or grant to the waiter name of its retry.
+        """Move a request's queue position to the waiter name of its retry, or share its grant with the retry.
 
         The original call may still send a CancelWait with the old name. After the move, that cancel cannot undo the
         retry's result. The retry also sets the wait's deadline, because the retry knows how much time its caller has
@@ -506,11 +507,12 @@ class Leases(Part):
         if lease is None or not waiter:
             return
         holder = _holder(lease, token)
-        # Rename the grant only if this request created it. A request that acquired an already held lease again must not
-        # take over the grant of the earlier request.
-        if holder is None or holder.request != request:
+        if holder is None:
             return
-        self._rewrite(key, lease, holder, replace(holder, waiter=waiter))
+        if self._context.has(Feature.SHARED_GRANTS):
+            self._rewrite(key, lease, holder, _share_grant(holder, waiter, request))
+        elif holder.request == request:  # A request that found the lease already held must not take over its grant.
+            self._rewrite(key, lease, holder, replace(holder, waiter=waiter))
 
     def _rewrite(self, key: LeaseKey, lease: Lease, old: Holder, new: Holder) -> None:
         """Replace a holder's row in the lease, keeping its position."""
@@ -855,6 +857,21 @@ def _known_holder(lease: Lease, token: int) -> Holder:
     holder = _holder(lease, token)
     assert holder is not None, f"token {token} is not among the holders of {lease.name}"
     return holder
+
+
+def _share_grant(holder: Holder, waiter: str, request: RequestKey | None) -> Holder:
+    """Return the holder after a call has received its grant. The call that was granted it may ask again."""
+    if holder.request != request:
+        return replace(holder, waiter="", request=None)
+    return holder if holder.waiter == waiter else replace(holder, waiter="")
+
+
+def _may_undo(command: CancelWait, holder: Holder) -> bool:
+    """Return whether the cancellation covers every call that has received the grant."""
+    if command.request is not None and command.request == holder.request:
+        return True
+    # An empty waiter name identifies no call, so it must not match a grant that has no name either.
+    return bool(command.waiter) and command.waiter == holder.waiter
 
 
 def _queue_entry(waiter: Waiter) -> QueueEntry:

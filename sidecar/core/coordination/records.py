@@ -198,6 +198,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     # have expired without that, or 0 once it would be gone.
     extended: Annotated[bool, Since(Feature.EXTENDED_KEYS)] = False
     counted_until_ms: Annotated[int, Since(Feature.EXTENDED_KEYS)] = 0
+    # True if a second call of the owner has received this attempt (requests.py).
+    grant_shared: Annotated[bool, Since(Feature.SHARED_GRANTS)] = False
 
     @property
     def is_counted(self) -> bool:
@@ -388,6 +390,12 @@ class Records(Part):
         revision = self._emit(Kind.RECORD_BEGUN, record)
         return RecordBegun(outcome=BeginOutcome.NEW, attempt=record.attempt, owner=record.owner, revision=revision)
 
+    def share_grant(self, command: BeginRecord) -> None:
+        """Note that a further call has found its own session's attempt running. No index or size depends on that."""
+        record = self.table.get((command.tenant, command.key))
+        if record is not None and record.state is RecordState.IN_PROGRESS and record.owner == command.session:
+            self.table[record.tenant, record.key] = replace(record, grant_shared=True)
+
     def _retention_kind(self, command: BeginRecord) -> RetentionKind:
         if not command.keep_long or not self._context.has(Feature.EXTENDED_KEYS):
             return RetentionKind.GIVEN
@@ -516,6 +524,8 @@ class Records(Part):
             return record
         if not _takes_report(record, command):
             return _not_running(record)
+        if command.is_undo and record.grant_shared:
+            return reject(Reason.ATTEMPT_STALE, f"another call has received attempt {record.attempt}")
 
         if command.took_effect:
             ended = self._with_outcome(record, RecordState.COMPLETED, error=command.error or NOT_KEPT)

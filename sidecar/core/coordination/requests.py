@@ -9,6 +9,9 @@ Rules
     listed in ``UNCACHED_REASONS``.
   * When a wait ends, the waiter's cached result is replaced by the grant or the rejection. The result of a cancelled
     request is dropped. A retry of a waiting request takes over its queue position, with a new waiter name and deadline.
+  * A grant (a lease, a claimed run, a record's attempt) is *shared* once it is the result of a second call. A sidecar
+    whose caller has gone can then no longer undo it, because the other call may have delivered it. The order of the
+    log does not show which try the caller still waits for.
   * A retried ``BeginRecord`` reads the outcome from the record again, so that a payload is stored only once.
 
 Terms

@@ -144,6 +144,7 @@ class Feature(IntEnum):
     # Release 0.8.0
     CLOCK_ALERTS = 8
     PROVISIONAL_DETACH = 8
+    SHARED_GRANTS = 8
 
 
 T = TypeVar("T", bound=msgspec.Struct)

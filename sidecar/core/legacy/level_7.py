@@ -4,4 +4,6 @@ Features that level 7 lacks
   * CLOCK_ALERTS: no notification reports a schedule that waits because a clock was ahead.
   * PROVISIONAL_DETACH: while a sidecar waits to shorten a session, the session still receives work, and its disconnect
     grace period has not started.
+  * SHARED_GRANTS: a lease's grant belongs to the try that was applied last, which may be an abandoned one. An
+    undelivered run or attempt is failed even if another call has reported it.
 """

@@ -84,7 +84,8 @@ class Registry(Generic[K]):
 
 class EventDispatcher:
     def __init__(self, proposer: AsyncProposer) -> None:
-        self.waiters: Registry[str] = Registry()  # by waiter name, the unique name of a waiting call
+        self.waiters: Registry[str] = Registry()  # the waits for a limit, by waiter name
+        self.lease_waits: Registry[tuple[str, str]] = Registry()  # by session and lease name
         self.records: Registry[NameKey] = Registry()
         self.leases: Registry[NameKey] = Registry()
         self.outcomes: Registry[OccurrenceKey] = Registry()
@@ -99,6 +100,7 @@ class EventDispatcher:
             # which the call already knows.
             if event.waiter and event.kind is not Kind.LEASE_WAITING:
                 self.waiters.notify(event.waiter, event)
+                self.lease_waits.notify((event.session, event.subject), event)
             if event.kind in _LEASE_EVENTS:
                 self.leases.notify((event.tenant, event.subject), event)
             elif event.kind in _RECORD_EVENTS:
@@ -124,6 +126,7 @@ class EventDispatcher:
 
     def _on_gap(self) -> None:
         """Make every listener read the state again, because this node has missed events."""
+        self.lease_waits.notify_all()
         self.waiters.notify_all()
         self.work.notify_all()
         self.leases.notify_all()

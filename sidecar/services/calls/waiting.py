@@ -4,8 +4,8 @@ A *grant* is what a successful operation gives its caller, such as a lease. The 
 request under the request's key, and returns that result again if the request is retried.
 
 Rules:
-1. A caller keeps a grant only if it was notified of the grant. Any other grant is undone. The undo command names one
-   specific call, so it never affects a grant that a retry of the call received.
+1. A call undoes a grant that it could not deliver. The cluster rejects that undo if any other call has received the
+   same grant, whichever of them came first (core/coordination/requests.py).
 2. A call that is being undone gets its response only after the undo has committed. Otherwise an agent on a stream would
    receive "outcome unknown", retry, and get a new grant. Until that retry, other clients would see a holder that is
    unaware of its grant.

@@ -227,6 +227,8 @@ class FailRun(HolderCommand, frozen=True, tag=54):
     handed_over: Annotated[bool, Since(Feature.HAND_OVERS)] = False
     # True if a model provider's failure has caused the deferral (deferrals.py).
     provider_failed: Annotated[bool, Since(Feature.OUTAGES)] = False
+    # True if a sidecar takes back a claimed run that it could not deliver. That is rejected for a shared grant.
+    is_undo: Annotated[bool, Since(Feature.SHARED_GRANTS)] = False
 
     def problem(self) -> str | None:
         if len(self.actions) > bounds.ACTIONS_MAX or sum(each.size for each in self.actions) > bounds.ACTIONS_BYTES_MAX:

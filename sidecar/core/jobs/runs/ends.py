@@ -203,6 +203,8 @@ class RunEnds(JobListener):
         run = self._runs.held_by(command)
         if isinstance(run, Rejected):
             return run
+        if command.is_undo and run.grant_shared:
+            return reject(Reason.RUN_STALE, f"another try of the claim has received run {run.run}")
         # An interrupt decides the outcome, unless the run timed out before any work started. Such an attempt is
         # repeated like that of a stopped worker, if the job has not been deleted since.
         may_repeat = _timed_out_before_start(run, command) and (run.tenant, run.job) in self._jobs.table

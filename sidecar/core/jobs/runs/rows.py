@@ -64,6 +64,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     change: Annotated[AllowanceChange, Since(Feature.LIVE_BUDGETS)] = AllowanceChange()
     # The job name or pattern under which the holder got the run (standings.py).
     handler: Annotated[str, Since(Feature.REPLICA_BACKOFF)] = ""
+    # True if a second try of the claim has received this run (requests.py).
+    grant_shared: Annotated[bool, Since(Feature.SHARED_GRANTS)] = False
 
     @property
     def allowance(self) -> Cost:

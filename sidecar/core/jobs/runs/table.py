@@ -10,6 +10,8 @@ from __future__ import annotations
 from itertools import islice
 from typing import Any
 
+from msgspec.structs import replace
+
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
@@ -66,6 +68,10 @@ class Runs(Part):
             listener.on_run_ended(run, end)
         if run.interrupt_switch:
             self._switches.run_ended(run.interrupt_switch, acknowledged=end.acknowledged)
+
+    def share_grant(self, run_id: str) -> None:
+        if run := self.table.get(run_id):
+            self.put(replace(run, grant_shared=True))
 
     def held_by(self, command: HolderCommand) -> Run | Rejected:
         """Return the run that the command names, or a rejection if the caller does not hold it."""

@@ -287,7 +287,7 @@ class AcquireLeaseRequest(_message.Message):
     wait_ms: _builtins.int
     """The time to wait in the queue, at most 86,400,000 ms. With 0 or unset, the call tries once without waiting. If the
     call's deadline passes or the caller disconnects, the request leaves the queue, and a lease that was granted to it
-    in the meantime is released.
+    in the meantime is released, unless another call of the session has received it too.
     """
     priority: _builtins.int
     """From -100 to 100. Higher priorities are served first, and equal priorities in FIFO order."""

@@ -637,7 +637,7 @@ class Operation(_message.Message):
     id: _builtins.int
     """The client chooses the id. Ids start at 1, increase, and are unique within the session. Together, the session and
     the id take the place of `request_id`. The body may leave `session_id` and `tenant` empty, because the stream
-    provides them. At most 1,024 operations per stream may be pending at a time.
+    provides them. At most 1,024 operations per stream may be pending at a time. They may arrive in any order of ids.
 
     Resending an id with the same body returns the original outcome. However, the response never reports a lease or an
     attempt that the session has lost in the meantime. Resending a cancelled operation does not restart it.

@@ -296,7 +296,7 @@ export type AcquireLeaseRequest = Message<"tenure.v1.AcquireLeaseRequest"> & {
   /**
    * The time to wait in the queue, at most 86,400,000 ms. With 0 or unset, the call tries once without waiting. If the
    * call's deadline passes or the caller disconnects, the request leaves the queue, and a lease that was granted to it
-   * in the meantime is released.
+   * in the meantime is released, unless another call of the session has received it too.
    *
    * @generated from field: optional int64 wait_ms = 6;
    */

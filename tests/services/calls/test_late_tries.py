@@ -1,0 +1,209 @@
+"""Two tries of one request, in every order in which the log can take their proposals and undos."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import combinations
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from tenure.v1 import dedup_pb2, job_pb2
+
+from sidecar.core import commands
+from sidecar.core.coordination.records import RecordState
+from sidecar.core.kernel.levels import Feature
+from sidecar.services.calls.errors import ApiError
+from sidecar.services.runs import ClaimCall
+from tests.core.job_specs import SPEC
+from tests.services.calls.test_waiting import DOUBT, KEYS, Calls, Log, answer_of, named, operation
+
+# Node 0 has the abandoned try, and node 1 the retry. Each gets two turns, and then both finish.
+ORDERS = pytest.mark.parametrize(
+    "order", ["".join("0" if turn in turns else "1" for turn in range(4)) for turns in combinations(range(4), 2)]
+)
+CACHES = pytest.mark.parametrize("cached", [True, False], ids=["cached", "forgotten"])
+
+
+class Nodes:
+    """Two nodes of one cluster. A node's proposals reach the log only on its turns."""
+
+    def __init__(self, level: int = Feature.SHARED_GRANTS) -> None:
+        self.log = Log()
+        self.machine = self.log.machine
+        self.log.apply(commands.SetLevel(level=level, release="test", actor="a"))
+        assert self.machine.level == level
+        self.session = self.log.session()
+        self.late = self._add_node(0)
+        self.retry = self._add_node(100)
+
+    def _add_node(self, first_waiter: int) -> Calls:
+        node: Any = Log()
+        node.machine, node.apply, node.subscribe = self.machine, self.log.apply, self.log.subscribe
+        node.held_back = []
+        calls = Calls(node)
+        calls._number = first_waiter
+        return calls
+
+    async def run(self, order: str, *, cached: bool = True) -> None:
+        for turn in order:
+            if proposals := (self.late, self.retry)[int(turn)].log.held_back:
+                proposals.pop(0)()
+            await asyncio.sleep(0)  # Dispatch the events.
+            if not cached:
+                self.machine._requests.forget(named("ask"))
+
+    async def finish(self, order: str = "", *, cached: bool = True) -> None:
+        await self.run(order + "01" * 8, cached=cached)
+        assert not self.late.log.held_back and not self.retry.log.held_back
+
+    def tokens(self) -> list[int]:
+        return [token for _, token in self.machine.session_leases(self.session)]
+
+    def occupy(self) -> commands.ReleaseLease:
+        """Give the lease to a rival, and return the command that releases it."""
+        rival: dict[str, Any] = {"tenant": "default", "name": "job", "session": self.log.session("b")}
+        return commands.ReleaseLease(**rival, token=self.log.apply(commands.AcquireLease(**rival)).token)
+
+    def abandon_acquire(self, key: commands.RequestKey, wait_ms: int = 0) -> None:
+        """Start a try that its node will undo: a unary caller has gone, and a stream's operation times out."""
+        self.late.log.outcomes = [DOUBT] if key.origin else []
+        call, _ = self.late.acquire(self.session, key, wait_ms=wait_ms)
+        if not key.origin:
+            call.give_up()
+
+    def trigger(self) -> None:
+        job = commands.JobDefinition(tenant="default", name="j", spec=SPEC)
+        self.log.apply(commands.ApplyJobs(jobs=(job,), actor="a"))
+        self.log.apply(commands.TriggerJob(tenant="default", name="j", actor="a", reason="test"))
+
+    def claim(self, node: Calls) -> tuple[ClaimCall, list[Any]]:
+        def respond(result: Any) -> job_pb2.ClaimRunResponse:
+            return job_pb2.ClaimRunResponse(run={"run_id": result.run} if self.machine.run(result.run) else None)
+
+        command = commands.ClaimRun(tenant="default", session=self.session, jobs=("j",))
+        answers: list[Any] = []
+        key = named("ask")
+        call = ClaimCall(node.log, node.notices, command, key, 0, 60_000, respond, answers.append, repeatable=True)
+        return call, answers
+
+
+@KEYS
+@ORDERS
+@CACHES
+async def test_retry_keeps_its_lease(key: Any, order: str, cached: bool) -> None:
+    nodes = Nodes()
+    nodes.abandon_acquire(key(nodes.session))
+    _, answers = nodes.retry.acquire(nodes.session, key(nodes.session))
+    await nodes.finish(order, cached=cached)
+    assert nodes.tokens() == [answers[0].token]
+
+
+async def test_level_7_lets_the_late_try_undo() -> None:
+    nodes = Nodes(level=7)
+    nodes.abandon_acquire(named("ask"))
+    _, answers = nodes.retry.acquire(nodes.session, named("ask"))
+    await nodes.finish("1")
+    assert answers[0].token and not nodes.tokens()
+
+
+@KEYS
+@ORDERS
+@CACHES
+async def test_queued_retry_gets_and_keeps_its_lease(key: Any, order: str, cached: bool) -> None:
+    for released_at in range(1, 5):
+        nodes = Nodes()
+        release = nodes.occupy()
+        nodes.abandon_acquire(key(nodes.session), wait_ms=50_000)
+        _, answers = nodes.retry.acquire(nodes.session, key(nodes.session), wait_ms=50_000)
+        await nodes.run(order[:released_at], cached=cached)
+        nodes.log.apply(release)
+        await nodes.finish(order[released_at:], cached=cached)
+        assert nodes.tokens() == [answers[0].token]
+
+
+async def test_retry_learns_of_grant_to_a_dead_stream() -> None:
+    nodes = Nodes()
+    release = nodes.occupy()
+    key = operation(nodes.session)
+    nodes.late.acquire(nodes.session, key, wait_ms=50_000)[0].drop()
+    _, answers = nodes.retry.acquire(nodes.session, key, wait_ms=50_000)
+    await nodes.finish("10")
+    nodes.log.apply(release)
+    await nodes.finish()
+    assert nodes.tokens() == [answers[0].token]
+
+
+@ORDERS
+async def test_agent_cancels_all_tries_of_an_operation(order: str) -> None:
+    nodes = Nodes()
+    key = operation(nodes.session, 2)
+    nodes.late.acquire(nodes.session, key)[0].drop()
+    call, answers = nodes.retry.acquire(nodes.session, replace(key, acknowledged=1))
+    call.give_up()
+    await nodes.finish(order)
+    assert await answer_of(answers) == "WAIT_CANCELLED"
+    assert not nodes.tokens()
+
+
+@KEYS
+@ORDERS
+async def test_cancellation_spares_the_grant_of_another_request(key: Any, order: str) -> None:
+    nodes = Nodes()
+    call, cancelled = nodes.late.acquire(nodes.session, key(nodes.session))
+    call.give_up()
+    _, answers = nodes.retry.acquire(nodes.session, operation(nodes.session, 2))
+    await nodes.finish(order)
+    assert nodes.tokens() == [answers[0].token]
+    assert isinstance(cancelled[0], ApiError) or cancelled[0].already_held
+
+
+async def test_missed_events_leave_a_grant_undoable() -> None:
+    nodes = Nodes()
+    release = nodes.occupy()
+    call, _ = nodes.late.acquire(nodes.session, named("ask"), wait_ms=50_000)
+    await nodes.finish()
+    nodes.late.notices._on_gap()
+    nodes.log.apply(release)
+    call.give_up()
+    await nodes.finish()
+    assert len(nodes.log.granted()) == 2 and not nodes.tokens()
+
+
+@ORDERS
+@pytest.mark.parametrize("has_id", [True, False])
+async def test_retry_keeps_its_attempt(order: str, has_id: bool) -> None:
+    nodes = Nodes()
+    nodes.late.begin(nodes.session, named("ask"), repeatable=has_id)[0].give_up()
+    _, answers = nodes.retry.begin(nodes.session, named("ask" if has_id else "generated"), repeatable=has_id)
+    await nodes.finish(order)
+    assert answers[0].yours or answers[0].outcome == dedup_pb2.BEGIN_OUTCOME_NEW
+    row = nodes.machine.record("default", "mail")
+    assert row is not None and (row.state, row.attempt) == (RecordState.IN_PROGRESS, answers[0].record.attempt)
+
+
+@ORDERS
+@CACHES
+async def test_session_has_exactly_the_run_of_its_retry(order: str, cached: bool) -> None:
+    nodes = Nodes()
+    nodes.trigger()
+    nodes.claim(nodes.late)[0].give_up()
+    _, answers = nodes.claim(nodes.retry)
+    await nodes.finish(order, cached=cached)
+    received = [each.run.run_id for each in answers if each.HasField("run")]
+    assert received or order.startswith("0")
+    assert [row.run for row in nodes.machine.session_runs(nodes.session)] == received
+
+
+async def test_tries_without_a_retry_are_undone() -> None:
+    nodes = Nodes()
+    nodes.trigger()
+    nodes.claim(nodes.late)[0].give_up()
+    nodes.late.begin(nodes.session, named("generated"), repeatable=False)[0].give_up()
+    nodes.abandon_acquire(named("other"))
+    await nodes.run("000")
+    assert nodes.tokens() and nodes.machine.session_runs(nodes.session)
+    await nodes.finish()
+    assert not nodes.tokens() and not nodes.machine.session_runs(nodes.session)
+    row = nodes.machine.record("default", "mail")
+    assert row is not None and row.state is RecordState.RETRYABLE
