@@ -27,6 +27,7 @@ from sidecar.services.calls.pages import walk
 from sidecar.services.calls.resource import Resource, is_linearizable
 from sidecar.services.overview.shortened_keys import warn_of_shortened_keys
 from sidecar.services.translate import job_specs, webhooks
+from sidecar.services.translate.clock_warnings import describe_repair
 from sidecar.services.translate.token_warnings import warn_of_tokens
 from sidecar.text import display, durations
 from sidecar.version import VERSION
@@ -173,15 +174,10 @@ class Cluster(Resource):
             return []
         last = max(ahead, key=lambda row: row.settled_ms)
         self._named_jobs.append(last)
-        # The export comes first, because an agent does not define a deleted job again. The restart registers the
-        # present definition, without which the cluster would not see the next one as a change.
-        job = f"--tenant {last.tenant} {'-- ' if last.name.startswith('-') else ''}{display.quote(last.name)}"
         return [
             f"{display.pluralize(len(ahead), 'job')} already scheduled up to a future time (job "
-            f"{last.tenant}/{last.name}: {durations.utc(last.settled_ms)}) and not due until then: a clock was ahead, "
-            "or this node's is behind. Repair NTP. If the job cannot wait, recreate it, which cancels its runs: "
-            f"`tenure job export {job} > clock-repair.yaml && tenure job delete --reason clock {job} && "
-            "tenure job apply -f clock-repair.yaml`. If code defines it, restart one of its agents before you edit that"
+            f"{last.tenant}/{last.name}: {durations.utc(last.settled_ms)}) and not due until then: "
+            f"{describe_repair(last)}"
         ]
 
     def _warn_of_old_flags(self, wall_ms: int) -> list[str]:

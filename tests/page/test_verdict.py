@@ -85,3 +85,10 @@ async def test_values_precede_each_approve_button(scene, browser, server, token,
     [approval] = (await paste("tenure approval ls --json")).json()
     await page.goto((await do(f"approval link {approval['approval_id']} --at {home} --reason test")).split()[0])
     await check("main")
+
+
+async def test_clock_jump_is_a_problem(scene, browser, server, token):
+    await scene.clock_was_ahead()
+    page = await open_dashboard(browser, server, token, 375)
+    await expect(page.locator("h1")).to_have_text("1 problem needs attention")
+    await expect(page.locator(".attention")).to_contain_text("A clock was ahead, so mail is not due")

@@ -27,6 +27,7 @@ from sidecar.services.translate import (
 )
 from sidecar.services.translate.budget_specs import cost_message
 from sidecar.services.translate.caveats import describe_caveat, has_merged_effects
+from sidecar.services.translate.clock_warnings import warn_of_clock
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.unconfirmed_costs import (
     booked_by,
@@ -99,6 +100,7 @@ class Views:
             caveat=describe_caveat(machine, row, recent, self.now_ms()),
             warnings=[
                 *job_specs.warnings_of(row.spec, wall_ms, row.flag_since_ms),
+                *(() if listed else warn_of_clock(row, wall_ms)),
                 *(() if listed else option_warnings.warnings(row.spec)),
                 *budget_views.warnings(machine, row.tenant, row.name, row.spec),
                 *(() if listed else webhooks.job_warnings(self._runtime, row.tenant, row.name, row.spec)),

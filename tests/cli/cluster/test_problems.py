@@ -53,6 +53,7 @@ CASES = {
     "no_worker_ahead": ("No agent serves mail.", "Start the program", ""),
     "no_slot": ("No agent has a free slot for mail.", "slot", "JOB_CAUSE_NO_FREE_SLOT"),
     "waiting": ("has waited for over a minute", "waits for the occurrence", "JOB_CAUSE_WAITING"),
+    "clock_was_ahead": ("A clock was ahead, so mail is not due", "clock-repair.yaml", ""),
     "overdue": ("mail is overdue", "should have succeeded", "JOB_CAUSE_OVERDUE"),
     "approval": ("A run of mail awaits approval, and is rejected unless", "ann", "ATTENTION_KIND_APPROVALS"),
     "approvals": ("2 approvals are pending", "ann", ""),
@@ -216,6 +217,12 @@ class Scene:
         started = await self.start()
         await self.queue()
         await self.agent.fail(started, "no route", retryable=False)
+
+    async def clock_was_ahead(self):
+        clock = self.cluster.leader.runtime.clock
+        with self.patch.context() as fault:
+            fault.setattr(clock, "wall_ms", lambda read=clock.wall_ms: read() + 2 * 86_400_000)
+            await self.define(schedule=EACH_SECOND)
 
     async def no_budget(self):
         await self.define(budget="lab")
