@@ -40,8 +40,8 @@ Outdated data directories
   A node recognises its own outdated directory from its peers' reminders (starts.py). A weaker check remains for peers
   before release 0.8.0, and for the first contact after an upgrade. A Hello carries ``continues``, the incarnation that
   the sender's data comes from (0 if it was not a voter). If that is lower than the last incarnation that this node has
-  met, the peer is rejected as ``outdated``, and exits. Its next start is accepted. The verdict is never stored, because
-  it can be wrong: the incarnation that was met may have promised nothing.
+  met, the peer is rejected as ``outdated``, and exits. Its next start is accepted, unless its clock is behind that
+  incarnation. The verdict is never stored, because the incarnation that was met may have promised nothing.
 
 Membership
   A Hello lists the cluster's initial voters. Both sides must agree on that list, unless an empty node is joining a

@@ -13,6 +13,7 @@ from __future__ import annotations
 import lzma
 import os
 import sys
+from collections import Counter
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -28,6 +29,8 @@ DATA = Path(__file__).parent / "testdata"
 DIGEST_DIGITS = 12
 # Longer logs only fill a table to its limit, and would be slow to replay.
 ENTRIES_MAX = 150
+# Recording takes two snapshots for each entry, which is too slow for a test that simulates hours.
+TEST_ENTRIES_MAX = 2 * ENTRIES_MAX
 
 
 class Entry(msgspec.Struct, array_like=True):
@@ -72,16 +75,21 @@ def _take_snapshot(machine: Machine) -> bytes:
 
 def _record_tests(paths: list[str]) -> list[Scenario]:
     scenarios: list[Scenario] = []
+    applied: Counter[str] = Counter()
     apply = Machine.apply
 
     def record(machine: Machine, stamp: c.Stamp, request: c.Request) -> Any:
         if sys._getframe(1).f_code.co_name != "do":  # a twin, or a test that fills a table
             return apply(machine, stamp, request)
+        test = os.environ["PYTEST_CURRENT_TEST"].rpartition(" ")[0]
+        applied[test] += 1
+        if applied[test] > TEST_ENTRIES_MAX:
+            return apply(machine, stamp, request)
         before = _take_snapshot(machine)
         outcome = apply(machine, stamp, request)
         # A change that bypasses the log, such as the restore of a backup, starts a new scenario.
         if not scenarios or scenarios[-1].after != before:
-            scenarios.append(Scenario(os.environ["PYTEST_CURRENT_TEST"].rpartition(" ")[0], before, []))
+            scenarios.append(Scenario(test, before, []))
         scenarios[-1].entries.append(Entry(stamp, request, machine.digest()[:DIGEST_DIGITS]))
         scenarios[-1].after = _take_snapshot(machine)
         return outcome

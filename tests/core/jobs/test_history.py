@@ -52,6 +52,11 @@ RELEASES = {
     "0_6_budgets": Expected("6eb340d104face88da7a31d4e08ef6ede6e86b36bd0c7d05359c3fae36e3f98f", 581, 77),
     "0_6_limits": Expected("f127821442876cc9be2ef3e7624ccffd6f84d750765f2e0360db9031ef18f125", 767, 95),
     "0_6_effects": Expected("812a4f2bb7a6227647f5feda72506ac28e295a784ee921014c66e2515cf5c998", 805, 81),
+    "0_7": Expected("e0da9703efe9027d995b05d4046971c77f44f519ee731f5f4e8c8d2bae242b98", 1309, 204),
+    "0_7_jobs": Expected("968cb52d2e086dcc383d63e306ca01372a1a29a2d141284151ba0a8fddaae0fe", 3165, 210),
+    "0_7_budgets": Expected("97d4c25aa24b3689ccd40c22e6a87ef99033a39bfdef9ca250635a3dda43acde", 496, 63),
+    "0_7_limits": Expected("19973e5f6c111a5bfbd73988b17fffefdb9fea5c56020ed9249462064807ba95", 848, 112),
+    "0_7_effects": Expected("d10432018f8f904b6b6a8361f9b8c0b9a25bd8b4e3008e3be42ca0599e509128", 731, 75),
 }
 
 
