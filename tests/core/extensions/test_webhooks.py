@@ -14,3 +14,13 @@ def test_forged_notification_actor_does_not_suppress_triggers(by, targets):
     world.created = world.do(c.TriggerJob(tenant="t", name="j", actor=BY_HOOK, reason="test"), by)
     world.fail(retryable=False)
     assert [each.target for each in world.machine.notifications.values()] == targets
+
+
+def test_delivery_marks_abandoned_notifications_of_its_target():
+    world = World(on_failure="pager")
+    for outcome in ({"trouble": "410", "gone": True}, {}):
+        world.created = world.do(c.TriggerJob(tenant="t", name="j", actor="ann", reason="test"))
+        world.fail(retryable=False)
+        assert not any(each.target_recovered for each in world.machine.notifications.values())
+        world.do(c.RecordMessage(sent=((max(world.machine.notifications), 0, 1),), **outcome))
+    assert [each.target_recovered for each in world.machine.notifications.values()] == [True]
