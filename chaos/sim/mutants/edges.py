@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 from tenure._jobs import deadlines
 from tenure._session.connection.stream import Stream
@@ -57,13 +56,16 @@ def acknowledge_keepalives_in_the_relay() -> Patches:
 @register_mutant("relays", breaks="expired-early two-holders")
 def shorten_sessions_when_a_relay_stops() -> Patches:
     """Make a stopping relay report that its agents have left, although they find the socket gone and keep their TTL."""
-    run = RelayedStream.run
+    may_shorten = RelayedStream._may_shorten_session
 
-    def run_without_stopping(self: RelayedStream) -> Any:
-        self._stopping = asyncio.Event()
-        return run(self)
+    def close_at_once_if_stopping(self: RelayedStream) -> bool:
+        stopping, self._stopping = self._stopping, asyncio.Event()
+        allowed = may_shorten(self)
+        if allowed and stopping.is_set():
+            self._to_voter.put_nowait(None)
+        return allowed
 
-    yield RelayedStream, "run", run_without_stopping
+    yield RelayedStream, "_may_shorten_session", close_at_once_if_stopping
 
 
 @register_mutant("relays-split", breaks="two-holders")

@@ -648,7 +648,10 @@ class AgentStream:
         # A drain waits for the detach. Otherwise an agent that crashes during the drain would keep its full TTL.
         runtime = self._runtime
         runtime.streams[self._connection] = lambda _: None
-        forget = partial(runtime.streams.pop, self._connection, None)
+
+        def forget() -> None:
+            runtime.streams.pop(self._connection, None)
+
         detach_when_safe(self._proposer, row, detach, lambda: runtime.stopping, forget)
 
     def _taken_over(self) -> ApiError:
@@ -680,7 +683,7 @@ def detach_when_safe(
     row: Session,
     detach: commands.DetachSession,
     is_stopping: Callable[[], bool] = lambda: False,
-    then: Callable[[], object] = lambda: None,
+    then: Callable[[], None] = lambda: None,
 ) -> None:
     """Propose a detach. If it shortens the session, first outlive the stream (rule 4).
 

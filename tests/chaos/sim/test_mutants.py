@@ -27,6 +27,11 @@ def test_restart_bug_is_caught_by_general_actors(name: str) -> None:
     assert hunt.hunt(name).kind == "restart"
 
 
+@pytest.mark.sim
+def test_session_shortened_at_once_is_caught() -> None:
+    assert hunt.hunt("shorten-a-session-at-once").kind in ("expired-early", "two-holders")
+
+
 def test_mutants_are_numerous_and_described() -> None:
     assert len(MUTANTS) >= 35
     for mutant in MUTANTS.values():
