@@ -44,10 +44,10 @@ class World:
         self.do(c.DeleteJob(tenant=tenant, name=name, **WHO))
         assert self.machine.job(tenant, name) is None
 
-    def do(self, command, by=None):
+    def do(self, command, by=None, key=None):
         self.now_ms += 1
         stamp = c.Stamp(self.now_ms, EPOCH_MS + self.now_ms)
-        request = c.Request(command=command, by=by)
+        request = c.Request(command=command, by=by, key=key)
         if self.followed != (self.machine, self.machine.digest()):  # The state has changed outside this method.
             self.twins = Twins(self.machine, twins_max=1)
             self.twins.restart()

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
+
+from sidecar.core import commands as c
 from sidecar.core.commands import AcquireLease, Limits, OpenSession, ReleaseLease, RequestKey, Stamp
 from sidecar.core.coordination.requests import Requests, fingerprint_of
 from sidecar.core.kernel.part import EndedSession
 from sidecar.core.kernel.results import Done, LeaseGranted, Reason, Rejected
 from sidecar.core.machine import Machine
 from tests.core.derived import restored
+from tests.core.job_world import World
 
 
 def requests(**limits: int) -> Requests:
@@ -60,3 +64,29 @@ def test_fingerprint_excludes_sidecar_chosen_fields() -> None:
     waiting = AcquireLease(tenant="t", name="x", session="s", wait_ms=9, waiter="w")
     assert fingerprint_of(waiting) == fingerprint_of(AcquireLease(tenant="t", name="x", session="s"))
     assert fingerprint_of(waiting) != fingerprint_of(ReleaseLease(tenant="t", name="x", session="s", token=0))
+
+
+@pytest.mark.parametrize("tries", [1, 2])
+def test_only_an_unshared_run_or_attempt_is_undone(tries):
+    world = World(level=8)
+    world.serve(world.session, slots=0)
+    world.trigger()
+    own = {"tenant": "t", "session": world.session}
+    for number in range(tries):
+        world.do(c.ClaimRun(**own, jobs=("j",)), key=RequestKey("t", "", "claim"))
+        world.do(c.BeginRecord(**own, key="k"), key=RequestKey("t", "", f"begin-{number}"))
+    for kind, fields in ((c.FailRun, world.holder), (c.FailRecord, own | {"key": "k", "attempt": 1})):
+        undo, report = (world.do(kind(**fields, error="no", retryable=True, is_undo=each)) for each in (True, False))
+        assert (isinstance(undo, Rejected), isinstance(report, Rejected)) == (tries == 2, tries == 1)
+
+
+def test_shared_lease_is_undone_only_for_its_whole_request():
+    world = World(level=8)
+    lease = {"tenant": "t", "session": world.session, "name": "n"}
+    key = RequestKey("t", world.session, "", 1)
+    for waiter in ("retry", "late"):
+        world.do(AcquireLease(**lease, waiter=waiter), key=key)
+    for waiter in ("retry", "late", ""):
+        assert world.do(c.CancelWait(**lease, waiter=waiter)).reason is Reason.WAIT_NOT_FOUND
+    world.do(c.CancelWait(**lease, waiter="retry", request=key))
+    assert world.machine.lease("t", "n") is None
