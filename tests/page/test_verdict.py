@@ -90,5 +90,6 @@ async def test_values_precede_each_approve_button(scene, browser, server, token,
 async def test_clock_jump_is_a_problem(scene, browser, server, token):
     await scene.clock_was_ahead()
     page = await open_dashboard(browser, server, token, 375)
-    await expect(page.locator("h1")).to_have_text("1 problem needs attention")
+    await expect(page.locator("h1")).to_have_text("2 problems need attention")
+    await expect(page.locator(".attention")).to_contain_text("No agent serves mail")  # The scene has no worker.
     await expect(page.locator(".attention")).to_contain_text("A clock was ahead, so mail is not due")
