@@ -75,6 +75,9 @@ class DirectoryChecker:
         self._witnesses: list[str] = []  # that the current cycle has heard
         if not self._is_protected(host.name):
             self._memory.witnessed.clear()
+            self._memory.met_unprotected = frozenset(self._world.hosts)
+        if not self._memory.is_intact() and self._world.raft.find_voters(node, node.now.last_index) == (host.name,):
+            self._excuse("is the only voter")
 
     def _is_protected(self, peer: str) -> bool:
         return min(self._node.levels[peer], self._node.levels[self._host.name]) >= _FIRST_PROTECTED_LEVEL
@@ -83,15 +86,21 @@ class DirectoryChecker:
 
     def on_connected(self, peer: str) -> None:
         self._heard.pop(peer, None)
+        if not self._is_protected(peer):
+            self._memory.met_unprotected |= {peer}
         term, index = self._acknowledged.get(peer, _NOTHING)
         still_leads = self._node.now.leads and self._node.now.term == term
         self._to_tell[peer] = Evidence(self._memory.witnessed.get(peer, 0), (term, index) if still_leads else _NOTHING)
 
-    def on_rejected(self, peer: str, level: int) -> None:
-        """Check a rejection in the handshake. Earlier releases are known to reject a disk that was mounted late."""
-        self._node.levels[peer] = level
-        if self._memory.is_intact() and (self._is_protected(peer) or not self._world.shape.wrong_disks):
-            self._world.checkers.violation("intact-condemned", self._host.name, f"{peer} rejects its intact directory")
+    def on_rejected(self, peer: Host) -> None:
+        """Check a rejection in the handshake.
+
+        Earlier releases reject a disk that was mounted late, and so does the first contact after an upgrade.
+        """
+        name = self._host.name
+        is_unprotected = not self._is_protected(name) or name in peer.disk.volume.memory.met_unprotected
+        if self._memory.is_intact() and not (is_unprotected and self._world.shape.wrong_disks):
+            self._world.checkers.violation("intact-condemned", name, f"{peer.name} rejects its intact directory")
 
     def on_receive(self, peer: str, item: object) -> bytes:
         """Return the frame in an item that ``on_send`` has returned."""
@@ -182,9 +191,16 @@ class DirectoryChecker:
                 item.of_sender = item.of_sender._replace(start=self._host.life)
         self._sent = []
         for peer, item in self._handled:
+            if self._is_protected(peer):
+                self._memory.met_unprotected -= {peer}
             if item.of_sender.start:
                 self._memory.witnessed[peer] = item.of_sender.start
             self._acknowledged[peer] = max(self._acknowledged.get(peer, _NOTHING), item.of_sender.acknowledged)
+        if self._acknowledged and (
+            roster := self._world.raft.find_roster(self._store.image, self._node.now.last_index)
+        ):
+            # A leader keeps nothing of a removed member, which can return only as a learner.
+            self._acknowledged = {peer: at for peer, at in self._acknowledged.items() if peer in roster.addresses}
         if self._witnesses:
             self._world.reach("a copy meets its witness")
             self._memory.exposed_by = self._witnesses[0]

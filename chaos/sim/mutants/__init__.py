@@ -26,6 +26,7 @@ from chaos.sim.mutants import (  # noqa: F401
     restarts,
     sick_workers,
     upgrades,
+    wrong_disks,
 )
 from chaos.sim.mutants.registry import MUTANTS, Mutant, apply_mutant
 

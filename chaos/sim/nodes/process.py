@@ -112,6 +112,7 @@ class NodeRunner:
             self.store.image.starts = host.disk.volume.durable.starts = StartRecord()
         self.snapshots = SimSnapshotStore(host.disk)
         self._turning = False
+        self._met = self.store.image.met  # as of the start of the latest cycle
         self._wake_at_us: int | None = None
         self._wake_number = 0
         self._between_cycles: list[Callable[[], None]] = []
@@ -194,6 +195,7 @@ class NodeRunner:
 
     def _cycle(self) -> None:
         self._turning = True
+        self._met = self.store.image.met
         self.directory.before_step()
         cycle = stop_on_store_error(self.node.begin_cycle)
         self.directory.after_step()
@@ -210,6 +212,7 @@ class NodeRunner:
         self.host.after(self.host.world.between(*self.host.world.shape.cpu_us), lambda: self._finish(cycle))
 
     def _finish(self, cycle: Cycle) -> None:
+        self.host.disk.volume.durable.met = self._met
         stop_on_store_error(lambda: self.node.end_cycle(cycle))
         self.directory.after_cycle()
         self._turning = False
@@ -303,7 +306,7 @@ class NodeProcess:
         if not rejects(self._end(), peer._end()):
             return False
         self._world.reach("the handshake rejects a directory")
-        peer._runner.directory.on_rejected(self._host.name, self._version.level)
+        peer._runner.directory.on_rejected(self._host)
         host.after(0, lambda: host.crash(f"{self._host.name} has rejected its directory"))
         return True
 

@@ -292,8 +292,8 @@ class SimLogStore:
         self._volume.common = (level, since_wall_ms)
 
     def set_met(self, peer: str, incarnation: int) -> None:
-        """Store a peer's incarnation, and make it durable immediately, which allows the most rejections."""
-        self.image.met = self._volume.durable.met = {**self.image.met, peer: incarnation}
+        """Store a peer's incarnation. ``NodeRunner`` makes it durable at the end of the next cycle."""
+        self.image.met = {**self.image.met, peer: incarnation}
 
     def set_matched_index(self, index: int) -> None:
         self._volume.matched_index = index

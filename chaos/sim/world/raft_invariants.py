@@ -94,7 +94,7 @@ class RaftInvariants:
 
     # ---- members
 
-    def _find_roster(self, image: LogImage | None, index: int) -> Roster | None:
+    def find_roster(self, image: LogImage | None, index: int) -> Roster | None:
         """Return the latest roster up to ``index`` in a log, or in the committed log if ``image`` is None."""
         first = image.entries[0].index if image is not None else index + 1
         found = None
@@ -105,17 +105,17 @@ class RaftInvariants:
         return found
 
     def committed_roster(self) -> Roster | None:
-        return self._find_roster(None, self._commit_index)
+        return self.find_roster(None, self._commit_index)
 
-    def _find_voters(self, node: Watched, index: int) -> tuple[str, ...]:
-        roster = self._find_roster(node.image, index)
+    def find_voters(self, node: Watched, index: int) -> tuple[str, ...]:
+        roster = self.find_roster(node.image, index)
         return node.configured if roster is None else roster.voters
 
     def _check_snapshot(self, node: Watched) -> None:
         assert node.snapshot is not None
         index = node.snapshot.index
         held, _ = split_roster(self._volumes[node.host].files[node.snapshot.file])
-        committed = self._find_roster(None, index)
+        committed = self.find_roster(None, index)
         if index > self._commit_index:
             self._violation("snapshot-roster", node.host, f"its snapshot ends at entry {index}, which is not committed")
         elif held != committed:
@@ -124,7 +124,7 @@ class RaftInvariants:
 
     def _check_admission(self, node: Watched, peer: str) -> None:
         # A leader appends a roster at the end of a step, after it has handled the requests for admission.
-        roster = self._find_roster(node.image, node.before.last_index)
+        roster = self.find_roster(node.image, node.before.last_index)
         if roster is not None and roster.index > node.now.commit_index:
             text = f"admits {peer} under the roster in entry {roster.index}, which is not committed"
             self._violation("admitted-early", node.host, text)
@@ -132,7 +132,7 @@ class RaftInvariants:
     def on_level_proposed(self, node: Watched, level: int) -> None:
         """Check that every member, voter or learner, has reported support for the level that a leader proposes."""
         self.on_level(level)
-        roster = self._find_roster(node.image, node.now.last_index)
+        roster = self.find_roster(node.image, node.now.last_index)
         members = node.configured if roster is None else roster.addresses
         if behind := [member for member in members if node.levels.get(member, 0) < level]:
             text = f"proposes feature level {level}, which these members do not support: {', '.join(behind)}"
@@ -142,7 +142,7 @@ class RaftInvariants:
 
     def _check_election(self, node: Watched) -> None:
         term = node.now.term
-        voters = self._find_voters(node, node.now.last_index)
+        voters = self.find_voters(node, node.now.last_index)
         votes = [voter for voter in voters if voter == node.host or self._checkers.vote_of(voter, term) == node.host]
         if 2 * len(votes) <= len(voters):
             self._violation("election-safety", node.host, f"leads term {term} with the votes of {votes} of {voters}")
@@ -186,10 +186,10 @@ class RaftInvariants:
         # A leader commits under its latest roster. If the leader crashed within that step, another node is the first to
         # show the commit, and the leader may have used any roster from that index on.
         if _stays_leader(node):
-            choices = [self._find_voters(node, node.before.last_index)]
+            choices = [self.find_voters(node, node.before.last_index)]
         else:
             later = [roster.voters for roster in self._checkers.rosters if roster.index > self._commit_index]
-            choices = [self._find_voters(node, self._commit_index), *later]
+            choices = [self.find_voters(node, self._commit_index), *later]
         copies = [name for name, volume in self._volumes.items() if volume.covers(index, term)]
         if not any(2 * sum(name in voters for name in copies) > len(voters) for voters in choices):
             text = f"commits entry {index}, which is durable only on {copies} of the voters {choices[0]}"

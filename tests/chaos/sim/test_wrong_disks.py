@@ -126,7 +126,7 @@ def healing_cluster(nodes: int = 3, **changes: Any) -> Iterator[Cluster]:
 
 
 def lose_last_write(cluster: Cluster, copies: dict[Host, LogVolume]) -> list[Host]:
-    """Commit a write on the leader and the hosts in ``copies`` only. Stop all, mount the copies, and return the rest."""
+    """Commit a write on the leader and the hosts in ``copies`` only. Stop all, mount the copies, return the rest."""
     leader, *followers = cluster.by_role()
     assert leader not in copies
     behind = [host for host in followers if host not in copies]
