@@ -498,6 +498,11 @@ PROFILES: dict[str, Profile] = {
         nodes=(4, 5),
         seconds=(6, 8),
     ),
+    "wrong-disks-mixed": Profile(
+        "like wrong-disks; each start runs 0.7.0 or the current code, also after the faults end",
+        replace(_WRONG_DISKS, release="0.7.0"),
+        seconds=(4, 7),
+    ),
     "wrong-disks-upgrade": Profile(
         "like wrong-disks, with agents, while hosts are upgraded from 0.7.0 and rolled back",
         replace(_WRONG_DISKS, application="core", release="0.7.0", agents=0, compact_entries=100),

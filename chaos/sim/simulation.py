@@ -158,6 +158,9 @@ class Simulation:
 
                 return lambda host: ApiProcess(host, checker)
             return lambda host: CoreProcess(host, checker)
+        if self.shape.release:  # The register has no feature levels, so each start may run either version.
+            old = load_release(self.shape.release)
+            return lambda host: RegisterProcess(host, old if self.world.chance(400) else None)
         return RegisterProcess
 
     def _restore_before(self, boot: Callable[[Host], Process]) -> Callable[[Host], Process]:

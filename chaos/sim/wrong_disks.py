@@ -44,6 +44,13 @@ class WrongDisks:
         self._replaced.setdefault(host.name, []).append(mount(host, volume))
         if self._world.chance(200):
             host.disk.arm(self._world.between(1, 12))
+        elif self._world.chance(300):
+            self._start_alone(host)
+
+    def _start_alone(self, host: Host) -> None:
+        """Start the host, and kill it before it can have connected to a peer."""
+        host.boot()
+        host.after(MILLISECOND, lambda: host.crash("killed during its start"))
 
     def _copy(self, host: Host) -> None:
         if self._world.chance(400):

@@ -16,6 +16,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from chaos.sim.profiles import SECOND
 from chaos.sim.world.disk import SimLogStore
 from chaos.sim.world.images import LogImage
 from chaos.sim.world.raft_invariants import Watched
@@ -74,6 +75,8 @@ class DirectoryChecker:
         self._heard: dict[str, bool] = {}  # peers that have sent a frame on their connection; True once it is handled
         self._witnesses: list[str] = []  # that the current cycle has heard
         if not self._is_protected(host.name):
+            # An earlier release drops all records of starts, so those until now can no longer expose this directory.
+            self._memory.counts = dict.fromkeys(self._memory.promises.counts, 0) | self._memory.counts
             self._memory.witnessed.clear()
             self._memory.met_unprotected = frozenset(self._world.hosts)
         if not self._memory.is_intact() and self._world.raft.find_voters(node, node.now.last_index) == (host.name,):
@@ -99,7 +102,9 @@ class DirectoryChecker:
         """
         name = self._host.name
         is_unprotected = not self._is_protected(name) or name in peer.disk.volume.memory.met_unprotected
-        if self._memory.is_intact() and not (is_unprotected and self._world.shape.wrong_disks):
+        if is_unprotected and self._world.shape.wrong_disks:
+            self._memory.rejected_us = self._world.now_us
+        elif self._memory.is_intact():
             self._world.checkers.violation("intact-condemned", name, f"{peer.name} rejects its intact directory")
 
     def on_receive(self, peer: str, item: object) -> bytes:
@@ -219,7 +224,15 @@ def list_left_out(world: World) -> list[str]:
 
 
 def can_heal(world: World) -> bool:
-    """Return True if a majority of the voters runs on intact directories, under each roster that may still apply."""
+    """Return True if a majority of the voters runs on intact directories, under each roster that may still apply.
+
+    Nothing is promised while an earlier release leads, or while its check in the handshake keeps rejecting a node.
+    """
+    for host in world.hosts.values():
+        process = host.process
+        is_old_leader = process and process.is_leader() and process.introduction().level < _FIRST_PROTECTED_LEVEL
+        if is_old_leader or world.now_us - host.disk.volume.memory.rejected_us < 2 * SECOND:
+            return False
     intact = {name for name, volume in world.volumes.items() if _is_voter(volume.durable) and volume.memory.is_intact()}
     committed = world.raft.committed_roster()
     choices = [committed.voters if committed else tuple(world.hosts)[: world.shape.founders or None]]

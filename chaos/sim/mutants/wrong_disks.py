@@ -18,7 +18,7 @@ def vote_with_an_old_disk() -> Patches:
     yield Starts, "lacks_start", lambda self, peer, reminder: False
 
 
-@register_mutant("wrong-disks", breaks="copy-takes-part")
+@register_mutant("wrong-disks", breaks="copy-takes-part", seeds_max=200)
 def vote_with_a_copy_of_a_running_node() -> Patches:
     """Let a disk keep its vote, although its leader holds an acknowledgement that it lacks."""
     yield Starts, "lacks_entry", lambda self, reminder: False
@@ -53,7 +53,7 @@ def reject_a_disk_that_was_mounted_late() -> Patches:
     yield Node, "can_remind", lambda self, peer: False
 
 
-@register_mutant("wrong-disks-upgrade", breaks="not-healed")
+@register_mutant("wrong-disks-mixed", breaks="not-healed", seeds_max=200)
 def trust_the_progress_of_a_rolled_back_node() -> Patches:
     """Keep a voter's ``match`` when it reconnects, so that the leader never resends what an older copy lacks."""
     on_connected = Progress.on_connected

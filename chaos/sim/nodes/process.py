@@ -368,12 +368,12 @@ class NodeProcess:
 class RegisterProcess(NodeProcess):
     """A node that runs the register application."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, version: Version | None = None) -> None:
         shape = host.world.shape
         self._application = RegisterApplication(entry_bytes_max(shape.append_bytes_max), self._on_applied)
         self._application.on_role = self._on_role_changed
         self._application.on_restore = self._on_restored
-        super().__init__(host, lambda _: self._application)
+        super().__init__(host, lambda _: self._application, version)
         self._application.forward = self._node.forward
         self._application.leading = self._node.is_leader
 

@@ -39,6 +39,16 @@ WANTED = {
         "client killed inside an effect",
         "client frozen before an effect starts",
     },
+    "wrong-disks": {
+        "the disk of a running node is copied",
+        "the disk of a stopped node is copied",
+        "a disk is rolled back",
+        "a disk is mounted late",
+        "a replaced disk returns",
+        "a copy meets its witness",
+        "snapshot received from a peer",
+    },
+    "wrong-disks-mixed": {"the handshake rejects a directory", "a copy gives up its vote"},
     "lost-bootstrap": {"the bootstrap node of a grown cluster loses its disk"},
     "members-upgrade": {"member, promote: appended", "the level rises while a host runs the old release"},
 }

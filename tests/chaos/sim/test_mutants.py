@@ -32,6 +32,14 @@ def test_session_shortened_at_once_is_caught() -> None:
     assert hunt.hunt("shorten-a-session-at-once").kind in ("expired-early", "two-holders")
 
 
+@pytest.mark.sim
+@pytest.mark.parametrize(
+    "name", ["vote-with-an-old-disk", "reject-a-disk-that-was-mounted-late", "trust-the-progress-of-a-rolled-back-node"]
+)
+def test_each_check_of_wrong_disks_catches_a_mutant(name: str) -> None:
+    assert hunt.hunt(name).kind
+
+
 def test_mutants_are_numerous_and_described() -> None:
     assert len(MUTANTS) >= 35
     for mutant in MUTANTS.values():
