@@ -500,8 +500,9 @@ PROFILES: dict[str, Profile] = {
     ),
     "wrong-disks-mixed": Profile(
         "like wrong-disks; each start runs 0.7.0 or the current code, also after the faults end",
-        replace(_WRONG_DISKS, release="0.7.0"),
-        seconds=(4, 7),
+        replace(_WRONG_DISKS, release="0.7.0", faults=(("roll_back", 300), *_WRONG_DISKS.faults)),
+        swarm=False,
+        seconds=(3, 5),
     ),
     "wrong-disks-upgrade": Profile(
         "like wrong-disks, with agents, while hosts are upgraded from 0.7.0 and rolled back",

@@ -48,7 +48,10 @@ class WrongDisks:
             self._start_alone(host)
 
     def _start_alone(self, host: Host) -> None:
-        """Start the host, and kill it before it can have connected to a peer."""
+        """Kill the host before it can have met a peer. Kill the leader too, whose acknowledgements would expose it."""
+        for other in self._world.hosts.values():
+            if other.process and other.process.is_leader():
+                other.crash("kill -9")
         host.boot()
         host.after(MILLISECOND, lambda: host.crash("killed during its start"))
 

@@ -128,7 +128,7 @@ class LogVolume:
                 assert isinstance(value, tuple)
                 self.checkers.on_vote(self.host, self.durable.term, *value)
             elif kind == "amnesiac_term" and value != 0 and self.durable.amnesiac_term == 0:
-                self.memory.admit()
+                self.memory.regain_vote(admitted=value is not None)
             elif kind == "amnesiac_term" and value == 0 and self.memory.counts and self.durable.entries:
                 self.lost.append(self.durable.copy())  # Its acknowledgements until now were correct.
             self.durable.apply(operation)

@@ -31,9 +31,10 @@ class Memory:
     def add_promise(self, start: int) -> None:
         self.counts[start] = self.promises.counts[start] = self.counts[start] + 1
 
-    def admit(self) -> None:
-        """Record an admission, which makes up for all earlier promises."""
-        self.counts |= self.promises.counts
+    def regain_vote(self, *, admitted: bool) -> None:
+        """Record an admission, which makes up for all earlier promises, or a bootstrap, which does not."""
+        if admitted:
+            self.counts |= self.promises.counts
         self.exposed_by = ""
 
     def copy(self) -> Memory:
