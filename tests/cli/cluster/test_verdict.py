@@ -7,7 +7,7 @@ from tenure.v1 import job_pb2, overview_pb2, overview_pb2_grpc, session_pb2
 
 from sidecar.cli.cluster import status
 from sidecar.services.overview import attention, groups, health, operations
-from tests.cli.cluster.test_problems import CASES, PARALLEL, paste
+from tests.cli.cluster.test_problems import CASES, EACH_SECOND, PARALLEL, paste
 from tests.cli.cluster.test_problems import scene as scene
 from tests.cli.cluster.test_warnings import do
 from tests.services.api import DEADLINE_S, acquire, release
@@ -101,6 +101,12 @@ async def delete(scene):
     await do("job delete '*' --reason obsolete --yes")
 
 
+async def recreate(scene):
+    await delete(scene)
+    await scene.define(schedule=EACH_SECOND)
+    await scene.serve()
+
+
 async def delete_and_resume(scene):
     await delete(scene)
     assert "switched off" in await do("status"), "the switch would stop a new job of that name"
@@ -142,6 +148,7 @@ REPAIRS = {
     unblock: "stalled stuck_handler stuck_standby",
     start_node: "lost_node",
     delete: "failed missed no_budget dear_next_run no_worker no_slot overdue approval losing lost_for_good",
+    recreate: "clock_was_ahead",
     delete_and_resume: "paused_itself pause",
     delete_and_settle: "in_doubt held",
     outlast_history: "failed in_doubt held",

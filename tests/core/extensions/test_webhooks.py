@@ -17,10 +17,14 @@ def test_forged_notification_actor_does_not_suppress_triggers(by, targets):
 
 
 def test_delivery_marks_abandoned_notifications_of_its_target():
-    world = World(on_failure="pager")
-    for outcome in ({"trouble": "410", "gone": True}, {}):
-        world.created = world.do(c.TriggerJob(tenant="t", name="j", actor="ann", reason="test"))
-        world.fail(retryable=False)
-        assert not any(each.target_recovered for each in world.machine.notifications.values())
-        world.do(c.RecordMessage(sent=((max(world.machine.notifications), 0, 1),), **outcome))
-    assert [each.target_recovered for each in world.machine.notifications.values()] == [True]
+    world = World(level=7, on_failure="https://hooks.test/pager", on_recovery="https://hooks.test/pager")
+    world.trigger()
+    world.fail(retryable=False)
+    notifications = world.machine.notifications
+    (failed,) = notifications
+    world.do(c.RecordMessage(sent=((failed, 0, 1),), trouble="410", gone=True))
+    world.trigger()
+    world.complete()
+    assert not notifications[failed].target_recovered
+    world.do(c.RecordMessage(sent=((max(notifications), 0, 1),)))
+    assert notifications[failed].target_recovered
