@@ -24,14 +24,16 @@ def vote_with_a_copy_of_a_running_node() -> Patches:
     yield Starts, "lacks_entry", lambda self, reminder: False
 
 
-@register_mutant("wrong-disks-idle", breaks="copy-takes-part")
+@register_mutant("wrong-disks-idle", breaks="copy-takes-part", seeds_max=200)
 def let_a_copy_pass_after_a_restart() -> Patches:
-    """Compare a peer's memory with the disk's latest opening, and not with what the disk has told that peer."""
+    """Trust a disk that was last opened after the start that a peer remembers, as a copy is once it has restarted."""
+    lacks_start = Starts.lacks_start
 
-    def lacks_start(self: Starts, peer: str, reminder: Reminder) -> bool:
-        return bool(self._store.continues < reminder.start[1])  # type: ignore[attr-defined]
+    def unless_opened_since(self: Starts, peer: str, reminder: Reminder) -> bool:
+        is_older: bool = self._store.continues < reminder.start[1]  # type: ignore[attr-defined]
+        return is_older and lacks_start(self, peer, reminder)
 
-    yield Starts, "lacks_start", lacks_start
+    yield Starts, "lacks_start", unless_opened_since
 
 
 @register_mutant("wrong-disks-idle", breaks="intact-condemned", seeds_max=200)

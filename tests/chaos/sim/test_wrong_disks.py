@@ -13,7 +13,7 @@ import pytest
 from chaos.sim.checkers.directories import list_left_out
 from chaos.sim.checkers.leases import HistoryChecker
 from chaos.sim.nodes import backups
-from chaos.sim.nodes.process import NodeProcess
+from chaos.sim.nodes.process import RegisterProcess
 from chaos.sim.nodes.second_cluster import SecondWorld
 from chaos.sim.nodes.sidecar import CoreProcess
 from chaos.sim.profiles import MILLISECOND, PROFILES, SECOND, Profile
@@ -107,8 +107,8 @@ class Cluster:
         assert set(list_left_out(self.world)) == {host.name for host in copies}
 
 
-def process_of(host: Host) -> NodeProcess:
-    assert isinstance(host.process, NodeProcess)
+def process_of(host: Host) -> RegisterProcess | CoreProcess:
+    assert isinstance(host.process, RegisterProcess | CoreProcess)
     return host.process
 
 
