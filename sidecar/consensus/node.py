@@ -853,7 +853,7 @@ class Node:
         if self.cannot_catch_up():
             return self._lag.describe(raft.commit_index())
         if witness := raft.starts.record.outdated_by:
-            wait = "" if raft.leader() else ". No leader is known. What to do: start the other voters"
+            wait = "" if raft.leader() else ". No leader is known. What to do: start any voter that is down"
             return (
                 f"its data directory is outdated ({witness} remembers a newer one), so it does not vote until it has "
                 f"caught up with a leader{wait}"

@@ -12,6 +12,7 @@ from sidecar.consensus.ports import StoreError
 from sidecar.core.jobs.restored import Restored
 from sidecar.core.machine import Machine
 from sidecar.observability.logs import Log
+from sidecar.server.restoring import describe_review
 
 log = Log("tenure.server")
 
@@ -30,7 +31,7 @@ def check_replay(settings: Settings, node: Node, machine: Machine) -> None:
             f"the longest session TTL, then start once with --accept-mismatch {index} (TENURE_ACCEPT_MISMATCH={index})."
             " As after a restore, that ends all sessions, holds unfinished work for review and pauses all jobs"
         )
-    reason = f"writes from entry {index} on may be lost: review 'tenure job held', then resume"
+    reason = f"writes from entry {index} on may be lost: {describe_review(machine)}"
     machine.mark_restored(Restored("tenure serve --accept-mismatch", reason), keep_identity=True)
     node.accept_mismatch()
     log.warning("continuing with a state that differs from the log's checksums, as after a restore", entry=index)

@@ -79,6 +79,18 @@ def mark_older_restore(store: LogStore, snapshots: SnapshotStore) -> None:
         backup.mark_restored(store, Origin(meta.index, meta.term, checksum=""))
 
 
+def describe_review(machine: Machine) -> str:
+    """Return what to do before the fleet is resumed, for the reason of its pause."""
+    review = "review 'tenure job held', then resume"
+    if all(row.checkpoint is None for row in machine.elections()):
+        return review
+    # Every tenant reads this, so it names no election. The status shows only its start.
+    return (
+        "first stop leaders with a checkpoint, or they repeat work "
+        f"(docs/operate/runbook-sidecars.md#review-restored-work); {review}"
+    )
+
+
 def restore(settings: Settings, header: Header, machine: Machine, mark: Restored) -> None:
     """Create one node's data directory from a backup. Raise StoreError on failure.
 

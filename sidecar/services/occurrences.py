@@ -28,6 +28,7 @@ from sidecar.services.explain import Explainer
 from sidecar.services.jobs import job_gone, schedule_in
 from sidecar.services.progress import describe_loss, list_progress, preview_drop
 from sidecar.services.translate import remembered_keys, traces, webhooks
+from sidecar.services.translate.clock_warnings import warn_of_clock
 from sidecar.services.translate.doubtful_successes import explain_evicted
 from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.trigger_keys import hash_trigger_key, trigger_record_key, words_to_store
@@ -264,7 +265,7 @@ class Occurrences(Resource):
         if due_ms:
             rows = self._machine.occurrences_at(tenant, name, due_ms)
         else:
-            rows = self._machine.occurrences(tenant, name, before=None, limit=1)
+            rows = list(self._machine.recent_occurrences(tenant, name, 1))
         evicted = explain_evicted(self._machine, tenant, name, due_ms, self._views.now_ms())
         if job is None and not rows and not evicted:
             raise job_gone(tenant, name)
@@ -289,6 +290,8 @@ class Occurrences(Resource):
         if undelivered := webhooks.list_undelivered(self._machine, tenant, name):
             explanation = explanation.then(webhooks.describe_failure(undelivered[-1]))
         if job is not None:
+            for warning in warn_of_clock(job, self._views.wall_ms()):
+                explanation = explanation.then(f"The job is blocked: {warning}")
             explanation = self._explainer.add_sick_replicas(job, explanation)
             if due_ms:
                 at_ms = due_ms

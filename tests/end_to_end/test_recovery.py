@@ -135,6 +135,8 @@ async def test_advanced_checkpoint_repeats_no_payment(node, server, tmp_path, ad
         await ask(node, f"backup save {tmp_path}/state.backup")
         await order(4, 5)
     assert "  default/poller\nStop their agents" in await restore(node, tmp_path / "state.backup")
+    for words in ("status", "lease get poller"):
+        await shown(node, words, "first stop leaders with a checkpoint")
     await ask(node, "resume --fleet --reason restored")
     if advances:
         with program(node, block("operate/runbook-sidecars.md", "lease.checkpoint(")) as repair:
@@ -183,6 +185,8 @@ async def test_clock_jump_is_loud_until_repaired(node, server, tmp_path):
         await eventually(lambda: events().count("job.held") == 2, DEADLINE_S)
         await shown(node, "status", "A clock was ahead, so 2 jobs are not due")
         assert "exported, deleted and applied" in await ask(node, "status --all -o wide", status=1)
+        assert "clock-repair.yaml" in await ask(node, "explain tick-a")
+        assert "Backfill" not in str([each for each in received(server) if each["type"] == "job.held"])
         await ask(node, "job trigger tick-a --reason test --wait")  # This success is no recovery.
 
         (tmp_path / "repair.yaml").write_text(await ask(node, "job export tick-"))
@@ -196,6 +200,8 @@ async def test_clock_jump_is_loud_until_repaired(node, server, tmp_path):
 
         failing = True
         await shown(node, "status", "of 2 jobs failed")
+        await shown(node, "explain tick-a", "tick-a: failed")
+        await shown(node, "job ls", "failed")
         working.cancel()
         await asyncio.wait([working])
 
@@ -215,7 +221,7 @@ async def test_emptied_voter_warns_until_restored(node, tmp_path):
 
     shutil.rmtree(node.settings["data_dir"])
     await start(node)
-    await shown(node, "status", f"to dismiss this: {file.parent}/")
+    await shown(node, "status", f"with their newest: {file.parent}/")
     node.kill()
 
     shutil.rmtree(node.settings["data_dir"])

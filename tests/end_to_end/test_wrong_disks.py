@@ -45,7 +45,7 @@ def test_outdated_disk_grants_no_token_twice(disks, old):
         disks.kill("n3")
         disks.start("n3")
         disks.reports("n3", f"{MARKED} (n2 remembers")
-    assert "start the other voters" in disks.wait_for("n2", f"Node n3 is not ready: its {MARKED}")
+    assert "start any voter that is down" in disks.wait_for("n2", f"Node n3 is not ready: its {MARKED}")
 
     disks.start("n1")
     disks.ready()

@@ -202,7 +202,7 @@ def restore(context: click.Context) -> None:
     # current time.
     as_of = display.wall(machine.stamp.wall_ms)
     mark = Restored(
-        "tenure backup restore", f"restored from a backup of {as_of}: review 'tenure job held', then resume", first
+        "tenure backup restore", f"restored from a backup of {as_of}: {restoring.describe_review(machine)}", first
     )
     try:
         restoring.restore(settings, header, machine, mark)

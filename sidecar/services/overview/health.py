@@ -16,7 +16,7 @@ from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.jobs import reasons
-from sidecar.core.jobs.jobs import AHEAD_MS, Job
+from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
 from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.kernel.identity import Role
@@ -250,7 +250,7 @@ class HealthCheck:
         if blocked is not None:
             return blocked._replace(condition=_LATE, since_ms=by_ms) if is_overdue else blocked
         if is_overdue:
-            newest = next(iter(self._machine.occurrences(job.tenant, job.name, before=None, limit=1)), None)
+            newest = next(self._machine.recent_occurrences(job.tenant, job.name, 1), None)
             # The job has met its expectation through ``met_ms``, so only a later occurrence can be the overdue one.
             about = newest if newest is not None and newest.due_ms > job.met_ms else None
             return JobHealth(job, _LATE, JobCause.JOB_CAUSE_OVERDUE, about, since_ms=by_ms)
@@ -289,11 +289,8 @@ class HealthCheck:
 
     def _list_finished(self, job: Job) -> Iterator[Occurrence]:
         """Yield a job's recent finished occurrences, newest first, except for held, skipped and cancelled ones."""
-        rows = islice(self._machine.walk_occurrences(job.tenant, job.name), RECENT_SCAN_MAX + PASSED_OVER_MAX)
+        rows = self._machine.recent_occurrences(job.tenant, job.name, RECENT_SCAN_MAX + PASSED_OVER_MAX)
         relevant = (row for row in rows if not row.held and row.state not in _NEUTRAL_STATES)
-        # A job that was recreated after a clock jump inherits outcomes from the future, which would hide its own.
-        present_ms = max(job.settled_ms, self._views.wall_ms()) + AHEAD_MS
-        relevant = (row for row in relevant if row.created_wall_ms <= present_ms)
         newest = islice(relevant, RECENT_SCAN_MAX)
         return (row for row in newest if row.state in ENDED)
 

@@ -318,7 +318,7 @@ class Overviews(Resource):
         job = health.job
         about = health.about
         _, _, workers, free_slots = self._machine.job_counts(job.tenant, job.name)
-        newest = self._machine.occurrences(job.tenant, job.name, before=None, limit=RECENT_SCAN_MAX)
+        newest = self._machine.recent_occurrences(job.tenant, job.name, RECENT_SCAN_MAX)
         recent = list(islice((row for row in newest if row.state in ENDED), RECENT_MAX))
         switch = self._machine.effective_switch(job.tenant, job.name)
         summary = overview_pb2.JobSummary(

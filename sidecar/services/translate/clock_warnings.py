@@ -20,5 +20,6 @@ def describe_repair(row: Job) -> str:
     return (
         "a clock was ahead, or this node's is behind. Repair NTP. If the job cannot wait, recreate it, which cancels "
         f"its runs: `tenure job export {job} > clock-repair.yaml && tenure job delete --reason clock {job} && "
-        "tenure job apply -f clock-repair.yaml`. If code defines it, restart one of its agents before you edit that"
+        "tenure job apply -f clock-repair.yaml`. If code defines the job, then restart one of its agents, or the next "
+        "edit of that code is ignored"
     )

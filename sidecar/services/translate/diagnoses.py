@@ -10,7 +10,7 @@ from tenure.v1.story_pb2 import CAUSE_LEFT_PATH, GetStoryResponse
 
 from sidecar.core.extensions.notifications import notifications as kinds
 from sidecar.core.extensions.notifications.notifications import Notification
-from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.machine import Machine
 from sidecar.services.translate.unconfirmed_costs import Settlement, find_blocking
 from sidecar.story.path_holds import OF_ONE_CALL
@@ -63,6 +63,9 @@ def _find_occurrence(machine: Machine, row: Notification) -> Occurrence | None:
         found = [each for each in found if each.held]
     elif row.what in (kinds.FAILED, kinds.MISSED):
         found = [each for each in found if each.state in ENDED]
+    elif row.what == kinds.HELD:
+        # If the whole job is blocked, the time is that of the report, which may lie within a range of missed due times.
+        found = [each for each in found if each.due_ms == row.due_ms or each.state is not OccurrenceState.MISSED]
     return found[0] if len(found) == 1 else None
 
 

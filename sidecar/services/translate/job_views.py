@@ -122,7 +122,7 @@ class Views:
         )
 
     def _recent(self, row: Job) -> list[Occurrence]:
-        newest = self._machine.occurrences(row.tenant, row.name, None, RECENT_SCAN_MAX)
+        newest = self._machine.recent_occurrences(row.tenant, row.name, RECENT_SCAN_MAX)
         return [occurrence for occurrence in newest if occurrence.state in ENDED][:RECENT_MAX]
 
     def revision(self, row: JobRevision, *, with_payload: bool = True) -> job_pb2.JobRevision:
