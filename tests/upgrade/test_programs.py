@@ -35,9 +35,11 @@ NAMED = re.compile(
 )
 COUNTED = re.compile(r"(_ms|time|_local|revision|token|sequence|index|term|remaining|digest|epoch|bytes|_id)$")
 # Words for people may change.
-WORDS = {"text", "explanation", "schedule_text", "warnings", "version"}
+WORDS = {"text", "explanation", "brief_explanation", "schedule_text", "warnings", "version"}
 # What depends on the release of the sidecar, or on the directories, ports and processes of the test.
-SETUP = re.compile(r"(release|feature_level(\.level)?|way_back|open_access|members\.address|job\.source|\.pid)$")
+SETUP = re.compile(
+    r"(release|feature_level(\.level)?|way_back|open_access|members\.address|job\.source|\.pid|periods\.process)$"
+)
 # Since 0.3.0, the output of an apply has a placeholder for each payload.
 APPLIED_PAYLOAD = re.compile(r"\.job apply .*\.(before|after)\.payload$")
 # Since 0.7.0, the story's yearly job gets these warnings, because its catch-up options cannot take effect.
