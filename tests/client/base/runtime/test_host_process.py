@@ -34,6 +34,27 @@ from tenure._base.runtime.spawned import SpawnTracker
 SpawnTracker()
 print(threading.Thread.start is not start, ThreadPoolExecutor.submit is not submit)
 """
+COLLECTS_DURING_INSPECTION = """
+import gc, threading
+from tenure._base.runtime.host_process.waits import thread_states
+for _ in range(50):
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+gc.collect()
+garbage = [threading.local()]
+garbage.append(garbage)
+del garbage
+gc.set_threshold(gc.get_count()[0] + 25)  # The objects for the threads' frames cross this threshold.
+thread_states({1})
+assert gc.isenabled()
+gc.disable()
+thread_states({1})
+assert not gc.isenabled()
+"""
+
+
+@pytest.mark.process
+def test_inspection_does_not_deadlock_with_the_collector() -> None:
+    assert subprocess.run([sys.executable, "-c", COLLECTS_DURING_INSPECTION], timeout=60, check=False).returncode == 0
 
 
 def test_only_one_package_patches_the_host_process() -> None:

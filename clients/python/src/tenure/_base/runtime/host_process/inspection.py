@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import operator
 import queue
 import sys
 import threading
@@ -25,9 +26,23 @@ __all__ = [
     "list_instances",
     "list_names",
     "list_referents",
+    "read_frames",
     "task_arguments",
     "task_contexts",
 ]
+
+
+def read_frames() -> dict[int, FrameType]:
+    """Return each thread's innermost frame. Python 3.11 can deadlock if it collects garbage while it lists them."""
+    if sys.version_info >= (3, 12) or not gc.isenabled():
+        frames = sys._current_frames()
+    else:
+        # No bytecode runs between these calls, so no other thread and no interrupt finds the collector disabled.
+        calls: list[Any] = [gc.disable, sys._current_frames, gc.enable]
+        _, frames, _ = map(operator.call, calls)
+    # This function's own frame would form a reference cycle with the result.
+    frames[threading.get_ident()] = sys._getframe(1)
+    return frames
 
 
 def anyio_calls() -> Iterator[tuple[str, Context]]:
@@ -35,7 +50,7 @@ def anyio_calls() -> Iterator[tuple[str, Context]]:
     if "anyio" not in sys.modules or not enabled("inspection"):
         return
     workers = [thread for thread in threading.enumerate() if type(thread).__module__.startswith("anyio.")]
-    frames = sys._current_frames() if workers else {}
+    frames = read_frames() if workers else {}
     for worker in workers:
         if worker is not threading.current_thread():
             for context in _call_contexts(worker, frames.get(worker.ident or 0)):
@@ -130,7 +145,7 @@ def list_instances(cls: type | None) -> list[Any]:
 
 def current_line(thread_id: int) -> str:
     """Return the innermost line of application code that a thread is running, or "" if it is not known."""
-    frame = sys._current_frames().get(thread_id) if enabled("inspection") else None
+    frame = read_frames().get(thread_id) if enabled("inspection") else None
     while frame is not None:
         if line := _application_line(frame):
             return f"{line}, at a breakpoint" if is_at_breakpoint(thread_id) else line
@@ -140,7 +155,7 @@ def current_line(thread_id: int) -> str:
 
 def is_at_breakpoint(thread_id: int) -> bool:
     """Return whether pdb, or a debugger that is built on it, waits for commands in a thread."""
-    frame = sys._current_frames().get(thread_id) if enabled("inspection") else None
+    frame = read_frames().get(thread_id) if enabled("inspection") else None
     while frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) != ("pdb", "interaction"):
         frame = frame.f_back
     return frame is not None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 import traceback
 from collections.abc import Mapping
@@ -11,6 +10,7 @@ from enum import Enum, auto
 from types import FrameType
 from typing import Any
 
+from tenure._base.runtime.host_process.inspection import read_frames
 from tenure._base.runtime.host_process.techniques import enabled
 
 __all__ = ["ThreadState", "is_loop_at_rest", "thread_states", "waits_for_tasks"]
@@ -65,7 +65,7 @@ class ThreadState(Enum):
 
 
 def thread_states(thread_ids: set[int]) -> dict[int, ThreadState]:
-    frames = sys._current_frames() if thread_ids and enabled("inspection") else {}
+    frames = read_frames() if thread_ids and enabled("inspection") else {}
     # Drop the calling thread. Its frame has the variable ``frames``, so keeping it would create a reference cycle.
     frames.pop(threading.get_ident(), None)
     return {each: _thread_state(frames.get(each), frames) for each in thread_ids}
