@@ -86,7 +86,7 @@ def describe_review(machine: Machine) -> str:
         return review
     # Every tenant reads this, so it names no election. The status shows only its start.
     return (
-        "first stop leaders with a checkpoint, or they repeat work "
+        "leaders repeat work from old checkpoints, unless you stop them now and advance those "
         f"(docs/operate/runbook-sidecars.md#review-restored-work); {review}"
     )
 

@@ -80,8 +80,8 @@ class ScheduledBackups:
             return ""
         # Peers receive only the start of a long warning, so the path comes last.
         return (
-            "this cluster started empty beside an earlier one's backups, so work may repeat. Move those away to "
-            "dismiss this, or follow docs/operate/runbook-sidecars.md#restore-a-backup with their newest: "
+            "this cluster started empty beside an earlier one's backups, so work may repeat. Restore their newest "
+            "(docs/operate/runbook-sidecars.md#restore-a-backup), or move them away to dismiss this. The newest is "
             f"{path}"
         )
 

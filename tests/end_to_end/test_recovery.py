@@ -136,7 +136,7 @@ async def test_advanced_checkpoint_repeats_no_payment(node, server, tmp_path, ad
         await order(4, 5)
     assert "  default/poller\nStop their agents" in await restore(node, tmp_path / "state.backup")
     for words in ("status", "lease get poller"):
-        await shown(node, words, "first stop leaders with a checkpoint")
+        await shown(node, words, "leaders repeat work from old checkpoints")
     await ask(node, "resume --fleet --reason restored")
     if advances:
         with program(node, block("operate/runbook-sidecars.md", "lease.checkpoint(")) as repair:
@@ -221,7 +221,7 @@ async def test_emptied_voter_warns_until_restored(node, tmp_path):
 
     shutil.rmtree(node.settings["data_dir"])
     await start(node)
-    await shown(node, "status", f"with their newest: {file.parent}/")
+    await shown(node, "status", f"The newest is {file.parent}/")
     node.kill()
 
     shutil.rmtree(node.settings["data_dir"])
