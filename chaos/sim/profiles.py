@@ -870,10 +870,8 @@ PROFILES: dict[str, Profile] = {
         seconds=(14, 24),
     ),
     "upgrade-sick": Profile(
-        "like workers-sick, while hosts are upgraded by one feature level and rolled back",
-        replace(
-            _SICK_WORKERS, release=LATEST_OF_LOWER_LEVEL, upgrade_after_ms=3_000, faults=(("kill", 1), ("snapshot", 1))
-        ),
+        "like workers-sick, while hosts are upgraded from 0.6.0, whose backoff needs no evidence, and rolled back",
+        replace(_SICK_WORKERS, release="0.6.0", upgrade_after_ms=3_000, faults=(("kill", 1), ("snapshot", 1))),
         nodes=(3,),
         seconds=(25, 35),
     ),
