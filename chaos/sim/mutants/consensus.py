@@ -9,6 +9,7 @@ from unittest import mock
 from msgspec.structs import replace
 
 from chaos.sim.mutants.registry import Patches, register_mutant
+from chaos.sim.mutants.wrong_disks import ignore_reminders
 from sidecar.consensus import compaction, log_store
 from sidecar.consensus.bootstrap import Bootstrap
 from sidecar.consensus.handover import Handover
@@ -58,6 +59,7 @@ def forget_the_vote_at_restart() -> Patches:
 def vote_with_an_empty_disk() -> Patches:
     """Let a node that lost its disk vote immediately, although it may already have voted in this term."""
     yield Bootstrap, "_mark_if_empty", lambda self: None
+    yield from ignore_reminders()
 
 
 @register_mutant("lost-disks", breaks="wrong-answer")

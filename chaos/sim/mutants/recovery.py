@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest import mock
 
 from chaos.sim.mutants.registry import Patches, register_mutant
+from chaos.sim.mutants.wrong_disks import ignore_reminders
 from sidecar.consensus import backup
 from sidecar.consensus.node import Node
 from sidecar.consensus.ports import Introduction
@@ -15,6 +16,7 @@ from sidecar.consensus.progress import Progress
 def vote_right_after_a_restore() -> Patches:
     """Make a restored node a voter at once, although the cluster may have moved on since the backup."""
     yield backup, "mark_restored", lambda store, origin: None
+    yield from ignore_reminders()
 
 
 @register_mutant("lost-bootstrap", breaks="two-holders")

@@ -12,6 +12,12 @@ from sidecar.consensus.progress import Progress
 from sidecar.consensus.starts import Starts
 
 
+def ignore_reminders() -> Patches:
+    """Remove the whole rule, which would otherwise hide the mutant of another defence against lost data."""
+    yield Starts, "lacks_start", lambda self, peer, reminder: False
+    yield Starts, "lacks_entry", lambda self, reminder: False
+
+
 @register_mutant("wrong-disks-idle", breaks="copy-takes-part")
 def vote_with_an_old_disk() -> Patches:
     """Let a disk keep its vote, although a peer remembers a start that it lacks."""

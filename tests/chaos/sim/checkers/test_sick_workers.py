@@ -2,12 +2,13 @@
 
 import pytest
 
+from chaos.sim.actors.operators import TENANT, Operator
+from chaos.sim.checkers.sick_workers import SINGLE
 from chaos.sim.simulation import simulate
 
 WANTED = {
     "workers-sick": {
         "dying replica named",
-        "failing replica held back: a single attempt",
         "failing replica held back: evidence against the handler",
         "failing replica held back: evidence against the replica",
         "failing replica held back: its failures are recent",
@@ -24,7 +25,17 @@ WANTED = {
 @pytest.mark.sim
 @pytest.mark.parametrize("profile", WANTED)
 def test_profile_reaches_each_rule(profile: str) -> None:
-    wanted = set(WANTED[profile])
+    reach(profile, set(WANTED[profile]))
+
+
+@pytest.mark.sim
+def test_single_attempts_are_held_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With work spread over all jobs, hardly any seed comes to this rule."""
+    monkeypatch.setattr(Operator, "_pick_job", lambda self: (TENANT, SINGLE))
+    reach("workers-sick", {"failing replica held back: a single attempt"})
+
+
+def reach(profile: str, wanted: set[str]) -> None:
     for seed in range(60):  # A change to the core changes what each seed reaches.
         outcome = simulate(profile, seed)
         assert outcome.violations == []
