@@ -317,7 +317,7 @@ class Simulation:
         if not self.shape.wrong_disks:
             world.checkers.violation("no-convergence", "world", text)
         elif can_heal(world):
-            world.checkers.violation("not-healed", "world", f"{text}; without a vote: {list_left_out(world)}")
+            world.checkers.violation("not-healed", "world", f"{text}; cannot vote: {list_left_out(world)}")
         else:
             world.reach("too many disks are wrong to heal")
         self._compare_acknowledged()

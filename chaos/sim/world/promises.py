@@ -16,7 +16,7 @@ class Promises:
 
 @dataclass
 class Memory:
-    """What one directory knows of its node's promises, and of its peers'."""
+    """One directory's knowledge of its node's promises, and of its peers'."""
 
     promises: Promises = field(default_factory=Promises)  # shared by all directories of the node
     counts: dict[int, int] = field(default_factory=dict)  # the part of ``promises.counts`` that this directory holds

@@ -30,7 +30,7 @@ def test_profile_reaches_each_rule(profile: str) -> None:
 
 @pytest.mark.sim
 def test_single_attempts_are_held_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With work spread over all jobs, hardly any seed comes to this rule."""
+    """Hardly any seed reaches this rule while work is spread over all jobs."""
     monkeypatch.setattr(Operator, "_pick_job", lambda self: (TENANT, SINGLE))
     reach("workers-sick", {"failing replica held back: a single attempt"})
 
