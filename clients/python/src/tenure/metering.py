@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from typing import Any, Literal, TypedDict, Unpack
 
 from tenure._base import errors
+from tenure._base.default_waits import BUDGET_WAIT_S, LIMIT_WAIT_S
 from tenure._base.runtime.host_process.requests import watch_websockets
 from tenure._jobs.library_errors.rejections import rejection_in
 from tenure._models.metering import prices
@@ -32,8 +33,6 @@ from tenure.durations import Seconds, seconds
 __all__ = ["Options", "async_client", "async_transport", "client", "rejection_in", "transport"]
 
 ASSUMED = {"assumed_input_tokens": 100_000, "assumed_output_tokens": 8_192}
-BUDGET_WAIT_S = 30.0
-LIMIT_WAIT_S = 60.0
 LIBRARIES = ("httpx2", "httpx")
 
 
@@ -52,7 +51,8 @@ class Options(TypedDict, total=False):
     assumed_input_tokens: int
     """The input to reserve for each file, and for context that the provider stores or fetches. 100,000 by default."""
     wait: Seconds
-    """How long a request waits for a budget that only other reservations fill, as in `Run.reserve`. 30 s by default."""
+    """How long a request waits for a budget that only other reservations fill, as in `Run.reserve`. By default, it
+    waits for those of its own run to end, and 30 s for others."""
     outside_run: Literal["raise", "allow"]
     """Whether a model request outside a run raises InvalidArgument (the default), or is sent without being counted."""
     library: Literal["httpx2", "httpx"]
@@ -161,7 +161,7 @@ def _meter(limit: object, price: object, options: Options) -> Meter:
         raise _invalid("outside_run", "'raise' or 'allow'", outside_run)
     if provider is not None and not isinstance(provider, str):
         raise _invalid("provider", "a name such as 'openai'", provider)
-    wait = seconds(options.get("wait", BUDGET_WAIT_S), "wait")
+    wait = seconds(options["wait"], "wait") if "wait" in options else BUDGET_WAIT_S
     prices.library()  # a slow import, which would otherwise block the event loop during the first request
     watch_websockets(notice_websocket)
     models = _models(options.get("models", {}))

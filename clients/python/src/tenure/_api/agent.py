@@ -37,6 +37,7 @@ from tenure._api.jobs.messages import ShortTraceback
 from tenure._api.jobs.options import HandlerOptions, JobOptions
 from tenure._api.sync import SyncClient, SyncLease
 from tenure._base import errors
+from tenure._base.default_waits import LIMIT_WAIT_S
 from tenure._base.forwarding import publish_as
 from tenure._base.names import job_name, normalize_name
 from tenure._base.runtime import forks
@@ -626,7 +627,7 @@ class Agent(AgentCalls):
         return AgentGuard(self, job)
 
     def limit(
-        self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None
+        self, name: str, *, tokens: int = 0, wait: Seconds = LIMIT_WAIT_S, priority: int | None = None
     ) -> wiring.limits.Limit:
         """Return a shared rate limit, for ``async with agent.limit(name):`` around one request. See `Client.limit`."""
 

@@ -21,6 +21,7 @@ from tenure._api.client_state import ClientState
 from tenure._api.jobs.approvals import ApprovalRequest, list_approvals
 from tenure._api.jobs.calls import JobCalls, resolve_actor
 from tenure._base import errors
+from tenure._base.default_waits import LIMIT_WAIT_S
 from tenure._base.forwarding import publish_as
 from tenure._base.names import job_name, normalize_name
 from tenure._base.runtime import forks, loop
@@ -269,11 +270,12 @@ class Client(JobCalls):
         self._connection = connection
 
     def limit(
-        self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None
+        self, name: str, *, tokens: int = 0, wait: Seconds = LIMIT_WAIT_S, priority: int | None = None
     ) -> wiring.limits.Limit:
         """Return a shared rate limit, for ``async with client.limit(name):`` around one request. See `Limit`.
 
         ``tokens`` is the number of model tokens that the request uses. ``wait`` is the longest wait, in seconds.
+        Without it, a run queues for another minute whenever its other calls are making progress.
         """
         return wiring.limits.limit_of(self._connection, name, tokens, wait, priority)
 

@@ -22,6 +22,7 @@ from tenure import durations
 from tenure._api import wiring
 from tenure._base import errors
 from tenure._base.amounts import Cost, Dollars
+from tenure._base.default_waits import BUDGET_WAIT_S
 from tenure._base.forwarding import publish_as
 from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
@@ -33,6 +34,7 @@ from tenure._jobs.commands.command import Command, StrPath
 from tenure._jobs.handler_errors import NotNow, Permanent, Retry
 from tenure._jobs.unawaited import CHECKPOINT_CALL, as_coroutine_function
 from tenure._jobs.views import state_of as state_of
+from tenure._jobs.waits import check_not_closing
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import CHECKPOINT, Session
 from tenure._session.records.dedup import Classify, ErrorOutcome, InDoubt
@@ -329,6 +331,7 @@ class Run:
         connection.owner.check()
         if self._state.ended:
             raise errors.RunEnded(f"run {self.run_id} of {self.job} has ended", reason="RUN_NOT_FOUND")
+        await check_not_closing(self._state, driver)
         await self._state.durable.prepare_checkpoint(driver)
 
         data = encode_value(state, "state")
@@ -378,14 +381,15 @@ class Run:
         tokens: int | None = None,
         price: wiring.usage.Price | None = None,
         model: str | None = None,
-        wait: Seconds = 30.0,
+        wait: Seconds = BUDGET_WAIT_S,
     ) -> wiring.budgets.Reservation:
         """Reserve the maximum cost of one call from the budgets: ``async with run.reserve(usd=0.05) as call``.
 
         Make one call in the block, and then report its real cost with ``call.settle(response.usage)``. A handler in a
         thread uses a plain ``with``. ``price`` converts model tokens to dollars. With the ``prices`` extra, the name of
         the ``model`` is enough. If the amount is unavailable only because of other open reservations, entering the
-        block waits up to ``wait`` seconds.
+        block waits up to ``wait`` seconds. Without that argument, it also waits for the run's own reservations to end,
+        unless it is inside one of them.
 
         If the block ends without ``settle``, the whole amount is unconfirmed. It is freed only if the block raises
         an error and none of its requests was processed.

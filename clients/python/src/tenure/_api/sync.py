@@ -25,6 +25,7 @@ from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator
 from tenure._api.jobs.messages import ShortTraceback
 from tenure._api.jobs.options import HandlerOptions
 from tenure._base import errors
+from tenure._base.default_waits import LIMIT_WAIT_S
 from tenure._base.forwarding import publish_as
 from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.runtime import forks
@@ -324,7 +325,7 @@ class SyncClient:
         return self._client.went_on_unknown
 
     def limit(
-        self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None
+        self, name: str, *, tokens: int = 0, wait: Seconds = LIMIT_WAIT_S, priority: int | None = None
     ) -> wiring.limits.SyncLimit:
         """Return a shared rate limit, for ``with client.limit(name):`` around one request. See `Client.limit`."""
         return wiring.limits.SyncLimit(

@@ -14,6 +14,8 @@ class Mark(Enum):
     STOPPED_A_REQUEST = "_stopped_a_request"
     # That request was an SDK's retry, whose earlier try may have been processed.
     STOPPED_A_RETRY = "_stopped_a_retry"
+    # This error or cancellation ended a wait for a limit or a budget, so the waiting request was not sent.
+    ENDED_A_WAIT = "_ended_a_wait"
     # This deferral waits for a model that has failed, which the request itself may have caused.
     PROVIDER_FAILED = "_provider_failed"
     # An effect has relied on this `NotDone`. It does not vouch for the effects around that one.

@@ -71,6 +71,11 @@ class _Attached(DurableCalls):
     def has_path(self) -> bool:
         return self._state.facts.has_path
 
+    def list_enclosing_calls(self) -> list[object]:
+        call = current_call.get()
+        open_calls = self._state.active.activity.calls
+        return [] if call is None else [each for each in call.with_parents() if each in open_calls]
+
     def note_checkpoint_loaded(self) -> None:
         self._state.facts.note_checkpoint_loaded()
 

@@ -47,6 +47,7 @@ from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.restoring.transaction_check import TransactionCheck
 from tenure._durable.state import RunState
 from tenure._jobs.call_log import NAME_BYTES_MAX
+from tenure._jobs.waits import check_not_closing
 from tenure._session.older_sidecars import Feature
 from tenure._session.records import records
 from tenure._session.records.attempts import AttemptState, Failure, current_owner
@@ -94,6 +95,7 @@ class Effect:
         if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
             message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
             raise state.reject(errors.InvalidArgument(message))
+        await check_not_closing(state.active, driver)
         try:
             with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
                 is_decorated = bool(call.arguments)  # Only a call of `tenure.effect` has digests of its arguments.
@@ -105,7 +107,7 @@ class Effect:
                     # Keep the errors that led here, so that the attempt after the verdict takes the same branch.
                     self._passage.bind_earlier_errors()
                     # Let the run's other calls finish first, because this exception may cancel them.
-                    await state.path.wind_down(driver, call, state.time_left)
+                    await state.path.wind_down(driver, call, state.active)
                     state.has_raised_wait = True
                     raise
         finally:

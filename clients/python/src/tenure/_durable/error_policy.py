@@ -128,6 +128,8 @@ class ProofPolicy:
     def _find_evidence(self, error: BaseException, handled: BaseException | None, call: Call | None) -> Evidence:
         if _use_not_done(error):
             return Evidence.STATED
+        if not isinstance(error, Exception) and not self.has_one_write:
+            return Evidence.NONE  # A cancellation in a queue may also have cut short a write in another task.
         outcome = _find_outcome(error, handled, call)
         if outcome == "not_done":
             # Without ``strict``, a wrapped NotDone is a rejection like any other, also for the enclosing effects.
@@ -214,7 +216,7 @@ def find_unconfirmed_write(call: Call | None) -> errors.Indefinite | None:
 
 def is_proof(error: BaseException, handled: BaseException | None, call: Call | None) -> bool:
     """Return whether ``error`` proves that an effect did not happen. ``call`` has the effect's observed requests."""
-    return _use_not_done(error) or _find_outcome(error, handled, call) == "not_done"
+    return isinstance(error, Exception) and (_use_not_done(error) or _find_outcome(error, handled, call) == "not_done")
 
 
 def _use_not_done(error: BaseException) -> bool:

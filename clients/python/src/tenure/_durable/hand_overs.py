@@ -89,7 +89,7 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, passage: Passage
             replay.journal.note_stop(passage.entry.group, StoppedCall(run.token, str(call)))
     try:
         is_busy = functools.partial(stopping.is_another_busy, current_owner())
-        await run.path.wind_down(driver, call, run.time_left, is_busy)
+        await run.path.wind_down(driver, call, run.active, is_busy)
         if not stopping.stopped_before:
             await replay.save(driver)  # If the store is full, this marks the run as unreplayable.
     except BaseException:

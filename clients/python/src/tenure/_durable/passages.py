@@ -31,6 +31,7 @@ from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_changes import CallChanges
 from tenure._durable.state import RunState
 from tenure._jobs.origins import current_trail
+from tenure._jobs.waits import check_not_closing
 
 __all__ = ["Passage"]
 
@@ -77,8 +78,10 @@ class Passage:
 
     # ---- before the call -----------------------------------------------------------------------------------------
 
-    async def enter(self, driver: Driver) -> Passage:
+    async def enter(self, driver: Driver, *, is_new_call: bool = True) -> Passage:
         """Find the call's entry, or add one."""
+        if is_new_call:
+            await check_not_closing(self._run.active, driver)
         try:
             await self._replay.load(driver)
         except errors.TenureError as error:

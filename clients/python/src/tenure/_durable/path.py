@@ -10,10 +10,11 @@ wait for other calls. A *quiet period* is a time in which no call makes progress
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver
@@ -23,6 +24,8 @@ from tenure._durable.calls import Call, call_id
 from tenure._durable.decisions import Action, Decision
 from tenure._durable.definitions import is_current
 from tenure._durable.facts import Facts, may_have_happened
+from tenure._jobs.active_run import ActiveRun
+from tenure._jobs.waits import Wait
 from tenure._session.older_sidecars import Feature
 from tenure._session.records.records import Admission
 from tenure.v1 import dedup_pb2, job_pb2
@@ -32,6 +35,7 @@ __all__ = ["Path"]
 
 
 POLL_S = 0.05
+SLOW_POLL_S = 0.25
 LOAD_POLL_S = 1.0
 # The seconds that a run keeps for reporting that it waits for an approval.
 REPORT_S = 5.0
@@ -56,6 +60,7 @@ class Path:
         self._is_loaded = not message.has_effects
         self._loading: Future[None] | None = None
         self._working: set[Call] = set()  # the open calls that do not wait here
+        self._waiters: list[Wait] = []  # the calls that wait for replays or wind down, oldest first
         self._ended_calls = 0
         self._has_unstored_step = False
         self._is_winding_down = False
@@ -138,11 +143,8 @@ class Path:
 
     # ---- new effects ---------------------------------------------------------------------------------------------
 
-    async def admit(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> Admission:
-        """Reach the call's effect. If the effect is new, wait until it may start or has to be held.
-
-        ``remaining`` returns the run's remaining seconds, and raises if the run has ended.
-        """
+    async def admit(self, driver: Driver, call: Call, run: ActiveRun) -> Admission:
+        """Reach the call's effect. If the effect is new, wait until it may start or has to be held."""
         with self._lock:
             self.facts.note_call(call)
         if not Feature.PATHS.is_in(self._message):
@@ -157,7 +159,7 @@ class Path:
             return Admission(call.key, placement)
 
         # Earlier effects are still unreached. Let the other tasks reach them, and then decide for good.
-        await self._wait_for_replays(driver, call, remaining)
+        await self._wait_for_replays(driver, call, run)
         with self._lock:
             decision = decisions.decide_effect(self.facts, call, may_wait=False)
             if decision.action is Action.HOLD:
@@ -206,15 +208,17 @@ class Path:
     # ---- waiting -------------------------------------------------------------------------------------------------
     # A quiet period counts polls, so that a frozen process does not use it up. The run's time follows the clock.
 
-    async def _wait_for_replays(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> None:
+    async def _wait_for_replays(self, driver: Driver, call: Call, run: ActiveRun) -> None:
         """Wait while other tasks may still reach the earlier effects, for at most half of the run's remaining time."""
-        reserve_s = remaining() / 2
-        quiet_s = 0.0
+        reserve_s = _time_left(run) / 2
+        waited_s = quiet_s = 0.0
         ended_before = self._ended_calls
         is_alone = None  # checked once in each quiet period
-        with self.blocked(call):
-            while remaining() > reserve_s and self._choose_action(call) is Action.WAIT:
-                if self._working or self._has_moved(ended_before):
+        with self._waiting(call, run) as wait:
+            while _time_left(run) > reserve_s and self._choose_action(call) is Action.WAIT:
+                # A replay queues like any call if its limit or its reservation is around it.
+                has_work = bool(self._working or run.activity.queued)
+                if has_work or self._has_moved(ended_before):
                     quiet_s = 0.0
                     ended_before = self._ended_calls
                     is_alone = None
@@ -224,15 +228,17 @@ class Path:
                         is_alone = self._is_alone()
                     if is_alone or quiet_s >= self._long_quiet_s:
                         return
-                await driver.wait(Future(), self._poll_s)
+                await self._poll(driver, wait, is_slow=has_work and waited_s >= self._short_quiet_s)
                 quiet_s += self._poll_s
+                waited_s += self._poll_s
 
     async def wind_down(
-        self, driver: Driver, call: Call, remaining: Callable[[], float], is_busy: Callable[[], bool] = lambda: False
+        self, driver: Driver, call: Call, run: ActiveRun, is_busy: Callable[[], bool] = lambda: False
     ) -> None:
         """Wait until the attempt's other calls have finished or wait too. Stop waiting for a stalled step.
 
-        ``is_busy`` returns whether there is other work, such as an open stream, to wait for as long as for a step.
+        ``is_busy`` returns whether there is other work to wait for during the long quiet period. Steps, streams and
+        queued calls get longer, unless the replica is stopping.
         """
         if driver is IN_THREAD and asyncio._get_running_loop() is not None:
             return  # Waiting would block the tasks that it waits for.
@@ -240,24 +246,61 @@ class Path:
         if has_nothing_to_wait_for:
             return
         self._is_winding_down = True
-        quiet_s = 0.0
+        waited_s = quiet_s = 0.0
+        idle_s = math.inf  # since the last poll that found unfinished work
         ended_before = self._ended_calls
+        is_shown = False
         # Keep enough of the run's time for its report.
-        reserve_s = min(REPORT_S, remaining() / 2)
-        with self.blocked(call):
-            while remaining() > reserve_s:
+        reserve_s = min(REPORT_S, _time_left(run) / 2)
+        with self._waiting(call, run) as wait, ExitStack() as showing:
+            while _time_left(run) > reserve_s:
                 # A begun effect is never given up, because cancelling it would leave it in doubt.
                 is_acting = any(each.has_begun for each in list(self._working))
                 if is_acting or self._has_moved(ended_before):
                     quiet_s = 0.0
                     ended_before = self._ended_calls
+                if self._working or run.activity.queued or run.stopping.streams:
+                    idle_s = 0.0
+                is_extended = idle_s < self._short_quiet_s and not run.stopping.wants_hand_over and wait.may_go_on()
                 # Once one call has waited out the quiet period, the others need not repeat that.
-                has_waited_enough = self._is_quiet(quiet_s, is_busy) or self._has_wound_down
+                has_waited_enough = (self._is_quiet(quiet_s, is_busy) and not is_extended) or self._has_wound_down
                 if has_waited_enough and not is_acting:
                     break
-                await driver.wait(Future(), self._poll_s)
-                quiet_s += self._poll_s
-        self._has_wound_down = True
+                if is_extended and not is_shown and waited_s >= self._long_quiet_s and wait is self._waiters[0]:
+                    is_shown = True
+                    showing.enter_context(run.calls.waiting("steps", run.calls.current()))
+                is_slow = is_extended and not idle_s and waited_s >= self._short_quiet_s
+                polled_s = await self._poll(driver, wait, is_slow=is_slow)
+                quiet_s += polled_s
+                waited_s += polled_s
+                idle_s += self._poll_s
+            self._has_wound_down = True
+
+    @contextmanager
+    def _waiting(self, call: Call, run: ActiveRun) -> Iterator[Wait]:
+        wait = Wait(run)
+        self._waiters.append(wait)
+        try:
+            with self.blocked(call), wait.paused():
+                yield wait
+        finally:
+            self._waiters.remove(wait)
+            run.activity.wake()
+
+    async def _poll(self, driver: Driver, wait: Wait, *, is_slow: bool) -> float:
+        """Sleep until the next check, and return the seconds to count for that.
+
+        Hundreds of calls may wait for minutes. The oldest then checks for all of them, and wakes them at a change.
+        """
+        if not is_slow:
+            if wait is self._waiters[0]:
+                wait.activity.wake()
+            await driver.wait(Future(), self._poll_s)
+            return self._poll_s
+        with wait.activity.listening() as woken:
+            is_oldest = wait is self._waiters[0]
+            await driver.wait(woken, SLOW_POLL_S * (1 if is_oldest else len(self._waiters)))
+        return 0.0 if woken.done() else SLOW_POLL_S
 
     def _has_moved(self, ended_before: int) -> bool:
         """Return whether an outcome waits to be delivered, or a call has ended since the count was ``ended_before``."""
@@ -291,3 +334,9 @@ class Path:
                     each.blocked -= 1
                     if each.is_open and not each.blocked:
                         self._working.add(each)
+
+
+def _time_left(run: ActiveRun) -> float:
+    """Return the run's remaining seconds. Raise if it must stop."""
+    run.raise_if_cancelled()
+    return run.remaining()

@@ -168,6 +168,7 @@ class RunState:
         """Enclose all the work of one call, including its replay. Without a ``kind``, people do not see the call."""
         token = current_call.set(call)
         self.path.open(call)
+        self.active.activity.open_call(call)
         for each in self._enclosing(call.parent):
             # The call is made again, so its earlier rejection no longer counts.
             each.rejections.pop(call.key, None)
@@ -184,6 +185,7 @@ class RunState:
             call.own_error = None
             call.rejections.clear()
             self.path.close(call)
+            self.active.activity.close_call(call)
             current_call.reset(token)
 
     def _record_rejection(self, call: Call, error: BaseException) -> None:
@@ -205,7 +207,7 @@ class RunState:
     async def admit(self, driver: Driver, call: Call) -> Admission:
         """Return the record to begin. What has led to a new effect is committed before that effect can happen."""
         await self.replay.load(driver)
-        admission = await self.path.admit(driver, call, self.time_left)
+        admission = await self.path.admit(driver, call, self.active)
         with self.replay.lock:
             # If the effect happens, the errors that the handler has caught so far must be raised in every replay.
             self.replay.journal.note_effect(call_id(call.key))
@@ -222,11 +224,6 @@ class RunState:
     async def ask_in_time(self, kind: Kind[Any, Any], request: Any) -> Any:
         """Send a request until it is answered, or the run has no time left."""
         return await persist(self.message, self.remaining, lambda: self.ask(kind, request))
-
-    def time_left(self) -> float:
-        """Return the remaining seconds. Raise if the run must stop."""
-        self.raise_if_cancelled()
-        return self.remaining()
 
 
 async def _ask_until_answered(

@@ -35,6 +35,7 @@ from tenure._durable.passages import Passage
 from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.state import RunState
 from tenure._jobs.call_log import NAME_BYTES_MAX
+from tenure._jobs.waits import check_not_closing
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED, persist
 from tenure._session.connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure._session.older_sidecars import Feature
@@ -78,6 +79,8 @@ class Step:
 
         ``check`` is called once the earlier calls with this key have ended.
         """
+        if self.kind and self.passage is None:  # Otherwise `Passage.enter` has checked.
+            await check_not_closing(self._state.active, driver)
         try:
             with self._state.calling(self._call, self.kind, self.arguments):
                 if self.kind is None:  # Tenure's own steps bypass the journal.

@@ -24,7 +24,7 @@ import math
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
@@ -67,6 +67,8 @@ class Account:
         self._run = run
         self._lock = threading.Lock()
         self._asking = asyncio.Lock()
+        # A reservation queues only behind those that give up no later than it does.
+        self._queues: dict[float | None, asyncio.Lock] = {}
         self._allowance = _allowance_of(run.share)
         self._granted = run.share
         self._confirmed_version = 0  # the last version of the allowance that a report has confirmed
@@ -228,7 +230,7 @@ class Account:
         # The rejection no longer applies if the total has fallen since, because a reservation ended below its amount.
         has_total_fallen = total.usd_micros < rejected.usd_micros or total.tokens < rejected.tokens
         if rejection is not None and not has_total_fallen:
-            raise self._over_budget(rejection, total)
+            raise self._over_budget(rejection, self.spent)  # The next attempt does not need the open reservations.
 
     def apply_share(self, share: job_pb2.Share) -> None:
         """Adopt an allowance from the cluster, unless a newer one has already arrived (requirement 16)."""
@@ -283,10 +285,10 @@ class Account:
         usd, tokens = self._allowance
         return self._usd + self._open_usd > usd or self._tokens + self._open_tokens > tokens
 
-    def _total(self, usd_micros: int = 0, tokens: int = 0) -> Cost:
-        """Return the sum of the spending, the open reservations and the given amount."""
+    def _total(self) -> Cost:
+        """Return the sum of the spending and the open reservations."""
         with self._lock:
-            return Cost(self._usd + self._open_usd + usd_micros, self._tokens + self._open_tokens + tokens)
+            return Cost(self._usd + self._open_usd, self._tokens + self._open_tokens)
 
     def _over_budget(self, answer: budget_pb2.ExtendShareResponse, needed: Cost) -> errors.OverBudget:
         """Return the error for a rejected request.
@@ -314,23 +316,38 @@ class Account:
         if not self.connection.closed:
             self.connection.spawn(self._report())
 
-    async def take_more(self, usd: int | None, tokens: int | None, wait: float) -> None:
+    async def take_more(
+        self,
+        usd: int | None,
+        tokens: int | None,
+        wait: float,
+        may_go_on: Callable[[], bool] | None = None,
+        enclosing: Sequence[Cost] = (),
+    ) -> None:
         """Ask the cluster for a larger allowance, and then reserve the amount.
 
         If the cluster rejects the request, raise OverBudget. If other reservations are open and may still free part of
-        the budget, first retry for up to ``wait`` seconds.
+        the budget, first retry for up to ``wait`` seconds, and then while ``may_go_on``. ``enclosing`` has the
+        reservations that cannot end before this one.
         """
+        amount = Cost(usd or 0, tokens or 0)
         until = self._session.clock() + wait
         pause_s = BACKOFF_FIRST_S
-        async with self._asking:
-            while not self.take(usd, tokens):
-                has_open_reservations = self._open_usd or self._open_tokens
-                needed = self._total(usd or 0, tokens or 0)
-                answer = await self._ask(needed, extend=True)
+        async with self._queues.setdefault(None if may_go_on else math.ceil(wait), asyncio.Lock()):
+            while True:
+                async with self._asking:
+                    if self.take(usd, tokens):
+                        return
+                    with self._lock:
+                        has_open_reservations = self._open_usd or self._open_tokens
+                        needed = _add(self.spent, Cost(self._open_usd, self._open_tokens), amount)
+                    answer = await self._ask(needed, extend=True)
                 if answer.refused_by:
                     may_be_freed = has_open_reservations or answer.held_by_others
-                    if not may_be_freed or self._session.clock() + pause_s > until:
-                        raise self._over_budget(answer, needed)
+                    is_extended = has_open_reservations and may_go_on is not None and may_go_on()
+                    if not may_be_freed or (self._session.clock() + pause_s > until and not is_extended):
+                        # The next attempt can make this call after its siblings, so it does not need their amounts.
+                        raise self._over_budget(answer, _add(self.spent, amount, *enclosing))
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, BACKOFF_MAX_S)
 
@@ -527,6 +544,10 @@ class Account:
             except errors.TenureError as error:
                 self.fall_back(request, error)
                 log.info("the cost of the lost run %s of %s is not settled: %s", run.run_id, run.job, error)
+
+
+def _add(*costs: Cost) -> Cost:
+    return Cost(sum(each.usd_micros for each in costs), sum(each.tokens for each in costs))
 
 
 def _allowance_of(share: job_pb2.Share) -> _Allowance:

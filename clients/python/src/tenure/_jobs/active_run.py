@@ -13,6 +13,7 @@ from weakref import ref
 from tenure._base.names import file_name
 from tenure._base.runtime.drivers import Driver
 from tenure._jobs.account import Account
+from tenure._jobs.activity import Activity
 from tenure._jobs.call_log import CallLog
 from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._jobs.handler_errors import is_deferred
@@ -55,6 +56,10 @@ class DurableCalls:
     def has_path(self) -> bool:
         return False
 
+    def list_enclosing_calls(self) -> list[object]:
+        """Return the open steps and effects around the calling context, innermost first."""
+        return []
+
     def note_checkpoint_loaded(self) -> None: ...
 
     async def prepare_checkpoint(self, driver: Driver) -> None:
@@ -96,6 +101,7 @@ class ActiveRun(RunRight):
         super().__init__(connection, session, message, on_cancel=self.calls.interrupt)
         self._before_handler = before_handler
         self.account = Account(connection, session, message)
+        self.activity = Activity(session.clock)
         self.durable = DurableCalls()
         self.attaching = threading.RLock()  # guards the replacement of ``durable``
         self.checkpoint = message.checkpoint
@@ -123,6 +129,9 @@ class ActiveRun(RunRight):
     def rejection(self) -> BaseException | None:
         return next(iter(list(self.rejections.values())), None)
 
+    def find_enclosing_call(self) -> object:
+        return next(iter(self.durable.list_enclosing_calls()), None)
+
     def key(self, suffix: str) -> str:
         return old_key(self.message, suffix) or f"{self.message.idempotency_key}-{file_name(str(suffix))}"
 
@@ -146,6 +155,7 @@ class ActiveRun(RunRight):
         if _active.get(key) is self:
             del _active[key]
         self.stopping.handler_task = None
+        self.activity.close()
         self.unawaited.close()
         self.calls.close()
         with self.attaching:

@@ -8,6 +8,8 @@ Rules:
 * The worker does not wait for plain threads and child processes, because libraries start some that never finish.
 * The worker waits up to ``TASKS_WAIT_S`` for tasks. It cancels them only if the run is cancelled or handed over.
 * If another attempt may follow, unfinished executor calls delay the report for as long as they run.
+* If another attempt may follow, begun steps and effects then get time to finish (waits.py), so that it need not repeat
+  them. Outside of them, no further call starts.
 * After a success, the worker stops waiting in time to send the report before the run's deadline, or before the grace
   period of an interrupt ends. If this process cancels the run, the worker stops waiting at once.
 """
@@ -21,9 +23,12 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from tenure._base import errors
+from tenure._base.raised import first_error
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.handler_errors import Permanent
+from tenure._jobs.waits import Wait
 from tenure._session.serving.handler_calls import HandlerCall
+from tenure.v1 import job_pb2
 
 __all__ = ["Leftovers"]
 
@@ -32,6 +37,8 @@ log = logging.getLogger("tenure")
 TASKS_WAIT_S = 10.0
 # Seconds to reserve for sending the report. The worker never reserves more than half of the run's remaining time.
 REPORT_S = 2.0
+# After the last begun call, tasks have this long to settle or free their reservations.
+UNWIND_S = 1.0
 POLL_S = 0.02
 POLL_MAX_S = 0.5
 
@@ -48,6 +55,8 @@ class Leftovers:
     def wake(self, *, shutting_down: bool = False) -> None:
         """Make `wait` check again now, because the run may have less time than before."""
         self._shutting_down |= shutting_down
+        if shutting_down:
+            self._run.activity.note_shutdown()
         self._changed.set()
 
     async def wait(self, is_lost: Callable[[], bool]) -> list[str]:
@@ -61,8 +70,10 @@ class Leftovers:
         reserved_s = REPORT_S
         has_cancelled_tasks = False
         was_interrupted: bool | None = None
+        wait: Wait | None = None
         while unfinished := call.tracker.list_unfinished(last_checked_at):
             last_checked_at = time.perf_counter()
+            wait = wait or Wait(run)
             # Cancel the tasks only once, so that they can clean up, and not while begun effects may still finish.
             must_stop = run.stopping.is_unwinding or (run.cancelled and not run.stopping.spares_effects)
             if must_stop and not has_cancelled_tasks:
@@ -75,12 +86,44 @@ class Leftovers:
                 reserved_s = min(REPORT_S, run.remaining() / 2)
             spare_s = run.remaining() - reserved_s
             if not self._keeps_waiting(lost=is_lost(), has_time=spare_s > 0, tasks_have_time=clock() < tasks_until):
-                log.warning("run %s of %s has ended and left running: %s", run.run_id, run.job, ", ".join(unfinished))
-                return unfinished
+                if not await self._finish_begun_calls(wait):
+                    names = ", ".join(unfinished)
+                    log.warning("run %s of %s has ended and left running: %s", run.run_id, run.job, names)
+                    return unfinished
+                tasks_until = clock() + UNWIND_S
+                delay = POLL_S
 
             await self._wait_for_change(delay, spare_s)
             delay = min(delay * 1.5, POLL_MAX_S)
         return []
+
+    async def _finish_begun_calls(self, wait: Wait) -> bool:
+        """Wait for the calls whose results the next attempt can use. Return False if there is no reason to."""
+        run = self._run
+        activity = run.activity
+        has_work = activity.calls or run.stopping.streams or activity.queued
+        if activity.is_closing or not has_work or not wait.may_go_on() or not self._may_be_replayed():
+            return False
+        activity.is_closing = True
+        activity.wake()
+        shown = run.calls.start(job_pb2.CALL_KIND_WAIT, "steps")
+        while (activity.calls or run.stopping.streams) and wait.may_go_on():
+            await self._wait_for_change(POLL_MAX_S, wait.time_left())
+        shown.end()
+        activity.close()
+        return True
+
+    def _may_be_replayed(self) -> bool:
+        """Return whether the report leaves room for another attempt. An operator can add one to the job's last."""
+        run = self._run
+        outcome = self._call.outcome
+        if run.requests or outcome.cancelled():
+            return not run.stopping.stopped_before
+        error = first_error(outcome.exception(), run.rejection)
+        if error is None or (run.message.at_most_once and not run.is_deferred(error)):
+            return False
+        final = (Permanent, errors.ApprovalRejected, errors.InvalidArgument)
+        return not any(isinstance(each, final) for each in errors.flatten_group(error))
 
     async def _wait_for_change(self, delay_s: float, spare_s: float) -> None:
         """Sleep for ``delay_s``, until `wake` is called, or until the spare time before the report runs out."""
@@ -110,8 +153,8 @@ class Leftovers:
         # stopped.
         if run.interrupted_by_sidecar:
             return has_calls or not run.grace_over
-        # The next attempt must not overlap with a thread of this one.
-        if has_calls:
+        # The next attempt must not overlap with a thread of this one. One that started late gets no unbounded wait.
+        if has_calls and not run.activity.is_closing:
             return True
         # Only tasks are left. Those of a cancelled run get their time to clean up, even past the run's deadline.
         if run.cancelled:

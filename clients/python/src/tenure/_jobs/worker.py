@@ -204,6 +204,8 @@ class Worker(Part):
         wait_s = wait_before_hand_over(timeout, is_default=self._serving.has_default_timeout) - spent_s
         ends_in_s = USUAL_KILL_S if self._serving.has_default_timeout else timeout
         self._hand_over_timer.start(0 if at_once else wait_s, ends_in_s - spent_s)
+        for running in self._runs.values():
+            running.run.activity.note_shutdown()
 
     def _start_hand_overs(self) -> None:
         self._hands_over = True
@@ -598,6 +600,7 @@ class Worker(Part):
     def _stop(self, running: _Running) -> None:
         """Cancel the handler of a cancelled run: at once, or when its begun effects have ended."""
         running.cancelled.set()
+        running.run.activity.wake()
         if running.active:
             log.info("run %s of %s must stop: %s", running.run.run_id, running.run.job, running.run.interrupt_cause)
         if begun_effects.is_spared(running.run):

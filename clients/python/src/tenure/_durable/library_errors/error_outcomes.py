@@ -322,7 +322,7 @@ def _classify(
     if isinstance(error, BaseExceptionGroup):
         return None
     is_claimed_by_other_occurrence = isinstance(error, RecordInProgress) and error.reason == "EFFECT_CLAIMED"
-    if is_claimed_by_other_occurrence:
+    if is_claimed_by_other_occurrence or (strict and Mark.ENDED_A_WAIT.is_on(error)):
         return NOT_DONE
     if not isinstance(error, Exception):  # cancellation, KeyboardInterrupt, SystemExit
         return IN_DOUBT

@@ -28,11 +28,13 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.marks import Mark
+from tenure._base.runtime.drivers import IN_LOOP
 from tenure._base.runtime.loop import wait
 from tenure._base.runtime.scopes import wait_uninterrupted
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.commands.run_deadline import RunDeadline
+from tenure._jobs.waits import Wait, check_not_closing
 
 __all__ = ["Command", "StrPath", "stop_commands"]
 
@@ -86,6 +88,7 @@ class Command:
     _started: bool = False
 
     async def run_in_loop(self) -> Completed:
+        await check_not_closing(self.run, IN_LOOP)
         with self._tracked():
             work = asyncio.get_running_loop().run_in_executor(_DaemonThreads(), self._work)
             # A cancellation stops the command, and is raised only once the command is gone.
@@ -96,6 +99,8 @@ class Command:
             return work.result()
 
     def run_in_thread(self) -> Completed:
+        if Wait(self.run).is_too_late():
+            raise self._make_stop_error()
         with self._tracked():
             work: Future[Completed] = _DaemonThreads().submit(self._work)
             try:
@@ -165,7 +170,11 @@ class Command:
             self.run.raise_if_cancelled()
         except errors.RunEnded as error:
             return error
-        why = "its handler has ended" if self.run.reporting else "the run might have been lost"
+        why = (
+            "its handler has ended"
+            if self.run.reporting or self.run.activity.is_closing
+            else "the run might have been lost"
+        )
         message = f"run {self.run.run_id} of {self.run.job} stopped its command, because {why}"
         return errors.RunEnded(message, reason="RUN_INTERRUPTED")
 

@@ -9,15 +9,20 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+from collections.abc import Callable, Coroutine
 from contextvars import copy_context
 from types import TracebackType
+from typing import Any
 
 from tenure._base import errors
-from tenure._base.amounts import Dollars
+from tenure._base.amounts import Cost, Dollars
+from tenure._base.default_waits import DefaultWait
 from tenure._base.forwarding import publish_as
-from tenure._base.runtime.drivers import Driver
+from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver
 from tenure._jobs.account import Account
 from tenure._jobs.active_run import ActiveRun
+from tenure._jobs.activity import Block
+from tenure._jobs.waits import Wait, before_request
 from tenure._models.metering.fees import warn_if_capped
 from tenure._models.metering.request_log import RequestLog, cause_of
 from tenure._models.metering.usage import Price, highest_cost, micros, read_tokens, read_usage, validate_tokens
@@ -37,6 +42,7 @@ class Reservation:
 
     __slots__ = (
         "_account",
+        "_block",
         "_call_entry",
         "_model",
         "_open",
@@ -119,6 +125,7 @@ class Reservation:
         """Close the reservation, and charge the given cost instead. ``flags`` are ``in_doubt`` and ``failed``."""
         self._open = False
         self._requests.is_open = False
+        self._run.activity.close_block(self._block)
         self._charge(
             usd_micros, tokens, freed_usd_micros=self._usd_micros or 0, freed_tokens=self._tokens or 0, **flags
         )
@@ -134,41 +141,63 @@ class Reservation:
         self._account.charge(usd_micros, tokens, freed_usd_micros, freed_tokens, **flags)
         self._call_entry.charge(usd_micros, tokens)
 
-    def _try_open(self) -> bool:
+    def _try_open(self, create_log: Callable[[], RequestLog] = RequestLog) -> bool:
         """Open the reservation if the run's allowance covers it. Return False if `_take_more` is needed."""
         was_entered_before = self._open is not None
         if was_entered_before:
             raise RuntimeError("a reservation can only be entered once: call run.reserve(...) in each with statement")
-        self._run.raise_if_cancelled()
-        self._open = self._account.take(self._usd_micros, self._tokens)
-        self._requests = RequestLog()
+        run = self._run
+        run.raise_if_cancelled()
+        self._open = not run.activity.is_closing and self._account.take(self._usd_micros, self._tokens)
+        self._requests = create_log()
         self._requests.is_open = self._open
+        self._block = Block(run.find_enclosing_call(), Cost(self._usd_micros or 0, self._tokens or 0))
+        run.activity.enter(self._block)
+        if self._open:
+            run.activity.open_block(self._block)
         return self._open
 
-    async def _take_more(self) -> None:
+    def _prepare_wait(self, driver: Driver) -> Callable[[], Coroutine[Any, Any, None]]:
+        return functools.partial(self._take_more, Wait(self._run), driver)
+
+    async def _take_more(self, wait: Wait, driver: Driver) -> None:
         """Open the reservation with a larger allowance from the cluster. Free it if the run has stopped meanwhile."""
-        # The wait must end before the run times out, because a timeout would use up an attempt.
-        wait = min(seconds(self._wait, "wait"), self._run.remaining() / 2)
-        with self._run.calls.waiting("budget", self._call_entry):
-            await self._account.take_more(self._usd_micros, self._tokens, wait)
-        self._open = True
-        self._requests.is_open = True
+        run = self._run
+        await wait.raise_if_too_late(driver)
+        wait_s = min(seconds(self._wait, "wait"), wait.time_left())
+        enclosing = wait.enclosing_reservations
+
+        def may_go_on() -> bool:
+            return wait.may_go_on() and not run.activity.are_reservations_paused()
+
+        # Nested reservations keep their deadline, because those around them may all be waiting for each other.
+        extension = may_go_on if isinstance(self._wait, DefaultWait) and not enclosing else None
+        with run.calls.waiting("budget", self._call_entry), wait.queued():
+            await self._account.take_more(self._usd_micros, self._tokens, wait_s, extension, enclosing)
         try:
-            self._run.raise_if_cancelled()
+            run.raise_if_cancelled()
         except errors.RunEnded:
             self._end()
             raise
+        if wait.is_too_late():
+            self._end()
+            await wait.raise_if_too_late(driver)
+        self._open = True
+        self._requests.is_open = True
+        run.activity.open_block(self._block)
 
     async def __aenter__(self) -> Reservation:
         if not self._try_open():
-            await self._account.connection.io_thread.run_async(self._take_more, undo=self._end)
+            with before_request():
+                await self._account.connection.io_thread.run_async(self._prepare_wait(IN_LOOP), undo=self._end)
         return self
 
     def __enter__(self) -> Reservation:
         if asyncio._get_running_loop() is not None:
             raise TypeError("'with' could block this event loop: async with run.reserve(...)")
         if not self._try_open():
-            self._account.connection.io_thread.run(self._take_more, undo=self._end)
+            with before_request():
+                self._account.connection.io_thread.run(self._prepare_wait(IN_THREAD), undo=self._end)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
@@ -189,11 +218,13 @@ class Reservation:
 
 async def open_for_request(reservation: Reservation, driver: Driver) -> None:
     """Open a reservation for a single request. Unlike a plain ``with``, this can also block in an event loop."""
-    # An open reservation watches all later HTTP requests of the context that opened it. Open it in a copy of the
+    # An open reservation watches all later HTTP requests of the context that opened it. Give it a copy of the
     # context, so that it does not see the caller's other requests.
-    is_within_allowance = copy_context().run(reservation._try_open)
+    is_within_allowance = reservation._try_open(lambda: copy_context().run(RequestLog))
     if not is_within_allowance:
-        await driver.io(reservation._account.connection.io_thread, reservation._take_more, reservation._end)
+        io_thread = reservation._account.connection.io_thread
+        with before_request():
+            await driver.io(io_thread, reservation._prepare_wait(driver), reservation._end)
 
 
 def leave_unconfirmed(reservation: Reservation, cause: str) -> None:

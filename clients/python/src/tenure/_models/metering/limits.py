@@ -6,24 +6,30 @@ they are made during a run.
 
 from __future__ import annotations
 
+import functools
 import uuid
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.default_waits import LIMIT_WAIT_S
 from tenure._base.forwarding import publish_as
 from tenure._base.runtime.async_with import NeedsAsyncWith
+from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver
 from tenure._base.runtime.loop import IOThread
+from tenure._jobs.activity import Block
 from tenure._jobs.call_log import LogEntry
 from tenure._jobs.deferrals import limit_holds
 from tenure._jobs.deferrals.deferrals import belongs_to_block
 from tenure._jobs.deferrals.limit_holds import TOO_MANY
 from tenure._jobs.handler_errors import Retry
 from tenure._jobs.library_errors.provider_errors import mark_left_limit
-from tenure._jobs.views import current_run
+from tenure._jobs.views import find_run
+from tenure._jobs.waits import Wait, before_request
 from tenure._models.metering.not_now import not_now
+from tenure._models.metering.queueing import queue_for_run
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import call_unary
 from tenure.durations import Seconds, milliseconds, seconds
@@ -54,25 +60,52 @@ class Limit(NeedsAsyncWith):
         self._wait = wait
         self._priority = priority
 
-    async def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = 60.0) -> None:
+    async def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = LIMIT_WAIT_S) -> None:
         """Wait until the limit allows this many requests and model tokens.
 
         Raises LimitReached if that would take more than ``wait`` seconds, or if the limit never allows that much.
+        Without ``wait``, a run queues for another minute whenever its other calls are making progress.
         """
-        take = self._prepare_take(requests, tokens, wait)
-        await take()
+        with self._taking(requests, tokens, wait, IN_LOOP) as take:
+            await take()
 
-    def _prepare_take(self, requests: int, tokens: int, wait: Seconds) -> Callable[[], Coroutine[Any, Any, None]]:
-        """Return a function that waits until the limit allows the requests and tokens.
+    @contextmanager
+    def _taking(
+        self, requests: int, tokens: int, wait: Seconds, driver: Driver, *, opens_block: bool = False
+    ) -> Iterator[Callable[[], Coroutine[Any, Any, None]]]:
+        """Yield a function that waits until the limit allows the requests and tokens.
 
-        The current run is looked up now, because the returned function may be called in another thread.
+        The current run is looked up here, because that function may be called in another thread.
         """
-        run = current_run()
-        entry = None if run is None else run.calls.current()
-        return lambda: self._take(requests, tokens, wait, entry)
+        run = find_run()
+        with before_request():
+            if run is None:
+                yield lambda: self._send(requests, tokens, None, wait)
+                return
+            yield functools.partial(self._queue, requests, tokens, wait, run.calls.current(), Wait(run), driver)
+        if opens_block:
+            block = Block(run.find_enclosing_call(), limit=self)
+            run.activity.enter(block)
+            run.activity.open_block(block)
+        else:
+            run.activity.note_paid(run.find_enclosing_call())
 
-    async def _take(self, requests: int, tokens: int, wait: Seconds, entry: LogEntry | None) -> None:
-        """Wait in the limit's queue in the cluster. ``entry`` is the run's call that is shown as waiting, if any."""
+    def _close_block(self) -> None:
+        """End the calling context's block. Several tasks can be inside one `Limit` at once."""
+        if (run := find_run()) is not None:
+            for block in [each for each in run.activity.list_enclosing_blocks() if each.limit is self][-1:]:
+                run.activity.close_block(block)
+
+    async def _queue(
+        self, requests: int, tokens: int, length: Seconds, entry: LogEntry, wait: Wait | None, driver: Driver
+    ) -> None:
+        """Wait on behalf of a run, whose call ``entry`` is shown as waiting."""
+        send = functools.partial(self._send, requests, tokens, entry)
+        with entry.log.waiting(f"limit {self.name}", entry):
+            await (send(length) if wait is None else queue_for_run(send, length, wait, driver))
+
+    async def _send(self, requests: int, tokens: int, entry: LogEntry | None, wait: Seconds) -> None:
+        """Wait once in the limit's queue in the cluster."""
         connection = await self._reach()
         timeout_s = seconds(wait, "wait") + limit_holds.RESPONSE_TIMEOUT_S
         # Without an explicit priority, name the run, so that the cluster uses the priority of its job.
@@ -87,20 +120,23 @@ class Limit(NeedsAsyncWith):
             run_id=run_id,
             request_id=uuid.uuid4().hex,
         )
-        waiting = entry.log.waiting(f"limit {self.name}", entry) if entry else nullcontext()
-        with waiting:
-            await call_unary(connection, limit_pb2_grpc.LimitServiceStub, request, timeout_s, read_only=False)
+        await call_unary(connection, limit_pb2_grpc.LimitServiceStub, request, timeout_s, read_only=False)
 
     async def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:
         """Block the limit on all replicas for ``after`` seconds, for example because the provider asked for a pause."""
         await limit_holds.hold(await self._reach(), self.name, after, reason)
 
     async def __aenter__(self) -> None:
-        await self.take(tokens=self._tokens, wait=self._wait)
+        with self._taking(1, self._tokens, self._wait, IN_LOOP, opens_block=True) as take:
+            await take()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._close_block()
+        await self._hold_after(error)
+
+    async def _hold_after(self, error: BaseException | None) -> None:
         """If the block raised rate-limit errors, hold this limit for the longest delay that they ask for."""
         if error is None:
             return
@@ -130,21 +166,25 @@ class SyncLimit:
         self._limit = limit
         self._io_thread = io_thread
 
-    def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = 60.0) -> None:
+    def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = LIMIT_WAIT_S) -> None:
         """Wait until the limit allows this many requests and model tokens. See `Limit.take`."""
-        self._io_thread.run(self._limit._prepare_take(requests, tokens, wait))
+        with self._limit._taking(requests, tokens, wait, IN_THREAD) as take:
+            self._io_thread.run(take)
 
     def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:
         """Block the limit on all replicas for ``after`` seconds. See `Limit.hold`."""
         self._io_thread.run(lambda: self._limit.hold(after, reason))
 
     def __enter__(self) -> None:
-        self.take(tokens=self._limit._tokens, wait=self._limit._wait)
+        limit = self._limit
+        with limit._taking(1, limit._tokens, limit._wait, IN_THREAD, opens_block=True) as take:
+            self._io_thread.run(take)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._io_thread.run(lambda: self._limit.__aexit__(kind, error, trace))
+        self._limit._close_block()
+        self._io_thread.run(lambda: self._limit._hold_after(error))
 
 
 def limit_of(
@@ -162,9 +202,9 @@ def settings_of(limit: Limit | SyncLimit) -> tuple[str, Seconds, int | None]:
     return own.name, own._wait, own._priority
 
 
-async def take_for_run(limit: Limit, entry: LogEntry) -> None:
+async def take_for_run(limit: Limit, entry: LogEntry, wait: Wait | None = None) -> None:
     """Wait until the limit allows one request. Meanwhile, the run's call ``entry`` is shown as waiting."""
-    await limit._take(requests=1, tokens=limit._tokens, wait=limit._wait, entry=entry)
+    await limit._queue(1, limit._tokens, limit._wait, entry, wait, IN_THREAD)
 
 
 async def try_hold(limit: Limit, after: float, reason: str) -> None:

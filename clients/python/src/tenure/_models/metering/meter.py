@@ -6,6 +6,7 @@ tool. Requests of one *kind* have the same endpoint, model and tools, and reserv
 
 from __future__ import annotations
 
+import functools
 import logging
 import re
 import threading
@@ -25,6 +26,7 @@ from tenure._durable.state import RunState
 from tenure._jobs.account import Account
 from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._jobs.library_errors.provider_errors import classify_response
+from tenure._jobs.waits import Wait, before_request, check_not_closing
 from tenure._models.metering import prices
 from tenure._models.metering.budgets import ANSWERED, Reservation, leave_unconfirmed, open_for_request
 from tenure._models.metering.fees import warn_if_capped
@@ -239,8 +241,9 @@ class Call:
     def _make_limit(self, use: LimitUse) -> Limit:
         name, wait, priority = use
         # The wait must end before the run times out, because a timeout would use up an attempt.
-        wait_s = min(seconds(wait, "wait"), self.run.remaining() / 2)
-        return limit_of(self.run.connection, name, self.request.typical, wait_s, priority)
+        if seconds(wait, "wait") > self.run.remaining() / 2:
+            wait = self.run.remaining() / 2
+        return limit_of(self.run.connection, name, self.request.typical, wait, priority)
 
     @property
     def is_open(self) -> bool:
@@ -261,9 +264,14 @@ class Call:
         self._require_price()
         if (limit := self._limit) is not None:
             try:
-                await driver.io(self.io_thread, lambda: self._take_from(limit))
-            except BaseException:
+                take = functools.partial(take_for_run, limit, self._entry, Wait(self.run.active))
+                with before_request():
+                    await driver.io(self.io_thread, take)
+                self.run.raise_if_cancelled()
+            except BaseException as error:
                 self.free()
+                if isinstance(error, errors.RunEnded):
+                    await check_not_closing(self.run.active, driver)  # Only now, because others may need the amount.
                 raise
 
     def _require_price(self) -> None:
@@ -280,10 +288,6 @@ class Call:
                 "genai-prices, or pass price=tenure.Price(input=..., output=...). For a model that costs nothing, both "
                 "prices are 0"
             )
-
-    async def _take_from(self, limit: Limit) -> None:
-        await take_for_run(limit, self._entry)
-        self.run.raise_if_cancelled()
 
     # ---- after the request ---------------------------------------------------------------------------------------
 

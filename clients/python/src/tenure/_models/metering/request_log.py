@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 
 from tenure._base import errors
-from tenure._base.marks import Suspension
+from tenure._base.marks import Mark, Suspension
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.runtime.host_process.requests import OnRequestEnd, watch_requests
 from tenure._base.runtime.sent_requests import SentEmail, SentRequest
@@ -99,7 +99,7 @@ def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:
 
     ``retries_known`` means that all requests were observed, so an SDK cannot have hidden an earlier, billed try.
     """
-    if isinstance(error, Suspension | errors.ApprovalRejected):
+    if isinstance(error, Suspension | errors.ApprovalRejected) or Mark.ENDED_A_WAIT.is_on(error):
         return True
     if retries_known:
         verdict = classify(error)

@@ -250,7 +250,7 @@ class RequestStep:
                 await self.save(driver, stored)
 
         call = Call(f"{self.key}-end")
-        passage = await Passage(self.run, call.key).enter(driver)
+        passage = await Passage(self.run, call.key).enter(driver, is_new_call=False)
         with self.run.calling(call, kind=None, arguments=None):
             await passage.run(driver, call, save)
 

@@ -1,0 +1,116 @@
+"""Tracks which of a run's calls are in flight and which only wait. waits.py decides from that how long they may wait.
+
+Any thread may use it. The collections are copied before they are iterated, so they need no lock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, InvalidStateError
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+from tenure._base.amounts import Cost
+from tenure._base.runtime.host_process.executors import pass_to_thread_pools
+
+__all__ = ["Activity", "Block"]
+
+
+@dataclass(eq=False, slots=True)
+class Block:
+    """A reservation, or the ``with`` block of a limit. ``call`` is the innermost step or effect around it."""
+
+    call: object
+    reserved: Cost | None = None
+    limit: object = None
+
+
+_enclosing_blocks: ContextVar[tuple[Block, ...]] = ContextVar("tenure_blocks", default=())
+pass_to_thread_pools(_enclosing_blocks)
+
+
+class Activity:
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self.calls: set[object] = set()  # the open steps and effects
+        self._paid: set[object] = set()  # those that have finished a request, which a deferral would repeat
+        self._blocks: set[Block] = set()
+        # Each wait, with the calls and blocks around it. Some are queued for a limit or a budget. The others are paused
+        # until the run's other calls have finished.
+        self.queued: dict[object, Iterable[object]] = {}
+        self.paused: dict[object, Iterable[object]] = {}
+        self.started_at = -math.inf  # when a call has last started, or has left a queue
+        self.admitted_at = -math.inf  # when a limit has last admitted one
+        self.gave_up_at = -math.inf  # when a call has last left a limit's queue because nothing was in flight
+        self.hung_at = -math.inf  # when a wait has last found that the open calls have hung
+        self.is_replica_stopping = False
+        self.is_closing = False  # True once the handler has failed, and only its begun calls may continue
+        self.is_closed = False  # True once the worker no longer waits for those
+        self._listeners: set[Future[None]] = set()
+
+    def open_call(self, call: object) -> None:
+        self.calls.add(call)
+        self.started_at = self._clock()
+
+    def close_call(self, call: object) -> None:
+        self.calls.discard(call)
+        self._paid.discard(call)
+
+    def enter(self, block: Block) -> None:
+        """Put the rest of the calling context into a block, for as long as that is open."""
+        # A block may end in another context than it started in, so closed ones are dropped here.
+        _enclosing_blocks.set((*self.list_enclosing_blocks(), block))
+
+    def open_block(self, block: Block) -> None:
+        self._blocks.add(block)
+        self.started_at = self._clock()
+
+    def close_block(self, block: Block) -> None:
+        self._blocks.discard(block)
+        self.note_paid(block.call)
+
+    def note_paid(self, call: object) -> None:
+        if call in self.calls:
+            self._paid.add(call)
+
+    def note_admitted(self) -> None:
+        self.started_at = self.admitted_at = self._clock()
+
+    def list_enclosing_blocks(self) -> list[Block]:
+        return [each for each in _enclosing_blocks.get() if each in self._blocks]
+
+    def has_call_in_flight(self) -> bool:
+        """Return whether ending the attempt now could discard paid work."""
+        working = (self.calls | self._blocks).difference(*self.queued.copy().values())
+        return bool((working | self._paid).difference(*self.paused.copy().values()))
+
+    def are_reservations_paused(self) -> bool:
+        """Return whether each open reservation waits for the run's other calls, which must then not wait for it."""
+        reservations = {each for each in self._blocks.copy() if each.reserved}
+        return bool(reservations) and not reservations.difference(*self.paused.copy().values())
+
+    @contextmanager
+    def listening(self) -> Iterator[Future[None]]:
+        """Yield a future that the next `wake` completes."""
+        woken = Future[None]()
+        self._listeners.add(woken)
+        try:
+            yield woken
+        finally:
+            self._listeners.discard(woken)
+
+    def wake(self) -> None:
+        """Make the waiting calls check again whether they may go on waiting."""
+        while self._listeners:
+            with suppress(KeyError, InvalidStateError):  # The listener has just left.
+                self._listeners.pop().set_result(None)
+
+    def note_shutdown(self) -> None:
+        self.is_replica_stopping = True
+        self.wake()
+
+    def close(self) -> None:
+        self.is_closed = True
+        self.wake()
