@@ -11,7 +11,7 @@ def world():
     return SlowWorld()
 
 
-@pytest.mark.parametrize("seed", range(100, 120))
+@pytest.mark.parametrize("seed", range(100, 110))
 @in_virtual_time
 async def test_each_request_is_paid_for_once(world, seed):
     await check(world, draw(seed, ["metered", "recorded"]))

@@ -23,7 +23,7 @@ from chaos.sim.world.world import HostClock
 RESERVED = 0.10
 PRICE = 0.02
 JOB = {"schedule": "manual", "owner": "tests", "runbook_url": "https://runbooks.test/slow"}
-BY = {"tenant": "sim", "actor": "operator", "reason": "test"}
+BY = {"actor": "operator", "reason": "test"}
 LONGEST_S = 20_000
 
 
@@ -126,6 +126,7 @@ class SlowWorld:
         self._job["budget"] = "month"
 
     async def _change(self, stub, request):
+        request.tenant = self.client.tenant
         request.request_id = f"{request.name}-{self.now}"
         await self.client._ask(stub, request, None, read_only=False)
 

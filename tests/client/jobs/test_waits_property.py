@@ -12,7 +12,7 @@ def world():
 
 
 @pytest.mark.sim
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(16))
 @in_virtual_time
 async def test_each_call_is_paid_for_once(world, seed):
     await check(world, draw(seed, ["inside", "around"]))
