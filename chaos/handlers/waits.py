@@ -12,6 +12,7 @@ from unittest import mock
 
 from tenure._durable import order, passages
 from tenure._durable.path import Path
+from tenure._jobs.waits import Wait
 
 
 async def _skip(*_: object) -> None:
@@ -26,5 +27,6 @@ def disable_waits() -> Iterator[None]:
         mock.patch.object(passages, "CANCEL_MARGIN_S", -math.inf),  # for the handler's timeout
         mock.patch.object(Path, "_wait_for_replays", _skip),  # before a new effect
         mock.patch.object(Path, "_is_quiet", lambda *_: True),  # before a request for approval
+        mock.patch.object(Wait, "may_go_on", lambda *_: False),  # for slow steps
     ):
         yield

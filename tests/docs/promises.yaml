@@ -250,6 +250,15 @@ docs/guide/steps-and-effects.md:
       - tests/docs/test_strict_guarantees.py::test_unseen_write_repeats_only_on_authors_word
       - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_after_a_rejection
 
+docs/guide/limits-and-budgets.md:
+  - quotes:
+      - "Tenure's own waits never make it pay for a call twice, fail or need a person"
+    reading: The provider receives each of up to 500 slow calls once, beside a limit, a budget, an approval and a failure.
+    tests:
+      - tests/client/jobs/test_waits_property.py::test_each_call_is_paid_for_once
+      - tests/recipes/test_slow_requests_property.py::test_each_request_is_paid_for_once
+      - tests/client/jobs/test_waits_sidecar.py::test_threads_queue_for_a_limit_and_a_budget
+
 docs/design/raft.md:
   - quotes:
       - "runs about a hundred lines of pysyncobj"

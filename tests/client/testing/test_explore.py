@@ -301,6 +301,43 @@ def test_bad_arguments_are_explained(arguments: dict[str, Any], message: str) ->
         explore(lambda run: None, **{"effects": {"email": []}, **arguments})
 
 
+@pytest.mark.gate
+def test_slow_effect_finishes_beside_a_deferral(outbox: list[Any]) -> None:
+    @tenure.effect
+    async def send() -> None:
+        await asyncio.sleep(90)
+        outbox.append("ann")
+
+    async def poll(run: tenure.Run) -> None:
+        await asyncio.sleep(1)
+        if run.attempt == 1:
+            raise tenure.NotNow("not yet")
+
+    async def handler(run: tenure.Run) -> None:
+        await asyncio.gather(send(), poll(run))
+
+    explore(handler, effects={"send": outbox}, faults=["kill"]).assert_ok()
+
+
+@pytest.mark.slow
+def test_hung_step_beside_an_approval_is_given_up(outbox: list[Any]) -> None:
+    @tenure.step
+    async def watch(name: str) -> None:
+        await asyncio.Future()
+
+    @tenure.effect(approval=True)
+    async def send() -> None:
+        outbox.append("ann")
+
+    async def handler(run: tenure.Run) -> None:
+        watching = asyncio.ensure_future(watch("inbox"))
+        await asyncio.sleep(1)
+        await send()
+        watching.cancel()
+
+    explore(handler, effects={"send": outbox}, faults=["kill"]).assert_ok()
+
+
 def test_tasks_stop_at_a_crash(outbox: list[Any]) -> None:
     async def send(to: str) -> None:
         try:

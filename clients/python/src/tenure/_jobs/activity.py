@@ -33,7 +33,7 @@ pass_to_thread_pools(_enclosing_blocks)
 
 class Activity:
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
+        self.clock = clock
         self.calls: set[object] = set()  # the open steps and effects
         self._paid: set[object] = set()  # those that have finished a request, which a deferral would repeat
         self._blocks: set[Block] = set()
@@ -52,7 +52,7 @@ class Activity:
 
     def open_call(self, call: object) -> None:
         self.calls.add(call)
-        self.started_at = self._clock()
+        self.started_at = self.clock()
 
     def close_call(self, call: object) -> None:
         self.calls.discard(call)
@@ -65,7 +65,7 @@ class Activity:
 
     def open_block(self, block: Block) -> None:
         self._blocks.add(block)
-        self.started_at = self._clock()
+        self.started_at = self.clock()
 
     def close_block(self, block: Block) -> None:
         self._blocks.discard(block)
@@ -76,7 +76,7 @@ class Activity:
             self._paid.add(call)
 
     def note_admitted(self) -> None:
-        self.started_at = self.admitted_at = self._clock()
+        self.started_at = self.admitted_at = self.clock()
 
     def list_enclosing_blocks(self) -> list[Block]:
         return [each for each in _enclosing_blocks.get() if each in self._blocks]

@@ -21,6 +21,7 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 from tenure._base import errors
 from tenure._base.raised import first_error
@@ -30,7 +31,7 @@ from tenure._jobs.waits import Wait
 from tenure._session.serving.handler_calls import HandlerCall
 from tenure.v1 import job_pb2
 
-__all__ = ["Leftovers"]
+__all__ = ["Leftovers", "may_be_replayed"]
 
 log = logging.getLogger("tenure")
 
@@ -102,7 +103,7 @@ class Leftovers:
         run = self._run
         activity = run.activity
         has_work = activity.calls or run.stopping.streams or activity.queued
-        if activity.is_closing or not has_work or not wait.may_go_on() or not self._may_be_replayed():
+        if activity.is_closing or not has_work or not wait.may_go_on() or not may_be_replayed(run, self._call.outcome):
             return False
         activity.is_closing = True
         activity.wake()
@@ -112,18 +113,6 @@ class Leftovers:
         shown.end()
         activity.close()
         return True
-
-    def _may_be_replayed(self) -> bool:
-        """Return whether the report leaves room for another attempt. An operator can add one to the job's last."""
-        run = self._run
-        outcome = self._call.outcome
-        if run.requests or outcome.cancelled():
-            return not run.stopping.stopped_before
-        error = first_error(outcome.exception(), run.rejection)
-        if error is None or (run.message.at_most_once and not run.is_deferred(error)):
-            return False
-        final = (Permanent, errors.ApprovalRejected, errors.InvalidArgument)
-        return not any(isinstance(each, final) for each in errors.flatten_group(error))
 
     async def _wait_for_change(self, delay_s: float, spare_s: float) -> None:
         """Sleep for ``delay_s``, until `wake` is called, or until the spare time before the report runs out."""
@@ -173,3 +162,14 @@ class Leftovers:
         if self._run.interrupted_by_sidecar:
             return False
         return any(isinstance(each, Permanent) for each in errors.flatten_group(error))
+
+
+def may_be_replayed(run: ActiveRun, outcome: asyncio.Future[Any]) -> bool:
+    """Return whether the report leaves room for another attempt. An operator can add one to the job's last."""
+    if run.requests or outcome.cancelled():
+        return not run.stopping.stopped_before
+    error = first_error(outcome.exception(), run.rejection)
+    if error is None or (run.message.at_most_once and not run.is_deferred(error)):
+        return False
+    final = (Permanent, errors.ApprovalRejected, errors.InvalidArgument)
+    return not any(isinstance(each, final) for each in errors.flatten_group(error))

@@ -27,15 +27,15 @@ class Wait:
     def __init__(self, run: ActiveRun) -> None:
         self.run = run
         self.activity = run.activity
-        self._since = run.session.clock()
-        self._kept_s = run.remaining() / 2
+        self._since = run.activity.clock()
+        self._until = self._since + run.remaining() / 2
         self._calls = run.durable.list_enclosing_calls()
         self._blocks = run.activity.list_enclosing_blocks()
         self.enclosing_reservations = [each.reserved for each in self._blocks if each.reserved]
 
     def time_left(self) -> float:
         """Return the most that the wait can still take. It leaves the run half of its time, to avoid a timeout."""
-        return self.run.remaining() - self._kept_s
+        return self._until - self.activity.clock()
 
     def is_interrupted(self) -> bool:
         return not self.run.valid or self.activity.is_replica_stopping
@@ -43,7 +43,7 @@ class Wait:
     def may_go_on(self) -> bool:
         """Return whether the wait may be extended. If no call has started for ten minutes, the others have hung."""
         activity = self.activity
-        now = self.run.session.clock()
+        now = activity.clock()
         if now >= max(self._since, activity.started_at) + SLOW_CALL_S:
             activity.hung_at = now  # The next wait does not give them another ten minutes.
         return activity.hung_at <= activity.started_at and self.time_left() > 0 and not self.is_interrupted()

@@ -36,7 +36,7 @@ async def queue_for_run(send: Send, length: Seconds, wait: Wait, driver: Driver)
 
 async def _queue(send: Send, length: Seconds, wait: Wait, driver: Driver) -> bool:
     """Return False if the request has left the queue because its handler has failed."""
-    clock = wait.run.session.clock
+    clock = wait.activity.clock
     started_at = clock()
     try:
         # A reservation that is still queued at the run's report would be charged in full.
@@ -70,7 +70,7 @@ async def _may_queue_again(rejection: errors.TenureError, length_s: float, wait:
     if not (is_full or isinstance(rejection, errors.OperationTimeout)) or not wait.may_go_on():
         return False
     # A rejection can come at once, even before the sibling that has filled the limit knows of its admission.
-    now = wait.run.session.clock()
+    now = wait.activity.clock()
     await asyncio.sleep(started_at + ROUND_MIN_S - now)
     activity = wait.activity
     if activity.admitted_at >= min(started_at, now - length_s):
@@ -78,7 +78,7 @@ async def _may_queue_again(rejection: errors.TenureError, length_s: float, wait:
     # A sibling that has just given up looks like a call in flight, until its error has ended its step.
     has_sibling_given_up = activity.gave_up_at > max(started_at, activity.started_at)
     if has_sibling_given_up or not activity.has_call_in_flight():
-        activity.gave_up_at = wait.run.session.clock()
+        activity.gave_up_at = wait.activity.clock()
         return False
     return True
 

@@ -27,8 +27,10 @@ from tenure._durable.attachment import attach
 from tenure._durable.definitions import Caller
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.handler_specs import is_strict
+from tenure._jobs.leftovers import may_be_replayed
 from tenure._jobs.reports import REHEARSES, Reports
 from tenure._jobs.views import enter, make_asynchronous
+from tenure._jobs.waits import Wait
 from tenure._session.connection import causes
 from tenure._session.serving.handler_calls import is_async
 from tenure.testing._explore import wall_clock
@@ -351,6 +353,7 @@ class Occurrence:
 
     def _run_in_loop(self, run: ActiveRun, work: Awaitable[Any]) -> Any:
         self._task = run.stopping.handler_task = asyncio.ensure_future(work, loop=self._loop)
+        run.activity.clock = self._loop.time
         deadline = self._loop.call_later(run.remaining(), run.cancel, TIMEOUT)
         try:
             return self._loop.run_until_complete(self._task)
@@ -359,10 +362,16 @@ class Occurrence:
             self._finish_tasks(run)
 
     def _finish_tasks(self, run: ActiveRun) -> None:
-        """Wait for leftover tasks for a grace period, as a worker does, and then cancel them."""
+        """Wait for leftover tasks and their begun calls, as a worker does, and then cancel them."""
         leftover = asyncio.all_tasks(self._loop)
         if leftover and not run.stopping.is_unwinding:
+            wait = Wait(run)
             self._loop.run_until_complete(asyncio.wait(leftover, timeout=GRACE_MS / 1000))
+            if self._task is not None and self._task.done() and may_be_replayed(run, self._task):
+                run.activity.is_closing = True
+                while run.activity.calls and wait.may_go_on():
+                    self._loop.run_until_complete(asyncio.sleep(1))
+                run.activity.close()
         cancelled = self._loop.cancel_tasks()
         if cancelled:
             self._loop.run_until_complete(asyncio.wait(cancelled, timeout=GRACE_MS / 1000))
