@@ -38,7 +38,7 @@ from sidecar.core.kernel.costs import Causes, Cost, Unit, format_change
 from sidecar.files.budgets import UNITS, parse_amount
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
-from sidecar.text.money import format_amount
+from sidecar.text.money import format_amount, is_used_up
 
 # A run starts with its mean cost, but each model call reserves its worst case, which is often far more.
 HEADROOM_MIN = {Unit.USD_MICROS: 1_000_000, Unit.TOKENS: 200_000}
@@ -182,8 +182,7 @@ def _list_raise_advice(target: Target, budget: budget_pb2.Budget) -> Iterator[tu
     for use in (each for each in budget.uses if each.shortfall):
         lacking = format_amount(use.cap.unit, use.shortfall)
         yield "waiting", f"starting all waiting work needs {lacking} more than {_format_cap(use)}"
-    is_exhausted = not all(use.left for use in budget.uses)
-    if budget.waiting or is_exhausted:
+    if budget.waiting or is_used_up(budget):
         if any(use.in_doubt for use in budget.uses):
             yield (
                 "do",

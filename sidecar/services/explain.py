@@ -26,7 +26,7 @@ from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedule
 from sidecar.services.calls.access.secret_text import mark_stored, secret
 from sidecar.services.progress import count_progress
-from sidecar.services.translate import job_specs, replica_views
+from sidecar.services.translate import job_specs, replica_views, run_waits
 from sidecar.story import path_holds
 from sidecar.story.facts import is_only_path_held
 from sidecar.text import clauses
@@ -249,7 +249,7 @@ class Explainer:
         left = duration(run.deadline_ms - now_ms)
         if run.interrupt_cause:
             return clauses.join(text, _describe_interrupt(run, left, now_ms))
-        return clauses.join(text, f"it times out in {left}")
+        return clauses.join(text, *run_waits.describe_waits(self._machine, row), f"it times out in {left}")
 
     def _explain_wait(self, job: Job, row: Occurrence) -> Wording | str:
         """Describe what an occurrence is waiting for, according to the state machine."""

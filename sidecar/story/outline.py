@@ -78,7 +78,9 @@ def _count_calls(row: Sequence[Period]) -> str:
     """Return a text such as "done: 30 x search, reply; failed: refund"."""
     by_state: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for call in (call for period in row for call in period.calls):
-        if call.state != job_pb2.CALL_STATE_REUSED and call.kind != job_pb2.CALL_KIND_HANDLER:
+        # The explanation names the open waits, and finished ones would crowd out the steps.
+        is_plain_wait = call.kind == job_pb2.CALL_KIND_WAIT and not call.error
+        if call.state != job_pb2.CALL_STATE_REUSED and call.kind != job_pb2.CALL_KIND_HANDLER and not is_plain_wait:
             by_state[display.enum(call, "state")][call.name or "unnamed"] += 1
     parts = [
         f"{state}: {_join(name if count == 1 else f'{count} x {name}' for name, count in names.items())}"

@@ -7,10 +7,14 @@ only when they are shown.
 from __future__ import annotations
 
 import re
+from typing import TYPE_CHECKING
 
 from sidecar.core.kernel import costs
 from sidecar.core.kernel.costs import MICROS, Unit
 from sidecar.text.frozen import stored
+
+if TYPE_CHECKING:
+    from tenure.v1.budget_pb2 import Budget
 
 _DIGITS = 3
 _CENT = MICROS // 100
@@ -37,3 +41,8 @@ def round_quoted(text: str) -> str:
 
 def _round_match(match: re.Match[str]) -> str:
     return format_amount(Unit.USD_MICROS, int(match[1].replace(",", "") + match[2].ljust(6, "0")))
+
+
+def is_used_up(budget: Budget) -> bool:
+    """Return whether spending alone has reached a cap. Reservations do not count, because they end by themselves."""
+    return any(use.spent - use.overrun >= use.cap.amount + use.raised for use in budget.uses)

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+import tenure
 
 from tests.cli.jobs import test_commands
 from tests.cli.jobs.test_commands import CLEAN, ok, parsed, refused
@@ -69,6 +70,28 @@ def test_applying_file_creates_and_changes_budgets(run, address, tmp_path):
     file.write_text("budgets: [{name: other, usd: 1/day}]")
     ok(run("job", "prune", "-f", str(file), "--yes"))
     assert parsed(run("budget", "ls", "--json")) == []
+
+
+def test_fully_reserved_budget_is_not_exhausted(run, address, tmp_path):
+    file = tmp_path / "jobs.yaml"
+    file.write_text(FILE.replace("research", "tight").replace("digest", "wide"))
+    ok(run("cluster", "upgrade", "--finish", "--reason", "test"))
+    ok(run("job", "apply", "-f", str(file)))
+    ok(run("job", "trigger", "wide", "--reason", "test"))
+    shown = []
+    with tenure.connect_sync(address) as client:
+
+        @client.job("wide")
+        def wide(attempt):
+            with attempt.reserve(usd=10) as call:
+                shown.extend([run("status", "--all", "-o", "wide").stdout, run("budget", "show", "tight").stdout])
+                call.settle(usd=0)
+            client.stop_work()
+
+        client.work()
+    status, budget = shown
+    assert "agents" in status and "exhausted" not in status
+    assert "$10" in budget and "budget raise" not in budget
 
 
 def test_running_and_unconfirmed_costs_are_shown(run, address, tmp_path):

@@ -19,6 +19,7 @@ from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.stubs import audit_pb2, overview_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
+from sidecar.text.money import is_used_up
 
 RECENT_MAX = 10
 LOST_MAX = 3
@@ -99,11 +100,7 @@ def _print_deferred(target: Target, now: overview_pb2.GetOverviewResponse) -> No
 
 
 def _print_exhausted_budgets(target: Target, now: overview_pb2.GetOverviewResponse, flags: str) -> None:
-    exhausted = []
-    for budget in now.budgets:
-        has_room = all(use.left for use in budget.uses)
-        if budget.waiting or not has_room:
-            exhausted.append(budget)
+    exhausted = [budget for budget in now.budgets if budget.waiting or is_used_up(budget)]
     if not exhausted:
         return
     print("\nexhausted budgets")

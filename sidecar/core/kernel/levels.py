@@ -142,6 +142,7 @@ class Feature(IntEnum):
     TRIGGER_ENDS = 7
     VOTER_ALERTS = 7
     # Release 0.8.0
+    CAP_QUEUES = 8
     CLOCK_ALERTS = 8
     PROVISIONAL_DETACH = 8
     SHARED_GRANTS = 8

@@ -1,6 +1,7 @@
 """Feature level 7, of release 0.7.0.
 
 Features that level 7 lacks
+  * CAP_QUEUES: once a job's own cap has denied a run more, any deferral fails the occurrence, even if enough is left.
   * CLOCK_ALERTS: no notification reports a schedule that waits because a clock was ahead.
   * PROVISIONAL_DETACH: while a sidecar waits to shorten a session, the session still receives work, and its disconnect
     grace period has not started.

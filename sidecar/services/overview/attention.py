@@ -13,6 +13,7 @@ from sidecar.services.overview.groups import Group
 from sidecar.services.overview.health import JobHealth
 from sidecar.text.display import pluralize
 from sidecar.text.frozen.api import DRAINING
+from sidecar.text.money import is_used_up
 
 NAMES_MAX = 20
 
@@ -32,7 +33,7 @@ def list_attention(
     """
     occurrences = Counter[int]()
     blocked = 0
-    exhausted = {(each.tenant, each.name) for each in budgets if any(map(_is_used_up, each.uses))}
+    exhausted = {(each.tenant, each.name) for each in budgets if is_used_up(each)}
     for problem in problems:
         occurrences[problem.cause] += problem.occurrences
         if not problem.occurrences:  # Nothing is held, failed or missed, so the job is blocked or late.
@@ -70,11 +71,6 @@ def count_problems(attention: Iterable[pb.Attention], groups: Sequence[Group], r
 
 def _is_unavailable(node: pb.NodeSummary) -> bool:
     return not node.connected or node.cannot_vote or node.not_ready_reason not in ("", DRAINING)
-
-
-def _is_used_up(use: budget_pb2.BudgetUse) -> bool:
-    """Return whether spending alone has reached the cap. Reservations do not count, because they end by themselves."""
-    return use.spent - use.overrun >= use.cap.amount + use.raised
 
 
 def _total(

@@ -31,6 +31,7 @@ from sidecar.services.translate.unconfirmed_costs import (
     unconfirmed_of_job,
     unsettled_message,
 )
+from sidecar.text.money import is_used_up
 
 UNSETTLED_SHOWN_MAX = 20
 SPENDERS_SHOWN_MAX = 10
@@ -128,7 +129,7 @@ def _spent_in_window(row: Budget, cap: Cap, run: RunCost) -> int:
 def urgency(budget: budget_pb2.Budget) -> tuple[bool, float]:
     """Return a sort key: whether the budget blocks work, and the used fraction of its fullest cap."""
     used = max(1 - use.left / max(1, use.cap.amount + use.raised) for use in budget.uses)
-    return used >= 1 or budget.waiting > 0, used
+    return is_used_up(budget) or budget.waiting > 0, used
 
 
 def _costliest_candidates(machine: Machine, row: Budget, cap: Cap, tenant: str) -> Iterator[RunCost]:

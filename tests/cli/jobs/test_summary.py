@@ -60,6 +60,31 @@ async def test_nine_attempts_of_a_long_loop_are_counted(terminal):
     assert wide.count("Attempt ") == 9 and "Traceback (most recent call last)" in wide
 
 
+async def test_running_attempt_says_what_it_waits_for(terminal, scene):
+    async def report(names, kind, state, first):
+        calls = [
+            job_pb2.Call(number=number, name=name, kind=f"CALL_KIND_{kind}", state=f"CALL_STATE_{state}")
+            for number, name in enumerate(names, first)
+        ]
+        await scene.send(job_pb2.ReportCallsRequest(**scene.worker._named(scene.run), calls=calls))
+
+    await scene.start()
+    await report(["limit earlier"], "WAIT", "RUNNING", 1)
+    await play(scene, "defer claim")
+    waits = ["limit openai"] * 400 + ["budget"] * 90 + [f"limit host-{n}" for n in range(10)] + ["steps"]
+    await report(["ask"] * 500, "STEP", "RUNNING", 1)
+    await report(waits, "WAIT", "RUNNING", 501)
+    text = await explain(terminal, scene)
+    assert_fits(text, 130)
+    assert "running: 500 x ask\n" in text
+    for shown in (" ".join(text.split()), (await scene.tell()).story.explanation):
+        assert "400 calls wait for the limit openai" in shown and "90 calls wait for budget" in shown
+        assert "9 calls wait for something else" in shown and "waits for its own steps" in shown
+
+    await report(waits, "WAIT", "DONE", 501)
+    assert "wait" not in (await scene.tell()).story.explanation
+
+
 async def test_outage_has_no_traceback(terminal, scene):
     await scene.start()
     call = job_pb2.Call(number=1, kind="CALL_KIND_MODEL", state="CALL_STATE_FAILED", name="triage", fatal=True)

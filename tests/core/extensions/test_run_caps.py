@@ -103,6 +103,18 @@ def test_run_stopped_by_budget_before_its_own_cap_is_deferred():
     assert world.row.state is OccurrenceState.RETRYING
 
 
+@pytest.mark.parametrize(
+    ("level", "spent", "needed", "fails"),
+    [(8, 40, 0, False), (8, 40, 60, False), (8, 40, 61, True), (8, 100, 0, True), (7, 40, 0, True)],
+)
+def test_deferral_after_a_denial_fails_only_if_too_little_is_left(level, spent, needed, fails):
+    world = started(level=level)
+    world.extend(usd(100))
+    assert world.extend(usd(150)).refused_by  # a call behind the run's own reservations
+    world.fail(not_now=True, spent=usd(spent), needed=usd(needed))
+    assert world.outcome == OVER_CAP if fails else world.row.state is OccurrenceState.RETRYING
+
+
 def test_run_that_handles_cap_rejection_succeeds():
     world = started()
     world.extend(usd(101))

@@ -6,8 +6,8 @@ Rules
   * An attempt may spend what the earlier ones have left of the cap. That amount is fixed when the attempt starts, and
     its allowance is never extended beyond it. The cap needs no budget.
   * Waiting cannot help an occurrence that has reached its cap. It fails if an attempt is deferred after the cap denied
-    it a larger allowance, or if nothing is left for the next attempt. If the last attempt was lost, the outcome is
-    unknown instead.
+    it a larger allowance and still needs more than is left, or if nothing is left for the next attempt. If the last
+    attempt was lost, the outcome is unknown instead.
 """
 
 from __future__ import annotations

@@ -233,7 +233,7 @@ class RunEnds(JobListener):
         # A deferral for a model provider becomes a failure if a repeat is unsafe, or if no time is left.
         if command.provider_failed and not self._may_wait_for_provider(run, job, command):
             command = replace(command, not_now=False)
-        over_cap = command.not_now and run.share.cap_reached
+        over_cap = command.not_now and self._has_reached_cap(run, command)
         if over_cap:  # Waiting cannot help an occurrence that has reached its own cap.
             command = replace(command, not_now=False, worker_stopped=False)
 
@@ -251,6 +251,15 @@ class RunEnds(JobListener):
             self._postpone(run, job, command)
         else:
             self._retry_or_fail(run, job, command, over_cap=over_cap)
+
+    def _has_reached_cap(self, run: Run, command: FailRun) -> bool:
+        """Return whether the job's own cap has denied the run an amount that its next attempt could not get either."""
+        share = run.share
+        if not share.cap_reached or not self._context.has(Feature.CAP_QUEUES):
+            return share.cap_reached
+        # The cap also denies a call that only has to wait for the run's other reservations.
+        left = share.cap - share.spent.at_least(command.spent or NOTHING)
+        return not command.needed.at_least(Cost(usd_micros=1, tokens=1)).fits(left)
 
     def _retry_or_fail(self, run: Run, job: Job, command: FailRun, *, over_cap: bool) -> None:
         """End a failed or stopped run. Then retry its occurrence, fail it, or hold it for an effect in doubt."""
