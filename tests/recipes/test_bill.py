@@ -813,3 +813,27 @@ async def test_the_cap_stops_a_framework_without_failing_its_run(budget: Budget,
         await working
     await budget.assert_equals_bill(2)
     assert budget.server.tokens <= cap
+
+
+async def directly(call: Call) -> None:
+    await call.http.post(f"{call.url}/v1/chat/completions", json={"model": call.model, "messages": call.messages})
+
+
+async def google_provider(call: Call) -> None:
+    from pydantic_ai.providers.google import GoogleProvider
+
+    provider = GoogleProvider(api_key="none", base_url=call.url, http_client=call.http)
+    await provider.client.aio.models.generate_content(model=call.model, contents=call.question)
+
+
+@each_of([(directly, GPT), (google_provider, GEMINI), *ONE_PER_FORMAT, *LITELLM[:2], *FRAMEWORKS])
+async def test_model_has_ten_minutes_to_answer(server: ProviderServer, send: Client, model: str) -> None:
+    timeouts = []
+
+    async def note_timeout(request: Any) -> None:
+        timeouts.append(request.extensions["timeout"]["read"])
+
+    async with tenure.metering.async_client(outside_run="allow") as http:
+        http.event_hooks["request"].append(note_timeout)
+        await send(Call(server.url, model, http))
+    assert timeouts and all(each is None or each >= 600 for each in timeouts)

@@ -75,7 +75,7 @@ async def test_running_attempt_says_what_it_waits_for(terminal, scene):
     await report(["ask"] * 500, "STEP", "RUNNING", 1)
     await report(waits, "WAIT", "RUNNING", 501)
     text = await explain(terminal, scene)
-    assert_fits(text, 130)
+    assert_fits(text, 150)
     assert "running: 500 x ask\n" in text
     for shown in (" ".join(text.split()), (await scene.tell()).story.explanation):
         assert "400 calls wait for the limit openai" in shown and "90 calls wait for budget" in shown

@@ -115,8 +115,12 @@ def _sync_class(library: Any, options: Options) -> Any:
 
 def _client(client_class: Any, transport_class: Any, library: Any, meter: Meter, options: Options) -> Any:
     """Create an HTTP client, and wrap each of its transports in the metered ``transport_class``."""
-    # Pass no timeout. The SDKs apply their own only to a client that has the default timeout.
-    made = client_class(transport=options.get("transport"), limits=_pool(library), follow_redirects=True)
+    # The library's default of five seconds would cut off most answers. This is exactly the default of the SDKs of
+    # OpenAI and Anthropic, which take any other value for the user's choice.
+    timeout = library.Timeout(600, connect=5)
+    made = client_class(
+        transport=options.get("transport"), timeout=timeout, limits=_pool(library), follow_redirects=True
+    )
     if options.get("transport") is None:
         # A client takes no socket options, so give them to the connection pools that it has created.
         for each in (made._transport, *made._mounts.values()):

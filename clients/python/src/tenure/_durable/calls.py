@@ -105,6 +105,9 @@ class Call:
         self.has_begun = False  # True for an effect whose function was called
         self.is_model = False  # True for a model call of a loop
         self.is_wrapper = False  # True for a tool call whose work is an inner step or effect
+        # True for a plain tool that an event loop runs in a pool. It waits for other calls only after leaving the pool.
+        self.is_pooled = False
+        self.has_raised_wait = False  # True once the code inside it may have caught AwaitingApproval
         self.has_settled_effect = False  # True if an operator has settled an effect directly inside it as done
         self.watch: Watch | None = None
         # As in `Watch`. A loop starts a new one in each turn.

@@ -106,9 +106,7 @@ class Effect:
                 except errors.AwaitingApproval:
                     # Keep the errors that led here, so that the attempt after the verdict takes the same branch.
                     self._passage.bind_earlier_errors()
-                    # Let the run's other calls finish first, because this exception may cancel them.
-                    await state.path.wind_down(driver, call, state.active)
-                    state.has_raised_wait = True
+                    await state.prepare_to_wait(driver, call)
                     raise
         finally:
             # If the run must stop, withhold the outcome until its other begun effects have ended.

@@ -21,7 +21,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any, TypeVar
 
 from tenure._base import errors
-from tenure._base.runtime.drivers import Driver
+from tenure._base.runtime.drivers import IN_THREAD, Driver
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id, current_call
 from tenure._durable.changes.omissions import Omissions
@@ -90,7 +90,6 @@ class RunState:
         # For each effect's key, the number of the last try that this run has begun.
         self.last_tries: dict[str, int] = {}
         self.stopping = run.stopping
-        self.has_raised_wait = False  # true once the handler may have caught AwaitingApproval
 
     @property
     def replay(self) -> Replay:
@@ -137,6 +136,20 @@ class RunState:
             # No call has the empty key, so repeating a call never removes this rejection (`calling`).
             each.rejections.setdefault("", error)
         return error
+
+    @property
+    def has_raised_wait(self) -> bool:
+        """Whether the calling code may have caught AwaitingApproval."""
+        return any(each.has_raised_wait for each in self._enclosing(current_call.get()))
+
+    async def prepare_to_wait(self, driver: Driver, call: Call) -> None:
+        """Let the run's other calls finish before ``call`` raises AwaitingApproval, which may cancel them."""
+        tool = next((each for each in call.with_parents() if each.is_tool), None)
+        if driver is IN_THREAD and tool is not None and tool.is_pooled:
+            tool.has_raised_wait = True  # Those calls may need this thread.
+        else:
+            await self.path.wind_down(driver, call, self.active)
+            self.root.has_raised_wait = True
 
     def check_not_waiting(self, call: Call) -> None:
         """Keep a call from starting while the run waits for approvals. An effect that has begun may finish."""

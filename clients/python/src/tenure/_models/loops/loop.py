@@ -22,7 +22,7 @@ import functools
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -40,6 +40,7 @@ from tenure._durable.passages import Passage
 from tenure._durable.restoring.strict_changes import hold_if_skipped, hold_unless_accepted
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
+from tenure._jobs import leftovers
 from tenure._models.loops.identity import digest_texts
 from tenure._models.loops.numbering import Numbering, Seat
 from tenure._models.loops.prompts import Prompt
@@ -125,6 +126,7 @@ class Loop:
         self._started_at = run.session.clock()
         self._pending: Call | None = None  # the first turn of a response that is not final yet
         self._tools: set[Future[None]] = set()  # the ends of the running tools
+        self._shows_wait = False  # True while a failed tool is shown as waiting for those
         self._stop: BaseException | None = None
         # The end of the call that is taking the seat. This is a dict because ``setdefault`` is atomic among threads.
         self._entering: dict[None, Future[None]] = {}
@@ -375,11 +377,15 @@ class Loop:
             done.set_result(None)
 
     async def _wait_for_tools(self, driver: Driver) -> None:
-        while True:
-            running = list(self._tools)  # Other threads change the set.
-            if not running or not self._run.valid:
-                return
-            await driver.wait(running[0], POLL_S)
+        run = self._run
+        shown_at = run.session.clock() + leftovers.TASKS_WAIT_S
+        with ExitStack() as showing:
+            while (running := list(self._tools)) and run.valid:  # Other threads change the set.
+                if run.session.clock() >= shown_at and not self._shows_wait:
+                    self._shows_wait = True
+                    showing.callback(setattr, self, "_shows_wait", False)
+                    showing.enter_context(run.calls.waiting("steps", run.calls.current()))
+                await driver.wait(running[0], POLL_S)
 
     @contextmanager
     def counting(self) -> Iterator[None]:

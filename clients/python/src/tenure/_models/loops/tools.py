@@ -21,7 +21,7 @@ from typing import Any
 from tenure._base import errors
 from tenure._base.marks import Suspension
 from tenure._base.raised import first_error
-from tenure._base.runtime.drivers import Driver, bind_work, call_either
+from tenure._base.runtime.drivers import IN_LOOP, Driver, bind_work, call_either
 from tenure._base.text import format_value
 from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, current_call
@@ -38,6 +38,7 @@ from tenure._durable.steps import Step
 from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._jobs.handler_errors import Permanent, Retry
 from tenure._session.older_sidecars import Feature, effects_not_enabled
+from tenure._session.serving.handler_calls import returns_awaitable
 from tenure.v1 import job_pb2
 
 __all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of", "may_repeat", "read_tool_names", "reraise", "tool_key"]
@@ -186,7 +187,7 @@ class ToolCall:
             if kind.is_effect:
                 value = await self._run_effect(driver, kind)
             else:
-                value = _pack(await call_either(self._invoke))
+                value = await self._run_function(driver)
         except Exception as error:  # noqa: BLE001  `_explain` raises all that the model must not see
             value = await self._explain(error)
         finally:
@@ -200,6 +201,16 @@ class ToolCall:
         if kind.is_wrapper and self._call.has_settled_effect and _is_empty(value):
             return SETTLED  # A person has settled the effect as done. An empty result would make the model try again.
         return value
+
+    async def _run_function(self, driver: Driver) -> Any:
+        """Return the tool's result in stored form. If it has asked for an approval in a pool, wait in its place."""
+        self._call.is_pooled = driver is IN_LOOP and callable(self.function) and not returns_awaitable(self.function)
+        try:
+            return _pack(await call_either(self._invoke))
+        finally:
+            self._call.is_pooled = False  # A thread that outlives its tool's timeout waits by itself.
+            if self._call.has_raised_wait:
+                await self._state.prepare_to_wait(driver, current_call.get() or self._call)
 
     async def _was_effect(self, driver: Driver) -> bool:
         """Return whether an earlier attempt has begun this call as an effect, before the tool counted as a step."""
@@ -220,7 +231,7 @@ class ToolCall:
 
         async def act() -> Any:
             try:
-                return _pack(await call_either(self._invoke))
+                return await self._run_function(driver)
             except Exception as error:
                 self._has_only_read = effect.requests.has_only_reads  # for the hint in `_find_stop`
                 # One of the tool's requests may have acted, so the effect is in doubt even if the error is an answer.
