@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import tenure
+from tenure._base.remedies import STORE_ELSEWHERE
 
 from tests.client.sidecar_helpers import LONG, MANUAL, options, until_ended, until_served, working
 from tests.support.waiting import eventually
@@ -61,7 +62,7 @@ async def test_outcome_reports_dropped_result(client: tenure.Client) -> None:
         await until_served(client, "long")
         await client.trigger_job("long")
         shown = await until_ended(client, "long", state="succeeded")
-    assert shown.reason == "result_not_kept: it has 1000000 bytes, at most 900000 are kept"
+    assert shown.reason == f"result_not_kept: it has 1000000 bytes, at most 900000 are kept. {STORE_ELSEWHERE}"
 
 
 async def test_job_with_many_large_results_stays_readable(client: tenure.Client) -> None:

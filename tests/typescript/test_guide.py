@@ -107,3 +107,30 @@ def test_instrumentation_serves_the_modules_job(project: Path) -> None:
                 assert client.wait_for_result(client.trigger_job("mail")) == "sent"
             finally:
                 server.kill()
+
+
+SEND_IMAGE = """
+import assert from "node:assert/strict";
+import { randomBytes } from "node:crypto";
+import { runHandler } from "tenure/testing";
+
+const images = [];
+const sent = [];
+const generateImage = async () => images[images.push(randomBytes(1_400_000)) - 1];
+const sendEmail = async (to, image) => void sent.push(image);
+async function handler(run) {
+  const image = await draw("a cat");
+  if (run.attempt === 1) throw new Error("once more");
+  await Promise.all([images[0], images[0], randomBytes(9)].map(store)); // as other replicas may
+  await send({ to: "ann", image });
+}
+const { state } = await runHandler(handler, { attempts: 2 });
+assert.deepEqual([state, images.length, sent], ["succeeded", 1, images]);
+"""
+
+
+def test_large_image_is_generated_once(project: Path) -> None:
+    (project / "image.mts").write_text(block("guide/typescript.md", "SHARED_FILES") + SEND_IMAGE)
+    subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "image.mts"], cwd=project, check=True)
+    environment = os.environ | {"SHARED_FILES": str(project)}
+    subprocess.run(["node", "image.mjs"], cwd=project, env=environment, check=True, timeout=200)

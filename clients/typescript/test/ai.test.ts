@@ -84,6 +84,15 @@ for (const [name, form] of Object.entries(FORMS)) {
       assert.deepEqual([shop.paid.length, shop.done.sort()], [5, [...ACTIONS, "lookup"].sort()]);
     });
 
+    test("a replay without a tool's oversized result is final", async (t) => {
+      const { settings } = await setUp(t, [["act"]]);
+      const tools = only(() => "x".repeat(1_000_000));
+      const handler = () => form({ ...settings, tools }).then(() => Promise.reject(new Error("once more")));
+      const { state, attempts, error } = await runHandler(handler, { attempts: 5 });
+      assert.deepEqual([state, attempts], ["failed", 2]);
+      assert.match(error, /effect act.* bytes.*#large-results/);
+    });
+
     test("outside a run, nothing is recorded", async (t) => {
       const { shop, settings } = await setUp(t, [["email", "note", "ticket"]]);
       assert.deepEqual([await form(settings), await form(settings)], [ANSWER, ANSWER]);

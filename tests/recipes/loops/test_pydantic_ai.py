@@ -90,6 +90,29 @@ def refund():
     return refund
 
 
+@pytest.mark.process
+async def test_oversized_pdf_fails_the_first_replay(address):
+    downloads = []
+
+    def download() -> ai.BinaryContent:
+        downloads.append(1)
+        return ai.BinaryContent(bytes(3_000_000), media_type="application/pdf")
+
+    @tenure.effect(approval=True)
+    async def publish() -> None: ...
+
+    script = Script("download", "publish")
+
+    async def handler(run):
+        await durable(script, tools=[download, publish]).run("hello")
+
+    async with triggered(address, handler) as job:
+        failed = await job.reaches("failed")
+    assert (failed.attempt, script.asked, downloads) == (2, 2, [1])
+    assert "the effect download" in failed.error
+    assert "#large-results" in failed.error
+
+
 # ---- ways to build and run an agent ----------------------------------------------------------------------------------
 
 

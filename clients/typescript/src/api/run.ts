@@ -4,6 +4,7 @@ import type { Cost } from "../base/amounts.js";
 import { runKey } from "../base/codec/keys.js";
 import { decodeValue, encodeValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
 import { InvalidArgument, RunEnded, SessionLost } from "../base/errors.js";
+import { STORE_ELSEWHERE } from "../base/remedies.js";
 import type { OnceOptions, StepOptions } from "../durable/forms/older-forms.js";
 import type * as DurableCalls from "../durable/index.js";
 import type { Reservation, ReserveOptions } from "../jobs/account.js";
@@ -124,7 +125,7 @@ export class Run<Payload = unknown> {
       this.#attempt.durable?.throwIfStopped("run.checkpoint");
       const data = encodeValue(state, "state");
       if (data.length > VALUE_BYTES_MAX) {
-        const message = `the state has ${data.length} bytes; at most ${VALUE_BYTES_MAX} are stored`;
+        const message = `the state has ${data.length} bytes; at most ${VALUE_BYTES_MAX} are stored. ${STORE_ELSEWHERE}`;
         throw new InvalidArgument(message, { reason: "TOO_LARGE", facts: { field: "state" } });
       }
 

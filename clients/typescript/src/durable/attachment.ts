@@ -1,10 +1,12 @@
 /** Attaches durable calls to a run. That can happen at any point of its handler. */
 
+import { describe } from "../base/descriptions.js";
 import type { RunContext } from "../jobs/context.js";
 import { type CurrentRun, currentRun } from "../jobs/current.js";
 import type { Durable, Suspension } from "../jobs/extensions.js";
 import { checkSuccess, closeJournal } from "./endings.js";
 import { CHECKPOINT } from "./facts.js";
+import { giveUp } from "./oversized.js";
 import { chooseRequests, explainWithheld } from "./rehearsals.js";
 import { RunState } from "./state.js";
 
@@ -43,6 +45,10 @@ class Attachment implements Durable {
 
   get isInsideEffect(): boolean {
     return this.state.context.effects.encloses(this.state.scope.inside);
+  }
+
+  get oversizedRepeat(): string {
+    return this.state.facts.oversizedRepeat;
   }
 
   noteCheckpointLoaded(): void {
@@ -88,6 +94,7 @@ class Attachment implements Durable {
     }
     if (handOver.stoppedBefore) return { kind: "handedOver", text: `before ${handOver.stoppedBefore}` };
     if (isUncounted) return { kind: "replayed", text: "replayed the errors that an earlier attempt had caught" };
-    return undefined;
+    const final = failure && !context.interrupted && (await giveUp(state, failure.error));
+    return final ? { kind: "oversized", text: describe(final) } : undefined;
   }
 }

@@ -12,7 +12,7 @@ import { isPlainObject } from "../base/codec/json.js";
 import { callId, runKey } from "../base/codec/keys.js";
 import { readChanges } from "../base/codec/results.js";
 import { quoted } from "../base/descriptions.js";
-import { ApprovalRejected, RecordInProgress, RecordUnknown, TenureError } from "../base/errors.js";
+import { ApprovalRejected, RecordInProgress, RecordUnknown, ResultNotKept, TenureError } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy, type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
@@ -34,6 +34,7 @@ import {
 } from "./decisions.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
 import { holdPath } from "./holds.js";
+import { explainNotKept } from "./oversized.js";
 import { Passage } from "./passages.js";
 import { type Admission, holdError } from "./path.js";
 import type { RunState } from "./state.js";
@@ -202,6 +203,7 @@ class Effect<T> {
     if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
 
     const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt }, this.call.name);
+    replay.hasTriedEffect = true;
     attempt.name = begun.record.name;
     if (hold) return this.#hold(attempt, hold);
     attempt.mayAwaitApproval = mayAwaitApproval(earlier);
@@ -430,6 +432,7 @@ class Effect<T> {
     try {
       result = replay(key, begun) as T;
     } catch (error) {
+      if (error instanceof ResultNotKept) throw explainNotKept(error, this.#effect);
       if (error instanceof RecordUnknown && isEarlierDoubt(state.facts, this.#effect)) {
         state.stopEffects(`the effect ${show(this.#effect)} is in doubt`);
       }

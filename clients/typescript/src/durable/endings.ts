@@ -9,7 +9,7 @@ import { type RunContext, throwAsRunEnded } from "../jobs/context.js";
 import type { ProviderErrors } from "../jobs/extensions.js";
 import { isDeferred, unwrap } from "../jobs/failures.js";
 import { decideReturn, listDropped, listSkipped } from "./decisions.js";
-import { holdPath, putInDoubt } from "./holds.js";
+import { holdPath, holdTry } from "./holds.js";
 import { type Entry, hasFailed, isNewWork } from "./journal/entries.js";
 import { type AttemptFacts, decideEnding, type FailureFacts } from "./journal/releases.js";
 import { findNeedlessFallbacks, noteUnfinished } from "./journal/unfinished.js";
@@ -29,9 +29,7 @@ export async function checkSuccess(state: RunState): Promise<void> {
   const holds = replay.isOn || facts.isStrict ? decideReturn(facts, replay.journal.stops.values()) : [];
   for (const { about, why, holdsPath } of holds) {
     if (holdsPath) throw await holdPath(state, about, why);
-    await putInDoubt(context, about, why).catch((error) => {
-      if (!(error instanceof RecordInProgress)) throw error; // Another occurrence has taken the effect over.
-    });
+    await holdTry(context, about, why);
   }
   for (const record of listSkipped(facts)) state.notices.add(CallNotice.SKIPPED, record);
 }

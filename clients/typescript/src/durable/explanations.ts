@@ -15,6 +15,7 @@ export function explainNewEffect(facts: Facts, call: Named, closest: Record, unr
   const missing = unreached === 1 ? "the earlier effect" : `${unreached} earlier effects, such as`;
   const problem = `this attempt has not reached ${missing} ${show(closest)}, so ${show(call)} did not start`;
   let advice = explainReplacedLoop(facts, closest);
+  if (facts.oversizedRepeat && closest.placement?.afterLoss) advice ||= `: ${facts.oversizedRepeat}`;
   if (facts.isStrict) advice ||= `, or the handler has taken another path. ${advise(closest)}`;
   return `${problem}. It may be the same work in another form${advice}`;
 }
@@ -50,13 +51,18 @@ export function explainAbandoned(record: Record): string {
   return `the last try of ${show(record)} is in doubt, and the handler has returned without calling it again`;
 }
 
+export function explainUnreachable(record: Record): string {
+  return `the last try of ${show(record)} is in doubt, and a replay fails before it, because a result was too large`;
+}
+
 function advise({ placement }: Record): string {
   const isKnownByArguments = placement?.arguments && !placement.keyDefinition;
   return isKnownByArguments ? `${KEEP_PATH}. If only its arguments vary, give the effect { key }` : KEEP_PATH;
 }
 
 export function explainLoss(facts: Facts, record: Record): string {
-  return facts.followsUnreachedRequest(record) ? AFTER_REQUEST : AFTER_LOSS;
+  const cause = facts.followsUnreachedRequest(record) ? AFTER_REQUEST : AFTER_LOSS;
+  return facts.oversizedRepeat ? `${cause} (${facts.oversizedRepeat})` : cause;
 }
 
 /** Returns further sentences for a hold if an agent's loop has started again since the record, or else "". */

@@ -102,6 +102,8 @@ export class Facts {
   hasLoadedCheckpoint = false;
   /** When the earliest step whose result it has missed was saved. */
   lostStepMs = Number.POSITIVE_INFINITY;
+  /** Names the first lost step whose result was too large again, and the remedy. */
+  oversizedRepeat = "";
   readonly #admitted = new Set<string>();
 
   // ---- the outcomes of this attempt

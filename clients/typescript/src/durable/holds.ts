@@ -1,7 +1,7 @@
 /** Holds an occurrence for review where no call is about to begin a record. */
 
 import { runKey } from "../base/codec/keys.js";
-import type { RecordUnknown } from "../base/errors.js";
+import { RecordInProgress, type RecordUnknown } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy, type Placement } from "../base/generated/tenure/v1/dedup_pb.js";
 import { type RunContext, throwAsRunEnded } from "../jobs/context.js";
 import { Attempt } from "../session/records/records.js";
@@ -37,8 +37,15 @@ export async function holdPath(
   return error;
 }
 
+/** Puts an abandoned try in doubt. The cluster then holds the occurrence. */
+export async function holdTry(context: RunContext, record: Subject, why: string): Promise<void> {
+  await putInDoubt(context, record, why).catch((error) => {
+    if (!(error instanceof RecordInProgress)) throw error; // Another occurrence has taken the effect over.
+  });
+}
+
 /** Begins the subject's record and ends it as held. Does nothing if the record already has an answer. */
-export async function putInDoubt({ session, log }: RunContext, subject: Subject, why: string): Promise<void> {
+async function putInDoubt({ session, log }: RunContext, subject: Subject, why: string): Promise<void> {
   const { key, name, detail, placement } = subject;
   const request = { key, name, detail, placement, ownerLoss: OwnerLossPolicy.UNKNOWN };
   const { outcome, record } = await session.call("beginRecord", request).catch(throwAsRunEnded);

@@ -28,6 +28,7 @@ export class Replay {
   handlerEnded = Number.POSITIVE_INFINITY;
   hasNewStep = false;
   hasNewEffect = false;
+  hasTriedEffect = false;
   hasRetried = false;
   whyUnreplayable = "";
   readonly #pages: JournalPages;

@@ -30,6 +30,8 @@ import { StepScan } from "./read-ahead.js";
 import { Replay } from "./replay.js";
 
 const DEPTH_MAX = 60;
+/** Makes the account treat a finished call like a failed try, whose cost the next attempt needs again. */
+const PAID_AGAIN = Symbol();
 
 /** The handler, or one invocation of a step's or an effect's function. */
 export interface Scope {
@@ -75,6 +77,8 @@ export class RunState {
   readonly effectArguments = new Map<string, string>();
   /** The identities that effects have given their own arguments by changing them. */
   readonly mutated = new Set<string>();
+  /** The steps that every attempt repeats for their size, by key, each with the id of the call around it. */
+  readonly paidAgain = new Map<string, string | undefined>();
   readonly #root: Scope = { state: this, inside: [], taken: new Map() };
   readonly #firstCallees = new Map<string, Callee>();
   readonly #rejected = new Map<unknown, Failure>();
@@ -152,7 +156,7 @@ export class RunState {
     const runUserCode = collectErrorsIn(ownErrors);
     const perform = async (): Promise<T> => {
       this.context.throwIfEnded();
-      return await this.observer.saving(key, () => work(runUserCode));
+      return await this.#countCost(call, key, () => work(runUserCode));
     };
     const start = () => this.path.whileOpen(key, () => (passage ? passage.run(key, perform) : perform()));
 
@@ -164,6 +168,20 @@ export class RunState {
       this.#noteIfRejected(key, error, ownErrors, decorated);
       throw error;
     }
+  }
+
+  async #countCost<T>(call: Call<T>, key: string, work: () => Promise<T>): Promise<T> {
+    let value: T | undefined;
+    try {
+      await this.observer.saving(key, async () => {
+        value = await work();
+        const wrapsRepeat = call.isWrapper && [...this.paidAgain.values()].some((id) => id === callId(key));
+        if (wrapsRepeat || this.paidAgain.has(key)) throw PAID_AGAIN;
+      });
+    } catch (error) {
+      if (error !== PAID_AGAIN) throw error;
+    }
+    return value as T;
   }
 
   /** Records a call's error as a rejection, unless the handler may catch that error and still succeed. */

@@ -183,6 +183,7 @@ class Step<T> {
       if (!whyNot) whyNot = await save(context, { ...fields, result });
     } else {
       whyNot = stored.whyNot;
+      if (stored.isOversized && !isNew) this.#noteOversizedRepeat(whyNot);
     }
 
     if (stored.bytes && !whyNot) {
@@ -192,6 +193,13 @@ class Step<T> {
       await this.#saveLoss(fields, whyNot);
     }
     return stored.value;
+  }
+
+  /** Notes that every attempt pays for this step. Its first call does not show that, as it may fill a cache. */
+  #noteOversizedRepeat(why: string): void {
+    const { facts, paidAgain, scope } = this.state;
+    facts.oversizedRepeat ||= `every attempt repeats ${show(this.call.description)}, because its result is not stored: ${why}`;
+    paidAgain.set(this.key, scope.inside.at(-1));
   }
 
   /** Returns why the step must run again to repeat its changes to a loop's context, or "". */

@@ -8,7 +8,8 @@ export type Action = Pick<ActionRequest, "key" | "function" | "arguments"> & { e
 
 /** A report that replaces the handler's outcome, whatever the handler has made of its error. */
 export type Suspension =
-  { kind: "waiting"; requests: Action[] } | { kind: "withheld" | "replayed" | "handedOver"; text: string };
+  | { kind: "waiting"; requests: Action[] }
+  | { kind: "withheld" | "oversized" | "replayed" | "handedOver"; text: string };
 
 /** The steps, effects and approvals of one run. */
 export interface Durable {
@@ -17,6 +18,8 @@ export interface Durable {
   readonly hasOnlyReplayed: boolean;
   /** True if the calling code belongs to an open effect. */
   readonly isInsideEffect: boolean;
+  /** The explanation for a step that this attempt has repeated because of its result's size, or "". */
+  readonly oversizedRepeat: string;
   noteCheckpointLoaded(): void;
   noteHandlerThrew(): void;
   /** Throws if no further effect may start. */

@@ -21,6 +21,7 @@ import {
 } from "../base/errors.js";
 import { DelaySource, ResultType } from "../base/generated/tenure/v1/job_pb.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
+import { STORE_ELSEWHERE } from "../base/remedies.js";
 import { withStack } from "../base/stacks.js";
 import { isUnknownField, supports, withoutDetails } from "../session/older-sidecars.js";
 import type { Attempt } from "./attempt.js";
@@ -91,7 +92,7 @@ export class Report {
       const isBytes = result === value && supports(this.attempt.message, "resultTypes");
       const report = { result, resultType: isBytes ? ResultType.BYTES : undefined };
       if (result.length <= VALUE_BYTES_MAX) return await this.#send("completeRun", report, "has succeeded");
-      problem = `it has ${result.length} bytes, at most ${VALUE_BYTES_MAX} are kept`;
+      problem = `it has ${result.length} bytes, at most ${VALUE_BYTES_MAX} are kept. ${STORE_ELSEWHERE}`;
     } catch (error) {
       problem = error instanceof Error ? error.message : describe(error);
     }
@@ -143,6 +144,12 @@ export class Report {
     return this.#fail(why, {});
   }
 
+  /** Fails an occurrence whose further attempts would all lack the same oversized result. */
+  oversized(why: string): Promise<void> {
+    this.attempt.log.error(`${this.attempt.label}: ${JSON.stringify(why)}`);
+    return this.#fail(why, { retryable: false });
+  }
+
   /** Asks for another attempt at once, and for this one not to count. */
   replayed(text: string): Promise<void> {
     const error = shorten(text, ERROR_BYTES_MAX);
@@ -180,7 +187,8 @@ export class Report {
 
     const needed = findLargestNeed(errors);
     const nothingDone = errors.every((each) => each instanceof NotNow && each.nothingDone);
-    const text = (errors[0] as Error).message || "not now";
+    const repeat = needed && this.attempt.durable?.oversizedRepeat;
+    const text = ((errors[0] as Error).message || "not now") + (repeat ? `; ${repeat}` : "");
     const isOutage = !needed && deferrals.some((each) => this.attempt.providers.isOutage(each));
     const providerFailed = isOutage && supports(this.attempt.message, "outages");
     await this.#fail(text, { ...failure, notNow: true, needed, nothingDone, delaySource, providerFailed });

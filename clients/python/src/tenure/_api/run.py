@@ -25,6 +25,7 @@ from tenure._base.amounts import Cost, Dollars
 from tenure._base.default_waits import BUDGET_WAIT_S
 from tenure._base.forwarding import publish_as
 from tenure._base.notices import warn_once
+from tenure._base.remedies import STORE_ELSEWHERE
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.serialization import encode_value
@@ -336,7 +337,7 @@ class Run:
 
         data = encode_value(state, "state")
         if len(data) > CHECKPOINT_BYTES_MAX:
-            message = f"the state has {len(data)} bytes; at most {CHECKPOINT_BYTES_MAX} are stored"
+            message = f"the state has {len(data)} bytes; at most {CHECKPOINT_BYTES_MAX} are stored. {STORE_ELSEWHERE}"
             raise errors.TooLarge(message, facts={"field": "state", "limit": str(CHECKPOINT_BYTES_MAX)})
         request = job_pb2.CheckpointRunRequest(run_id=self.run_id, token=self.token, state=data)
         timeout_s = durations.resolve_timeout(timeout, connection.options.timeout)

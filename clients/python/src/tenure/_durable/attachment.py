@@ -6,7 +6,7 @@ from weakref import WeakValueDictionary
 
 from tenure._base.marks import HandedOver
 from tenure._base.runtime.drivers import IN_LOOP, Driver
-from tenure._durable import endings, rehearsals
+from tenure._durable import endings, oversized, rehearsals
 from tenure._durable.calls import Call, current_call
 from tenure._durable.facts import CHECKPOINT
 from tenure._durable.identity.arguments import describe_arguments
@@ -76,6 +76,10 @@ class _Attached(DurableCalls):
         open_calls = self._state.active.activity.calls
         return [] if call is None else [each for each in call.with_parents() if each in open_calls]
 
+    @property
+    def oversized_repeat(self) -> str:
+        return self._state.facts.oversized_repeat
+
     def note_checkpoint_loaded(self) -> None:
         self._state.facts.note_checkpoint_loaded()
 
@@ -103,6 +107,9 @@ class _Attached(DurableCalls):
 
     async def close_journal(self, error: BaseException | None) -> bool:
         return await endings.close_journal(self._state, error)
+
+    async def give_up(self, error: BaseException) -> bool:
+        return await oversized.give_up(self._state, error)
 
     def end(self) -> None:
         self._state.end()

@@ -41,6 +41,7 @@ from tenure._durable.error_policy import may_await_approval
 from tenure._durable.facts import Lookup, Question
 from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
 from tenure._durable.idempotency import EffectOptions, keep, perform
+from tenure._durable.oversized import explain_not_kept
 from tenure._durable.passages import Passage
 from tenure._durable.records import hold_path, report_never_started
 from tenure._durable.restoring.call_arguments import CallArguments
@@ -481,6 +482,8 @@ class Effect:
         try:
             state.calls.current().mark_reused()
             return self._options.replay(begun)
+        except errors.ResultNotKept as error:
+            raise explain_not_kept(error, call) from None
         except errors.RecordUnknown as error:
             # The handler may catch this error, and start a fallback for work that has happened.
             if decisions.is_earlier_doubt(state.facts, call):

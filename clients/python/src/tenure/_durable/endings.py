@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP
 from tenure._base.tracebacks import identify_error
@@ -12,7 +10,7 @@ from tenure._durable.calls import Call, call_id
 from tenure._durable.journal.entries import Entry
 from tenure._durable.journal.releases import AttemptFacts, FailureFacts, decide_ending
 from tenure._durable.journal.unfinished import find_needless_fallbacks, note_unfinished
-from tenure._durable.records import hold_path
+from tenure._durable.records import hold_path, hold_try
 from tenure._durable.rehearsals import needs_rehearsal
 from tenure._durable.replay import Replay
 from tenure._durable.state import RunState
@@ -72,10 +70,7 @@ async def _hold_unfinished(run: RunState) -> None:
         assert record is not None
         if hold.holds_path:
             raise await hold_path(run, IN_LOOP, Call(record.key, record.name, record.detail), hold.why)
-        # This is an abandoned try. Beginning its record with a hold puts it in doubt, and the cluster then holds.
-        admission = Admission(record.key, record.placement, hold.why)
-        with suppress(errors.RecordInProgress):  # Another occurrence has taken the effect over.
-            await begin_record(run.connection, record.key, name=record.name, detail=record.detail, admission=admission)
+        await hold_try(run, record, hold.why)
 
 
 async def close_journal(run: RunState, error: BaseException | None) -> bool:

@@ -16,6 +16,8 @@ KEEP_PATH = "Make the work list a step, and likewise any condition, race or valu
 def explain_new_effect(facts: Facts, call: Named, closest: Record, unreached: int) -> str:
     missing = "the earlier effect" if unreached == 1 else f"{unreached} earlier effects, such as"
     advice = _explain_replaced_loop(facts, closest)
+    if facts.oversized_repeat and closest.placement.after_loss and not advice:
+        advice = f": {facts.oversized_repeat}"
     if facts.is_strict and not advice:
         advice = f", or the handler has taken another path. {advise(closest)}"
     return (
@@ -56,8 +58,13 @@ def explain_abandoned(record: Record) -> str:
     return f"the last try of {show(record)} is in doubt, and the handler has returned without calling it again"
 
 
+def explain_unreachable(record: Record) -> str:
+    return f"the last try of {show(record)} is in doubt, and a replay fails before it, because a result was too large"
+
+
 def explain_loss(facts: Facts, record: Record) -> str:
-    return AFTER_REQUEST if facts.follows_unreached_request(record) else AFTER_LOSS
+    cause = AFTER_REQUEST if facts.follows_unreached_request(record) else AFTER_LOSS
+    return f"{cause} ({facts.oversized_repeat})" if facts.oversized_repeat else cause
 
 
 def advise(record: Record) -> str:

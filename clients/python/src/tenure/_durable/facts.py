@@ -117,6 +117,7 @@ class Facts:
         self.has_decorated_call = False
         self.has_loaded_checkpoint = False
         self.lost_step_ms = math.inf  # when the earliest step whose result it has missed was saved
+        self.oversized_repeat = ""  # names the first lost step whose result was too large again, and the remedy
         self._admitted: set[str] = set()  # keys
 
         # The outcomes of this attempt.

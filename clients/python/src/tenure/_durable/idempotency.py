@@ -12,6 +12,7 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.raised import first_error
+from tenure._base.remedies import STORE_ELSEWHERE
 from tenure._base.runtime.drivers import Driver
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.serialization import Serializer, yields
@@ -82,7 +83,8 @@ class EffectOptions:
             result = self.serializer.dumps(value)
             stored = result if self.attach_changes is None else self.attach_changes(result)
             if len(stored) > RESULT_BYTES_MAX:
-                return value, None, unstorable(f"it has {len(stored)} bytes, more than {RESULT_BYTES_MAX}")
+                why = f"it has {len(stored)} bytes, more than {RESULT_BYTES_MAX}"  # oversized.py reads this wording.
+                return value, None, unstorable(f"{why}. {STORE_ELSEWHERE}")
             # For a result in the tagged format (codec/codec.py), return the original object instead of a decoded
             # copy. The two are equal, but only the original still has what is not stored, such as an SDK's API client.
             returned = value if is_tagged(result) else self.serializer.loads(result)

@@ -16,7 +16,7 @@ from tenure._session.records.late_outcomes import report_late, send_in_any_sessi
 from tenure._session.records.records import Admission, begin_record
 from tenure.v1 import dedup_pb2
 
-__all__ = ["hold_path", "report_never_started"]
+__all__ = ["hold_path", "hold_try", "report_never_started"]
 
 
 async def hold_path(
@@ -35,6 +35,13 @@ async def hold_path(
     job = shlex.quote(f"{run.message.tenant}/{run.job}")
     message = f"{why}. `tenure job held {job}` shows how to settle that"
     return run.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN"))
+
+
+async def hold_try(run: RunState, record: dedup_pb2.Record, why: str) -> None:
+    """Put an abandoned try in doubt, by beginning its record with a hold. The cluster then holds the occurrence."""
+    admission = Admission(record.key, record.placement, why)
+    with suppress(errors.RecordInProgress):  # Another occurrence has taken the effect over.
+        await begin_record(run.connection, record.key, name=record.name, detail=record.detail, admission=admission)
 
 
 def report_never_started(run: RunState, key: str) -> None:

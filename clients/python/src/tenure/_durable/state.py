@@ -17,7 +17,7 @@ import functools
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, TypeVar
 
 from tenure._base import errors
@@ -44,6 +44,10 @@ from tenure.v1 import dedup_pb2, job_pb2
 __all__ = ["RunState"]
 
 E = TypeVar("E", bound=BaseException)
+
+
+class _PaidAgain(Exception):
+    """Makes the account treat a finished call like a failed try, whose cost the next attempt needs again."""
 
 
 class RunState:
@@ -83,6 +87,7 @@ class RunState:
         self.mutated: set[tuple[str, str]] = set()
         self.running_steps: dict[str, Future[None]] = {}
         self.saved_steps: set[str] = set()
+        self.paid_again: set[str] = set()  # the keys of the calls that every attempt repeats for their size
         self.unstored_results: dict[str, list[Any]] = {}  # by step key, for a caller that repeats such a step
         # The decisions about actions, and the requests that this attempt will file (approvals.py), by their keys.
         self.decisions = {each.key: each for each in message.decisions}
@@ -187,9 +192,11 @@ class RunState:
             each.rejections.pop(call.key, None)
         try:
             shown = self.calls.recording(kind, call.name, call.detail, call.key, arguments) if kind else nullcontext()
-            with shown, self.account.around_call(call.key):
+            with shown, suppress(_PaidAgain), self.account.around_call(call.key):
                 self.raise_if_cancelled()
                 yield
+                if call.key in self.paid_again:
+                    raise _PaidAgain
         except BaseException as error:
             self._record_rejection(call, error)
             raise

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 
 from tenure._base import errors
 from tenure._base.raised import first_error
+from tenure._base.remedies import STORE_ELSEWHERE
 from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._base.serialization import return_hint
 from tenure._base.text import shorten
@@ -257,8 +258,21 @@ class Step:
         except Exception as error:  # noqa: BLE001  the caller gets the value even if encoding it fails
             self._drop_result(request, errors.format_error(error))
         if len(request.result) > RESULT_BYTES_MAX:
-            self._drop_result(request, f"it has {len(request.result):,} bytes, and the limit is {RESULT_BYTES_MAX:,}")
+            why = f"it has {len(request.result):,} bytes, and the limit is {RESULT_BYTES_MAX:,}. {STORE_ELSEWHERE}"
+            self._drop_result(request, why)
+            if self.lost_ms:
+                self._note_oversized_repeat(why)
         return request
+
+    def _note_oversized_repeat(self, why: str) -> None:
+        """Note that every attempt pays for this step. Its first call does not show that, as it may fill a cache."""
+        facts = self._state.facts
+        explanation = f"every attempt repeats {self._call}, because its result is not stored: {why}"
+        facts.oversized_repeat = facts.oversized_repeat or explanation
+        self._state.paid_again.add(self._key)
+        tool = self._call.parent
+        if tool is not None and tool.is_wrapper:
+            self._state.paid_again.add(tool.key)
 
     def _drop_result(self, request: job_pb2.SaveStepRequest, why: str) -> None:
         log.warning("the result of step %r is not stored, so a later attempt repeats the step: %s", request.name, why)

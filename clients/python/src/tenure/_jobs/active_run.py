@@ -60,6 +60,11 @@ class DurableCalls:
         """Return the open steps and effects around the calling context, innermost first."""
         return []
 
+    @property
+    def oversized_repeat(self) -> str:
+        """The explanation for a step that this attempt has repeated because of its result's size, or ""."""
+        return ""
+
     def note_checkpoint_loaded(self) -> None: ...
 
     async def prepare_checkpoint(self, driver: Driver) -> None:
@@ -82,6 +87,10 @@ class DurableCalls:
 
     async def close_journal(self, error: BaseException | None) -> bool:
         """Return True if this attempt does not count, and the next one should start at once."""
+        return False
+
+    async def give_up(self, error: BaseException) -> bool:
+        """Return True if an oversized result would make every further attempt fail with this error too."""
         return False
 
     def end(self) -> None: ...

@@ -42,6 +42,7 @@ from tenure._base.job_values.results import encode_result
 from tenure._base.marks import HandedOver, Mark
 from tenure._base.notices import warn_once
 from tenure._base.raised import as_exc_info, first_error
+from tenure._base.remedies import STORE_ELSEWHERE
 from tenure._base.text import shorten
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.deferrals.deferrals import delay_source
@@ -122,14 +123,15 @@ class Reports:
         """Report a handler's error as a stop, a permanent failure, a deferral or a retryable failure."""
         unwrapped = [unwrap(each) for each in errors.flatten_group(error)]
         asks_for_retry = any(isinstance(each, Retry) for each in unwrapped)
+        is_invalid = any(isinstance(each, errors.InvalidArgument) for each in unwrapped)
         disturbed = _is_disturbed(run, unwrapped)
         if run.interrupted_by_sidecar:
             await self._acknowledge(run, errors.format_error(error) + suffix)
         elif any(isinstance(each, Permanent | errors.ApprovalRejected) for each in unwrapped):
             text = _format_message(error, "the handler failed for good")
             await self.report_failure(run, text + suffix, retryable=False)
-        elif any(isinstance(each, errors.InvalidArgument) for each in unwrapped) and not asks_for_retry:
-            # Every attempt would pass the same invalid argument.
+        elif (is_invalid and not asks_for_retry) or await run.durable.give_up(error):
+            # Every attempt would pass the same invalid argument, or lack the same oversized result.
             log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=as_exc_info(error))
             await self.report_failure(run, errors.format_error(error) + suffix, retryable=False)
         elif asks_for_retry or all(map(is_deferral, unwrapped)):
@@ -153,6 +155,8 @@ class Reports:
         # The longest delay satisfies all members of a group.
         after = max((each.after for each in retries), default=0)
         needed = _compute_needed(unwrapped) if not_now else None
+        if needed is not None and run.durable.oversized_repeat:
+            text += f"; {run.durable.oversized_repeat}"
         nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in unwrapped)
 
         # A deferral for a budget or a limit alone has no `Retry`, and needs none of the following.
@@ -357,7 +361,7 @@ def _encode_result(value: object) -> tuple[bytes, str]:
     encoded = encode_result(value)
     result = encoded.data
     if len(result) > RESULT_BYTES_MAX:
-        return result, f"it has {len(result)} bytes, at most {RESULT_BYTES_MAX} are kept"
+        return result, f"it has {len(result)} bytes, at most {RESULT_BYTES_MAX} are kept. {STORE_ELSEWHERE}"
     return result, encoded.not_kept
 
 

@@ -5,6 +5,7 @@
 
 import { isUtf8 } from "node:buffer";
 import { isBoxedPrimitive, isDate, isMap, isSet, isUint8Array } from "node:util/types";
+import { STORE_ELSEWHERE } from "../remedies.js";
 import { escapeAscii, isPlainObject, readJson, writeJson } from "./json.js";
 import { nonFiniteName } from "./keys.js";
 import { flattenQueryResult, hasQueryResult, restoreQueryResult } from "./query-results.js";
@@ -23,7 +24,7 @@ const RETURN_KEYS = "For the objects of an ORM, return primary keys";
 const STATUSES_WITHOUT_BODY = [204, 205, 304];
 
 /** The value for the caller, and either the bytes to store or the reason why there are none. */
-type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined; whyNot: string };
+type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined; whyNot: string; isOversized?: true };
 
 /**
  * Prepares a result for storage. The caller gets a decoded copy, so that the first call and a replay are alike.
@@ -48,7 +49,9 @@ export function storeResult<T>(value: T, kind: "step" | "effect", instances = fa
     // This call is a check. It throws for another instance, which only a replay would turn into a plain object.
     if (keepsOriginal && instances) writeResult(value, {});
     if (bytes.length <= VALUE_BYTES_MAX) return { value: keepsOriginal ? value : (readResult(bytes) as T), bytes };
-    return { value, whyNot: `it has ${bytes.length} bytes, and the limit is ${VALUE_BYTES_MAX}` };
+    // durable/oversized.ts reads this wording.
+    const whyNot = `it has ${bytes.length} bytes, and the limit is ${VALUE_BYTES_MAX}. ${STORE_ELSEWHERE}`;
+    return { value, whyNot, isOversized: true };
   } catch (error) {
     return { value, whyNot: error instanceof Error ? error.message : "reading it failed" };
   }
