@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -67,13 +66,11 @@ class Leftovers:
         clock = asyncio.get_running_loop().time
         tasks_until = clock() + TASKS_WAIT_S
         delay = POLL_S
-        last_checked_at = call.ended_at
         reserved_s = REPORT_S
         has_cancelled_tasks = False
         was_interrupted: bool | None = None
         wait: Wait | None = None
-        while unfinished := call.tracker.list_unfinished(last_checked_at):
-            last_checked_at = time.perf_counter()
+        while unfinished := call.tracker.list_unfinished():
             wait = wait or Wait(run)
             # Cancel the tasks only once, so that they can clean up, and not while begun effects may still finish.
             must_stop = run.stopping.is_unwinding or (run.cancelled and not run.stopping.spares_effects)

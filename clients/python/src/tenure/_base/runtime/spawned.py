@@ -8,6 +8,7 @@ Rules:
   work does. Agent frameworks run synchronous tools and nodes this way.
 * Tasks and anyio calls are found by the context that they inherit. Executor calls inherit no context, so they are
   recorded when they are submitted (host_process/executors.py).
+* A tracker lists a task when that is first seen, or enters the tracker. No later question reads the tasks of others.
 * Plain threads and child processes are not tracked. Libraries start some that never finish, and those look the same as
   unfinished work.
 """
@@ -17,16 +18,15 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-import math
-import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextvars import Context, ContextVar
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakValueDictionary
 
 from tenure._base.runtime.host_process.executors import watch_executors
-from tenure._base.runtime.host_process.inspection import anyio_calls, task_contexts
+from tenure._base.runtime.host_process.inspection import anyio_calls
+from tenure._base.runtime.host_process.tasks import read_context, visit_new_tasks
 from tenure._base.runtime.host_process.waits import waits_for_tasks
 
 __all__ = [
@@ -45,8 +45,6 @@ POLL_S = 0.02
 POLL_MAX_S = 0.5
 
 _current: ContextVar[SpawnTracker | None] = ContextVar("tenure_inside", default=None)
-# The latest task scan of each event loop: its start time, and the task names keyed by the id of their tracker.
-_last_scans: WeakKeyDictionary[asyncio.AbstractEventLoop, tuple[float, dict[int, list[str]]]] = WeakKeyDictionary()
 
 
 class SpawnTracker:
@@ -57,6 +55,8 @@ class SpawnTracker:
         self._parent = parent if parent is not None else _current.get()
         self._calls: dict[Future[Any], str] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
+        # The tasks that have been inside this tracker, by their ids. They may have left it since.
+        self._tasks: WeakValueDictionary[int, asyncio.Task[Any]] = WeakValueDictionary()
 
     def enter(self, context: Context | None = None) -> Callable[[], None]:
         """Start tracking in ``context``, or by default in the current context.
@@ -67,12 +67,8 @@ class SpawnTracker:
             context.run(_current.set, self)
             return lambda: None
         before = _current.get()
-        _current.set(self)
-
-        def leave() -> None:
-            _current.set(before)
-
-        return leave
+        _move_to(self)
+        return functools.partial(_move_to, before)
 
     def set_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Set the event loop in which to search for tasks."""
@@ -87,31 +83,35 @@ class SpawnTracker:
         """Return whether an executor call may still act. A connection's abandoned lookup of an address cannot."""
         return any(not call.done() and "getaddrinfo" not in name for call, name in self._calls.copy().items())
 
-    def list_unfinished(self, since: float) -> list[str]:
-        """Return the names of all unfinished calls and tasks.
-
-        Finding the tasks requires a scan of the event loop. If a scan has started after ``since`` (a ``perf_counter``
-        time), its result is reused. Runs that finish together thus share one scan. One scan per run would take
-        quadratic time.
-        """
-        return [*self.calls(), *self._task_names(since)]
-
-    def _task_names(self, since: float) -> list[str]:
-        """Return the names of this tracker's tasks, from a scan that has started after ``since``."""
-        if self._loop is None or self._loop.is_closed():
-            return []
-        scanned_at, names = _last_scans.get(self._loop, (-math.inf, {}))
-        is_scan_outdated = scanned_at <= since
-        if is_scan_outdated:
-            scanned_at = time.perf_counter()
-            names = _scan_tasks(self._loop)
-            _last_scans[self._loop] = scanned_at, names
-        return names.get(id(self), [])
+    def list_unfinished(self) -> list[str]:
+        """Return the names of all unfinished calls and tasks."""
+        return [*self.calls(), *(task.get_name() for task in self.tasks())]
 
     def tasks(self) -> list[asyncio.Task[Any]]:
-        if self._loop is None or self._loop.is_closed():
-            return []
-        return [task for task, context in task_contexts(self._loop).items() if self._owns(context)]
+        return list(self._find_tasks(self._loop))
+
+    def has_other_tasks(self) -> bool:
+        """Return whether a task other than the calling one is unfinished."""
+        return next(self._find_tasks(self._loop, without=asyncio.current_task()), None) is not None
+
+    def _find_tasks(
+        self, loop: asyncio.AbstractEventLoop | None, without: object = None
+    ) -> Iterator[asyncio.Task[Any]]:
+        if loop is None or loop.is_closed():
+            return
+        visit_new_tasks(loop, _track_task)
+        for reference in self._tasks.valuerefs():  # This is a copy, so other threads may add tasks meanwhile.
+            task = reference()
+            if task is None or task is without:
+                continue
+            if task.done():
+                self._tasks.pop(id(task), None)
+            elif task.get_loop() is loop and (context := read_context(task)) and self._owns(context):
+                yield task
+
+    def _add_task(self, task: asyncio.Task[Any]) -> None:
+        for each in self._with_parents():
+            each._tasks[id(task)] = task
 
     def _owns(self, context: Context) -> bool:
         """Return whether the code with this context was started inside this tracker, or inside an inner one."""
@@ -166,16 +166,9 @@ def has_runnable_task(waiting: set[asyncio.Task[Any] | None]) -> bool:
         return False
     *_, handler_tracker = tracker._with_parents()
     running_loop = asyncio._get_running_loop()
-    loop = running_loop or handler_tracker._loop
-    if loop is None or loop.is_closed():
-        return False
     calling_task = asyncio.current_task() if running_loop else None
-    for task, context in task_contexts(loop).items():
-        if task in waiting or task is calling_task:
-            continue
-        if handler_tracker._owns(context) and not waits_for_tasks(task):
-            return True
-    return False
+    others = handler_tracker._find_tasks(running_loop or handler_tracker._loop, without=calling_task)
+    return any(task not in waiting and not waits_for_tasks(task) for task in others)
 
 
 def list_handler_tasks() -> list[asyncio.Task[Any]]:
@@ -194,18 +187,16 @@ def count_running_calls() -> int:
     return sum(call.running() for call in list(handler_tracker._calls))
 
 
-def _scan_tasks(loop: asyncio.AbstractEventLoop) -> dict[int, list[str]]:
-    """Return the names of the loop's tasks, keyed by the id of each tracker that they belong to."""
-    names: dict[int, list[str]] = {}
-    for task, context in task_contexts(loop).items():
-        for owner in _owners(context):
-            names.setdefault(id(owner), []).append(task.get_name())
-    return names
+def _move_to(tracker: SpawnTracker | None) -> None:
+    """Make the calling code belong to a tracker. Its task may have been seen already, and is not read again."""
+    if tracker is not None and asyncio._get_running_loop() is not None and (task := asyncio.current_task()):
+        tracker._add_task(task)
+    _current.set(tracker)
 
 
-def _owners(context: Context) -> Iterable[SpawnTracker]:
-    tracker = context.get(_current)
-    return () if tracker is None else tracker._with_parents()
+def _track_task(task: asyncio.Task[Any]) -> None:
+    if not task.done() and (context := read_context(task)) and (tracker := context.get(_current)):
+        tracker._add_task(task)
 
 
 def _track_call(call: Future[Any], function: Callable[..., Any]) -> None:

@@ -146,8 +146,7 @@ class _Slices:
             return
         self._budget -= 2 * sum(each.cost for each in self.watch.roots)
         in_threads = self._budget <= 0 or _awaits_anyio_thread(self._coroutine) or bool(self._spawned.calls())
-        in_tasks = any(each is not asyncio.current_task() for each in self._spawned.tasks())
-        _switch(self._tracker, self.watch, in_tasks=in_tasks, in_threads=in_threads)
+        _switch(self._tracker, self.watch, in_tasks=self._spawned.has_other_tasks(), in_threads=in_threads)
 
     def _has_task_threads(self) -> bool:
         """Return whether one of the call's tasks has work in a thread."""

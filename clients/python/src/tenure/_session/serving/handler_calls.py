@@ -6,7 +6,6 @@ import asyncio
 import contextvars
 import inspect
 import threading
-import time
 from collections.abc import Callable
 from types import FunctionType
 from typing import Any
@@ -123,7 +122,6 @@ class HandlerCall:
         self.connections.close()
         if self.outcome.done():
             return
-        self.ended_at = time.perf_counter()
         if cancelled:
             self.outcome.cancel()
         elif failure is None:

@@ -9,7 +9,8 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
   and whether an effect that raised may have happened. For effects, it also wraps ``mail``, ``rcpt`` and ``data`` of
   smtplib. A metered client wraps the handshake of ``websockets``, to warn about model calls that bypass it.
 * ``inspection``: reads the stacks of anyio's worker threads and of a blocked event loop, and on Python 3.11 the context
-  of a task. A replay also reads the arguments of a handler's tasks, and whether its tasks and threads only wait.
+  of a task. Before Python 3.14, it reads asyncio's set of tasks, which is faster than `asyncio.all_tasks`.
+  A replay also reads the arguments of a handler's tasks, and whether its tasks and threads only wait.
   To find the class of a caught error, it reads the variables of its callers, and looks for botocore's clients.
   With an adapter, a replay follows the references from its handler, to find the objects that other runs share.
   An effect looks for an open transaction in its closure and in the attributes of its inputs.

@@ -28,7 +28,6 @@ __all__ = [
     "list_referents",
     "read_frames",
     "task_arguments",
-    "task_contexts",
 ]
 
 
@@ -49,10 +48,15 @@ def anyio_calls() -> Iterator[tuple[str, Context]]:
     """Yield the thread name and the context of each running ``anyio.to_thread`` call. anyio uses no executor."""
     if "anyio" not in sys.modules or not enabled("inspection"):
         return
-    workers = [thread for thread in threading.enumerate() if type(thread).__module__.startswith("anyio.")]
-    frames = read_frames() if workers else {}
-    for worker in workers:
-        if worker is not threading.current_thread():
+    # Each suspension of a tool comes here, so other threads must cost next to nothing.
+    threads = threading.enumerate()
+    kinds = {kind for kind in set(map(type, threads)) if kind.__module__.startswith("anyio.")}
+    if not kinds:
+        return
+    frames = read_frames()
+    del frames[threading.get_ident()]
+    for worker in threads:
+        if type(worker) in kinds:
             for context in _call_contexts(worker, frames.get(worker.ident or 0)):
                 yield worker.name, context
 
@@ -85,21 +89,6 @@ def list_names(code: CodeType) -> Iterator[str]:
     for each in code.co_consts:
         if isinstance(each, CodeType):
             yield from list_names(each)
-
-
-def task_contexts(loop: asyncio.AbstractEventLoop) -> dict[asyncio.Task[Any], Context]:
-    """Return the unfinished tasks of an event loop whose contexts can be read, with those contexts."""
-    if sys.version_info >= (3, 12):
-        return {task: task.get_context() for task in asyncio.all_tasks(loop)}
-    if not enabled("inspection"):
-        return {}
-    contexts = {}
-    for task in asyncio.all_tasks(loop):
-        for each in gc.get_referents(task):
-            if type(each) is Context:  # The task's own context comes before those of its callbacks.
-                contexts[task] = each
-                break
-    return contexts
 
 
 def task_arguments(task: asyncio.Task[Any]) -> list[object]:
