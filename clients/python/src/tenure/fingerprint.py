@@ -21,6 +21,8 @@ _EXACT_FLOAT_MAX = 2**53
 _AS_TEXT = (date, datetime, time, timedelta, Decimal, UUID, PurePath)
 _COMPARED = (str, int, float, type(None), Mapping, Sequence, Enum, *_AS_TEXT)
 _NOT_COMPARED = (bytes, bytearray, memoryview)
+# The exact types whose values are their own canonical form.
+OWN_FORM = frozenset({str, int, bool, type(None)})
 dump_canonical = json.JSONEncoder(sort_keys=True, separators=(",", ":"), allow_nan=False).encode
 
 
@@ -91,6 +93,10 @@ def _has_fields(kind: type) -> bool:
 
 def _canonical(value: object, exclude: frozenset[str], path: str) -> object:
     """Convert a value to the JSON data that is hashed. ``path`` is its dotted position, for ``exclude`` and errors."""
+    if type(value) is dict:
+        return _canonical_mapping(value, exclude, path) if value else {}
+    if type(value) is list:
+        return [_canonical(item, exclude, path) for item in value] if value else []
     if value is None or isinstance(value, (bool, int, str)):
         return value
     if isinstance(value, float):
@@ -114,6 +120,9 @@ def _canonical(value: object, exclude: frozenset[str], path: str) -> object:
 def _canonical_mapping(value: Mapping[Any, object], exclude: frozenset[str], path: str) -> dict[str, object]:
     result: dict[str, object] = {}
     for key, item in value.items():
+        if type(key) is str and type(item) in OWN_FORM and not exclude:
+            result[key] = item
+            continue
         if not isinstance(key, str):
             # JSON would turn the key 1 into "1", which would give two different payloads the same fingerprint.
             raise TypeError(f"{path or 'payload'}: keys must be strings, not {type(key).__name__}")

@@ -62,4 +62,4 @@ def test_empty_fields_of_a_tasks_argument_are_not_inspected(monkeypatch):
     sample = Mock(wraps=trails._sample)
     monkeypatch.setattr(trails, "_sample", sample)
     assert sample(context("order", 7, *[None] * 58), trails.DEPTH_MAX) == ["order", "7", *[[]] * 10]
-    assert sample.call_count == 3
+    assert sample.call_count == 2

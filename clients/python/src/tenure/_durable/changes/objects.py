@@ -109,8 +109,9 @@ def read_attributes(value: object) -> dict[str, Any]:
     """Return all stored attributes, with the extra and the private ones of a pydantic model."""
     cls: type = type(value)
     attributes = layout_of(cls).read(value)
-    attributes.update(attributes.get(_EXTRA) or {})
-    attributes.update(attributes.get(_PRIVATE) or {})
+    for name in (_EXTRA, _PRIVATE):
+        if inner := attributes.get(name):
+            attributes.update(inner)
     return attributes
 
 
@@ -118,7 +119,11 @@ def _read_public(value: object) -> dict[str, Any]:
     cls: type = type(value)
     cached = layout_of(cls).cached
     attributes = read_attributes(value).items()
-    return {name: each for name, each in attributes if is_public(cls, name, each) and name not in cached}
+    return {
+        name: each
+        for name, each in attributes
+        if (name[:1] != "_" or is_public(cls, name, each)) and name not in cached
+    }
 
 
 def is_public(cls: type, name: str, value: object) -> bool:

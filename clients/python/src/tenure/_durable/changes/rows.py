@@ -7,6 +7,7 @@ reads a committed change from the database, and loading or expiry is no change a
 from __future__ import annotations
 
 import itertools
+import sys
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -31,6 +32,8 @@ def find_session(value: Any) -> Any:
 
 def list_states(value: object) -> list[Any]:
     """Return the state of a row, or those of the rows that own a relationship's collection or a mutable column."""
+    if "sqlalchemy.orm" not in sys.modules:
+        return []
     if (state := row_state(value)) is not None:
         return [state]
     attributes = own_dict(value)

@@ -94,7 +94,8 @@ class Unrestored:
     def _look_at_attributes(self, value: object, path: Path, *, is_hidden: bool) -> None:
         hidden, cached = _read_hidden(value)
         self._attributes.append((path, functools.partial(_list_changed_hidden, value, hidden, cached), is_hidden))
-        self._descend([*hidden.items(), *cached.items()], path, is_hidden=is_hidden)
+        if hidden or cached:
+            self._descend([*hidden.items(), *cached.items()], path, is_hidden=is_hidden)
 
     def _descend(self, items: Iterable[tuple[object, object]], path: Path, *, is_hidden: bool) -> None:
         """Queue hidden objects. A path ends at the first hidden part, because the keys inside that may be secret."""
@@ -143,6 +144,8 @@ def _read_hidden(value: object) -> tuple[dict[str, Any], dict[str, Any]]:
     cls: type = type(value)
     attributes = objects.read_attributes(value)
     if is_proxy(value) or _is_foreign(cls) or (objects.is_library(cls.__module__) and is_client(value)):
+        if attributes.keys().isdisjoint(_CACHE_NAMES):
+            return {}, {}
         caches = {name: attributes.get(name) for name in _CACHE_NAMES}
         return {}, {name: each for name, each in caches.items() if each is not None and type(each) is not object}
 

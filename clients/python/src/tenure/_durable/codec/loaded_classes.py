@@ -11,7 +11,7 @@ import sys
 from contextlib import suppress
 from decimal import Decimal
 from functools import cached_property, reduce
-from types import FunctionType, GenericAlias, NoneType, UnionType
+from types import FunctionType, GenericAlias, ModuleType, NoneType, UnionType
 from typing import Any, TypeAlias, TypeGuard, TypeVar, Union, get_args, get_origin
 
 from tenure._base.notices import warn_once
@@ -52,7 +52,12 @@ def as_reference(stored: list[Any]) -> ClassReference:
 
 def find_loaded(module: str, name: str) -> Any:
     """Return a module's attribute or None. This reads namespaces directly, since getattr can trigger a lazy import."""
-    found: Any = sys.modules.get(current_module(module))
+    found: Any = sys.modules.get(current_module(module) if module[:8] == "tenure._" else module)
+    # Two shortcuts, because each object among a call's arguments is compared with the classes of several libraries.
+    if found is None:
+        return None
+    if type(found) is ModuleType and "." not in name:
+        return found.__dict__.get(name)
     for part in name.split("."):
         try:
             namespace = vars(found) if _is_class(found) else object.__getattribute__(found, "__dict__")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from contextlib import suppress
 from functools import cached_property
 from types import BuiltinFunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any, Generic, NamedTuple
@@ -125,8 +124,10 @@ class Layout:
         # instead of a second copy of the items.
         state = {"__dict__": None} if attributes is value else dict(attributes or {})
         for name, slot in self._slots.items():
-            with suppress(AttributeError):
+            try:
                 state[name] = slot.__get__(value)
+            except AttributeError:
+                continue
         # `typing` adds this to an object that was created as ``Box[int]()``. It is a type, and not data.
         state.pop("__orig_class__", None)
         if _CACHED_HASH in state:  # Clear a cached hash, because it would be wrong in another process.

@@ -9,6 +9,7 @@ import inspect
 import json
 import math
 import re
+import sys
 from collections.abc import Callable, Container, Mapping, Sequence, Set
 from contextlib import suppress
 from enum import Enum
@@ -22,7 +23,7 @@ from tenure._durable.codec.credentials import MASK, is_credential, mask_text, na
 from tenure._durable.databases.lazy_values import check_loadable, name_row, own_dict
 from tenure._jobs.call_log import DETAIL_BYTES_MAX
 from tenure._jobs.proxies import is_proxy
-from tenure.fingerprint import canonical_data, dump_canonical, fingerprint, hash_text
+from tenure.fingerprint import OWN_FORM, canonical_data, dump_canonical, fingerprint, hash_text
 
 __all__ = [
     "canonicalize",
@@ -49,6 +50,7 @@ _SECRET = re.compile(r"passw|secret|token|auth(?!or(?!i[sz]))|credential|cookie|
 # A password that begins in the shown part of a text is recognized if it ends within this many characters after it.
 MASK_MARGIN = 2_048
 _dump_readable = json.JSONEncoder(ensure_ascii=False).encode
+_ONLY_TEXT = frozenset({str})
 _JSON_TYPES = frozenset({str, int, float, bool, NoneType, list, tuple, dict})
 
 
@@ -168,7 +170,7 @@ def fields_of(value: object) -> dict[str, object] | None:
     cls: type = type(value)
     if cls in _JSON_TYPES or isinstance(value, type):
         return None
-    if dataclasses.is_dataclass(value):
+    if _is_dataclass(cls):
         check_loadable(value, _list_field_names(cls))
         return {name: getattr(value, name) for name in _list_field_names(cls)}
     names = getattr(cls, "model_fields", None)
@@ -178,6 +180,10 @@ def fields_of(value: object) -> dict[str, object] | None:
     declared = {name: getattr(value, name, None) for name in names}
     extra = getattr(value, "__pydantic_extra__", None) or {}
     return declared | extra
+
+
+# pydantic's metaclass is slow to say that it lacks an attribute.
+_is_dataclass: Callable[[type], bool] = functools.lru_cache(maxsize=1_024)(dataclasses.is_dataclass)
 
 
 @functools.lru_cache(maxsize=1_024)
@@ -197,8 +203,10 @@ def stored_fields(value: object) -> dict[str, object] | None:
         if name in attributes:
             fields[name] = attributes[name]
         elif type(member) is MemberDescriptorType:
-            with suppress(AttributeError):
+            try:
                 fields[name] = member.__get__(value)
+            except AttributeError:
+                continue
         elif not hasattr(type(member), "__get__"):  # a default
             fields[name] = member
     extra = fields.pop("__pydantic_extra__", None)
@@ -218,7 +226,7 @@ def _list_first_members(cls: type) -> dict[str, Any] | None:
 def name_mapped_row(value: object) -> dict[str, object] | None:
     """Return the class and the primary key of a row that `fields_of` would read, and None for any other value."""
     cls: type = type(value)
-    return None if _list_first_members(cls) is None else name_row(value)
+    return None if "sqlalchemy.orm" not in sys.modules or _list_first_members(cls) is None else name_row(value)
 
 
 def comparable_fields(instance: object, *, may_load: bool = True) -> dict[str, object]:
@@ -261,11 +269,11 @@ def _is_plain(value: Any) -> bool:
     """Return whether a value is its own canonical form, as most conversations are. Checking is cheaper than copying."""
     kind = type(value)
     if kind is dict:
-        has_text_keys = {str}.issuperset(map(type, value))
+        has_text_keys = _ONLY_TEXT.issuperset(map(type, value))
         return has_text_keys and all(map(_is_plain, value.values()))
     if kind is list or kind is tuple:
         return all(map(_is_plain, value))
-    return kind in (str, int, bool, NoneType)
+    return kind in OWN_FORM
 
 
 def step_identity(name: str, arguments: object, key: object) -> str:
@@ -277,11 +285,18 @@ def step_identity(name: str, arguments: object, key: object) -> str:
         raise errors.UnsupportedType(message, facts={"field": "key"}) from None
 
 
-def _comparable(value: object, *, may_load: bool = True) -> object:
+def _comparable(value: Any, *, may_load: bool = True) -> object:
     """Convert a value so that `fingerprint` accepts it.
 
     Model calls often take values that `fingerprint` rejects: bytes, sets, classes, and dicts with non-string keys.
     """
+    kind = type(value)
+    if (kind is dict or kind is list) and not value:  # Most fields of a typed message are empty.
+        return kind()
+    if kind is list or kind is tuple:
+        return [_comparable(each, may_load=may_load) for each in value]
+    if kind is dict and _ONLY_TEXT.issuperset(map(type, value)) and OWN_FORM.issuperset(map(type, value.values())):
+        return value.copy()
     if not may_load and is_proxy(value):
         raise TypeError("a lazy object is not loaded for a comparison")
     if not may_load and (row := name_mapped_row(value)):
@@ -306,8 +321,8 @@ def _comparable(value: object, *, may_load: bool = True) -> object:
         return value
     converted = {}
     for key, each in fields.items():
-        text_key = key if isinstance(key, str) else f"${fingerprint(_comparable(key)).hex()}"
-        converted[text_key] = _comparable(each, may_load=may_load)
+        text_key = key if type(key) is str or isinstance(key, str) else f"${fingerprint(_comparable(key)).hex()}"
+        converted[text_key] = each if type(each) in OWN_FORM else _comparable(each, may_load=may_load)
     return converted
 
 

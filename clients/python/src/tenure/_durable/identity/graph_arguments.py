@@ -21,16 +21,16 @@ from tenure._durable.codec.object_state import holds_access
 from tenure._durable.databases.lazy_values import may_load
 from tenure._durable.identity.arguments import digest, fields_of
 from tenure._durable.identity.instances import plain_data, public_attributes
-from tenure._durable.identity.parts import DESCEND, replace_parts
+from tenure._durable.identity.parts import DESCEND, has_part, replace_parts
 from tenure._durable.identity.plain_values import plain_values
 
 __all__ = [
     "SEND",
     "describe_objects",
+    "has_graph_parts",
     "has_throwaway_thread",
     "is_generated",
     "is_injected",
-    "is_langchain_loaded",
     "is_message",
     "is_runtime",
     "list_configured",
@@ -46,8 +46,14 @@ IGNORED = ("_", "thread_id", "checkpoint_", "run_id")
 _GENERATED = re.compile(r"(lc_)?(run-+)?[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}(-\d+)?")
 
 
-def is_langchain_loaded() -> bool:
-    return MESSAGES in sys.modules
+def has_graph_parts(value: object) -> bool:
+    """Return whether a value may contain a message, or an object that LangGraph passes in."""
+    return MESSAGES in sys.modules and has_part(value, _is_graph_part, key="configurable")
+
+
+def _is_graph_part(value: object) -> bool:
+    # Reading a lazy dict to see whether it is a config would load it.
+    return is_message(value) or is_runtime(value) or (not may_load(value) and is_injected(value))
 
 
 def is_generated(identifier: object) -> bool:
@@ -96,7 +102,7 @@ def list_threads(arguments: list[Any]) -> list[str]:
 
 def stabilize(value: Any) -> Any:
     """Return a value without the parts that differ between attempts, or the value itself if it has none."""
-    return replace_parts(value, _stabilize_part) if is_langchain_loaded() else value
+    return replace_parts(value, _stabilize_part, skips_scalars=True) if has_graph_parts(value) else value
 
 
 def _stabilize_part(value: Any) -> Any:
@@ -151,6 +157,8 @@ def _describe_object(value: Any) -> Any:
     """Return a replacement that `digest` accepts, or DESCEND to have the value's parts replaced one by one."""
     if isinstance(value, list | tuple | dict):
         return DESCEND
+    if type(value) is str:
+        return value
     with suppress(TypeError, ValueError, RecursionError):
         # This raises for a value that cannot be compared as it is.
         digest(value)

@@ -144,12 +144,14 @@ class _Copier:
 
     def copy(self, value: Any) -> object:
         kind = type(value)
+        if (kind is dict or kind is list) and not value:
+            return kind()
         if kind is dict:
             if not _ONLY_TEXT.issuperset(map(type, value)):
                 return self._convert(value)
             fields = value.copy()
             for name, each in fields.items():
-                if type(each) is not str:
+                if type(each) is not str and each is not None:
                     fields[name] = self.copy(each)
             return fields
         if kind is list or kind is tuple:

@@ -13,9 +13,9 @@ from typing import Any
 
 from tenure._durable.databases.lazy_values import may_load
 from tenure._durable.identity.graph_arguments import (
+    has_graph_parts,
     is_generated,
     is_injected,
-    is_langchain_loaded,
     is_message,
     is_runtime,
 )
@@ -29,8 +29,8 @@ SEPARATOR = "@message-"
 class MessageIds:
     def __init__(self, arguments: object) -> None:
         self._ids: list[str] = []
-        if is_langchain_loaded():
-            replace_parts(arguments, self._collect)
+        if has_graph_parts(arguments):
+            replace_parts(arguments, self._collect, skips_scalars=True)
         self._positions = {each: at for at, each in enumerate(self._ids) if is_generated(each)}
 
     def _collect(self, value: Any) -> Any:
@@ -39,7 +39,7 @@ class MessageIds:
             self._ids.append(value.id)
         elif is_runtime(value):
             # Of the objects that LangGraph passes in, only a runtime's state is searched for messages.
-            replace_parts(getattr(value, "state", None), self._collect)
+            replace_parts(getattr(value, "state", None), self._collect, skips_scalars=True)
         elif not is_injected(value) and not may_load(value):
             return DESCEND
         return value

@@ -4,23 +4,67 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from itertools import chain
+from types import NoneType
 from typing import Any
 
 from tenure._durable.codec.loaded_classes import derives
+from tenure._durable.databases.lazy_values import may_load
 from tenure._durable.identity.arguments import fields_of
 
-__all__ = ["DESCEND", "replace_parts"]
+__all__ = ["DESCEND", "has_part", "replace_parts"]
 
 DESCEND = object()
 DEPTH_MAX = 30
+_SCALARS = frozenset({str, int, float, bool, NoneType})
 
 
-def replace_parts(root: Any, convert: Callable[[Any], Any]) -> Any:
-    """Return ``root``, or a copy if a part has changed. ``convert`` returns a part's replacement, or DESCEND."""
+def has_part(root: Any, is_wanted: Callable[[Any], bool], key: str) -> bool:
+    """Return whether `replace_parts` can reach a wanted part, without looking inside rows and lazy objects.
+
+    This is much faster than a replacement. Of plain data, only a dict with a collection under ``key`` can be wanted.
+    """
+    seen: dict[int, Any] = {}
+    level = [root]
+    for _ in range(DEPTH_MAX + 1):
+        if _are_flat_dicts(level):
+            break
+        inner: list[Any] = []
+        for value in level:
+            kind = type(value)
+            if (address := id(value)) in seen:
+                continue
+            seen[address] = value
+            if kind is dict and key not in value:
+                inner += value.values()
+            elif kind is list or kind is tuple:
+                inner += value
+            elif is_wanted(value):
+                return True
+            elif not may_load(value):
+                inner += [part for _, part in _list_parts(value)]
+        level = [each for each in inner if type(each) not in _SCALARS]
+    return False
+
+
+def _are_flat_dicts(values: list[Any]) -> bool:
+    """Return whether all values are dicts of scalars, as most messages are. No Python code runs for each of them."""
+    fields = chain.from_iterable(map(dict.values, values))
+    return {dict}.issuperset(map(type, values)) and _SCALARS.issuperset(map(type, fields))
+
+
+def replace_parts(root: Any, convert: Callable[[Any], Any], *, skips_scalars: bool = False) -> Any:
+    """Return ``root``, or a copy if a part has changed. ``convert`` returns a part's replacement, or DESCEND.
+
+    With ``skips_scalars``, it gets no scalars, and no dicts that have only those.
+    """
     # Each original is kept with its replacement, so that its address is not used again.
     seen: dict[int, tuple[Any, Any]] = {}
 
     def visit(value: Any, depth: int) -> Any:
+        kind = type(value)
+        if skips_scalars and (kind in _SCALARS or (kind is dict and _SCALARS.issuperset(map(type, value.values())))):
+            return value
         if id(value) in seen:
             _, replacement = seen[id(value)]
             return replacement

@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from types import NoneType
+from typing import Any
 from uuid import UUID
 from weakref import ref
 
@@ -122,11 +123,20 @@ def _sample(value: object, depth: int) -> object:
         return str(value)[:TEXT_MAX]
     if depth == 0 or is_proxy(value):
         return []
-    items = islice(_list_items(value), ITEMS_MAX)
-    return [[] if type(each) in NEVER_SAMPLED else _sample(each, depth - 1) for each in items]
+    # A framework starts a task for each call, with a context of a hundred parts, so the leaves need no further call.
+    samples: list[object] = []
+    for each in islice(_list_items(value), ITEMS_MAX):
+        kind = type(each)
+        if kind is str:
+            samples.append(each[:TEXT_MAX])
+        elif kind in NEVER_SAMPLED or (depth == 1 and not issubclass(kind, SAMPLED_AS_TEXT)):
+            samples.append([])
+        else:
+            samples.append(_sample(each, depth - 1))
+    return samples
 
 
-def _list_items(value: object) -> Iterable[object]:
+def _list_items(value: object) -> Iterable[Any]:
     if isinstance(value, functools.partial):
         return (*value.args, *value.keywords.values())
     if isinstance(value, tuple):
