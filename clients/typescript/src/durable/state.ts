@@ -8,6 +8,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { isDeepStrictEqual } from "node:util";
 import { invalid } from "../base/arguments.js";
 import { publicData } from "../base/codec/instances.js";
+import { RecentHashes } from "../base/codec/hashes.js";
 import { callId } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
 import { ApprovalRejected, InvalidArgument, RecordFailed, RecordUnknown } from "../base/errors.js";
@@ -79,6 +80,7 @@ export class RunState {
   readonly mutated = new Set<string>();
   /** The steps that every attempt repeats for their size, by key, each with the id of the call around it. */
   readonly paidAgain = new Map<string, string | undefined>();
+  readonly hashes = new RecentHashes();
   readonly #root: Scope = { state: this, inside: [], taken: new Map() };
   readonly #firstCallees = new Map<string, Callee>();
   readonly #rejected = new Map<unknown, Failure>();

@@ -34,7 +34,7 @@ export async function performNumberedStep<T>(
 ): Promise<T> {
   const { inside, taken } = state.scope;
   const keyOf = (number: number): string =>
-    runKey(state.context.message, numberedStepSuffix(call.name, identity, inside.at(-1) ?? "", number));
+    runKey(state.context.message, numberedStepSuffix(call.name, identity, inside.at(-1) ?? "", number, state.hashes));
   // The key of the first call stands for all identical calls.
   const firstKey = keyOf(0);
   const numbers = taken.get(firstKey) ?? new TakenNumbers();

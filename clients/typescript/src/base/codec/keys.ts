@@ -8,12 +8,17 @@ import { InvalidArgument } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
 import { memoize } from "../memoize.js";
 import { slashKey } from "../older-formats.js";
+import { hashText, RecentHashes } from "./hashes.js";
 import { isPlainObject, typeName, writeJson } from "./json.js";
 
 const PLAIN = /^[a-z0-9]+([._-][a-z0-9]+)*$/;
 const PLAIN_MAX = 64;
 const SURROGATE = /\p{Surrogate}/u;
 const CANONICAL = { ascii: true, canonical: true, replace: comparable };
+const WITHOUT_TEXTS = {
+  ...CANONICAL,
+  replace: (item: unknown) => (typeof item === "string" ? null : comparable(item)),
+};
 
 /** Returns an idempotency key for one of several effects of an occurrence. */
 export function runKey(message: Pick<RunMessage, "idempotencyKey" | "slashKeys">, suffix: string): string {
@@ -43,24 +48,24 @@ export function fingerprint(value: unknown, what = "input"): Buffer {
   return hashText(writeJson(value, what, CANONICAL));
 }
 
-function hashText(text: string): Buffer {
-  return Buffer.from(blake2b(text, { dkLen: 32, personalization: "tenure-payload-1" }));
-}
-
 /** Returns a fingerprint as text, for use in a key. */
 export function digest(value: unknown): string {
   return fingerprint(value).toString("hex", 0, 16);
 }
 
 /** Returns the fingerprint of `value`, or throws an error that ends with `remedy`. */
-export function identify(value: unknown, remedy: string, what?: string): Buffer {
-  return hashText(checkIdentity(value, remedy, what));
+export function identify(value: unknown, remedy: string, what = "input"): Buffer {
+  return hashText(writeIdentity(value, remedy, what, CANONICAL));
 }
 
-/** Throws like `identify`, but returns the text without hashing it, which is slow for a long conversation. */
-export function checkIdentity(value: unknown, remedy: string, what = "input"): string {
+/** Throws like `identify`, but neither writes nor hashes the value's texts, which is slow for a long conversation. */
+export function checkIdentity(value: unknown, remedy: string, what = "input"): void {
+  writeIdentity(value, remedy, what, WITHOUT_TEXTS);
+}
+
+function writeIdentity(value: unknown, remedy: string, what: string, dialect: typeof CANONICAL): string {
   try {
-    return writeJson(value, what, CANONICAL);
+    return writeJson(value, what, dialect);
   } catch (cause) {
     if (!(cause instanceof InvalidArgument)) throw cause;
     throw invalid("key", `${cause.message}, or ${remedy}`);
@@ -68,14 +73,14 @@ export function checkIdentity(value: unknown, remedy: string, what = "input"): s
 }
 
 /** Returns the end of the key of a `run.step`. */
-export function stepSuffix(name: string, input: unknown, key: unknown): string {
+export function stepSuffix(name: string, input: unknown, key: unknown, recent = new RecentHashes()): string {
   const hasKey = key !== undefined && key !== null;
   const remedy = `pass { key } to identify the step ${JSON.stringify(name)}`;
   const positional = input === undefined ? [] : [input];
   // The empty object stands for Python's keyword arguments.
   const identity = hasKey ? ["key", key] : ["arguments", [positional, {}]];
   try {
-    return `step-${digest([name, identity])}`;
+    return hashStep([name, identity], recent);
   } catch (error) {
     // This throws a clearer error, whose path starts at the user's own value.
     identify(hasKey ? key : input, remedy);
@@ -89,8 +94,18 @@ export function effectSuffix(name: string, input: unknown, key: string | undefin
   return `${name}/${key ?? identify(input, remedy).toString("hex", 0, 12)}`;
 }
 
-export function numberedStepSuffix(name: string, identity: unknown, enclosingId: string, number: number): string {
-  return `step-${digest([name, identity, enclosingId, number])}`;
+export function numberedStepSuffix(
+  name: string,
+  identity: unknown,
+  enclosingId: string,
+  number: number,
+  recent: RecentHashes,
+): string {
+  return hashStep([name, identity, enclosingId, number], recent);
+}
+
+function hashStep(parts: unknown[], recent: RecentHashes): string {
+  return `step-${recent.hash(writeJson(parts, "input", CANONICAL)).toString("hex", 0, 16)}`;
 }
 
 export function decoratedEffectSuffix(name: string, args: unknown[], key: unknown): string {

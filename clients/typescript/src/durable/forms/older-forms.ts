@@ -30,7 +30,7 @@ export async function runStep<I, T>(
   checkFunction(fn, STEP_USAGE);
   checkName(name, STEP_USAGE);
   checkOptions(options, "run.step", { key: "any" });
-  const key = runKey(state.context.message, stepSuffix(name, input, options.key));
+  const key = runKey(state.context.message, stepSuffix(name, input, options.key, state.hashes));
   const description = describeCall(name, input, options.key);
   const shown = { input, site: captureSite() };
   const call = {
