@@ -355,3 +355,6 @@ bench-quick: $(VENV)/.bench  ## a short benchmark, two minutes
 bench-jobs: $(VENV)/.bench $(VENV)/peers/.installed $(VENV)/temporal/bin/temporal $(if $(NPM),$(TS_PACKAGES))  ## jobs beside DBOS (needs Postgres), Celery and Temporal; 20 minutes (BENCH="burst --rounds 1")
 	@$(compile)
 	@$(BIN)/python -m bench jobs $(BENCH)
+
+bench-overhead: $(VENV)/.bench $(VENV)/peers/.installed  ## the cost of a turn beside idle tasks, and with a long conversation
+	@$(BIN)/python -m bench overhead $(BENCH)

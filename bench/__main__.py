@@ -13,7 +13,19 @@ from pathlib import Path
 
 import msgspec
 
-from bench import fleet, footprint, jobs, neighbours, outage, report, resource_usage, runs, spending, workloads
+from bench import (
+    fleet,
+    footprint,
+    jobs,
+    neighbours,
+    outage,
+    overhead,
+    report,
+    resource_usage,
+    runs,
+    spending,
+    workloads,
+)
 from bench.command import (
     EXIT_FAILED,
     EXIT_SIGNALLED,
@@ -48,6 +60,7 @@ STANDALONE = {
     "kill": kill.main,
     "neighbours": neighbours.main,
     "outage": outage.main,
+    "overhead": overhead.main,
     "snapshot": catch_up.main,
     "soak": soak.main,
     "spending": spending.main,
@@ -64,6 +77,7 @@ commits      a lock, a step, an effect and a job in syncs and round trips, and w
 disk         the bytes that a node writes for each byte of step results
 soak         memory and effects during an hour of agent loops and deploys
 footprint    the code, memory and CPU time of a program with one leader
+overhead     the cost of a turn beside many idle tasks, and with a long conversation
 spending     the overhead of budgets
 cost         how the cost of each command and read grows with the state
 history      how long commands and reads block the event loop beside a long history

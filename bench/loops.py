@@ -26,6 +26,7 @@ class Looping(Scheduler):
     def planned(self, plan: loops.Plan) -> Looping:
         self.plan = plan
         self.variables[loops.PLAN] = json.dumps(plan)
+        self.variables["PYDANTIC_AI_NO_VERSION_CHECK"] = "1"
         return self
 
     @property

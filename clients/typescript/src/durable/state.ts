@@ -7,8 +7,8 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { isDeepStrictEqual } from "node:util";
 import { invalid } from "../base/arguments.js";
-import { publicData } from "../base/codec/instances.js";
 import { RecentHashes } from "../base/codec/hashes.js";
+import { publicData } from "../base/codec/instances.js";
 import { callId } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
 import { ApprovalRejected, InvalidArgument, RecordFailed, RecordUnknown } from "../base/errors.js";
