@@ -274,6 +274,7 @@ class Order:
             if waited_s >= HANDOVER_S:
                 self._handover_allowance_s -= waited_s
                 return
+            self._polls += 1  # Otherwise all outcomes behind this one take it for stalled, and poll here too.
             await driver.wait(Future(), POLL_MIN_S)
             waited_s += POLL_MIN_S
         # The usual short wait is free, so that a run with many calls does not use up its allowance.
