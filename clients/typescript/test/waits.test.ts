@@ -5,6 +5,7 @@ import { after, before, describe, type TestContext, test } from "node:test";
 import { now } from "../src/base/clock.js";
 import { Agent, effect, type Handler, type JobOptions, Retry, type Run, step } from "../src/index.js";
 import { currentRun } from "../src/jobs/current.js";
+import { holdLimit } from "../src/jobs/limits.js";
 import { PATIENT } from "./support/connections.js";
 import { JOB, serveJob, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
@@ -105,6 +106,39 @@ describe("work that outlasts the TTL", { concurrency: true }, () => {
     assert.deepEqual([state, cost.usd], ["succeeded", 0.2]);
   });
 });
+
+test("a run that only waits for a limit leaves its slot to a scheduled neighbour", async (t) => {
+  const events: string[] = [];
+  const ask = step("ask", async () => {
+    // This is longer than the first wait, but no long hold.
+    await holdLimit(currentRun.getStore()?.context.connection ?? assert.fail(), "busy", 65_000);
+    events.push("queued");
+    await agent.limit("busy");
+    events.push("admitted");
+  });
+  const { agent } = serveJob(t, sidecar, "waiter", (): Promise<void> => ask(), {}, { slots: 1 });
+  agent.job("neighbour", { ...JOB, schedule: "every 1s" }, () => void (events.length && events.push("neighbour")));
+  await agent.applyJob("waiter", JOB);
+  await agent.triggerJob("waiter");
+  await eventually(() => events.length > 1);
+  assert.deepEqual(events.slice(0, 2), ["queued", "neighbour"]);
+});
+
+for (const sendsFirst of [false, true]) {
+  test(`a full limit ${sendsFirst ? "after a write holds" : "before a write defers"} its effect`, async (t) => {
+    const { accepted, send } = await startMailServer(t);
+    const name = `mail-${sendsFirst}`;
+    await (await operator.limit(name)).hold("1h");
+    const deliver = async (): Promise<void> => {
+      if (sendsFirst) await send("first");
+      if (currentRun.getStore()?.context.message.attempt === 1) await operator.limit(name);
+      await send("second");
+    };
+    const email = effect("email", deliver, { oneWrite: true });
+    const { held } = await (await start(t, sidecar, () => email())).ended();
+    assert.deepEqual([held, accepted], [sendsFirst, [sendsFirst ? "first" : "second"]]);
+  });
+}
 
 test("a changed effect is held before a busy run times out", async (t) => {
   const { accepted, send } = await startMailServer(t);

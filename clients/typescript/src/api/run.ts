@@ -96,7 +96,7 @@ export class Run<Payload = unknown> {
   step<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: StepOptions): Promise<T> {
     const { attach, runStep } = this.#loadDurable();
     const work = () => runStep(attach(this.#attempt), name, input, fn, options);
-    return this.#attempt.calls.start(`run.step(${String(name)})`, work);
+    return this.#attempt.calls.start(`run.step(${String(name)})`, work, "run.step");
   }
 
   /**
@@ -108,7 +108,7 @@ export class Run<Payload = unknown> {
   once<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: OnceOptions<I, T>): Promise<T> {
     const { attach, runOnce } = this.#loadDurable();
     const work = () => runOnce(attach(this.#attempt), name, input, fn, options);
-    return this.#attempt.calls.start(`run.once(${String(name)})`, work);
+    return this.#attempt.calls.start(`run.once(${String(name)})`, work, "run.once");
   }
 
   /** The last state that this or an earlier attempt has stored with `checkpoint`, or undefined. */

@@ -51,6 +51,10 @@ class Attachment implements Durable {
     return this.state.facts.oversizedRepeat;
   }
 
+  get isWorking(): boolean {
+    return this.state.path.isWorking();
+  }
+
   noteCheckpointLoaded(): void {
     this.state.facts.noteCheckpointLoaded();
   }

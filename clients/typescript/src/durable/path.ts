@@ -7,6 +7,7 @@
  */
 
 import { setTimeout as delay } from "node:timers/promises";
+import { now } from "../base/clock.js";
 import { forgetClasses } from "../base/codec/error-classes.js";
 import { callId } from "../base/codec/keys.js";
 import { RecordUnknown } from "../base/errors.js";
@@ -14,6 +15,7 @@ import { DedupService, type Record } from "../base/generated/tenure/v1/dedup_pb.
 import { OccurrenceOrigin } from "../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../jobs/context.js";
 import { persistInRun } from "../jobs/context.js";
+import { addToCounts } from "../jobs/waits.js";
 import { reloadListeners } from "../session/reloads.js";
 import { decideEffect, decideLostTurn } from "./decisions.js";
 import { type EffectCall, Facts, mayHaveHappened, type Named } from "./facts.js";
@@ -24,6 +26,8 @@ const QUIET_MS = 15_000;
 /** The time after which tasks that were started together have made their first calls. */
 export const TOGETHER_MS = 250;
 const POLL_MS = 50;
+/** Hundreds of effects may wait for minutes, for the replays in a queue. */
+const SLOW_POLL_MS = 1_000;
 /** The time that a run keeps for reporting that it waits for an approval. */
 const REPORT_MS = 5_000;
 
@@ -75,6 +79,7 @@ export class Path {
   readonly #blocked = new Map<string, number>();
   #listing: Promise<void> | undefined;
   #endedCalls = 0;
+  #windingDown: Promise<void> | undefined;
 
   constructor(private readonly context: RunContext) {
     this.facts = new Facts(context.message, callId, isDefined);
@@ -139,14 +144,32 @@ export class Path {
     return { hold: why, standsFor: about?.key };
   }
 
-  /** Waits until the calls other than `ids` have finished or wait too. A step that does not move is given up. */
+  /** Waits until the calls other than `ids` have finished or wait too. All requests for approval share one wait. */
   windDown(ids: string[], isActing: () => boolean): Promise<void> {
+    const { callLog, waits } = this.context;
+    return waits.paused(() => {
+      this.#windingDown ??= callLog.waiting("steps", this.#waitForOthers(ids, isActing), QUIET_MS);
+      return this.whileBlocked(ids, this.#windingDown);
+    });
+  }
+
+  /** Gives up a step or a queued call only when patience has ended, and nothing has moved for a quiet period. */
+  #waitForOthers(ids: string[], isActing: () => boolean): Promise<void> {
+    const { waits } = this.context;
+    const patience = waits.startPatience();
+    let workedAt = Number.NEGATIVE_INFINITY;
     return this.#wait({
       ids,
       // Keep time for the report, but no more than half of what is left.
       reserveMs: Math.min(REPORT_MS, this.context.untilDeadlineMs() / 2),
       isBusy: isActing,
-      isOver: (quietMs) => quietMs >= (this.isWorking() ? this.quietMs : TOGETHER_MS),
+      isOver: (quietMs) => {
+        const isWorking = this.isWorking();
+        if (isWorking || waits.hasQueued || waits.hasSentRequest) workedAt = now();
+        // A task that has left a queue needs a moment to come to its call.
+        if (now() - workedAt < TOGETHER_MS && patience.lasts()) return false;
+        return quietMs >= (isWorking ? this.quietMs : TOGETHER_MS);
+      },
     });
   }
 
@@ -163,12 +186,15 @@ export class Path {
   /** Waits while other tasks may still reach the earlier effects, for at most half of the run's remaining time. */
   async #waitForReplays(call: EffectCall): Promise<void> {
     const mustWait = () => decideEffect(this.facts, call, { mayWait: true }).action === "wait";
-    await this.#wait({
+    const { waits } = this.context;
+    const patience = waits.startPatience();
+    const wait: Wait = {
       ids: [...call.inside, callId(call.key)],
       reserveMs: this.context.untilDeadlineMs() / 2,
-      isBusy: () => this.isWorking(),
+      isBusy: () => this.isWorking() || ((waits.hasQueued || waits.hasSentRequest) && patience.lasts()),
       isOver: (quietMs) => quietMs >= this.quietMs || !mustWait(),
-    });
+    };
+    if (mustWait()) await waits.paused(() => this.#wait(wait));
     this.context.throwIfEnded();
   }
 
@@ -176,12 +202,15 @@ export class Path {
   async #wait({ ids, reserveMs, isBusy, isOver }: Wait): Promise<void> {
     // Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
     let quietMs = 0;
+    let waitedMs = 0;
     addToCounts(this.#blocked, ids, 1);
     while (this.context.valid && this.context.untilDeadlineMs() > reserveMs && !isOver(quietMs)) {
       const endedBefore = this.#endedCalls;
-      await delay(POLL_MS);
+      const pollMs = waitedMs >= QUIET_MS && this.context.waits.hasQueued ? SLOW_POLL_MS : POLL_MS;
+      await delay(pollMs);
+      waitedMs += pollMs;
       const hasMoved = this.#endedCalls !== endedBefore || this.hasQueuedOutcomes || isBusy();
-      quietMs = hasMoved ? 0 : quietMs + POLL_MS;
+      quietMs = hasMoved ? 0 : quietMs + pollMs;
     }
     addToCounts(this.#blocked, ids, -1);
   }
@@ -225,13 +254,4 @@ async function listEffects(context: RunContext): Promise<Record[]> {
 
 export function holdError(text: string): RecordUnknown {
   return new RecordUnknown(`${text}. \`tenure job held\` shows how to settle that`, { reason: "RECORD_UNKNOWN" });
-}
-
-/** Adds `change` to the number of calls with each id. An id without calls is removed, so `has` means "any". */
-function addToCounts(counts: Map<string, number>, ids: readonly string[], change: number): void {
-  for (const id of ids) {
-    const total = (counts.get(id) ?? 0) + change;
-    if (total) counts.set(id, total);
-    else counts.delete(id);
-  }
 }

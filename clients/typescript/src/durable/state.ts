@@ -107,6 +107,7 @@ export class RunState {
   /** Calls a user's function inside the call with this key. */
   enter<T>(key: string, work: () => T, passage = this.scope.passage): T {
     this.observer.hasPerformed = true;
+    this.context.waits.noteProgress();
     const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
     return scopes.run({ state: this, passage, loop: this.scope.loop, inside, taken: new Map() }, work);
   }

@@ -12,6 +12,7 @@ import { RunEnded } from "../base/errors.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../jobs/context.js";
 import { persistInRun } from "../jobs/context.js";
+import { awaitUserFunction } from "../jobs/races.js";
 import { isUnanswered } from "../session/connection/resending.js";
 import { supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
@@ -153,7 +154,7 @@ class Step<T> {
     // Under `strict`, the passage watches the arguments.
     const compareArguments = call.given && !state.facts.isStrict ? watchArguments(call.given) : undefined;
     const invoke = () => (passage ? passage.invoke(call.work) : state.enter(key, call.work));
-    const value = await this.runUserCode(() => new RequestLog().observe(invoke));
+    const value = await this.runUserCode(() => new RequestLog().observe(() => awaitUserFunction(invoke)));
     const change = compareArguments?.(value, state.scope.loop?.roots);
     if (change) handOver.hasUnstoredChanges = true;
     if (change === "public") this.#reportNotRestored();

@@ -11,6 +11,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { create } from "@bufbuild/protobuf";
 import { AMOUNT_MAX, type Amount, type Cost, nothingOf, perUnit, toAmount, UNITS } from "../base/amounts.js";
+import { now } from "../base/clock.js";
 import { type Duration, toMs } from "../base/durations.js";
 import {
   AgentClosed,
@@ -24,9 +25,15 @@ import {
 import { BudgetService, type ExtendShareResponse } from "../base/generated/tenure/v1/budget_pb.js";
 import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from "../base/generated/tenure/v1/job_pb.js";
 import { isUnknownField, supports } from "../session/older-sidecars.js";
+import { beforeRequest } from "../session/records/observed-requests.js";
+import { BudgetQueue } from "./budget-queue.js";
+import { Claim } from "./claims.js";
 import type { RunContext } from "./context.js";
+import { currentRun } from "./current.js";
 import type { CostReport, Costs } from "./extensions.js";
+import type { Entry } from "./reporting/call-log.js";
 
+const WAIT_MS = 30_000;
 const CAUSES_MAX = 64;
 const REPORT_INTERVAL_MS = 1_000;
 /** A cluster without budgets rejects every report. */
@@ -38,12 +45,18 @@ const ANSWERED = ["no_usage", "background"];
 
 /** The highest cost of one call, for `run.reserve`. */
 export interface ReserveOptions extends Cost {
-  /** The time to wait for a budget that only other reservations fill. Defaults to 30 s. */
+  /**
+   * The time to wait for a budget that only other reservations fill. The default is 30 s, which is extended while the
+   * run's other calls hold reservations, up to half of its remaining time.
+   */
   wait?: Duration;
   signal?: AbortSignal;
 }
 
-/** The highest cost of one call. If it is disposed of before it is settled or freed, all of it counts as unconfirmed. */
+/**
+ * The highest cost of one call. If it is disposed of before it is settled or freed, all of it counts as unconfirmed,
+ * unless its block has got no further than a wait for `agent.limit`.
+ */
 export interface Reservation extends AsyncDisposable {
   /** Counts the real cost, and frees the rest. In a unit that is left out, the reserved amount counts as unconfirmed. */
   settle(cost: Cost): void;
@@ -75,6 +88,15 @@ export class Account implements Costs {
   #spentOnStored = perUnit(() => 0);
   /** By the key of their step or effect. */
   readonly #costOfFailedTries = new Map<string, Amount>();
+  /** The cost of the answers that each step or effect has got. */
+  readonly #costOfAnswers = new WeakMap<Entry, Amount>();
+  readonly #queue = new BudgetQueue({
+    tryTake: (claim) => this.#tryTake(claim),
+    // Only one request is sent at a time. The answer to the open request may already raise the allowance.
+    ask: ({ amount }) =>
+      this.#inFlight?.then(() => undefined) ?? this.#startRequest(this.#total(amount), { extend: true }),
+    hasReservations: () => UNITS.some((unit) => this.#reserved[unit] > 0),
+  });
   #allowance: Share;
   /** The total and the version of the allowance in the last report that the cluster has answered. */
   #lastReport = { spent: perUnit(() => 0), version: 0n };
@@ -100,6 +122,7 @@ export class Account implements Costs {
       if (event.case === "attached") adoptOwnShare(event.value.runs);
       else if (event.case === "shareChanged") adoptOwnShare([event.value]);
     });
+    context.waits.stopped.addEventListener("abort", () => this.#queue.wake());
     this.#scheduleReport();
   }
 
@@ -124,81 +147,96 @@ export class Account implements Costs {
   /** Reserves the highest cost of a call. Rejects with `OverBudget` if it does not fit. */
   async reserve(options: ReserveOptions): Promise<Reservation> {
     const reserved = toAmount(options, { wait: "any", signal: "signal" });
-    const { callLog } = this.#context;
-    const entry = callLog.current;
-    await callLog.waiting("budget", this.take(reserved, toMs(options.wait ?? "30s", "wait"), options.signal));
+    const waitMs = options.wait == null ? undefined : toMs(options.wait, "wait");
+    const entry = this.#context.callLog.current;
+    const caller = currentRun.getStore();
+    const site = {};
+    Error.captureStackTrace(site, Account.prototype.reserve);
+    const claim = new Claim(reserved, caller?.claim, site);
+    if (caller) currentRun.enterWith({ ...caller, claim });
+    await beforeRequest(() => this.take(claim, waitMs, options.signal));
+    claim.handOut();
     let open = true;
     const end = (known: Partial<Amount>, cause?: string): void => {
       if (!open) throw new InvalidArgument("this reservation has already ended. Add further cost with run.spend()");
       open = false;
-      this.release(reserved, known, {}, entry, cause);
+      this.release(claim, known, {}, entry, cause);
     };
     const doubt = (cause: string): void => {
       if (open) end({}, cause);
     };
     const free = (): void => end(nothingOf(reserved));
     const settle = (cost: Cost): void => end(toAmount(cost));
-    return { settle, free, doubt: () => doubt("error"), [Symbol.asyncDispose]: async () => doubt("unsettled") };
+    const dispose = async (): Promise<void> => (open && claim.isUnused ? free() : doubt("unsettled"));
+    return { settle, free, doubt: () => doubt("error"), [Symbol.asyncDispose]: dispose };
   }
 
   /** Counts a cost that had no reservation. Then throws `OverBudget` if a budget is known to be exhausted. */
   spend(cost: Cost): void {
-    this.release({}, toAmount(cost));
+    this.release(undefined, toAmount(cost));
     const rejection = this.#rejection;
     const total = this.#total();
     if (!rejection) return;
     // The total falls when a reservation ends below its amount. The budget may then suffice again.
     const isStillExhausted = UNITS.every((unit) => total[unit] >= rejection.total[unit]);
-    if (isStillExhausted) throw this.#overBudget(rejection.answer, total);
+    if (isStillExhausted) throw this.#overBudget(rejection.answer, currentRun.getStore()?.claim?.openBlocks ?? []);
   }
 
-  /** Sets `amount` aside, and first asks for a larger allowance if that is necessary. */
-  async take(amount: Partial<Amount>, waitMs: number, cancel?: AbortSignal): Promise<void> {
-    const context = this.#context;
-    // The wait must end before the run times out, because a timeout would use up an attempt.
-    const until = performance.now() + Math.min(waitMs, context.untilDeadlineMs() / 2);
-    const signals = cancel ? [cancel, context.signal] : [context.signal];
-    let pauseMs = 50;
-    for (;;) {
-      cancel?.throwIfAborted();
-      context.throwIfEnded();
-      this.#finished.signal.throwIfAborted();
-      for (const unit of UNITS) if (amount[unit] !== undefined) this.#statedUnits.add(unit);
-      const needed = this.#total(amount);
-      if (this.#fitsAllowance(needed)) break;
+  /** Sets the amount aside, and first asks for a larger allowance if necessary. Only a default wait is extended. */
+  async take(claim: Claim, waitMs: number | undefined, cancel?: AbortSignal): Promise<void> {
+    const { waits, callLog, signal } = this.#context;
+    cancel?.throwIfAborted();
+    waits.throwIfClosing();
+    if (this.#tryTake(claim)) return;
 
-      // Only one request is sent at a time. The answer to the open request may already raise the allowance.
-      if (this.#inFlight) {
-        await unlessAborted(this.#inFlight, signals);
-        continue;
-      }
-      const hasOpenCalls = UNITS.some((unit) => this.#reserved[unit] > 0);
-      // If the cluster grants the larger allowance, the next round finds that the amount fits.
-      const answer = await unlessAborted(this.#startRequest(needed, { extend: true }), signals);
-      if (!answer.refusedBy) continue;
-
-      // A reservation usually ends below its amount, so waiting helps if reservations are what fills the budget.
-      const mayBecomeFree = hasOpenCalls || answer.heldByOthers;
-      if (!mayBecomeFree || performance.now() + pauseMs > until) {
-        throw this.#overBudget(answer, needed);
-      }
-      await unlessAborted(sleep(pauseMs), signals);
-      pauseMs = Math.min(2 * pauseMs, 1_000);
+    const patience = waits.startPatience();
+    const entry = callLog.current;
+    const wait = {
+      claim,
+      signal: AbortSignal.any([signal, this.finished, ...(cancel ? [cancel] : [])]),
+      until: now() + Math.min(waitMs ?? WAIT_MS, patience.leftMs()),
+      isExtended: () => waitMs === undefined && patience.lasts() && waits.mayFreeBudgetFor(claim),
+      toError: (answer: ExtendShareResponse) => this.#overBudget(answer, [claim, ...claim.enclosing], entry),
+    };
+    await waits.queued("budget", () => this.#queue.join(wait));
+    try {
+      waits.throwIfClosing();
+    } catch (error) {
+      this.free(claim);
+      throw error;
     }
+  }
+
+  #tryTake(claim: Claim): boolean {
+    const { amount } = claim;
+    this.#context.throwIfEnded();
+    this.finished.throwIfAborted();
+    for (const unit of UNITS) if (amount[unit] !== undefined) this.#statedUnits.add(unit);
+    if (!this.#fitsAllowance(this.#total(amount))) return false;
     for (const unit of UNITS) this.#reserved[unit] += amount[unit] ?? 0;
+    this.#context.waits.claims.add(claim);
+    this.#context.waits.noteProgress();
+    return true;
+  }
+
+  /** Ends the reservation of a call that was not sent. */
+  free(claim: Claim): void {
+    this.release(claim, nothingOf(claim.amount));
   }
 
   /**
-   * Ends a reservation, and counts the `known` cost as spent. For a unit that `known` lacks, the larger of `reserved`
+   * Ends a reservation, and counts the `known` cost as spent. For a unit that `known` lacks, the larger of the claim
    * and `atLeast` counts instead, as unconfirmed for this `cause`.
    */
   release(
-    reserved: Partial<Amount>,
+    claim: Claim | undefined,
     known: Partial<Amount>,
     atLeast: Partial<Amount> = {},
     entry = this.#context.callLog.current,
     cause = "no_usage",
   ): void {
+    if (claim?.state === "ended") return; // `finish` has freed it.
+    const reserved = claim?.amount ?? {};
     const isUnconfirmed = UNITS.some((unit) => known[unit] === undefined && (reserved[unit] || atLeast[unit]));
     if (isUnconfirmed) this.#countCause(cause);
     for (const unit of UNITS) {
@@ -206,16 +244,29 @@ export class Account implements Costs {
       this.#reserved[unit] -= reserved[unit] ?? 0;
       this.#spent[unit] += cost;
       const wasAnswered = known[unit] !== undefined || ANSWERED.includes(cause);
-      if (wasAnswered) this.#spentOnAnswers[unit] += cost;
+      if (wasAnswered && cost) this.#countAnswer(entry, unit, cost);
       entry.charge(unit, cost);
       if (known[unit] === undefined) this.#unconfirmed[unit] += cost;
       else this.#statedUnits.add(unit);
     }
     this.#scheduleReport();
+    if (!claim) return;
+    claim.state = "ended";
+    this.#context.waits.claims.delete(claim);
+    this.#queue.wake();
+  }
+
+  #countAnswer({ storingCall }: Entry, unit: keyof Amount, cost: number): void {
+    this.#spentOnAnswers[unit] += cost;
+    if (!storingCall) return;
+    const sum = this.#costOfAnswers.get(storingCall) ?? perUnit(() => 0);
+    sum[unit] += cost;
+    this.#costOfAnswers.set(storingCall, sum);
+    this.#context.waits.notePaid(storingCall);
   }
 
   noteNotStarted(): void {
-    this.release({}, { micros: 0, tokens: 0 });
+    this.release(undefined, { micros: 0, tokens: 0 });
   }
 
   /** Notes that the next attempt need not spend again what has been spent so far. */
@@ -251,13 +302,14 @@ export class Account implements Costs {
     );
   }
 
-  /** Closes the account, and returns the final cost. Open reservations count as unconfirmed. */
+  /** Closes the account, and returns the final cost. Open reservations count as unconfirmed, unless unsent. */
   finish(hasSucceeded = false): CostReport {
     if (this.#finalReport) return this.#finalReport;
     const { message } = this.#context;
     this.#finished.abort(new RunEnded(`run ${message.runId} of ${message.job} has ended`, { reason: "RUN_NOT_FOUND" }));
     this.#unsubscribe();
     clearTimeout(this.#timer);
+    for (const claim of this.#context.waits.claims) if (claim.isUnused) this.free(claim);
 
     const total = this.#total();
     const inDoubt = perUnit((unit) => this.#unconfirmed[unit] + this.#reserved[unit]);
@@ -338,12 +390,22 @@ export class Account implements Costs {
     return { spent: toMessage(spent), inDoubt: toMessage(inDoubt, causes) };
   }
 
-  /** Returns the error for a rejected `total`. Its facts say how much the next attempt needs to get past this point. */
-  #overBudget(answer: ExtendShareResponse, total: Amount): OverBudget {
-    // A call may have ended since the request, below its reservation.
-    const more = perUnit((unit) => Math.max(total[unit] - this.#spent[unit], 0));
-    // The next attempt needs that much, and again the cost of the answered calls whose results are not stored.
-    const needed = toMessage(perUnit((unit) => more[unit] + this.#spentOnAnswers[unit] - this.#spentOnStored[unit]));
+  /** Returns how much the next attempt needs to get past the call `entry`, which holds `claims` at the same time. */
+  #neededFor(claims: Claim[], entry: Entry, unit: keyof Amount): number {
+    const { waits, callLog } = this.#context;
+    const own = claims.reduce((sum, each) => sum + (each.amount[unit] ?? 0), 0);
+    // The call may have been made while reading one of these streams.
+    const streams = [...waits.claims].filter((each) => each.isUnread).map((each) => each.amount[unit] ?? 0);
+    // Answers without a stored result are paid for again. The other running steps will still store theirs.
+    let repeated = this.#spentOnAnswers[unit] - this.#spentOnStored[unit];
+    for (const other of callLog.running) {
+      if (other !== entry && !entry.isInside(other)) repeated -= this.#costOfAnswers.get(other)?.[unit] ?? 0;
+    }
+    return own + Math.max(0, ...streams) + Math.max(repeated, 0);
+  }
+
+  #overBudget(answer: ExtendShareResponse, claims: Claim[], entry = this.#context.callLog.current): OverBudget {
+    const needed = toMessage(perUnit((unit) => this.#neededFor(claims, entry, unit)));
     const facts = {
       budget: answer.refusedBy,
       new_window_wall_ms: String(answer.newWindowWallMs),
@@ -454,17 +516,6 @@ export class Account implements Costs {
     }
     this.#isReporting = false;
   }
-}
-
-/** Rejects with the reason of the first signal that aborts. `work` continues, because other callers may wait for it. */
-function unlessAborted<T>(work: Promise<T>, signals: AbortSignal[]): Promise<T> {
-  const signal = AbortSignal.any(signals);
-  return new Promise((resolve, reject) => {
-    const abort = (): void => reject(signal.reason);
-    if (signal.aborted) abort();
-    signal.addEventListener("abort", abort);
-    void work.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
-  });
 }
 
 function toMessage({ micros, tokens }: Amount, causes: { code: string; count: bigint }[] = []): CostMessage {

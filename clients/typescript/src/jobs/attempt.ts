@@ -22,6 +22,7 @@ import { isDeferred } from "./failures.js";
 import { OpenEffects } from "./open-effects.js";
 import { CallLog } from "./reporting/call-log.js";
 import { Calls } from "./unawaited.js";
+import { Waits } from "./waits.js";
 
 const TIMER_MAX_MS = 2 ** 31 - 1;
 /** The sidecar interrupts a run that times out. If that message does not come, the run is aborted this much later. */
@@ -43,6 +44,7 @@ export class Attempt implements RunContext {
   readonly callLog: CallLog;
   readonly calls: Calls = new Calls(this);
   readonly costs: Account;
+  readonly waits: Waits = new Waits(this, currentRun);
   durable: Durable | undefined;
   readonly unfinished = new Set<object>();
   hasReadCheckpoint = false;
@@ -186,6 +188,7 @@ export class Attempt implements RunContext {
   }
 
   handOver(): void {
+    this.waits.stop();
     this.shouldHandOver = supports(this.message, "handOvers") && !this.message.atMostOnce;
   }
 
@@ -210,6 +213,7 @@ export class Attempt implements RunContext {
     if (this.working) this.log.info(`${this.label} must stop: ${cause}`);
     if (!this.isSuspended) this.callLog.interrupt();
     this.#stopCalls.abort(this.#endedError(reason ? `${cause} (${JSON.stringify(reason)})` : cause));
+    this.waits.stop();
     this.onChange();
   }
 
@@ -230,6 +234,7 @@ export class Attempt implements RunContext {
   end(): void {
     this.#hasHandlerEnded = true;
     this.working = false;
+    this.waits.stop();
     clearTimeout(this.#timer);
   }
 

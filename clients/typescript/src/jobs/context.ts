@@ -10,6 +10,7 @@ import type { Costs, Durable, ProviderErrors } from "./extensions.js";
 import type { OpenEffects } from "./open-effects.js";
 import type { CallLog } from "./reporting/call-log.js";
 import type { Calls } from "./unawaited.js";
+import type { Waits } from "./waits.js";
 
 export interface RunContext {
   readonly connection: Connection;
@@ -19,6 +20,7 @@ export interface RunContext {
   readonly callLog: CallLog;
   readonly calls: Calls;
   readonly costs: Costs;
+  readonly waits: Waits;
   readonly providers: ProviderErrors;
   /** Set by the run's first step or effect, or before its handler if the occurrence has a recorded path. */
   durable: Durable | undefined;
@@ -37,6 +39,8 @@ export interface RunContext {
   readonly isOverdue: boolean;
   /** Aborts with `RunEnded` when the handler must stop. */
   readonly signal: AbortSignal;
+  /** The handler's own signal, which may first let open effects finish. */
+  readonly cancellation: AbortSignal;
   /** Why the handler must stop, once it must. */
   readonly cause?: string | undefined;
   /** True if the handler may act now. */

@@ -1,6 +1,7 @@
 /** The run that the calling code belongs to. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import type { Claim } from "./claims.js";
 import type { RunContext } from "./context.js";
 import type { Entry } from "./reporting/call-log.js";
 
@@ -8,11 +9,14 @@ export interface CurrentRun {
   context: RunContext;
   /** The innermost reported call. */
   entry?: Entry;
+  /** The latest call of `run.reserve`. */
+  claim?: Claim;
 }
 
 /** Stands for AsyncLocalStorage in the published declarations, which must compile without Node's types. */
 interface Storage<T> {
   getStore(): T | undefined;
+  enterWith(store: T): void;
   run<R, A extends unknown[]>(store: T, callback: (...args: A) => R, ...args: A): R;
 }
 

@@ -6,7 +6,8 @@
  */
 
 import { once } from "node:events";
-import { setImmediate as nextIteration } from "node:timers/promises";
+import { setImmediate as nextIteration, setTimeout as sleep } from "node:timers/promises";
+import { now } from "../base/clock.js";
 import { decodeValue } from "../base/codec/values.js";
 import { describe } from "../base/descriptions.js";
 import { warnOnce } from "../base/log.js";
@@ -15,6 +16,7 @@ import type { Attempt } from "./attempt.js";
 import { activeRuns, currentRun } from "./current.js";
 import type { ProviderErrors } from "./extensions.js";
 import { unwrap } from "./failures.js";
+import { awaitUserFunction } from "./races.js";
 import { Report } from "./reports.js";
 import { type Schema, validate } from "./schema.js";
 import { inSpan } from "./tracing.js";
@@ -22,6 +24,8 @@ import { inSpan } from "./tracing.js";
 /** The time that a final outcome keeps for its report while it waits for steps and effects. */
 const REPORT_MS = 2_000;
 const RECHECK_MS = 250;
+/** The time that a success leaves to the losers of a race. A longer wait after a failure is reported. */
+const LEFTOVERS_MS = 10_000;
 
 export interface Served {
   readonly handler: (run: never) => unknown;
@@ -128,17 +132,15 @@ function wrapHandler(attempt: Attempt, handler: () => unknown): () => Promise<un
   return async () => {
     let value: unknown;
     try {
-      value = await handler();
+      value = await awaitUserFunction(handler);
     } catch (error) {
       attempt.durable?.noteHandlerThrew();
-      // No attempt follows `Permanent`, so none can overlap the calls that are left running.
-      const canLeave = () => !attempt.interrupted && !calls.hasCommand && !attempt.durable?.hasRequests;
-      await waitForCalls(attempt, () => error instanceof Permanent && canLeave());
+      await attempt.callLog.waiting("steps", waitAfterFailure(attempt, error), LEFTOVERS_MS);
       warnIfPollingInStep(attempt, error);
       throw error;
     }
     calls.noteReturn();
-    await waitForCalls(attempt, () => !calls.hasUnfinished);
+    await waitAfterSuccess(attempt);
     checkUnawaited(attempt);
     if (attempt.commandError) throw attempt.commandError;
     await attempt.durable?.checkSuccess();
@@ -165,14 +167,39 @@ function checkUnawaited({ log, label, calls }: Attempt): void {
   }
 }
 
+function waitAfterSuccess(attempt: Attempt): Promise<void> {
+  const { calls } = attempt;
+  let losersSince: number | undefined;
+  const givesUp = (): boolean => {
+    // Another attempt follows a lost run, and must not overlap its steps.
+    losersSince = calls.hasOnlyLosers && !attempt.lost ? (losersSince ?? now()) : undefined;
+    return losersSince !== undefined && now() - losersSince >= LEFTOVERS_MS;
+  };
+  return waitForCalls(attempt, () => !calls.hasUnfinished || calls.hasOnlyLosers, givesUp);
+}
+
+/** Waits for the steps and effects, and then for the model requests outside them, whose answers are paid for. */
+async function waitAfterFailure(attempt: Attempt, error: unknown): Promise<void> {
+  const { calls, waits } = attempt;
+  const patience = waits.startPatience();
+  // No attempt follows `Permanent`, so none can use the results of the other calls, or overlap them.
+  const isLast = () => error instanceof Permanent && !attempt.durable?.hasRequests;
+  if (isLast()) waits.stop();
+  await waitForCalls(attempt, () => isLast() && !attempt.interrupted && !calls.hasCommand);
+  waits.isClosing = true;
+  while ((waits.hasSentRequest || attempt.durable?.isWorking) && patience.lasts()) {
+    await sleep(RECHECK_MS, undefined, { signal: waits.stopped }).catch(() => {});
+  }
+}
+
 /**
  * Waits for the steps and effects that a handler has left running, so that the next attempt cannot overlap them.
  * If the outcome `isFinal`, the wait ends in time for the report.
  */
-async function waitForCalls(attempt: Attempt, isFinal: () => boolean): Promise<void> {
+async function waitForCalls(attempt: Attempt, isFinal: () => boolean, givesUp = () => false): Promise<void> {
   const reservedMs = Math.min(REPORT_MS, attempt.remainingMs() / 2);
   while (attempt.pending.size) {
-    if (isFinal() && mustReportNow(attempt, reservedMs)) {
+    if (givesUp() || (isFinal() && mustReportNow(attempt, reservedMs))) {
       attempt.log.warn(`${attempt.label} has ended and left steps or effects running`);
       return;
     }

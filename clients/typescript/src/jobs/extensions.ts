@@ -20,6 +20,8 @@ export interface Durable {
   readonly isInsideEffect: boolean;
   /** The explanation for a step that this attempt has repeated because of its result's size, or "". */
   readonly oversizedRepeat: string;
+  /** True while a step, an effect or a recorded request runs, and does not wait for the others. */
+  readonly isWorking: boolean;
   noteCheckpointLoaded(): void;
   noteHandlerThrew(): void;
   /** Throws if no further effect may start. */

@@ -1,11 +1,14 @@
 /** Finds the steps and effects that a handler starts and does not await. */
 
 import { RequestLog } from "../session/records/observed-requests.js";
+import { Waiter } from "./races.js";
 
 /** A promise that notices `await`, which calls `then` on a subclass but not on a plain promise. */
 class Watched<T> extends Promise<T> {
   static override readonly [Symbol.species] = Promise;
   onUse = (): void => {};
+  /** Set while a step runs, to collect its waiters. */
+  waiters: Waiter[] | undefined;
 
   // biome-ignore lint/suspicious/noThenProperty: this is a promise
   override then<A = T, B = never>(
@@ -13,19 +16,29 @@ class Watched<T> extends Promise<T> {
     rejected?: ((error: unknown) => B | PromiseLike<B>) | null,
   ): Promise<A | B> {
     this.onUse();
-    return super.then(fulfilled, rejected);
+    if (!this.waiters) return super.then(fulfilled, rejected);
+    const waiter = new Waiter();
+    this.waiters.push(waiter);
+    return waiter.follow(super.then()).then(fulfilled, rejected);
   }
 }
 
 interface Started {
   readonly description: string;
   /** "step" and "effect" stand for the wrapped functions. The loss of a checkpoint costs only progress. */
-  readonly kind: "step" | "effect" | "command" | "method" | "checkpoint";
+  readonly kind: "step" | "effect" | "command" | "run.step" | "run.once" | "checkpoint";
+  /** The call from which it was started. */
+  readonly parent: object;
+  /** Only a step has these. */
+  readonly waiters: Waiter[];
   state: "running" | "done" | "failed";
   error?: unknown;
 }
 
 interface CallingRun {
+  readonly callLog: { readonly current: object; readonly running: ReadonlySet<object> };
+  readonly waits: { throwIfClosing(): void };
+  readonly pending: ReadonlySet<unknown>;
   /** True if the run was aborted between two calls. */
   readonly isSuspended: boolean;
   throwIfEnded(): void;
@@ -42,9 +55,17 @@ export class Calls {
   /** True while a success would drop work: a call that nothing has awaited, or one of a wrapped function. */
   get hasUnfinished(): boolean {
     return [...this.running].some((call) => {
-      if (call.kind === "method") return this.unawaited.has(call);
+      if (call.kind === "run.step" || call.kind === "run.once") return this.unawaited.has(call);
       return call.kind !== "checkpoint";
     });
+  }
+
+  /** True if all that still runs after the handler's return are steps that have lost a race, and steps inside them. */
+  get hasOnlyLosers(): boolean {
+    const { pending, callLog } = this.attempt;
+    const isLoser = ({ parent, waiters }: Started) =>
+      callLog.running.has(parent) ? waiters.length > 0 : waiters.some((each) => each.hasLostRace);
+    return pending.size === this.running.size && [...this.running].every(isLoser);
   }
 
   get hasCommand(): boolean {
@@ -54,13 +75,17 @@ export class Calls {
   /** Notes that the handler has returned. Each running effect then counts as unawaited, even if it has a `then`. */
   noteReturn(): void {
     this.#hasHandlerReturned = true;
-    for (const call of this.running) if (call.kind === "effect") this.unawaited.add(call);
+    for (const call of this.running) {
+      if (call.kind === "effect") this.unawaited.add(call);
+      for (const waiter of call.waiters) waiter.noteReturn();
+    }
   }
 
   /** Starts `work`, and delays the run's report for it. Its failure is never an unhandled rejection. */
-  start<T>(description: string, work: () => Promise<T>, kind: Started["kind"] = "method"): Promise<T> {
-    const call: Started = { description, kind, state: "running" };
+  start<T>(description: string, work: () => Promise<T>, kind: Started["kind"]): Promise<T> {
+    const call: Started = { description, kind, parent: this.attempt.callLog.current, waiters: [], state: "running" };
     const watched = new Watched<T>((resolve) => {
+      this.attempt.waits.throwIfClosing();
       // A later attempt would continue after this checkpoint, and skip the call before which this one has stopped.
       if (kind === "checkpoint" && this.attempt.isSuspended) this.attempt.throwIfEnded();
       if (kind === "command") RequestLog.noteCommand();
@@ -71,7 +96,12 @@ export class Calls {
       (error) => Object.assign(call, { state: "failed", error }),
     );
     this.running.add(call);
-    void this.attempt.track(settled.then(() => this.running.delete(call)));
+    if (kind === "step" || kind === "run.step") watched.waiters = call.waiters;
+    const forget = (): void => {
+      watched.waiters = undefined;
+      this.running.delete(call);
+    };
+    void this.attempt.track(settled.then(forget));
 
     // Each call counts as unawaited until its `then` is called. `onUse` is set only now, to ignore the `then` above.
     this.unawaited.add(call);

@@ -56,6 +56,10 @@ export class Worker implements RunTaker {
       this.#updateWatchdog();
       this.#wake();
     });
+    // A queued call that started during the shutdown would be cut off, and cost its whole reservation.
+    replica.signal.addEventListener("abort", () => {
+      for (const attempt of this.runs) attempt.waits.stop();
+    });
   }
 
   handOver(finishMs: number | undefined): void {
@@ -218,6 +222,7 @@ export class Worker implements RunTaker {
     const { runId, job } = attempt.message;
     this.runs.add(attempt);
     this.#byId.set(runId, attempt);
+    if (this.replica.signal.aborted) attempt.waits.stop();
     // A run that arrives during the shutdown is handed over before its handler starts.
     if (this.#handOverTimer.isStarted) attempt.handOver();
     // `execute` returns an aborted run to the cluster without calling its handler.

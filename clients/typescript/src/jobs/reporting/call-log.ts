@@ -63,6 +63,11 @@ export class Entry {
     return [this.shown.site ?? {}, ...(this.parent?.sites ?? [])];
   }
 
+  /** The step or effect that stores this call's result: the call itself, or the nearest around it. */
+  get storingCall(): Entry | undefined {
+    return this.shown.key ? this : this.parent?.storingCall;
+  }
+
   isInside(other: Entry): boolean {
     return this.parent === other || (this.parent?.isInside(other) ?? false);
   }
@@ -181,15 +186,15 @@ export class CallLog {
     return run();
   }
 
-  /** Awaits `work`, and reports it as a wait if it lasts long enough. */
-  async waiting<T>(name: string, work: Promise<T>): Promise<T> {
+  /** Awaits `work`, and reports it as a wait if it lasts for `minMs`. */
+  async waiting<T>(name: string, work: Promise<T>, minMs = WAIT_MIN_MS): Promise<T> {
     const parent = this.current;
     const startedAt = now();
     let entry: Entry | undefined;
     const show = (): void => {
       entry = this.start({ kind: CallKind.WAIT, name }, parent, startedAt);
     };
-    const timer = setTimeout(show, WAIT_MIN_MS).unref();
+    const timer = setTimeout(show, minMs).unref();
     try {
       return await work;
     } catch (error) {

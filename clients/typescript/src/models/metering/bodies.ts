@@ -1,5 +1,6 @@
 /** Reads the body of a response without taking it from the caller. */
 
+import { now } from "../../base/clock.js";
 import { type ResponseReader, withBody } from "./responses.js";
 
 const ERROR_BYTES_MAX = 65_536;
@@ -9,11 +10,13 @@ export function observeBody(
   response: Response,
   reader: ResponseReader,
   settle: (hasBodyEnded: boolean, error: unknown) => void,
+  progress: { unreadSince?: number | undefined } = {},
 ): Response {
   let isOpen = true;
   const finish = ({ hasBodyEnded, error }: { hasBodyEnded: boolean; error?: unknown }): void => {
     if (isOpen) settle(hasBodyEnded, error);
     isOpen = false;
+    progress.unreadSince = undefined;
   };
   if (!response.body) {
     finish({ hasBodyEnded: true });
@@ -24,7 +27,9 @@ export function observeBody(
   const body = new ReadableStream<Uint8Array>({
     async pull(controller) {
       for (;;) {
+        progress.unreadSince = undefined;
         const { done, value } = await source.read();
+        if (isOpen) progress.unreadSince = now();
         const bytes = done ? reader.end() : reader.feed(value);
         // Settle before the caller sees the last event, because it may stop reading there.
         if (done || reader.isUsageFinal) finish({ hasBodyEnded: done });

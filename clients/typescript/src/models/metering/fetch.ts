@@ -17,9 +17,14 @@ import { checkModels, completePrice, type Price, type Pricing } from "./prices.j
 import { withRecording } from "./recording/fetch.js";
 import { kindOf, readRequest, storedResponseId } from "./requests.js";
 import { ResponseReader, withBody } from "./responses.js";
+import { SdkTimeout } from "./sdk-timeouts.js";
 import { watchWebSockets } from "./websockets.js";
 
 const ENDPOINTS_MAX = 100;
+const LONG_QUEUE_MS = 30_000;
+const CUT_OFF =
+  "a model request was aborted after a long wait for a limit or a budget, and may be paid for again. If a timeout " +
+  "has caused that, raise it to cover the wait. With OpenAI's SDK, pass it with each request instead of to the client";
 const FETCHED_OUTSIDE = "a background response was fetched outside a run, so its cost counts toward no budget";
 const FETCHED_UNKNOWN =
   "a fetched response is unknown to this process, so its cost counts now. If another process has counted it, it counts " +
@@ -31,7 +36,7 @@ export interface MeteredFetchOptions {
    * those that act need `effect`.
    */
   record?: boolean;
-  /** A shared limit that each request waits for, for up to 60 s. A 429 that names a delay holds it on all replicas. */
+  /** A shared limit that each request waits for, as in `agent.limit`. A 429 with a delay holds it on all replicas. */
   limit?: string;
   /** The price of all models that this function calls. By default, @pydantic/genai-prices has the prices. */
   price?: Price;
@@ -43,7 +48,7 @@ export interface MeteredFetchOptions {
   assumedOutputTokens?: number;
   /** The input to reserve for each file, and for context that the provider stores or fetches. Defaults to 100,000. */
   assumedInputTokens?: number;
-  /** The time that a request waits for a budget that only other reservations fill. Defaults to 30 s. */
+  /** The time that a request waits for a budget that only other reservations fill, as in `run.reserve`. */
   wait?: Duration;
   /** A model request outside a run throws `InvalidArgument`. With "allow", it is sent uncounted. */
   outsideRun?: "throw" | "allow";
@@ -77,7 +82,7 @@ function toSettings(options: MeteredFetchOptions) {
   if (limit === "") throw wrongValue("limit", "the name of a shared limit", limit);
   const price = options.price && completePrice(options.price);
   const models = options.models === undefined ? undefined : checkModels(options.models, options.provider);
-  const waitMs = toMs(options.wait ?? "30s", "wait");
+  const waitMs = options.wait == null ? undefined : toMs(options.wait, "wait");
   const assumed = {
     input: checkTokens(options.assumedInputTokens ?? 100_000, "assumedInputTokens"),
     output: checkTokens(options.assumedOutputTokens ?? 8_192, "assumedOutputTokens"),
@@ -171,7 +176,7 @@ class MeteredSender {
     }
     if (!wasStartedHere) this.#meter.warnOnce(run, FETCHED_UNKNOWN);
     const { known, atLeast } = this.#meter.measure(run, reader, pricing);
-    run.account.release({}, known, atLeast);
+    run.account.release(undefined, known, atLeast);
     return true;
   }
 
@@ -183,26 +188,37 @@ class MeteredSender {
     const content = typeof given === "string" ? given : Buffer.from(await new Response(given).arrayBuffer());
     const request = readRequest(target.path, content.toString(), assumed, this.#meter.sizes, models);
 
-    const call = new ModelCall(run, this.#meter, target, request, init?.signal ?? original?.signal);
+    const timeout = new SdkTimeout(run.context, init?.signal ?? original?.signal, headers, request.isStream);
+    const { signal } = timeout;
+    const call = new ModelCall(run, this.#meter, target, request, signal);
     try {
       await call.reserve(waitMs, limit);
       lastFailures.delete(run.account);
     } catch (error) {
+      timeout.end();
       call.endUnreserved(error);
       return failWithoutRetry(error, headers);
     }
 
     const thisTry = new Try(run, target.endpoint, request.model, content);
-    if (!(await thisTry.isAdmitted())) return call.endWithheld(thisTry);
+    if (!(await thisTry.isAdmitted())) {
+      timeout.end();
+      return call.endWithheld(thisTry);
+    }
 
     const bodyWithUsage = this.#mayAddUsageOption(target.endpoint, headers) ? request.bodyWithUsage : undefined;
     if (bodyWithUsage) headers.delete("content-length");
+    call.noteSent();
+    timeout.noteSent();
     let response: Response;
     try {
-      response = await send(input, { ...init, headers: [...headers], body: bodyWithUsage ?? content });
+      response = await send(input, { ...init, signal, headers: [...headers], body: bodyWithUsage ?? content });
     } catch (error) {
       call.endWithoutResponse(thisTry, error);
+      if (signal?.aborted && run.context.valid && timeout.queuedMs > LONG_QUEUE_MS) this.#meter.warnOnce(run, CUT_OFF);
       throw error;
+    } finally {
+      timeout.end();
     }
     if (response.ok) return call.endAfterBody(thisTry, response, { hidesUsage: bodyWithUsage !== undefined });
 

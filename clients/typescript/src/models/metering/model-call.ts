@@ -1,12 +1,14 @@
 /** One metered request to a model. It reserves the highest cost first, and settles that however the request ends. */
 
-import { AMOUNT_MAX, type Amount, nothingOf } from "../../base/amounts.js";
+import { AMOUNT_MAX, nothingOf } from "../../base/amounts.js";
 import { shorten } from "../../base/descriptions.js";
 import { InvalidArgument } from "../../base/errors.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
-import { acquireLimit } from "../../jobs/limits.js";
+import { Claim } from "../../jobs/claims.js";
+import { acquireLimit, LIMIT_WAIT_MS } from "../../jobs/limits.js";
 import type { CallLog, Entry } from "../../jobs/reporting/call-log.js";
 import { classifyError, outcomeOfStatus } from "../../session/records/error-outcomes.js";
+import { beforeRequest } from "../../session/records/observed-requests.js";
 import type { MeteredRun } from "../current.js";
 import { isOwnError, judgeBodyError } from "../providers/deferrals.js";
 import { fields } from "../providers/json.js";
@@ -21,7 +23,6 @@ import { ResponseReader } from "./responses.js";
 import { reportedCost } from "./usage.js";
 import { warnAboutWebSockets } from "./websockets.js";
 
-const LIMIT_WAIT_MS = 60_000;
 const NO_PRICE =
   'If that names a deployment or a router, pass its model: meteredFetch({ models: { NAME: "gpt-4o" } }). ' +
   "Otherwise, install or upgrade @pydantic/genai-prices, or pass meteredFetch({ price: { input, output } })";
@@ -38,7 +39,7 @@ export interface Target {
 /** Call `reserve`, and then the one `end...` method that fits the outcome. */
 export class ModelCall {
   readonly #report: CallReport;
-  #reserved: Partial<Amount> = {};
+  #claim!: Claim;
 
   constructor(
     private readonly run: MeteredRun,
@@ -51,13 +52,13 @@ export class ModelCall {
   }
 
   /** Reserves the request's highest cost, and waits for the shared limit. After an error, nothing stays reserved. */
-  reserve(waitMs: number, limit: string | undefined): Promise<void> {
+  reserve(waitMs: number | undefined, limit: string | undefined): Promise<void> {
     const { run, request, callerSignal } = this;
     const { context, account } = run;
-    return context.callLog.inside(this.#report.entry, async () => {
+    const wait = async (): Promise<void> => {
       const micros = this.meter.estimate(run, request, this.target.pricing);
-      this.#reserved = { micros, tokens: Math.min(request.input + request.output, AMOUNT_MAX) };
-      await context.callLog.waiting("budget", account.take(this.#reserved, waitMs, callerSignal));
+      this.#claim = new Claim({ micros, tokens: Math.min(request.input + request.output, AMOUNT_MAX) }, run.claim);
+      await account.take(this.#claim, waitMs, callerSignal);
       try {
         // These two checks follow `take`, because the account may only then know whether dollars are capped.
         warnAboutWebSockets(run);
@@ -65,11 +66,17 @@ export class ModelCall {
         if (limit) await this.#waitForLimit(limit);
         callerSignal?.throwIfAborted();
         context.throwIfEnded();
+        context.waits.throwIfClosing();
       } catch (error) {
-        this.#freeReservation();
+        account.free(this.#claim);
         throw error;
       }
-    });
+    };
+    return context.callLog.inside(this.#report.entry, () => beforeRequest(wait));
+  }
+
+  noteSent(): void {
+    this.#claim.state = "sent";
   }
 
   #rejectOrWarnUnpriced(): void {
@@ -85,13 +92,9 @@ export class ModelCall {
   #waitForLimit(limit: string): Promise<unknown> {
     const { context } = this.run;
     // The wait must end before the run times out, because a timeout would use up an attempt.
-    const wait = Math.min(LIMIT_WAIT_MS, context.untilDeadlineMs() / 2);
+    const waitMs = Math.min(LIMIT_WAIT_MS, context.untilDeadlineMs() / 2);
     const signal = this.callerSignal ? AbortSignal.any([this.callerSignal, context.signal]) : context.signal;
-    return acquireLimit(context.connection, limit, { tokens: this.request.typical, wait, signal });
-  }
-
-  #freeReservation(): void {
-    this.run.account.release(this.#reserved, nothingOf(this.#reserved));
+    return acquireLimit(context.connection, limit, { tokens: this.request.typical, signal }, waitMs);
   }
 
   /** Ends a call for which `reserve` has thrown. */
@@ -102,7 +105,7 @@ export class ModelCall {
 
   /** Ends a call that is not sent because its model is backing off. Returns the 503 for the caller. */
   endWithheld(thisTry: Try): Response {
-    this.#freeReservation();
+    this.run.account.free(this.#claim);
     this.#report.end("not sent, because the model has not answered recent requests");
     const withheld = thisTry.withheldResponse();
     lastFailures.set(this.run.account, withheld);
@@ -140,9 +143,8 @@ export class ModelCall {
     // A background response keeps its reservation until some request fetches the finished response.
     const settleBackground = (finished?: ResponseReader) => this.#settleUsage(finished ?? reader, "background");
     reader.onBackground = (id) => awaitUsage(this.run, `${this.target.host} ${id}`, settleBackground);
-    return observeBody(response, reader, (hasBodyEnded, thrown) =>
-      this.#endBody(thisTry, reader, hasBodyEnded, thrown),
-    );
+    const end = (hasBodyEnded: boolean, thrown: unknown) => this.#endBody(thisTry, reader, hasBodyEnded, thrown);
+    return observeBody(response, reader, end, this.#claim);
   }
 
   #endBody(thisTry: Try, reader: ResponseReader, hasBodyEnded: boolean, thrown: unknown): void {
@@ -153,6 +155,7 @@ export class ModelCall {
     else this.#noteError(thisTry, error);
 
     if (reader.backgroundId) {
+      if (this.#claim.state === "sent") this.#claim.state = "background";
       countFinished(`${host} ${reader.backgroundId}`, reader);
     } else {
       this.#settleUsage(reader, reader.hasError ? "error" : causeOf(error));
@@ -164,13 +167,13 @@ export class ModelCall {
 
   #settleUsage(reader: ResponseReader, causeIfUnconfirmed: string): void {
     const { known, atLeast } = this.meter.measure(this.run, reader, this.target.pricing, this.request);
-    this.run.account.release(this.#reserved, known, atLeast, this.#report.entry, causeIfUnconfirmed);
+    this.run.account.release(this.#claim, known, atLeast, this.#report.entry, causeIfUnconfirmed);
   }
 
   /** Frees the reservation if the failure `isFree`. Otherwise all of it counts as unconfirmed, for this `cause`. */
   #settleFailure({ isFree, cause }: { isFree: boolean; cause: string }): void {
-    const knownCost = isFree ? nothingOf(this.#reserved) : {};
-    this.run.account.release(this.#reserved, knownCost, {}, this.#report.entry, cause);
+    const knownCost = isFree ? nothingOf(this.#claim.amount) : {};
+    this.run.account.release(this.#claim, knownCost, {}, this.#report.entry, cause);
   }
 
   /** Remembers the run's latest failure, and counts it toward the model's backoff. */

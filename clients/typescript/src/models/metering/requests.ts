@@ -28,6 +28,7 @@ const CONTEXT_KEYS = ["conversation", "web_search_options", "mcp_servers", "cont
 
 export interface ModelRequest {
   model: string;
+  isStream: boolean;
   /** Upper bounds in model tokens. */
   input: number;
   output: number;
@@ -79,7 +80,8 @@ export function readRequest(
   const model = models?.has(inPath) ? inPath : String(body.model ?? inPath);
   const hosted = hostedTools(body.tools);
   const unpriced = unpricedInRequest(path, body);
-  const named = { model, hosted, unpriced, tier: String(body.service_tier ?? ""), imageModel: imageModelOf(body) };
+  const tier = String(body.service_tier ?? "");
+  const named = { model, isStream: body.stream === true, hosted, unpriced, tier, imageModel: imageModelOf(body) };
 
   const { size, images, stored, unseen } = measureInput(body, Buffer.byteLength(content), assumed, sizes);
   const isMini = (models?.get(model) ?? model).includes("gpt-4o-mini");

@@ -39,6 +39,11 @@ export function rejectionIn(error: unknown, account?: Costs): TenureError | unde
   return undefined;
 }
 
+/** Stainless generates the SDKs of OpenAI and Anthropic. */
+export function isFromStainlessSdk(requestHeaders: Headers): boolean {
+  return requestHeaders.has("x-stainless-retry-count") || requestHeaders.has("x-stainless-lang");
+}
+
 /**
  * Ends a request that was not sent, in a way that its SDK does not retry.
  *
@@ -48,9 +53,7 @@ export function rejectionIn(error: unknown, account?: Costs): TenureError | unde
 export function failWithoutRetry(error: unknown, requestHeaders: Headers): Response {
   if (!(error instanceof TenureError)) throw error;
   rejections.set(error, error);
-  // Stainless generates both SDKs.
-  const isStainlessSdk = requestHeaders.has("x-stainless-retry-count") || requestHeaders.has("x-stainless-lang");
-  if (!isStainlessSdk) throw error;
+  if (!isFromStainlessSdk(requestHeaders)) throw error;
   const init = { status: 402, headers: { "x-should-retry": "false" } };
   const response = Response.json({ error: { message: error.message } }, init);
   rejections.set(response.headers, error);

@@ -73,7 +73,7 @@ export interface Connection {
   readonly isStrict?: boolean;
   /** Unset in the test helper, whose session never expires. */
   readonly settings?: { readonly ttlMs: number };
-  /** Shortens the time that a new effect waits for other calls to replay. Only the test helper sets it. */
+  /** Shortens the waits for other calls: for their replays, and for hung ones. Only the test helper sets it. */
   readonly quietMs?: number;
   /** The outcomes that wait for a session, or for the cluster's answer. */
   readonly lateOutcomes?: { ended(): Promise<void> };

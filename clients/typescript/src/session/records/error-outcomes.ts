@@ -90,6 +90,14 @@ export function mayHideRetries(error: unknown): boolean {
   return relatedErrors(error).some((each) => hasName(each, /^(OpenAI|Anthropic)Error$/));
 }
 
+/** Returns whether an error is one of `known`, or only wraps such errors and raises no doubt itself. */
+export function comesFrom(error: unknown, known: ReadonlySet<unknown>, depth = WRAPPERS_MAX): boolean {
+  if (known.has(error)) return true;
+  if (!known.size || depth <= 0 || classifyOne(error) === "inDoubt") return false;
+  const inner = causes(error);
+  return inner.length > 0 && inner.every((each) => comesFrom(each, known, depth - 1));
+}
+
 /** Returns an error and all that it links to: causes, the members of an aggregate, and suppressed errors. */
 function relatedErrors(first: unknown): unknown[] {
   const found = new Set([first]);

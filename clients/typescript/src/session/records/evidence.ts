@@ -6,7 +6,7 @@ import { type Record, RecordState } from "../../base/generated/tenure/v1/dedup_p
 import { NotNow } from "../../base/outcomes.js";
 import { get } from "../../base/properties.js";
 import { isWaiting } from "../../base/suspensions.js";
-import { classifyError, type ErrorOutcome, errorResponse, mayHideRetries } from "./error-outcomes.js";
+import { classifyError, comesFrom, type ErrorOutcome, errorResponse, mayHideRetries } from "./error-outcomes.js";
 import { OPEN_WAIT_MS, type RequestLog } from "./observed-requests.js";
 import { isOpen } from "./request-states.js";
 import type { Evidence } from "./verdicts.js";
@@ -87,6 +87,7 @@ export function findEvidence(error: unknown, requests: RequestLog, isTool = fals
   if (!requests.allRejected) return "none";
   if (wrapsOwnNotDone) return "stated";
   if (isUnreportedFailure(error)) return "none";
+  if (hasOnlyWaited(error, requests)) return "rejected";
 
   // The rejected requests are the proof, unless the error itself raises a doubt, as a timeout does.
   // The same holds for a tool whose read was rejected. An `effect()` may have acted after its read, such as by SQL.
@@ -102,6 +103,11 @@ export function findEvidence(error: unknown, requests: RequestLog, isTool = fals
   return isRejection && !mayHaveUnseenTries(error, requests) ? "rejected" : "none";
 }
 
+/** Returns whether the error has ended a wait for a limit or a budget, and no request can have acted. */
+function hasOnlyWaited(error: unknown, requests: RequestLog): boolean {
+  return comesFrom(error, requests.waitErrors) && requests.allRejected && !requests.hasDoubt;
+}
+
 /** Returns whether the function has sent a read, and its error is not a bug such as a `TypeError`. */
 function isFailedRead(error: unknown, requests: RequestLog): boolean {
   return requests.all.some((each) => each.kind === "read") && !BUGS.includes(get(error, "name"));
@@ -109,6 +115,7 @@ function isFailedRead(error: unknown, requests: RequestLog): boolean {
 
 /** Returns the verdict of `run.once` and `idempotent` on an error without proof, or undefined for an unknown error. */
 export function lenientOutcome(error: unknown, requests: RequestLog): ErrorOutcome | undefined {
+  if (hasOnlyWaited(error, requests)) return "notDone";
   const outcome = classifyError(error);
   if (outcome === "notDone" && mayHaveUnseenTries(error, requests)) return "inDoubt";
   if (requests.hasDoubt || isUnreportedFailure(error)) return "inDoubt";

@@ -45,6 +45,8 @@ export class RequestLog {
   readonly all: Request[] = [];
   /** The errors of nested effects. */
   readonly nestedErrors = new Set<unknown>();
+  /** The errors that have ended a wait for a limit or a budget. Other calls may get the same from a shared signal. */
+  readonly waitErrors = new Set<unknown>();
   /** True if a queue may have mixed up this call's requests with others, so that their rejections prove nothing. */
   mayBeMixedUp = false;
   /** The writes of other calls that may be this call's own, and had not succeeded when it ended. */
@@ -175,6 +177,11 @@ export class RequestLog {
     if (log) log.#hasCommand = true;
   }
 
+  /** Notes that `error` has ended a wait. It proves nothing for the calls around one that may have acted. */
+  static noteWaitError(error: unknown): void {
+    for (let log = current.getStore(); log?.allRejected; log = log.#outer) log.waitErrors.add(error);
+  }
+
   /** Starts following the requests of undici and `node:http`, once for the process. */
   private static subscribe(): void {
     subscribed = true;
@@ -224,6 +231,16 @@ export class RequestLog {
   get #isInRunningCall(): boolean {
     const outer = this.#outer;
     return outer !== undefined && (!outer.#hasEnded || outer.#isInRunningCall);
+  }
+}
+
+/** Runs a wait for a limit or a budget. Whatever ends it, the request that was to follow has not been sent. */
+export async function beforeRequest<T>(wait: () => Promise<T>): Promise<T> {
+  try {
+    return await wait();
+  } catch (error) {
+    RequestLog.noteWaitError(error);
+    throw error;
   }
 }
 

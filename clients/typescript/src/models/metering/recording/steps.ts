@@ -79,6 +79,7 @@ export class RequestStep {
   /** Returns the stored response, or what `send` returns. That is undefined if `save` or `fail` will follow. */
   async begin(send: () => Promise<Stored | undefined>): Promise<Stored | undefined> {
     const { state, context } = this.run;
+    context.waits.throwIfClosing();
     let wasSent = false;
     const work = async () => {
       // A framework may have caught a tool's hold, and would pay the model to look for a way around it.
@@ -135,7 +136,7 @@ export class RequestStep {
 
   #noteReplay(stored: Stored): void {
     this.reach(stored);
-    this.run.account.release({}, { micros: 0, tokens: 0 }); // A run that reports no cost would be charged its allowance.
+    this.run.account.release(undefined, { micros: 0, tokens: 0 }); // A run that reports no cost would be charged its allowance.
   }
 
   /** Warns, once in an attempt, if a request was sent while one of the last attempt has not been replayed. */
