@@ -75,6 +75,7 @@ class SlowWorld:
         self.requests = Counter()
         self.attempts = []  # when each has started, in seconds after the trigger
         self.approval_rounds = []  # when a person was asked, and about how many calls
+        self.slots = 1
         self.stop = asyncio.Event()
         self.rivals = []  # the tasks that use the limit outside of any run
         self._job = dict(JOB)
@@ -132,7 +133,7 @@ class SlowWorld:
 
     @asynccontextmanager
     async def serving(self, handler, **options):
-        """Trigger the job "research", and serve it in one slot."""
+        """Trigger the job "research", and serve it."""
 
         @self.client.job("research")
         async def research(run):
@@ -141,7 +142,7 @@ class SlowWorld:
             return await handler(run)
 
         await self.client.apply_job("research", **self._job | options)
-        self.working = asyncio.ensure_future(self.client.work(stop=self.stop))
+        self.working = asyncio.ensure_future(self.client.work(slots=self.slots, stop=self.stop))
         self._triggered_at += self.now
         await self.client.trigger_job("research")
         yield

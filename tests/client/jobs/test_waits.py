@@ -219,9 +219,57 @@ async def test_deploy_starts_no_call_that_has_queued_for_long(world):
     await world.set_budget(2)
     ask = paid_step_of(world)
     async with world.serving(lambda run: gather(ask(each, 45) for each in range(50))):
-        await asyncio.sleep(38)
+        await asyncio.sleep(32)
     assert world.now == pytest.approx(45, abs=3)
     assert (world.requests.total(), (await world.occurrence()).cost.usd_micros) == (20, 400_000)
+
+
+@pytest.mark.parametrize("ending", ["success", "permanent failure"])
+@in_virtual_time
+async def test_requests_still_queued_are_neither_charged_nor_sent(world, ending):
+    await world.set_limit(1)
+
+    @tenure.step
+    async def ask(item):
+        async with world.run.reserve(usd=RESERVED) as reservation, world.client.limit("model", wait=600):
+            await world.call(item, 1)
+            reservation.settle(usd=PRICE)
+
+    async def handler(run):
+        world.rivals += [asyncio.ensure_future(ask(each)) for each in range(5)]
+        await asyncio.wait(world.rivals, return_when=asyncio.FIRST_COMPLETED)
+        if ending != "success":
+            raise tenure.Permanent("no")
+
+    _, occurrence = await end_of_first_attempt(world, handler)
+    await asyncio.gather(*world.rivals, return_exceptions=True)
+    assert (world.requests.total(), occurrence.cost.usd_micros) == (1, 20_000)
+
+
+@in_virtual_time
+async def test_half_paid_step_waits_for_another_runs_reservation(world):
+    await world.set_budget(1)
+    world.slots = 2
+
+    @world.client.job("other", **JOB, budget="month")
+    async def other(run):
+        async with run.reserve(usd=0.6) as reservation:
+            await asyncio.sleep(200)
+            reservation.free()
+
+    @tenure.step
+    async def two_turns():
+        for turn, usd in enumerate([0.1, 0.5]):
+            async with world.run.reserve(usd=usd) as reservation:
+                await world.call(turn, 20)
+                reservation.settle(usd=PRICE)
+
+    finishing = asyncio.ensure_future(world.finish(lambda run: two_turns()))
+    await asyncio.sleep(5)
+    await world.client.trigger_job("other")
+    await finishing
+    assert world.now > 200
+    assert world.requests == {0: 1, 1: 1}
 
 
 # ---- limits ----------------------------------------------------------------------------------------------------------
@@ -330,6 +378,21 @@ async def test_hung_step_delays_a_request_only_once(world):
 
 
 @in_virtual_time
+async def test_request_does_not_wait_for_steps_behind_its_semaphore(world):
+    permits = asyncio.Semaphore(2)
+    draft = step_of(world)
+
+    @tenure.step
+    async def handle(item):
+        async with permits:
+            await publish(await draft(item, 20 + 40 * (item % 2)))
+
+    await world.finish(lambda run: gather(map(handle, range(4))))
+    assert world.approval_rounds[0] == (pytest.approx(76, abs=3), 2)
+    assert world.requests == Counter(range(4))
+
+
+@in_virtual_time
 async def test_request_does_not_wait_for_calls_behind_its_reservation(world):
     await world.set_budget(0.15)
 
@@ -343,7 +406,7 @@ async def test_request_does_not_wait_for_calls_behind_its_reservation(world):
 
 
 @pytest.mark.parametrize("waits_for", ["limit", "budget", "steps after a failure", "steps before an approval"])
-@pytest.mark.parametrize(("stop", "longest_s"), [("kill", 1), ("lost session", 1), ("shutdown", 21)])
+@pytest.mark.parametrize(("stop", "longest_s"), [("kill", 1), ("lost session", 1), ("shutdown", 22)])
 @in_virtual_time
 async def test_stops_keep_their_speed(world, waits_for, stop, longest_s):
     await world.set_limit(1)

@@ -100,6 +100,22 @@ async def test_request_waits_for_steps_in_other_threads(world, monkeypatch):
     assert len(await world.client.list_approvals()) == 4
 
 
+async def test_request_does_not_wait_for_threads_behind_its_semaphore(world, monkeypatch):
+    monkeypatch.setattr(Connection, "replay_quiet_s", (1.0, 1.0))
+    permits = threading.Semaphore(1)
+
+    @tenure.effect(approval=True, one_write=True)
+    def publish(item): ...
+
+    @tenure.step
+    def handle(item):
+        with permits:
+            publish(item)
+
+    await world.start(handle, 3)
+    await eventually(world.client.list_approvals)
+
+
 async def test_unsent_email_is_deferred(world):
     await world.set_limit(24)
     world.may_answer.set()
@@ -125,7 +141,7 @@ async def test_kill_ends_the_longer_wait_of_a_thread(world):
         try:
             with world.limit(AT_ONCE):
                 world.ask(item)
-        except tenure.LimitReached:
+        except tenure.RunEnded:
             rejected.append(item)
             raise
 

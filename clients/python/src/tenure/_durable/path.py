@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager
 
 from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver
+from tenure._base.runtime.host_process.waits import waits_for_lock
 from tenure._base.runtime.spawned import runs_alone
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
@@ -27,6 +28,7 @@ from tenure._durable.facts import Facts, may_have_happened
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.waits import Wait
 from tenure._session.older_sidecars import Feature
+from tenure._session.records.attempts import current_owner
 from tenure._session.records.records import Admission
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import Record
@@ -73,11 +75,13 @@ class Path:
     # ---- what the attempt has done -------------------------------------------------------------------------------
 
     def open(self, call: Call) -> None:
+        call.owner = current_owner()
         self._working.add(call)
 
     def close(self, call: Call) -> None:
         with self._lock:
             call.is_open = False
+            call.owner = None
             self._ended_calls += 1
             self._working.discard(call)
             if self.facts.tried_again:
@@ -262,6 +266,8 @@ class Path:
                 if self._working or run.activity.queued or run.stopping.streams:
                     idle_s = 0.0
                 is_extended = idle_s < self._short_quiet_s and not run.stopping.wants_hand_over and wait.may_go_on()
+                if is_extended and quiet_s >= self._long_quiet_s:
+                    is_extended = not self._is_deadlocked(run)
                 # Once one call has waited out the quiet period, the others need not repeat that.
                 has_waited_enough = (self._is_quiet(quiet_s, is_busy) and not is_extended) or self._has_wound_down
                 if has_waited_enough and not is_acting:
@@ -275,6 +281,12 @@ class Path:
                 waited_s += polled_s
                 idle_s += self._poll_s
             self._has_wound_down = True
+
+    def _is_deadlocked(self, run: ActiveRun) -> bool:
+        """Return whether all other calls wait for a semaphore, which the calls that wind down probably hold."""
+        working = list(self._working)
+        has_other_work = run.activity.queued or run.stopping.streams
+        return bool(working) and not has_other_work and all(waits_for_lock(each.owner) for each in working)
 
     @contextmanager
     def _waiting(self, call: Call, run: ActiveRun) -> Iterator[Wait]:

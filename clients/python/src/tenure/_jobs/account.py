@@ -93,6 +93,7 @@ class Account:
         self._answered = Cost()  # the total without failed calls, which the next attempt need not repeat
         self._saved = Cost()  # the part that it need not repeat either: see `checkpointed` and `around_call`
         self._failed_tries: dict[str, Cost] = {}  # by the key of their step or effect
+        self.list_unused_reservations: Callable[[], list[Cost]] = list
         self.has_metered = False  # whether a metered client has charged this run
         self._notes: dict[type, Any] = {}
         self.has_replayed = False  # whether a step or an effect has returned its stored result
@@ -105,6 +106,10 @@ class Account:
     @property
     def spent(self) -> Cost:
         return Cost(self._usd, self._tokens)
+
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
 
     @property
     def caps_dollars(self) -> bool:
@@ -321,14 +326,14 @@ class Account:
         usd: int | None,
         tokens: int | None,
         wait: float,
-        may_go_on: Callable[[], bool] | None = None,
+        may_go_on: Callable[[bool], bool] | None = None,
         enclosing: Sequence[Cost] = (),
     ) -> None:
         """Ask the cluster for a larger allowance, and then reserve the amount.
 
         If the cluster rejects the request, raise OverBudget. If other reservations are open and may still free part of
-        the budget, first retry for up to ``wait`` seconds, and then while ``may_go_on``. ``enclosing`` has the
-        reservations that cannot end before this one.
+        the budget, first retry for up to ``wait`` seconds, and then while ``may_go_on``, which learns whether some are
+        the run's own. ``enclosing`` has the reservations that cannot end before this one.
         """
         amount = Cost(usd or 0, tokens or 0)
         until = self._session.clock() + wait
@@ -344,7 +349,7 @@ class Account:
                     answer = await self._ask(needed, extend=True)
                 if answer.refused_by:
                     may_be_freed = has_open_reservations or answer.held_by_others
-                    is_extended = has_open_reservations and may_go_on is not None and may_go_on()
+                    is_extended = may_go_on is not None and may_go_on(bool(has_open_reservations))
                     if not may_be_freed or (self._session.clock() + pause_s > until and not is_extended):
                         # The next attempt can make this call after its siblings, so it does not need their amounts.
                         raise self._over_budget(answer, _add(self.spent, amount, *enclosing))
@@ -459,10 +464,12 @@ class Account:
         with self._lock:
             is_first_close = not self._closed  # A repeated call must not count the causes or warn again.
             self._closed = True
-            # An open reservation counts as spent, but unconfirmed.
-            total = Cost(self._usd + self._open_usd, self._tokens + self._open_tokens)
-            in_doubt = Cost(self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens)
-            if self._open_usd or self._open_tokens:
+            # An open reservation counts as spent, but unconfirmed. A request that is still queued is never sent.
+            unused = _add(*self.list_unused_reservations()) if self._open_usd or self._open_tokens else Cost()
+            unsettled = Cost(max(self._open_usd - unused.usd_micros, 0), max(self._open_tokens - unused.tokens, 0))
+            total = _add(self.spent, unsettled) if any(unsettled) else self.spent
+            in_doubt = _add(self._in_doubt, unsettled) if any(unsettled) else self._in_doubt
+            if any(unsettled):
                 self._causes["unsettled"] += 1 if is_first_close else 0
             has_stated_usd = self._has_stated_usd
             has_stated_tokens = self._has_stated_tokens

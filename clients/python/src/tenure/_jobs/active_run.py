@@ -111,6 +111,7 @@ class ActiveRun(RunRight):
         self._before_handler = before_handler
         self.account = Account(connection, session, message)
         self.activity = Activity(session.clock)
+        self.account.list_unused_reservations = self.activity.list_unused_reservations
         self.durable = DurableCalls()
         self.attaching = threading.RLock()  # guards the replacement of ``durable``
         self.checkpoint = message.checkpoint

@@ -6,7 +6,7 @@ Any thread may use it. The collections are copied before they are iterated, so t
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -24,6 +24,7 @@ class Block:
 
     call: object
     reserved: Cost | None = None
+    billable: Collection[object] = ()  # the requests that a reservation has covered so far
     limit: object = None
 
 
@@ -85,6 +86,16 @@ class Activity:
         """Return whether ending the attempt now could discard paid work."""
         working = (self.calls | self._blocks).difference(*self.queued.copy().values())
         return bool((working | self._paid).difference(*self.paused.copy().values()))
+
+    def has_half_paid_call(self) -> bool:
+        return bool(self._paid.difference(*self.paused.copy().values()))
+
+    def list_unused_reservations(self) -> list[Cost]:
+        """Return the amounts of the open reservations whose first requests are still queued."""
+        waiting = set[object]().union(*self.queued.copy().values())
+        return [
+            each.reserved for each in self._blocks.copy() if each in waiting and each.reserved and not each.billable
+        ]
 
     def are_reservations_paused(self) -> bool:
         """Return whether each open reservation waits for the run's other calls, which must then not wait for it."""

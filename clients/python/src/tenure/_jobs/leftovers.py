@@ -99,13 +99,18 @@ class Leftovers:
         """Wait for the calls whose results the next attempt can use. Return False if there is no reason to."""
         run = self._run
         activity = run.activity
-        has_work = activity.calls or run.stopping.streams or activity.queued
-        if activity.is_closing or not has_work or not wait.may_go_on() or not may_be_replayed(run, self._call.outcome):
+
+        def has_work() -> bool:
+            # A shutdown ends this wait as it ends a handler, by a hand-over or a cancellation.
+            may_wait = run.valid and not run.stopping.is_unwinding and wait.has_time()
+            return bool(activity.calls or run.stopping.streams) and may_wait
+
+        if activity.is_closing or not has_work() or not may_be_replayed(run, self._call.outcome):
             return False
         activity.is_closing = True
         activity.wake()
         shown = run.calls.start(job_pb2.CALL_KIND_WAIT, "steps")
-        while (activity.calls or run.stopping.streams) and wait.may_go_on():
+        while has_work():
             await self._wait_for_change(POLL_MAX_S, wait.time_left())
         shown.end()
         activity.close()

@@ -41,12 +41,15 @@ class Wait:
         return not self.run.valid or self.activity.is_replica_stopping
 
     def may_go_on(self) -> bool:
-        """Return whether the wait may be extended. If no call has started for ten minutes, the others have hung."""
+        return self.has_time() and not self.is_interrupted()
+
+    def has_time(self) -> bool:
+        """Return whether the wait is within its bounds. Ten minutes without a new call count as a hang."""
         activity = self.activity
         now = activity.clock()
         if now >= max(self._since, activity.started_at) + SLOW_CALL_S:
             activity.hung_at = now  # The next wait does not give them another ten minutes.
-        return activity.hung_at <= activity.started_at and self.time_left() > 0 and not self.is_interrupted()
+        return activity.hung_at <= activity.started_at and self.time_left() > 0
 
     def queued(self) -> AbstractContextManager[None]:
         """Enclose a wait for a limit or a budget."""
@@ -66,6 +69,8 @@ class Wait:
 
     def is_too_late(self) -> bool:
         """Return whether the handler has failed, and this call is no part of a begun step or effect (leftovers.py)."""
+        if self.enclosing_reservations and self.run.account.is_closed:
+            return True  # The run's report has left those reservations out.
         return self.activity.is_closing and self.activity.calls.isdisjoint(self._calls)
 
     async def raise_if_too_late(self, driver: Driver) -> None:

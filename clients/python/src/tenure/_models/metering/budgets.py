@@ -151,7 +151,8 @@ class Reservation:
         self._open = not run.activity.is_closing and self._account.take(self._usd_micros, self._tokens)
         self._requests = create_log()
         self._requests.is_open = self._open
-        self._block = Block(run.find_enclosing_call(), Cost(self._usd_micros or 0, self._tokens or 0))
+        amount = Cost(self._usd_micros or 0, self._tokens or 0)
+        self._block = Block(run.find_enclosing_call(), amount, self._requests.billable)
         run.activity.enter(self._block)
         if self._open:
             run.activity.open_block(self._block)
@@ -167,8 +168,10 @@ class Reservation:
         wait_s = min(seconds(self._wait, "wait"), wait.time_left())
         enclosing = wait.enclosing_reservations
 
-        def may_go_on() -> bool:
-            return wait.may_go_on() and not run.activity.are_reservations_paused()
+        def may_go_on(is_behind_own: bool) -> bool:
+            # Behind other runs, a deferral frees the slot. It costs nothing unless a step has already paid for a call.
+            is_worth_it = is_behind_own or run.activity.has_half_paid_call()
+            return is_worth_it and wait.may_go_on() and not run.activity.are_reservations_paused()
 
         # Nested reservations keep their deadline, because those around them may all be waiting for each other.
         extension = may_go_on if isinstance(self._wait, DefaultWait) and not enclosing else None
@@ -225,6 +228,11 @@ async def open_for_request(reservation: Reservation, driver: Driver) -> None:
         io_thread = reservation._account.connection.io_thread
         with before_request():
             await driver.io(io_thread, reservation._prepare_wait(driver), reservation._end)
+
+
+def note_sending(reservation: Reservation) -> None:
+    """Count the request of `open_for_request` as billable, which its reservation does not see by itself."""
+    reservation._requests.billable.add(object())
 
 
 def leave_unconfirmed(reservation: Reservation, cause: str) -> None:

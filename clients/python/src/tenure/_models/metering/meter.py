@@ -28,7 +28,7 @@ from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._jobs.library_errors.provider_errors import classify_response
 from tenure._jobs.waits import Wait, before_request, check_not_closing
 from tenure._models.metering import prices
-from tenure._models.metering.budgets import ANSWERED, Reservation, leave_unconfirmed, open_for_request
+from tenure._models.metering.budgets import ANSWERED, Reservation, leave_unconfirmed, note_sending, open_for_request
 from tenure._models.metering.fees import warn_if_capped
 from tenure._models.metering.limits import Limit, limit_of, take_for_run, try_hold
 from tenure._models.metering.request_log import cause_of, current_logs
@@ -258,6 +258,7 @@ class Call:
         except BaseException as error:
             self.report(error)
             raise
+        note_sending(self._reservation)
 
     async def _admit(self, driver: Driver) -> None:
         await open_for_request(self._reservation, driver)

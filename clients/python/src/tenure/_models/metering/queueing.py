@@ -28,7 +28,7 @@ async def queue_for_run(send: Send, length: Seconds, wait: Wait, driver: Driver)
     """Return when the limit has admitted the request. ``send`` queues once, for the given time."""
     with wait.queued():
         is_admitted = await _queue(send, length, wait, driver)
-    if not is_admitted:
+    if not is_admitted or wait.enclosing_reservations:
         await wait.raise_if_too_late(driver)
     if not wait.is_too_late():  # Otherwise a task that outlives its handler could prolong the wait for a hung step.
         wait.activity.note_admitted()
@@ -39,7 +39,7 @@ async def _queue(send: Send, length: Seconds, wait: Wait, driver: Driver) -> boo
     clock = wait.activity.clock
     started_at = clock()
     try:
-        # A reservation that is still queued at the run's report would be charged in full.
+        # A reservation that is no longer needed must not use up the limit.
         has_event_loop = driver is IN_LOOP or wait.run.connection.io_thread.is_current  # `explore` may have none.
         if wait.enclosing_reservations and has_event_loop:
             return await _race(send(length), wait, wait.is_too_late)
@@ -53,6 +53,8 @@ async def _queue(send: Send, length: Seconds, wait: Wait, driver: Driver) -> boo
             sending = send(min(length + rejection.retry_delay, max(wait.time_left(), 0)))
             if await _race(sending, wait, lambda: wait.is_too_late() or wait.is_interrupted()):
                 return True
+            if not wait.run.ended:
+                wait.run.raise_if_cancelled()  # A fallback would catch the rejection.
             break
         except (errors.LimitReached, errors.OperationTimeout) as error:
             rejection = error

@@ -13,7 +13,7 @@ from typing import Any
 from tenure._base.runtime.host_process.inspection import read_frames
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = ["ThreadState", "is_loop_at_rest", "thread_states", "waits_for_tasks"]
+__all__ = ["ThreadState", "is_loop_at_rest", "thread_states", "waits_for_lock", "waits_for_tasks"]
 
 _OWN_WAITS = "tenure._base.runtime.drivers"
 _SYNCHRONIZING = {f"asyncio.{name}" for name in ("locks", "queues", "taskgroups", "tasks", "threads")}
@@ -55,6 +55,20 @@ def _awaits_synchronization(awaited: Any) -> bool:
             return False  # anyio uses asyncio's events to wait for sockets, which would look like a wait for a task.
         awaited = awaited.cr_await
     return module in _SYNCHRONIZING and function != "sleep"
+
+
+def waits_for_lock(owner: object) -> bool:
+    """Return whether a task waits for a semaphore or a lock, or a thread for a semaphore."""
+    if not enabled("inspection"):
+        return False
+    if isinstance(owner, asyncio.Task):
+        awaited: Any = owner.get_coro()
+        while hasattr(inner := getattr(awaited, "cr_await", None), "cr_code"):
+            awaited = inner
+        return getattr(awaited, "cr_code", None) in (asyncio.Semaphore.acquire.__code__, asyncio.Lock.acquire.__code__)
+    frame = read_frames().get(getattr(owner, "ident", 0))
+    caller = frame and frame.f_back  # The thread itself is in `Condition.wait`.
+    return caller is not None and caller.f_code is threading.Semaphore.acquire.__code__
 
 
 class ThreadState(Enum):
