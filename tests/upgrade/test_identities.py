@@ -17,7 +17,8 @@ SEEDS = 300
 
 def identify(environment):
     command = [sys.executable, "-P", str(Path(__file__).with_name("identifier.py")), str(SEEDS)]
-    output = subprocess.check_output(command, env=os.environ | environment, timeout=600)
+    # In a graph's node, an object without fields counts by its stored form, which can depend on the hash seed.
+    output = subprocess.check_output(command, env=os.environ | environment | {"PYTHONHASHSEED": "0"}, timeout=600)
     return [json.loads(line) for line in output.splitlines()]
 
 
