@@ -247,7 +247,7 @@ async def test_a_late_reply_does_not_restore_a_withdrawn_allowance(connection):
     account = Account(connection, connection.session, job_pb2.Run(share={"tokens": 10}))
     assert account.take(None, 7)
     with pytest.raises(tenure.OverBudget):
-        await account.take_more(None, 500, 0)
+        await connection.io_thread.run_async(lambda: account.take_more(None, 500, 0))  # beside the reporting task
     assert asked[:2] == [(0, 0), (1, 7)]
     assert not account.take(None, 1)
     account.close(job_pb2.CompleteRunRequest())

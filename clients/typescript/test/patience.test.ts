@@ -175,6 +175,21 @@ describe("a budget", () => {
     assert.ok(world.budgetRequests < 5_000, String(world.budgetRequests));
   });
 
+  for (const hasPaid of [false, true]) {
+    test(`that other runs fill ${hasPaid ? "keeps a step that has paid" : "gives up after 30 seconds"}`, async () => {
+      const world = new World({ capCents: 100 });
+      let result = "";
+      const research = async (run: Run) => {
+        if (hasPaid) await world.ask("first");
+        world.reservedUntil = now() + 200_000;
+        await measure(run.reserve({ usd: 5, wait: 0 })); // The answer withdraws the spare allowance.
+        result = await measure(run.reserve({ usd: 0.1 }).then(({ free }) => free()));
+      };
+      await world.serve((run) => step("research", () => research(run))());
+      assert.match(result, hasPaid ? /^admitted 20[01]$/ : /^OverBudget 30$/);
+    });
+  }
+
   test("admits tasks that start one by one", async () => {
     const world = new World({ capCents: 20 });
     await world.serve(async (run) => {

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 import tenure
@@ -204,6 +205,39 @@ async def test_budget_stop_demands_nothing_for_siblings(world):
     occurrence = await world.finish(lambda run: gather(ask(each, 45) for each in range(50)))
     assert len(world.attempts) > 1
     assert (world.requests, occurrence.cost.usd) == (Counter(range(50)), 1)
+
+
+@in_virtual_time
+async def test_budget_stop_demands_nothing_for_answers_that_are_stored_later(world):
+    await world.set_budget(1)
+
+    @tenure.step
+    async def long_research():
+        async with world.run.reserve(usd=0.6) as reservation:
+            reservation.settle(usd=0.6)
+        async with world.run.reserve(usd=0.4) as reservation:
+            await world.call("summary", 60)
+            reservation.settle(usd=PRICE)
+
+    async def hurried():
+        await asyncio.sleep(5)
+        await paid_step_of(world, wait=0)("late", 1)
+
+    await world.finish(lambda run: gather([long_research(), hurried()]))
+    assert (len(world.attempts), world.requests) == (2, {"summary": 1, "late": 1})
+
+
+@in_virtual_time
+async def test_long_wait_for_a_budget_survives_unanswered_requests(world):
+    await world.set_budget(0.15)
+    ask = paid_step_of(world)
+    finishing = asyncio.ensure_future(world.finish(lambda run: task_group(ask(each, 90) for each in range(2))))
+    await asyncio.sleep(40)
+    with mock.patch.object(world.run._state.account, "_ask", side_effect=tenure.Unavailable("no sidecar")) as failed:
+        await asyncio.sleep(5)
+    await finishing
+    assert failed.called
+    assert (len(world.attempts), world.requests) == (1, {0: 1, 1: 1})
 
 
 @in_virtual_time

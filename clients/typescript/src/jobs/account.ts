@@ -191,11 +191,14 @@ export class Account implements Costs {
 
     const patience = waits.startPatience();
     const entry = callLog.current;
+    // Behind other runs, a deferral frees the slot. It costs nothing unless a step has already paid for a call.
+    const hasPaid = () => !claim.enclosing.length && [...callLog.running].some((each) => this.#costOfAnswers.has(each));
     const wait = {
       claim,
       signal: AbortSignal.any([signal, this.finished, ...(cancel ? [cancel] : [])]),
       until: now() + Math.min(waitMs ?? WAIT_MS, patience.leftMs()),
-      isExtended: () => waitMs === undefined && patience.lasts() && waits.mayFreeBudgetFor(claim),
+      isExtended: (isHeldByOthers = false) =>
+        waitMs === undefined && patience.lasts() && (waits.mayFreeBudgetFor(claim) || (isHeldByOthers && hasPaid())),
       toError: (answer: ExtendShareResponse) => this.#overBudget(answer, [claim, ...claim.enclosing], entry),
     };
     await waits.queued("budget", () => this.#queue.join(wait));

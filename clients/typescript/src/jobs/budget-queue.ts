@@ -27,7 +27,7 @@ interface Wait {
   readonly signal: AbortSignal;
   /** The end of the usual wait, on the clock of `now`. */
   readonly until: number;
-  isExtended(): boolean;
+  isExtended(isHeldByOthers?: boolean): boolean;
   toError(answer: ExtendShareResponse): Error;
 }
 
@@ -119,7 +119,7 @@ export class BudgetQueue {
 
   /** A reservation usually ends below its amount, so waiting helps if reservations are what fills the budget. */
   #mayGoOn(wait: Wait, answer?: ExtendShareResponse): boolean {
-    if (now() >= wait.until) return wait.isExtended();
+    if (now() >= wait.until) return wait.isExtended(answer?.heldByOthers);
     return answer?.heldByOthers || this.allowance.hasReservations();
   }
 }

@@ -6,6 +6,7 @@ import { setImmediate as nextIteration, setTimeout as sleep } from "node:timers/
 import { create } from "@bufbuild/protobuf";
 import { serveJobs } from "../../src/api/wiring.js";
 import { now } from "../../src/base/clock.js";
+import { ExtendShareResponseSchema } from "../../src/base/generated/tenure/v1/budget_pb.js";
 import { BeginOutcome } from "../../src/base/generated/tenure/v1/dedup_pb.js";
 import {
   CallKind,
@@ -117,6 +118,8 @@ export class World {
   budgetRequests = 0;
   /** Rejects the requests for a limit or an allowance while it is set. */
   outage: Error | undefined;
+  /** Until then, the reservations of other runs fill the budget. */
+  reservedUntil = 0;
   replica!: Replica;
   readonly #history: History;
 
@@ -224,6 +227,13 @@ export class World {
       call: async (name: string, request: Partial<ReportCallsRequest>) => {
         if (name === "extendShare" && this.outage) throw this.outage;
         if (name === "extendShare") this.budgetRequests++;
+        if (name === "extendShare" && now() < this.reservedUntil) {
+          return create(ExtendShareResponseSchema, {
+            share: { usdMicros: 0n },
+            refusedBy: "month",
+            heldByOthers: true,
+          });
+        }
         for (const each of request.calls ?? []) if (each.kind === CallKind.WAIT) this.waits.set(each.number, each.name);
         if (name === "reportCalls") return {};
         const answer: { outcome?: BeginOutcome } = await call(name as never, request as never);

@@ -31,6 +31,7 @@ from typing import Any, NamedTuple, TypeVar
 from tenure._base import errors
 from tenure._base.amounts import AMOUNT_MAX, Cost
 from tenure._session.connection.connection import Connection
+from tenure._session.connection.resending import UNANSWERED
 from tenure._session.connection.session import EXTEND_SHARE, Session
 from tenure._session.connection.unary import call_unary
 from tenure._session.older_sidecars import Feature, drop_new_fields
@@ -92,6 +93,7 @@ class Account:
         self._rejected_total = Cost()  # the total in that report, including open reservations
         self._answered = Cost()  # the total without failed calls, which the next attempt need not repeat
         self._saved = Cost()  # the part that it need not repeat either: see `checkpointed` and `around_call`
+        self._largest_denied: Cost | None = None  # the most that a call with OverBudget has asked for
         self._failed_tries: dict[str, Cost] = {}  # by the key of their step or effect
         self.list_unused_reservations: Callable[[], list[Cost]] = list
         self.has_metered = False  # whether a metered client has charged this run
@@ -235,7 +237,7 @@ class Account:
         # The rejection no longer applies if the total has fallen since, because a reservation ended below its amount.
         has_total_fallen = total.usd_micros < rejected.usd_micros or total.tokens < rejected.tokens
         if rejection is not None and not has_total_fallen:
-            raise self._over_budget(rejection, self.spent)  # The next attempt does not need the open reservations.
+            raise self._over_budget(rejection, Cost())  # The next attempt does not need the open reservations.
 
     def apply_share(self, share: job_pb2.Share) -> None:
         """Adopt an allowance from the cluster, unless a newer one has already arrived (requirement 16)."""
@@ -295,18 +297,19 @@ class Account:
         with self._lock:
             return Cost(self._usd + self._open_usd, self._tokens + self._open_tokens)
 
-    def _over_budget(self, answer: budget_pb2.ExtendShareResponse, needed: Cost) -> errors.OverBudget:
+    def cap_need(self, needed: Cost) -> Cost:
+        """Lower the need of an OverBudget by the cost of the parallel steps that have been stored since."""
+        if self._largest_denied is None:
+            return needed
+        return Cost(*map(min, needed, _add(self._largest_denied, self._answered_since(self._saved))))
+
+    def _over_budget(self, answer: budget_pb2.ExtendShareResponse, denied: Cost) -> errors.OverBudget:
         """Return the error for a rejected request.
 
-        Its facts state the amount that the next attempt needs: the unspent part of ``needed``, plus the cost of the
-        calls that it must repeat.
+        Its facts state the amount that the next attempt needs: ``denied``, plus the calls that it must repeat.
         """
-        next_attempt: list[int] = []
-        for total, spent, answered, saved in zip(needed, self.spent, self._answered, self._saved, strict=True):
-            unspent = max(total - spent, 0)  # The spending may have grown since ``needed`` was computed.
-            to_repeat = answered - saved
-            next_attempt.append(unspent + to_repeat)
-        usd, tokens = next_attempt
+        self._largest_denied = Cost(*map(max, denied, self._largest_denied or denied))
+        usd, tokens = _add(denied, self._answered_since(self._saved))
         facts = {
             "budget": answer.refused_by,
             "new_window_wall_ms": str(answer.new_window_wall_ms),
@@ -346,13 +349,20 @@ class Account:
                     with self._lock:
                         has_open_reservations = self._open_usd or self._open_tokens
                         needed = _add(self.spent, Cost(self._open_usd, self._open_tokens), amount)
-                    answer = await self._ask(needed, extend=True)
+                    try:
+                        answer = await self._ask(needed, extend=True)
+                    except UNANSWERED:
+                        # A long wait must survive the restart of a sidecar, as the calls that it waits for do.
+                        if may_go_on is None or self._session.clock() < until or not may_go_on(True):
+                            raise
+                        await asyncio.sleep(BACKOFF_MAX_S)
+                        continue
                 if answer.refused_by:
                     may_be_freed = has_open_reservations or answer.held_by_others
                     is_extended = may_go_on is not None and may_go_on(bool(has_open_reservations))
                     if not may_be_freed or (self._session.clock() + pause_s > until and not is_extended):
                         # The next attempt can make this call after its siblings, so it does not need their amounts.
-                        raise self._over_budget(answer, _add(self.spent, amount, *enclosing))
+                        raise self._over_budget(answer, _add(amount, *enclosing))
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, BACKOFF_MAX_S)
 

@@ -38,6 +38,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.amounts import Cost
 from tenure._base.job_values.results import encode_result
 from tenure._base.marks import HandedOver, Mark
 from tenure._base.notices import warn_once
@@ -154,7 +155,7 @@ class Reports:
         text = _format_message(shown, default_text) + suffix
         # The longest delay satisfies all members of a group.
         after = max((each.after for each in retries), default=0)
-        needed = _compute_needed(unwrapped) if not_now else None
+        needed = _compute_needed(run, unwrapped) if not_now else None
         if needed is not None and run.durable.oversized_repeat:
             text += f"; {run.durable.oversized_repeat}"
         nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in unwrapped)
@@ -402,13 +403,14 @@ def _describe_report(kind: Kind[Any, Any], request: Any) -> str:
     return OUTCOME_TEXTS[kind.field]
 
 
-def _compute_needed(unwrapped: Sequence[BaseException]) -> job_pb2.Cost | None:
+def _compute_needed(run: ActiveRun, unwrapped: Sequence[BaseException]) -> job_pb2.Cost | None:
     """Return the budget amount that the next attempt needs, or None if this attempt did not exceed a budget."""
     rejections = [each for each in unwrapped if isinstance(each, errors.OverBudget)]
     if not rejections:
         return None
     # The next attempt must be able to afford the largest of the rejected reservations.
-    usd_micros, tokens = (max(errors.read_number(each, fact) for each in rejections) for fact in NEEDED_FACTS)
+    largest = Cost(*(max(errors.read_number(each, fact) for each in rejections) for fact in NEEDED_FACTS))
+    usd_micros, tokens = run.account.cap_need(largest)
     return job_pb2.Cost(usd_micros=usd_micros, tokens=tokens)
 
 
