@@ -288,6 +288,19 @@ for (const [queue, settings] of Object.entries({ limit: { perMinute: 2 }, budget
       });
     }
 
+    for (const kind of ["steps", "effects"]) {
+      test(`lets no run succeed without the ${kind} that a shutdown has stopped`, async () => {
+        const world = new World(settings);
+        const work = (item: number) => world.ask(item, LIMITED);
+        const ask = kind === "steps" ? step("ask", work) : effect("ask", work, { oneWrite: true });
+        await world.serve((run) => {
+          if (run.attempt === 1) setTimeout(() => world.replica.stop(), 80_000);
+          return Promise.allSettled(times(9, ask)).then(() => {});
+        }, 2);
+        assert.deepEqual([world.outcomes, new Set(world.received).size], [["stopped", "succeeded"], 9]);
+      });
+    }
+
     test("survives a sidecar that does not answer", async () => {
       const world = new World(settings);
       await world.serve(() => {
@@ -315,6 +328,15 @@ describe("an approval", () => {
       assert.deepEqual(ending(world), ["asked", expected]);
     });
   }
+
+  test("does not wait for steps behind its semaphore", async () => {
+    const world = await new World().serve(() => {
+      let permit: Promise<unknown> = Promise.resolve();
+      const handle = step("handle", (item: number) => (permit = permit.then(() => slow(60).then(() => publish(item)))));
+      return fanOut(3, handle);
+    });
+    assert.deepEqual(ending(world), ["asked", 75]);
+  });
 
   test("does not delay a shutdown", async () => {
     const world = new World();
@@ -388,6 +410,15 @@ describe("a success", () => {
       async () => {
         void task();
         await race(slow(2));
+      },
+    ],
+    [
+      "a loser that a forgotten callback also waits for",
+      120,
+      async () => {
+        const loser = slow(60);
+        void loser.then(upload);
+        await race(loser);
       },
     ],
     ["the sibling of a caught error", 120, () => Promise.all([task(), fail(1)]).catch(() => {})],

@@ -248,11 +248,37 @@ async def test_exhausted_budget_cancels_no_call_of_a_task_group(world):
     assert (occurrence.state, occurrence.cost.usd_micros, world.requests.total()) == ("retrying", 120_000, 6)
 
 
+@pytest.mark.parametrize("wrap", [tenure.step, tenure.effect(one_write=True)], ids=["step", "effect"])
+@pytest.mark.parametrize("scarce", ["limit", "budget"])
 @in_virtual_time
-async def test_deploy_starts_no_call_that_has_queued_for_long(world):
+async def test_deploy_lets_no_run_succeed_without_its_queued_calls(world, scarce, wrap):
+    await (world.set_limit(1) if scarce == "limit" else world.set_budget(0.19))
+
+    @wrap
+    async def ask(item):
+        async with world.client.limit("model"), world.run.reserve(usd=RESERVED) as reservation:
+            await world.call(item, 45)
+            reservation.settle(usd=PRICE)
+
+    async def handler(run):
+        await asyncio.gather(*map(ask, range(4)), return_exceptions=True)
+
+    async with world.serving(handler):
+        await asyncio.sleep(100 if scarce == "limit" else 80)
+    assert (await world.occurrence()).state == "retrying"
+    working = asyncio.ensure_future(world.client.work())
+    await asyncio.sleep(200)
+    assert ((await world.occurrence()).state, world.requests) == ("succeeded", Counter(range(4)))
+    world.client.stop_work()
+    await working
+
+
+@pytest.mark.parametrize("join", [gather, task_group])
+@in_virtual_time
+async def test_deploy_starts_no_call_that_has_queued_for_long(world, join):
     await world.set_budget(2)
     ask = paid_step_of(world)
-    async with world.serving(lambda run: gather(ask(each, 45) for each in range(50))):
+    async with world.serving(lambda run: join(ask(each, 45) for each in range(50))):
         await asyncio.sleep(32)
     assert world.now == pytest.approx(45, abs=3)
     assert (world.requests.total(), (await world.occurrence()).cost.usd_micros) == (20, 400_000)

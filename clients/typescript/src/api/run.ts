@@ -78,9 +78,10 @@ export class Run<Payload = unknown> {
     return this.#attempt.valid;
   }
 
-  /** Throws `RunEnded` unless the run is `valid`. */
+  /** Throws `RunEnded` unless the run is `valid`, or if a shutdown has ended its wait for a limit or a budget. */
   throwIfEnded(): void {
     this.#attempt.throwIfEnded();
+    if (this.#attempt.waits.cutShort) throw this.#attempt.waits.cutShort;
   }
 
   /** Returns how long the run is certain to belong to this agent. After an interrupt, this is the time to clean up. */

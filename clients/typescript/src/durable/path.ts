@@ -166,6 +166,7 @@ export class Path {
       isOver: (quietMs) => {
         const isWorking = this.isWorking();
         if (isWorking || waits.hasQueued || waits.hasSentRequest) workedAt = now();
+        if (isWorking && quietMs >= this.quietMs && waits.isDeadlocked) return true;
         // A task that has left a queue needs a moment to come to its call.
         if (now() - workedAt < TOGETHER_MS && patience.lasts()) return false;
         return quietMs >= (isWorking ? this.quietMs : TOGETHER_MS);

@@ -154,7 +154,9 @@ class Step<T> {
     // Under `strict`, the passage watches the arguments.
     const compareArguments = call.given && !state.facts.isStrict ? watchArguments(call.given) : undefined;
     const invoke = () => (passage ? passage.invoke(call.work) : state.enter(key, call.work));
-    const value = await this.runUserCode(() => new RequestLog().observe(() => awaitUserFunction(invoke)));
+    const requests = new RequestLog();
+    if (call.shown) context.waits.requestsOf.set(context.callLog.current, requests.all);
+    const value = await this.runUserCode(() => requests.observe(() => awaitUserFunction(invoke)));
     const change = compareArguments?.(value, state.scope.loop?.roots);
     if (change) handOver.hasUnstoredChanges = true;
     if (change === "public") this.#reportNotRestored();

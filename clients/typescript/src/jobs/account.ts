@@ -201,7 +201,12 @@ export class Account implements Costs {
         waitMs === undefined && patience.lasts() && (waits.mayFreeBudgetFor(claim) || (isHeldByOthers && hasPaid())),
       toError: (answer: ExtendShareResponse) => this.#overBudget(answer, [claim, ...claim.enclosing], entry),
     };
-    await waits.queued("budget", () => this.#queue.join(wait));
+    try {
+      await waits.queued("budget", () => this.#queue.join(wait));
+    } catch (error) {
+      if (error instanceof OverBudget && waitMs === undefined && now() >= wait.until) waits.noteGivingUp();
+      throw error;
+    }
     try {
       waits.throwIfClosing();
     } catch (error) {

@@ -143,6 +143,7 @@ function wrapHandler(attempt: Attempt, handler: () => unknown): () => Promise<un
     await waitAfterSuccess(attempt);
     checkUnawaited(attempt);
     if (attempt.commandError) throw attempt.commandError;
+    if (attempt.waits.cutShort) throw attempt.waits.cutShort;
     await attempt.durable?.checkSuccess();
     return value;
   };
@@ -200,7 +201,7 @@ async function waitForCalls(attempt: Attempt, isFinal: () => boolean, givesUp = 
   const reservedMs = Math.min(REPORT_MS, attempt.remainingMs() / 2);
   while (attempt.pending.size) {
     if (givesUp() || (isFinal() && mustReportNow(attempt, reservedMs))) {
-      attempt.log.warn(`${attempt.label} has ended and left steps or effects running`);
+      attempt.log.warn(`${attempt.label} has ended and left steps or effects running. No call after them can start`);
       return;
     }
     let timer: NodeJS.Timeout | undefined;

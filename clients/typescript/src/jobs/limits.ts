@@ -102,7 +102,7 @@ async function takePatiently(waits: Waits, take: Take, firstWaitMs: number, canc
       return await take(waitMs, signal);
     } catch (error) {
       cancel?.throwIfAborted();
-      if (signal?.aborted) throw lastError;
+      if (signal?.aborted) break;
       lastError = error;
     }
     const delayMs = delayAfter(lastError);
@@ -115,8 +115,10 @@ async function takePatiently(waits: Waits, take: Take, firstWaitMs: number, canc
     waitMs = Math.floor(Math.min(LIMIT_WAIT_MS + delayMs, patience.leftMs()));
     const wasAdmitted = waits.admittedAt >= Math.min(startedAt, now() - LIMIT_WAIT_MS);
     const mayQueueAgain = patience.lasts() && waitMs >= delayMs && (wasAdmitted || waits.hasCallInFlight);
-    if (!mayQueueAgain) throw lastError;
+    if (!mayQueueAgain) break;
   }
+  waits.noteGivingUp();
+  throw lastError;
 }
 
 /** Returns when the limit may have capacity after this error. That is infinite if waiting does not help. */

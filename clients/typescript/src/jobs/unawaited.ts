@@ -64,7 +64,7 @@ export class Calls {
   get hasOnlyLosers(): boolean {
     const { pending, callLog } = this.attempt;
     const isLoser = ({ parent, waiters }: Started) =>
-      callLog.running.has(parent) ? waiters.length > 0 : waiters.some((each) => each.hasLostRace);
+      waiters.length > 0 && (callLog.running.has(parent) || waiters.every((each) => each.hasLostRace));
     return pending.size === this.running.size && [...this.running].every(isLoser);
   }
 

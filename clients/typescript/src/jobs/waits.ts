@@ -22,6 +22,8 @@ interface WaitingRun {
   readonly connection: Connection;
   readonly callLog: CallLog;
   readonly label: string;
+  readonly valid: boolean;
+  readonly durable: { reject(error: unknown): void } | undefined;
   untilDeadlineMs(): number;
 }
 
@@ -40,6 +42,10 @@ export class Waits {
   admittedAt = Number.NEGATIVE_INFINITY;
   /** True while a failed handler waits only for its model requests. */
   isClosing = false;
+  /** Keeps the run from succeeding without the calls whose waits a shutdown has ended. */
+  cutShort: RunEnded | undefined;
+  /** The HTTP requests of each step. */
+  readonly requestsOf = new WeakMap<Entry, readonly unknown[]>();
   readonly #stop = new AbortController();
   /** Aborts when no wait may be extended any more. */
   readonly stopped: AbortSignal = this.#stop.signal;
@@ -72,6 +78,13 @@ export class Waits {
   /** Ends every extension at once. The waits keep their usual lengths. */
   stop(): void {
     this.#stop.abort();
+  }
+
+  /** Call this in the context of a default wait that gives up although waiting could help. */
+  noteGivingUp(): void {
+    if (!this.stopped.aborted || !this.run.valid) return;
+    this.cutShort ??= new RunEnded(`${this.run.label} has stopped queueing`, { reason: "RUN_INTERRUPTED" });
+    this.run.durable?.reject(this.cutShort);
   }
 
   /** Notes that a call has started, or has got its reservation. */
@@ -107,6 +120,19 @@ export class Waits {
   /** True while a model answers a metered request. Leaving that would cost its whole reservation. */
   get hasSentRequest(): boolean {
     return this.#hasClaim((each) => each.state === "sent");
+  }
+
+  /**
+   * True if only other calls of the paused steps' functions are left, and none has sent anything. They probably wait
+   * for a semaphore that the paused ones hold, which JavaScript does not show.
+   */
+  get isDeadlocked(): boolean {
+    if (this.hasQueued || this.#hasClaim(() => true)) return false;
+    const calls = [...this.run.callLog.running].filter((each) => each.shown.kind !== CallKind.WAIT);
+    const names = new Set(calls.filter((each) => this.#paused.has(each)).map((each) => each.shown.name));
+    const isUnstartedTwin = (each: Entry) =>
+      names.has(each.shown.name) && this.requestsOf.get(each)?.length === 0 && !this.#paid.has(each);
+    return calls.every((each) => this.#paused.has(each) || isUnstartedTwin(each));
   }
 
   /** True if the run does more than wait, or if a deferral would repeat a call. */

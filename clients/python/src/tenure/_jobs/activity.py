@@ -49,6 +49,7 @@ class Activity:
         self.is_replica_stopping = False
         self.is_closing = False  # True once the handler has failed, and only its begun calls may continue
         self.is_closed = False  # True once the worker no longer waits for those
+        self._has_drained = False
         self._listeners: set[Future[None]] = set()
 
     def open_call(self, call: object) -> None:
@@ -86,6 +87,11 @@ class Activity:
         """Return whether ending the attempt now could discard paid work."""
         working = (self.calls | self._blocks).difference(*self.queued.copy().values())
         return bool((working | self._paid).difference(*self.paused.copy().values()))
+
+    def has_drained(self) -> bool:
+        """Return whether no call is in flight, or was at an earlier check. Those that then fail look like some."""
+        self._has_drained = self._has_drained or not self.has_call_in_flight()
+        return self._has_drained
 
     def has_half_paid_call(self) -> bool:
         return bool(self._paid.difference(*self.paused.copy().values()))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from contextvars import copy_context
 
 from tenure._base import errors
 from tenure._base.marks import Mark
@@ -19,6 +20,7 @@ __all__ = ["Wait", "before_request", "check_not_closing"]
 
 # The longest that a healthy call takes: ten minutes, and a moment to store its result.
 SLOW_CALL_S = 605.0
+POLL_S = 0.5
 
 
 class Wait:
@@ -29,6 +31,7 @@ class Wait:
         self.activity = run.activity
         self._since = run.activity.clock()
         self._until = self._since + run.remaining() / 2
+        self._context = copy_context()
         self._calls = run.durable.list_enclosing_calls()
         self._blocks = run.activity.list_enclosing_blocks()
         self.enclosing_reservations = [each.reserved for each in self._blocks if each.reserved]
@@ -66,6 +69,20 @@ class Wait:
             yield
         finally:
             del waits[self]
+
+    async def give_up(self) -> None:
+        """Prepare for the error of a default wait that only a shutdown keeps from going on."""
+        run = self.run
+        if not self.activity.is_replica_stopping or not run.valid:
+            return
+        # A handler that collects its errors must not succeed without this call.
+        stop = errors.RunEnded(f"run {run.run_id} of {run.job} has stopped queueing", reason="RUN_INTERRUPTED")
+        run.rejections.setdefault("", stop)
+        self._context.run(run.durable.reject, stop)
+        # In a task group, the error would cancel calls that can still finish in the shutdown's time.
+        with self.paused():
+            while run.valid and not run.stopping.is_overdue and not self.activity.has_drained():  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
 
     def is_too_late(self) -> bool:
         """Return whether the handler has failed, and this call is no part of a begun step or effect (leftovers.py)."""

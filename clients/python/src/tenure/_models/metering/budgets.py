@@ -168,7 +168,10 @@ class Reservation:
         wait_s = min(seconds(self._wait, "wait"), wait.time_left())
         enclosing = wait.enclosing_reservations
 
+        is_worth_it = False
+
         def may_go_on(is_behind_own: bool) -> bool:
+            nonlocal is_worth_it
             # Behind other runs, a deferral frees the slot. It costs nothing unless a step has already paid for a call.
             is_worth_it = is_behind_own or run.activity.has_half_paid_call()
             return is_worth_it and wait.may_go_on() and not run.activity.are_reservations_paused()
@@ -176,7 +179,12 @@ class Reservation:
         # Nested reservations keep their deadline, because those around them may all be waiting for each other.
         extension = may_go_on if isinstance(self._wait, DefaultWait) and not enclosing else None
         with run.calls.waiting("budget", self._call_entry), wait.queued():
-            await self._account.take_more(self._usd_micros, self._tokens, wait_s, extension, enclosing)
+            try:
+                await self._account.take_more(self._usd_micros, self._tokens, wait_s, extension, enclosing)
+            except errors.OverBudget:
+                if is_worth_it:
+                    await wait.give_up()
+                raise
         try:
             run.raise_if_cancelled()
         except errors.RunEnded:

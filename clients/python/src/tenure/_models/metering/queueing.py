@@ -60,6 +60,8 @@ async def _queue(send: Send, length: Seconds, wait: Wait, driver: Driver) -> boo
             rejection = error
     if wait.is_too_late() and not wait.run.ended:
         return False
+    if isinstance(length, DefaultWait) and 0 < rejection.retry_delay <= WINDOW_S:
+        await wait.give_up()
     try:
         raise rejection
     finally:
