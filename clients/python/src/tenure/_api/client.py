@@ -275,7 +275,7 @@ class Client(JobCalls):
         """Return a shared rate limit, for ``async with client.limit(name):`` around one request. See `Limit`.
 
         ``tokens`` is the number of model tokens that the request uses. ``wait`` is the longest wait, in seconds.
-        Without it, a run queues for another minute whenever its other calls are making progress.
+        By default, it waits 60 seconds, which a run extends while its other calls make progress.
         """
         return wiring.limits.limit_of(self._connection, name, tokens, wait, priority)
 

@@ -389,8 +389,8 @@ class Run:
         Make one call in the block, and then report its real cost with ``call.settle(response.usage)``. A handler in a
         thread uses a plain ``with``. ``price`` converts model tokens to dollars. With the ``prices`` extra, the name of
         the ``model`` is enough. If the amount is unavailable only because of other open reservations, entering the
-        block waits up to ``wait`` seconds. Without that argument, it also waits for the run's own reservations to end,
-        unless it is inside one of them.
+        block waits up to ``wait`` seconds. The default of 30 is extended while the run's own reservations are open,
+        unless the block is inside one of them.
 
         If the block ends without ``settle``, the whole amount is unconfirmed. It is freed only if the block raises
         an error and none of its requests was processed.
