@@ -26,8 +26,9 @@ const QUIET_MS = 15_000;
 /** The time after which tasks that were started together have made their first calls. */
 export const TOGETHER_MS = 250;
 const POLL_MS = 50;
-/** Hundreds of effects may wait for minutes, for the replays in a queue. */
+/** Hundreds of effects may wait for minutes. */
 const SLOW_POLL_MS = 1_000;
+const FAST_POLLERS_MAX = 20;
 /** The time that a run keeps for reporting that it waits for an approval. */
 const REPORT_MS = 5_000;
 
@@ -79,7 +80,7 @@ export class Path {
   readonly #blocked = new Map<string, number>();
   #listing: Promise<void> | undefined;
   #endedCalls = 0;
-  #windingDown: Promise<void> | undefined;
+  #isWindingDown = false;
 
   constructor(private readonly context: RunContext) {
     this.facts = new Facts(context.message, callId, isDefined);
@@ -144,12 +145,14 @@ export class Path {
     return { hold: why, standsFor: about?.key };
   }
 
-  /** Waits until the calls other than `ids` have finished or wait too. All requests for approval share one wait. */
+  /** Waits until the calls other than `ids` have finished or wait too. Only the first request's wait is shown. */
   windDown(ids: string[], isActing: () => boolean): Promise<void> {
     const { callLog, waits } = this.context;
     return waits.paused(() => {
-      this.#windingDown ??= callLog.waiting("steps", this.#waitForOthers(ids, isActing), QUIET_MS);
-      return this.whileBlocked(ids, this.#windingDown);
+      const waiting = this.#waitForOthers(ids, isActing);
+      if (this.#isWindingDown) return waiting;
+      this.#isWindingDown = true;
+      return callLog.waiting("steps", waiting, QUIET_MS);
     });
   }
 
@@ -207,7 +210,7 @@ export class Path {
     addToCounts(this.#blocked, ids, 1);
     while (this.context.valid && this.context.untilDeadlineMs() > reserveMs && !isOver(quietMs)) {
       const endedBefore = this.#endedCalls;
-      const pollMs = waitedMs >= QUIET_MS && this.context.waits.hasQueued ? SLOW_POLL_MS : POLL_MS;
+      const pollMs = waitedMs >= SLOW_POLL_MS && this.#blocked.size > FAST_POLLERS_MAX ? SLOW_POLL_MS : POLL_MS;
       await delay(pollMs);
       waitedMs += pollMs;
       const hasMoved = this.#endedCalls !== endedBefore || this.hasQueuedOutcomes || isBusy();
