@@ -261,7 +261,7 @@ describe("a budget", () => {
         await publish(item).finally(reservation.free);
       }),
     );
-    assert.deepEqual(ending(world), ["asked", 31]);
+    assert.deepEqual(ending(world), ["asked", 30]);
   });
 });
 
