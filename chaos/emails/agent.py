@@ -120,7 +120,7 @@ def parse_options() -> argparse.Namespace:
 
 def main() -> None:
     options = parse_options()
-    agent = tenure.Agent(options.name, ttl_ms=TTL_MS)
+    agent = tenure.Agent(options.name, strict=False, ttl_ms=TTL_MS)
     agent.job(JOB)(Newsletter(options).handle)
     agent.run(finish_timeout=0.1)
 

@@ -40,11 +40,12 @@ async def test_no_email_follows_letter_after_crash():
     assert [call.args for call in mail.call_args_list] == [(7,), (8,)]
 
 
-async def test_idempotent_charge_is_never_repeated():
+@pytest.mark.parametrize("strict", [True, False])
+async def test_idempotent_charge_is_never_repeated(strict):
     bank = Mock(charge=AsyncMock(side_effect=["receipt", KeyError("id")]))
     with testing.cluster():
         source = block("guide/steps-and-effects.md", "agent.idempotent")
-        program = await execute(source, agent=tenure.Agent("billing", strict=True), bank=bank)
+        program = await execute(source, agent=tenure.Agent("billing", strict=strict), bank=bank)
         for error in (KeyError, tenure.RecordUnknown):
             with pytest.raises(error):
                 await program.charge(8)

@@ -31,6 +31,16 @@ def test_every_program_with_effects_is_strict():
     assert [name for name, text in acting.items() if not re.search("strict=True|strict: true", text)] == []
 
 
+def test_every_idempotent_example_is_safe_without_strict():
+    """The references have the docstrings. An example may also state that a repeat is harmless."""
+    patterns = ("README.md", "clients/*/README.md", "docs/**/*.md", "examples/*.*", "examples/typescript/*.ts")
+    texts = [path.read_text() for pattern in patterns for path in ROOT.glob(pattern)]
+    calls = [call for text in texts for call in re.findall(r"(?ms)\.idempotent\(.*?\);?$", text)]
+    is_safe = re.compile(r'(?i)on_?owner_?loss\W+"unknown",\s+other_?errors\W+"in_?doubt"').search
+    assert sum(map(bool, map(is_safe, calls))) >= 5
+    assert [call for call in calls if not is_safe(call) and 'on_owner_loss="retry"' not in call] == []
+
+
 @pytest.mark.gate
 @pytest.mark.parametrize("handler", PROGRAMS)
 def test_strict_program_needs_no_further_review(handler):

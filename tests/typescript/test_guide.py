@@ -3,11 +3,13 @@
 import os
 import re
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from tenure import connect_sync
 
+from tests.docs import tool_loops
 from tests.docs.page import block
 from tests.support import sidecars
 from tests.support.waiting import wait_until
@@ -64,16 +66,22 @@ check();
 """
 
 
-@pytest.fixture
-def project(tmp_path: Path) -> Path:
+@pytest.fixture(scope="module")
+def address() -> Iterator[str]:
+    with sidecars.running_sync() as sidecar:
+        yield sidecar.address
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory with the client and its libraries."""
-    modules = tmp_path / "node_modules"
+    modules = tmp_path_factory.mktemp("project") / "node_modules"
     (modules / "tenure").mkdir(parents=True)
     (modules / "tenure/package.json").write_text((CLIENT / "package.json").read_text())
     for library in (CLIENT / "node_modules").iterdir():
         (modules / library.name).symlink_to(library)
     subprocess.run([*TSC, "-p", CLIENT / "tsconfig.build.json", "--outDir", modules / "tenure/dist"], check=True)
-    return tmp_path
+    return modules.parent
 
 
 def test_guide_program_survives_a_busy_day(project: Path) -> None:
@@ -134,3 +142,76 @@ def test_large_image_is_generated_once(project: Path) -> None:
     subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "image.mts"], cwd=project, check=True)
     environment = os.environ | {"SHARED_FILES": str(project)}
     subprocess.run(["node", "image.mjs"], cwd=project, env=environment, check=True, timeout=200)
+
+
+CHARGE_TWICE = """
+import assert from "node:assert/strict";
+import { Agent, RecordUnknown } from "tenure";
+
+for (const strict of [true, false]) {
+  await using agent = new Agent("shop", { strict, tenant: `${strict}` });
+  const charged = [];
+  const chargeCard = async ({ id }) => charged.push(id) === 1 || JSON.parse("no receipt");
+  EXAMPLE
+  for (const error of [SyntaxError, RecordUnknown]) await assert.rejects(charge({ id: 8 }), error);
+  assert.deepEqual(charged, [7, 8]);
+}
+"""
+
+
+def test_idempotent_charge_is_never_repeated(project: Path) -> None:
+    (project / "charge.mts").write_text(
+        CHARGE_TWICE.replace("EXAMPLE", block("guide/typescript.md", "agent.idempotent"))
+    )
+    subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "charge.mts"], cwd=project, check=True)
+    with sidecars.running_sync() as sidecar:
+        environment = os.environ | {"TENURE_ADDRESS": sidecar.address}
+        subprocess.run(["node", "charge.mjs"], cwd=project, env=environment, check=True, timeout=200)
+
+
+TOOL_LOOP = """
+import { Agent, NotNow } from "tenure";
+
+const plan = JSON.parse(process.argv[2]);
+const dieAt = (point) => plan.killed === point && process.kill(process.pid, "SIGKILL");
+
+async function notify({ to }) {
+  const response = await fetch(`${plan.url}/${to}`, { method: "POST" });
+  dieAt(`write ${to}`);
+  if (response.status === 429 && plan.tells_model) throw new NotDone("busy");
+  if (!response.ok) throw new Error(`status ${response.status}`);
+  return "sent";
+}
+const TOOLS = { notify };
+
+const ask = step("ask", (results) => {
+  dieAt(`turn ${results.length}`);
+  const to = plan.wanted[results.filter((each) => each && !each.startsWith("Error")).length];
+  return to && results.length < 6 ? ["notify", { to }, crypto.randomUUID()] : null;
+});
+
+const agent = new Agent("loop", { strict: true });
+agent.job(plan.job, async () => {
+  const results = [];
+  for (let call; (call = await ask(results)); ) results.push(await useTool(...call));
+  if (plan.deferrals-- > 0) throw new NotNow({ after: "10ms" });
+  return results;
+});
+await agent.run();
+"""
+
+
+@pytest.fixture(scope="module")
+def loops(project: Path) -> Path:
+    taught = block("guide/typescript.md", "const useTool")
+    (project / "taught.mts").write_text(taught + TOOL_LOOP)
+    (project / "catching.mts").write_text(taught.replace("instanceof NotDone", "instanceof Error") + TOOL_LOOP)
+    command = [*TSC, "--module", "node16", "--target", "es2022", "taught.mts", "catching.mts"]
+    subprocess.run(command, cwd=project, check=True)
+    return project
+
+
+@pytest.mark.parametrize("name", tool_loops.CASES)
+async def test_hand_written_loop_writes_what_the_model_wants(address: str, loops: Path, name: str) -> None:
+    case = tool_loops.CASES[name]
+    await tool_loops.check(case, address, ["node", loops / ("catching.mjs" if case.catches_all else "taught.mjs")])

@@ -2,12 +2,12 @@
 
 Run a job on a schedule::
 
-    agent = tenure.Agent("reporter", slots=8)  # up to 8 runs at once; with the default of 1, jobs wait for each other
+    agent = tenure.Agent("reporter", strict=True, slots=8)  # up to 8 runs at once; the default is 1
 
     @tenure.step  # a later attempt reuses the result
     async def write(topic: str) -> str: ...
 
-    @tenure.effect(key="to")  # a later attempt does not send it again
+    @tenure.effect(key="to", one_write=True)  # a later attempt does not send it again
     async def send(to: str, text: str) -> None: ...
 
     @agent.job("report", owner="team-a", runbook_url="https://wiki.example/report", schedule="0 6 * * *")

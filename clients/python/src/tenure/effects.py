@@ -375,7 +375,8 @@ def _changed_arguments(run: RunState, call: Call, how: str) -> errors.TenureErro
 
 def _outside_a_run(name: str, decorator: str) -> RuntimeError:
     message = f"{name} uses {decorator}, but was called outside a run, so it did nothing. {_IN_THREADS}"
-    return RuntimeError(f"{message}. In a test, use tenure.testing.run. Elsewhere, use agent.idempotent(key=...)")
+    elsewhere = 'agent.idempotent(key=..., on_owner_loss="unknown", other_errors="in_doubt")'
+    return RuntimeError(f"{message}. In a test, use tenure.testing.run. Elsewhere, use {elsewhere}")
 
 
 forward_old_names(__name__)

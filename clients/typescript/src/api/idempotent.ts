@@ -73,6 +73,7 @@ export function idempotent<A extends unknown[], T>(
   const ownerLoss = policy.repeat ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN;
 
   return async function (this: unknown, ...args: A): Promise<T> {
+    if (policy.repeat || options.otherErrors !== "inDoubt") connection.adviseStrict?.();
     const key = options.key(...args);
     if (typeof key !== "string" || /\p{Surrogate}/u.test(key)) throw invalid("key", "key must return valid text");
     const payload = options.payload ? options.payload(...args) : defaultPayload(args);

@@ -32,6 +32,7 @@ import {
   isEarlierDoubt,
   mayRepeatDoubt,
 } from "./decisions.js";
+import { REPEATED_TOOL } from "./explanations.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
 import { holdPath } from "./holds.js";
 import { explainNotKept } from "./oversized.js";
@@ -58,6 +59,7 @@ interface Rules<T> {
 }
 
 export async function performEffect<T>(state: RunState, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
+  state.context.connection.adviseStrict?.();
   const key = runKey(state.context.message, suffix);
   const passage = new Passage(state, call, key);
   await passage.enter();
@@ -462,7 +464,8 @@ class Effect<T> {
     const first = state.effectArguments.get(key);
     if (first === undefined) state.effectArguments.set(key, rules.arguments);
     else if (first !== rules.arguments) {
-      state.conflict(call, "one key and different arguments", "Add what tells the calls apart to the key");
+      const remedy = `Add what tells the calls apart to the key. ${REPEATED_TOOL}`;
+      state.conflict(call, "one key and different arguments", remedy);
     } else if (call.isWrapped) state.notices.add(CallNotice.MERGED, this.#effect);
   }
 }

@@ -10,6 +10,8 @@ export const AFTER_RETRY = "a call whose error the handler had caught was tried 
 export const AFTER_SWAP = "a task may have the result of another task's identical step";
 const KEEP_PATH =
   "Make the work list a step, and likewise any condition, race or value that decides which effects are called";
+export const REPEATED_TOOL =
+  "If a model may call this tool twice, pass the tool call's ID to an effect without a key, or leave the tool unwrapped and use the adapter's oneWrite: docs/guide/agent-loops.md#a-tool-that-is-called-twice";
 
 export function explainNewEffect(facts: Facts, call: Named, closest: Record, unreached: number): string {
   const missing = unreached === 1 ? "the earlier effect" : `${unreached} earlier effects, such as`;
@@ -24,7 +26,7 @@ export function explainMerge(call: Named): string {
   const problem = `the effect ${show(call)} was called again with identical arguments, and has happened only once`;
   const remedy =
     "If once is right, give it { key }. If each call should happen, pass an argument that tells them apart";
-  return `${problem}. ${remedy}`;
+  return `${problem}. ${remedy}. ${REPEATED_TOOL}`;
 }
 
 export function explainMissing(record: Record, cause: string): string {

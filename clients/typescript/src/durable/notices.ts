@@ -15,7 +15,7 @@ const TEXTS = {
   [CallNotice.OTHER_PROMPT]:
     "continues its recorded turns, although its prompt has changed. If the prompt says whom or which day the loop is for, pass that as { key } to the adapter. With record: true, put it into a user message",
   [CallNotice.STATE_NOT_RESTORED]:
-    "may have changed data that a replay does not restore. Return that data, or keep it in a public field of a loop's context that the handler creates",
+    "may have changed data that a replay does not restore. Return that data, or keep it in a public field of a loop's context that the handler creates. If a person or a lookup has supplied a tool's result, make the tool a step, which assigns the result of an inner effect: docs/guide/agent-loops.md#state",
 };
 /** What a notice is about, if not an effect. */
 const SUBJECTS: Partial<Record<CallNotice, string>> = {

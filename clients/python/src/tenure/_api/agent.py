@@ -651,10 +651,13 @@ class Agent(AgentCalls):
 
             async def begin(name: str, fingerprint: bytes) -> BeginResult:
                 opened = await self._reach()
+                wiring.idempotent.warn_if_unsafe(idempotency, opened.connection)
                 return await opened.client.begin(name, fingerprint=fingerprint, **begin_options)
 
             def begin_sync(name: str, fingerprint: bytes) -> SyncBeginResult:
-                return self._reach_sync().begin(name, fingerprint=fingerprint, **begin_options)
+                client = self._reach_sync()
+                wiring.idempotent.warn_if_unsafe(idempotency, self._get_or_open(None).connection)
+                return client.begin(name, fingerprint=fingerprint, **begin_options)
 
             if returns_awaitable(function):
                 return cast(Callable[P, T], wiring.idempotent.decorate(idempotency, begin, function))

@@ -115,6 +115,7 @@ class ConnectOptions(TypedDict, total=False):
     """Hold a run for review if it has left an earlier attempt's path, or would continue on incomplete state.
 
     An effect is then repeated only on its author's word, such as ``one_write=True``. Recommended; defaults to False.
+    If you pass neither value, the first effect or unsafe ``idempotent`` call logs a warning.
     """
     credentials: grpc.ChannelCredentials | None
     """TLS credentials for a sidecar on another machine."""
@@ -165,6 +166,7 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions, *
         fail_open=options.get("fail_open", False),
         connect_timeout=connect_timeout,
         strict=strict,
+        omits_strict="strict" not in options and addresses.override is None,
     )
 
 
@@ -646,7 +648,12 @@ class Client(JobCalls):
         begin = functools.partial(
             self.begin, retention_ms=retention_ms, on_owner_loss=idempotency.owner_loss, wait=wait, timeout=timeout
         )
-        return _Decorator(idempotency, lambda name, fingerprint: begin(name, fingerprint=fingerprint))
+
+        async def begin_call(name: str, fingerprint: bytes) -> BeginResult:
+            wiring.idempotent.warn_if_unsafe(idempotency, self._state.connection)
+            return await begin(name, fingerprint=fingerprint)
+
+        return _Decorator(idempotency, begin_call)
 
 
 def state_of(client: Client) -> ClientState:

@@ -43,6 +43,7 @@ from tenure._session.records.dedup import (
     OwnerLoss,
     Serializer,
     SyncAttempt,
+    SyncBeginResult,
     UnknownOutcome,
 )
 from tenure._session.records.records import begin_in_thread
@@ -487,11 +488,13 @@ class SyncClient:
             self.begin, retention_ms=retention_ms, on_owner_loss=idempotency.owner_loss, wait=wait, timeout=timeout
         )
 
+        def begin_call(name: str, fingerprint: bytes) -> SyncBeginResult:
+            wiring.idempotent.warn_if_unsafe(idempotency, self._state.connection)
+            return begin(name, fingerprint=fingerprint)
+
         def decorate(function: Callable[P, T]) -> Callable[P, T]:
             _reject_async(function)
-            return wiring.idempotent.decorate_sync(
-                idempotency, lambda name, fingerprint: begin(name, fingerprint=fingerprint), function
-            )
+            return wiring.idempotent.decorate_sync(idempotency, begin_call, function)
 
         return decorate
 

@@ -24,6 +24,7 @@ from tenure._base import errors
 from tenure._base.serialization import yields
 from tenure._durable.calls import current_call
 from tenure._durable.changes.rows import find_session
+from tenure._durable.explanations import REPEATED_TOOL
 from tenure._durable.identity.arguments import captured_by, comparable_fields, digest, fields_of, summarize
 from tenure._durable.identity.expired_rows import would_only_reload_keys
 from tenure._durable.identity.graph_arguments import describe_objects, list_threads, stabilize
@@ -71,7 +72,8 @@ class Caller:
         if not _is_same(self.instance, other.instance):
             return "two objects would share one record. Pass key=lambda self, ...: with what distinguishes them"
         if self.arguments != other.arguments:
-            return "its record was used with other arguments or attributes. Pass a key= that distinguishes the calls"
+            why = "its record was used with other arguments or attributes. Pass a key= that distinguishes the calls"
+            return why if is_step else f"{why}. {REPEATED_TOOL}"
         return ""
 
 
@@ -215,7 +217,8 @@ class Definition:
         if self._key is None:
             fields = self._stabilize(comparable_fields(instance))
             which: object = self._list_identifying(instance, fields, values)
-            shown: object = fields | named
+            # A long text is cut, so the arguments come before the object's fields and a framework's context.
+            shown: object = self._drop_contexts(named, args, kwargs) | fields | named
             arguments = _list_distinguishing(instance, fields, values)
             if self._kind == "effect":
                 # The identity omits a generated LangGraph thread ID, but two such threads must not share an effect.
@@ -238,6 +241,12 @@ class Definition:
         if self.has_key and self._kind == "step":
             return Identity(which, hashed, detail, Caller(self._inner))
         return Identity(which, hashed, detail, Caller(self._inner, self._captured(), instance, arguments))
+
+    def _drop_contexts(self, named: dict[str, Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        if not any(map(is_context, (*args, *kwargs.values()))):
+            return named
+        given = self._bind_to_signature(args, kwargs).arguments
+        return {name: each for name, each in named.items() if not is_context(given.get(name))}
 
     def _start_hash(self) -> Hash:
         if self._kind == "effect":

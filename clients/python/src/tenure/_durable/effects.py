@@ -47,6 +47,7 @@ from tenure._durable.records import hold_path, report_never_started
 from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.restoring.transaction_check import TransactionCheck
 from tenure._durable.state import RunState
+from tenure._durable.strict_advice import advise_strict
 from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._jobs.waits import check_not_closing
 from tenure._session.older_sidecars import Feature
@@ -96,6 +97,7 @@ class Effect:
         if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
             message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
             raise state.reject(errors.InvalidArgument(message))
+        advise_strict(state.connection.options)
         await check_not_closing(state.active, driver)
         try:
             with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):

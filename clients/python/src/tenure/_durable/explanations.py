@@ -11,6 +11,10 @@ AFTER_REQUEST = "a recorded model request has changed or was not made"
 AFTER_SWAP = "a step has got the result of another, identical call"
 AFTER_RETRY = "a call whose error the handler had caught was tried again"
 KEEP_PATH = "Make the work list a step, and likewise any condition, race or value that decides which effects are called"
+REPEATED_TOOL = (
+    "If a model may call this tool twice, pass the tool call's ID to an effect without a key, or leave the tool "
+    "undecorated and use the adapter's one_write=[...]: docs/guide/agent-loops.md#a-tool-that-is-called-twice"
+)
 
 
 def explain_new_effect(facts: Facts, call: Named, closest: Record, unreached: int) -> str:
@@ -29,7 +33,7 @@ def explain_new_effect(facts: Facts, call: Named, closest: Record, unreached: in
 def explain_merge(call: Named) -> str:
     return (
         f"the effect {show(call)} was called again with identical arguments, and has happened only once. If once is "
-        "right, give it key=. If each call should happen, pass an argument that tells them apart"
+        f"right, give it key=. If each call should happen, pass an argument that tells them apart. {REPEATED_TOOL}"
     )
 
 

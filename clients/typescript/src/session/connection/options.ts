@@ -34,6 +34,7 @@ export interface ConnectionOptions {
   /**
    * Holds a run for review if it has left an earlier attempt's path, or would continue on incomplete state. An effect
    * is then repeated only on its author's word, such as `oneWrite`. Recommended; defaults to false.
+   * If you pass neither value, the first effect or unsafe `idempotent` call logs a warning.
    */
   strict?: boolean;
 }
@@ -169,5 +170,5 @@ export function toSettings(name: string, options: ConnectionOptions) {
   };
   const tenant = (options.tenant ?? (process.env.TENURE_TENANT || "default")).normalize("NFC");
   if (!tenant) throw wrong("tenant", "is empty; leave it out to use the default tenant");
-  return { addresses, tls, token, ttlMs, timeoutMs, tenant, info, isStrict: options.strict ?? false };
+  return { addresses, tls, token, ttlMs, timeoutMs, tenant, info, strict: options.strict };
 }

@@ -16,6 +16,8 @@ from tenure._durable.codec.results import ResultSerializer
 from tenure._durable.error_policy import ErrorPolicy, ProofPolicy
 from tenure._durable.forms.older_error_policy import OlderErrorPolicy
 from tenure._durable.idempotency import EffectOptions, check_one_write, perform, reject_generator
+from tenure._durable.strict_advice import advise_strict
+from tenure._session.connection.connection import Connection
 from tenure._session.records.attempts import AttemptState, Failure
 from tenure._session.records.dedup import (
     Attempt,
@@ -31,7 +33,7 @@ from tenure._session.records.dedup import (
 from tenure.fingerprint import fingerprint as fingerprint_of
 from tenure.fingerprint import incomparable
 
-__all__ = ["Idempotency", "configure", "decorate", "decorate_sync", "run_once"]
+__all__ = ["Idempotency", "configure", "decorate", "decorate_sync", "run_once", "warn_if_unsafe"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -148,6 +150,12 @@ def configure(
         observed = _ObservedPolicy(is_strict=is_strict, has_one_write=one_write, own_rules=own_rules)
     serializer = serializer or JsonSerializer()
     return Idempotency(key, payload, serializer, on_owner_loss, final_errors, classify, other_errors, observed=observed)
+
+
+def warn_if_unsafe(idempotency: Idempotency, connection: Connection) -> None:
+    """Recommend ``strict`` if a crash or an unknown error would free the function's key."""
+    if idempotency.owner_loss != "unknown" or idempotency.other_errors != "in_doubt":
+        advise_strict(connection.options)
 
 
 def decorate(

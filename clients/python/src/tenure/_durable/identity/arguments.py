@@ -89,7 +89,8 @@ def describe_arguments(arguments: object) -> str:
 def _arguments_of(call: functools.partial[Any]) -> object:
     """Return the arguments of a partial, by name if its function's signature allows that."""
     with suppress(TypeError, ValueError):
-        return inspect.signature(call.func).bind_partial(*call.args, **call.keywords).arguments
+        named = inspect.signature(call.func).bind_partial(*call.args, **call.keywords).arguments
+        return dict(sorted(named.items(), key=lambda each: each[0] == "self"))  # A large object would hide the rest.
     return [*call.args, call.keywords] if call.keywords else call.args
 
 

@@ -139,7 +139,9 @@ class CallChanges:
             self._entry.mark_reused()
             self._is_unknown = True
             self._show_not_restored(
-                "has its result from elsewhere, so a replay does not restore what it may have changed"
+                "has its result from elsewhere, so a replay does not restore what it may have changed. Make a "
+                "tool that changes state a step, which assigns the result of an inner effect: "
+                "docs/guide/agent-loops.md#state"
             )
 
     # ---- recording -----------------------------------------------------------------------------------------------
