@@ -148,25 +148,24 @@ CHARGE_TWICE = """
 import assert from "node:assert/strict";
 import { Agent, RecordUnknown } from "tenure";
 
-for (const strict of [true, false]) {
-  await using agent = new Agent("shop", { strict, tenant: `${strict}` });
-  const charged = [];
+const charged = [];
+for (const [strict, id] of [[true, 8], [false, 9]]) {
+  await using agent = new Agent("shop", { strict });
   const chargeCard = async ({ id }) => charged.push(id) === 1 || JSON.parse("no receipt");
   EXAMPLE
-  for (const error of [SyntaxError, RecordUnknown]) await assert.rejects(charge({ id: 8 }), error);
-  assert.deepEqual(charged, [7, 8]);
+  for (const error of [SyntaxError, RecordUnknown]) await assert.rejects(charge({ id }), error);
 }
+assert.deepEqual(charged, [7, 8, 9]);
 """
 
 
-def test_idempotent_charge_is_never_repeated(project: Path) -> None:
+def test_idempotent_charge_is_never_repeated(address: str, project: Path) -> None:
     (project / "charge.mts").write_text(
         CHARGE_TWICE.replace("EXAMPLE", block("guide/typescript.md", "agent.idempotent"))
     )
     subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "charge.mts"], cwd=project, check=True)
-    with sidecars.running_sync() as sidecar:
-        environment = os.environ | {"TENURE_ADDRESS": sidecar.address}
-        subprocess.run(["node", "charge.mjs"], cwd=project, env=environment, check=True, timeout=200)
+    environment = os.environ | {"TENURE_ADDRESS": address}
+    subprocess.run(["node", "charge.mjs"], cwd=project, env=environment, check=True, timeout=200)
 
 
 TOOL_LOOP = """
