@@ -73,6 +73,7 @@ class Shape:
     # If True, runs are short, often fail and report costs, and each job has a hasty operator of its own.
     busy: bool = False
     sick_workers: bool = False  # if True, workers fall sick, and operators only trigger jobs
+    busy_workers: bool = False  # if True, the first sick worker is broken, and the others have long runs
     switch_weight: int = 6
     crash_per_thousand: int = 40  # probability that a worker crashes after each part of a run
     limited_per_thousand: int = 0  # probability that a job needs the shared limit
@@ -291,6 +292,7 @@ _SICK_WORKERS = replace(
     faults=(("kill", 2), ("snapshot", 20)),
     gap_us=(2 * SECOND, 6 * SECOND),
 )
+_BUSY_WORKERS = replace(_SICK_WORKERS, busy_workers=True, workers=2)
 
 _UPGRADE = replace(
     _JOBS,
@@ -707,6 +709,12 @@ PROFILES: dict[str, Profile] = {
         nodes=(1, 1, 1, 3),
         seconds=(25, 35),
     ),
+    "workers-busy": Profile(
+        "a worker fails almost every run, while the other is busy with long runs or fails for a while",
+        _BUSY_WORKERS,
+        nodes=(1,),
+        seconds=(18, 28),
+    ),
     "jobs-cut-off": Profile(
         "the fleet is killed while a sidecar is partitioned, and its agent must stop without being notified",
         replace(
@@ -872,6 +880,12 @@ PROFILES: dict[str, Profile] = {
     "upgrade-sick": Profile(
         "like workers-sick, while hosts are upgraded from 0.6.0, whose backoff needs no evidence, and rolled back",
         replace(_SICK_WORKERS, release="0.6.0", upgrade_after_ms=3_000, faults=(("kill", 1), ("snapshot", 1))),
+        nodes=(3,),
+        seconds=(25, 35),
+    ),
+    "upgrade-busy": Profile(
+        "like workers-busy, while hosts are upgraded from 0.7.0, which rations no last retries, and rolled back",
+        replace(_BUSY_WORKERS, release="0.7.0", upgrade_after_ms=3_000, faults=(("kill", 1), ("snapshot", 1))),
         nodes=(3,),
         seconds=(25, 35),
     ),

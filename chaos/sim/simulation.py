@@ -219,6 +219,8 @@ class Simulation:
         drawn = thresholds.draw(self.world.seed)
         if self.shape.application == "election":  # This profile checks when the shipped product raises an alarm.
             drawn = {name: value for name, value in drawn.items() if "election_health" not in name}
+        if self.shape.busy_workers:  # Last retries are rationed only after this time, which outlasts a run as shipped.
+            drawn.setdefault("jobs.runs.backoff.UNPROVEN_MAX_MS", 1_000)
         if self.shape.release:
             packages.append(load_release(self.shape.release).package)
             drawn = {name: value for name, value in drawn.items() if thresholds.read(name, packages[1])}

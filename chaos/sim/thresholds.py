@@ -12,7 +12,7 @@ classified, and for a threshold that nothing crosses.
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import random
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -90,6 +90,7 @@ CONSTANTS = {
     "jobs.repeats.SPANS_MAX": 3,
     "jobs.runs.assignment.POLLED_GROUPS_MAX": 2,
     "jobs.runs.assignment._SLACK": 3,
+    "jobs.runs.backoff.UNPROVEN_MAX_MS": 5_000,
     "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 3_000,
     "jobs.runs.deaths.AGENTS_MAX": 3,
     "jobs.runs.deaths.GAP_MS": 20_000,
@@ -101,7 +102,6 @@ CONSTANTS = {
     "jobs.runs.ends.TIMELINE_ERROR_MAX": 10,
     "jobs.runs.spent_effects.SHORTENED_PER_APPLY_MAX": 2,
     "jobs.runs.standings.HANDLERS_MAX": 8,
-    "jobs.runs.standings.UNPROVEN_MAX_MS": 5_000,
     "jobs.sweeps.ROWS_PER_SLICE": 4,
     "jobs.tombstones.DEFINITIONS_MAX": 2,
     "jobs.tombstones.REASON_CHARACTERS_MAX": 10,
@@ -140,12 +140,14 @@ LOWEST = {
     "extensions.access.audit.ALL_PARTITIONS_MAX": 8,  # the log must hold one entry with all its objects
     "extensions.budgets.budgets.BUDGETS_MAX": 2,  # a budget and its parent
     "extensions.notifications.blocked_jobs.LONG_WAIT_MS": 500,  # it is also the interval of a check, which needs a tick
+    "jobs.runs.backoff.UNPROVEN_MAX_MS": 1_000,  # it also caps the delay, which starts at a second
     "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 1_500,  # it must hold one call
     "jobs.runs.deaths.GAP_MS": 8_000,  # a replica must have time to start and to expire
-    "jobs.runs.standings.UNPROVEN_MAX_MS": 1_000,  # it also caps the delay, which starts at a second
     "kernel.ordering._CHUNK_KEYS_MAX": 2,  # a chunk is split in halves
     "kernel.snapshot._PART_ROWS": 50,  # single rows take the same path, and make a run a fifth slower
 }
+# The constants that have moved. Older releases have them under the former name, which also seeds their draw.
+_FORMER_NAMES = {"jobs.runs.backoff.UNPROVEN_MAX_MS": "jobs.runs.standings.UNPROVEN_MAX_MS"}
 
 
 def draw(seed: int, highest: Mapping[str, int] = CONSTANTS) -> dict[str, int]:
@@ -156,7 +158,7 @@ def draw(seed: int, highest: Mapping[str, int] = CONSTANTS) -> dict[str, int]:
     share = random.Random(f"{seed}, thresholds").choice((0, 0.3, 0.6, 0.9, 0.9))
     drawn = {}
     for name, high in highest.items():
-        rng = random.Random(f"{seed}, {name}")
+        rng = random.Random(f"{seed}, {_FORMER_NAMES.get(name, name)}")
         low = LOWEST.get(name, 1)
         if rng.random() < share:
             drawn[name] = rng.choice((low, rng.randint(low, high)))
@@ -198,6 +200,8 @@ def _assign(values: Iterable[tuple[str, int | None]], package: str) -> None:
 def _locate(name: str, package: str) -> tuple[dict[str, Any], str]:
     """Return the dictionary that holds a constant, and its key there."""
     path, _, key = name.rpartition(".")
+    if name in _FORMER_NAMES and importlib.util.find_spec(f"{package}.core.{path}") is None:
+        return _locate(_FORMER_NAMES[name], package)
     if key.isupper():
         return vars(importlib.import_module(f"{package}.core.{path}")), key
     module, table = _locate(path, package)

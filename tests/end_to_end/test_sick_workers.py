@@ -1,4 +1,4 @@
-"""A burst of jobs on a real sidecar, with one broken replica beside two healthy ones."""
+"""A burst of jobs on a real sidecar, with one broken replica beside healthy ones."""
 
 from __future__ import annotations
 
@@ -77,3 +77,53 @@ async def test_broken_replica_loses_no_job_and_is_named(tmp_path: Path) -> None:
         request.due_wall_ms = 1_000
         unrelated = await jobs.ExplainOccurrence(request, timeout=30)
         assert f"{sick.explanation} (latest error: {sick.error})" in unrelated.explanation
+
+
+async def test_broken_replica_beside_a_busy_one_spares_the_queue(tmp_path: Path) -> None:
+    node = node_in(tmp_path / "node")
+    queued = set(JOBS[:12])
+    lost, done = set[str](), set[str]()
+    is_busy, may_finish = asyncio.Event(), asyncio.Event()
+
+    async def broken(run: tenure.Run) -> None:
+        if run.attempt == 3:
+            lost.add(run.job)
+        raise OSError("No space left on device")
+
+    async def healthy(run: tenure.Run) -> None:
+        done.add(run.job)
+
+    async def export(run: tenure.Run) -> None:
+        is_busy.set()
+        await may_finish.wait()
+
+    async with clients_of(node) as (operator, _), node.channel() as channel, AsyncExitStack() as stack:
+        jobs = job_pb2_grpc.JobServiceStub(channel)
+
+        async def trigger(name: str) -> None:
+            await operator.apply_job(name, owner="team", runbook_url="https://runbooks.test/job")
+            request = job_pb2.TriggerJobRequest(tenant="default", name=name, actor="ann", reason="burst")
+            await jobs.TriggerJob(request, timeout=30)
+
+        async def rest_is_held_back() -> bool:
+            assert queued - lost, "the broken replica has failed the whole queue"
+            request = job_pb2.ExplainOccurrenceRequest(tenant="default", job=max(queued - lost))
+            return "are backing off" in (await jobs.ExplainOccurrence(request, timeout=30)).explanation
+
+        await trigger("export")
+        for handler in (healthy, broken):
+            client = await stack.enter_async_context(tenure.connect(node.address, agent=handler.__name__))
+            client.job("customer-*")(handler)
+            client.job("export")(export)
+            stack.push_async_callback(asyncio.wait_for, asyncio.create_task(client.work(slots=1)), 30)
+            stack.callback(client.stop_work)
+            stack.callback(may_finish.set)
+            await eventually(is_busy.is_set)
+        for name in queued:
+            await trigger(name)
+
+        await eventually(lambda: bool(lost), timeout_s=240)
+        await eventually(rest_is_held_back)
+        may_finish.set()
+        await eventually(lambda: done | lost == queued, timeout_s=90)
+        assert len(lost) <= 3

@@ -58,9 +58,9 @@ def test_values_convert_between_releases() -> None:
 
 
 @pytest.mark.sim
-def test_old_release_gets_the_same_thresholds() -> None:
+@pytest.mark.parametrize("name", ["jobs.occurrence_rows.TIMELINE_MAX", "jobs.runs.backoff.UNPROVEN_MAX_MS"])
+def test_old_release_gets_the_same_thresholds(name: str) -> None:
     packages = (CURRENT_PACKAGE, load_release(PROFILES["upgrade"].shape.release).package)
-    name = "jobs.occurrence_rows.TIMELINE_MAX"
     seed = next(seed for seed in range(100) if name in thresholds.draw(seed))
     seen: list[int | None] = []
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from chaos.sim.actors.agents import Agent, Reader, Step
-from chaos.sim.actors.sick_workers import SickWorker
+from chaos.sim.actors.sick_workers import BrokenWorker, BusyWorker, SickWorker
 from chaos.sim.actors.workers import Worker
 from chaos.sim.checkers.budgets import TEAM
 from chaos.sim.checkers.due_times import due_times
@@ -167,7 +167,7 @@ class SpecMaker:
             starting_deadline_ms=2_000,
             overlap=Overlap.ALLOW,
             concurrent_max=20,
-            timeout_ms=1_500,
+            timeout_ms=60_000 if self._world.shape.busy_workers else 1_500,
             interrupt_grace_ms=300,
             retry=Retry(attempts_max=1 if name == SINGLE else self._world.between(2, 4), initial_ms=200, max_ms=1_000),
             history_count=3,
@@ -606,7 +606,8 @@ class JobPopulation:
         self._workers: list[Worker] = []
         for number in range(shape.workers):
             if shape.sick_workers:
-                self._workers.append(SickWorker(world, checker, f"w{number + 1}", TENANT, SERVED))
+                kind = (BusyWorker if number else BrokenWorker) if shape.busy_workers else SickWorker
+                self._workers.append(kind(world, checker, f"w{number + 1}", TENANT, SERVED))
                 continue
             tenant = TENANTS[number % 3 == 2]
             served = tuple(name for owner, name in jobs if owner == tenant)

@@ -60,7 +60,7 @@ NOT_COMPARED = {
     "Occurrences.changed": "a load marks every job, and ``find_startable`` shows a missing mark",
     "SharedLimits.opened": "``find_startable`` shows a missing mark",
     "Runs._by_key": "it is a cache that is built on demand",
-    "Standings._likely_witness": "it only orders a search for any witness",
+    "Backoff._likely_witness": "it only orders a search for any witness",
     "Tenants._ranks": "a load renumbers the ranks, and the digest covers their order",
     "Tenants._last_rank": "it numbers the ranks",
     "LimitQueues._arrivals": "it numbers the requests, and the digest covers their order",
@@ -84,7 +84,7 @@ UNORDERED = {
     "RunCosts._rankings", "Runs._by_job", "ScopeIndex._borrowers", "ScopeIndex._borrowers[]", "ScopeIndex._by_scope",
     "ScopeIndex._scopes", "SharedLimits._runs", "StepSpace._by_age", "StepSpace._cohorts", "StepSpace._sizes",
     "Switches._active", "Switches._kills", "Workers._busy", "Workers.outdated",
-    "Elections._by_tenant", "Standings.served", "Usage.evictable", "SpentEffects._extended",
+    "Elections._by_tenant", "Backoff.served", "Usage.evictable", "SpentEffects._extended",
     # Commands sort or count their entries, or take an extreme without ties.
     "Backlog.groups", "CallLog._used", "Claims._by_scope[]", "Definitions._waiting", "EventHistory._evicted",
     "EventHistory._older", "JobIndex.counted", "JobIndex.special", "Leases._queues", "Leases.held[]",
@@ -95,8 +95,8 @@ UNORDERED = {
     "LongHistories._bytes", "LongHistories._rows", "Usage.extra",
     # Commands treat each entry independently of the others, and emit no event for it.
     "Definitions._of_session[]", "Notifications._repeated[]", "Records._effects[]",
-    # Commands ask only whether any entry meets a condition.
-    "Standings._sound", "Standings._sound[]", "Standings.failing", "Standings.failing[]",
+    # Commands ask only whether any entry meets a condition, or for the latest time among those that do.
+    "Standings.sound", "Standings.sound[]", "Standings.failing", "Standings.failing[]",
     # Only reads iterate over them.
     "Records.trigger_keys", "Records.trigger_keys[]",
     "Actions._open", "Alerts.by_target", "JobIndex.undone", "Jobs._due_of", "Jobs.expected", "Notifications.outboxes",

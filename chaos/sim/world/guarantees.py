@@ -96,7 +96,7 @@ _JOBS = {
     "shadow-run": "a job in shadow mode is never assigned to a worker",
     "wrong-worker": "a run goes to a worker that serves the job, matches its selector and has a free slot",
     "sick-worker": "while a healthy worker exists, a failing one backs off, and retries move away from it",
-    "sick-worker-held": "a backoff holds only the handlers that have failed, and ends soon without evidence",
+    "sick-worker-held": "a backoff holds only failed handlers, and soon only last retries without evidence",
     "sick-worker-named": "the overview names each worker that is stuck, keeps dying or is to blame, and no other",
     "checkpoint": "the next attempt receives the latest checkpoint",
     "run-of-the-dead": "a run ends when its session ends",

@@ -30,7 +30,7 @@ NOT_DRAWN = {
         *.windows.HOUR_MS *.windows.DAY_MS *.shared_limits.MINUTE_MS *.shared_limits.WHOLE *.costs.MICROS
         *.workers._LOAD_SCALE *.webhooks._ABANDONED *.jobs.NOT_COMPUTED *.levels.LEVEL *.snapshot.FORMAT
         *.snapshot._DIGEST_BYTES *.requests._FINGERPRINT_BYTES *.occurrence_rows.KEY_NAME_MAX *.restored._STEP
-        *.snapshot._LAST_ALWAYS_IN_FULL
+        *.snapshot._LAST_ALWAYS_IN_FULL *.assignment._STILL_WORKS
     """,
     "a documented count, which small states reach": "*.standings.FAILURES_MIN *.deaths.DEATHS_MIN *.LOSSES_SHOWN",
     "a guard against overflow": "*.costs.SUM_MAX *.restored._NUMBER_MAX *DOUBLINGS_MAX",
@@ -43,15 +43,15 @@ NOT_DRAWN = {
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS
         *.BACKOFF_MIN_MS *.BACKOFF_MAX_MS *.deferrals.DELAY_MIN_MS *.deferrals.POLL_MIN_MS *.STEP_MS *.WINDOW_STEPS
         *.RAMP_UP_MS *.REPORT_WAIT_MAX_MS *.NOT_NOW_SPREAD_MAX_MS *.DISTURBED_WAIT_MS *.RECORD_BUSY_MS
-        *.standings.DELAY_M??_MS *.sweeps.SLICE_MS machine._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
-        *.standings.START_SLACK_MS *.jobs.AHEAD_MS
+        *.backoff.DELAY_M??_MS *.sweeps.SLICE_MS machine._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
+        *.backoff.START_SLACK_MS *.jobs.AHEAD_MS
     """,
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
     "a part of each profile's shape": "starts_per_second_max",
 }
 # Tests and golden scenarios, with the thresholds that their requests cross. Seeds must cross all others.
 NAMED = {
-    "chaos/sim/test_rare_thresholds.py::test_backoff_without_evidence_ends": ["jobs.runs.standings.UNPROVEN_MAX_MS"],
+    "chaos/sim/test_rare_thresholds.py::test_backoff_without_evidence_ends": ["jobs.runs.backoff.UNPROVEN_MAX_MS"],
     "chaos/sim/test_rare_thresholds.py::test_budget_alerts_latest_spenders": [
         "extensions.notifications.budget_alerts.SPENDERS_MAX"
     ],

@@ -66,6 +66,7 @@ from sidecar.core.jobs.occurrence_rows import (
 )
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import EndCause, Why
+from sidecar.core.jobs.runs.backoff import Backoff
 from sidecar.core.jobs.runs.commands import (
     AcknowledgeInterrupt,
     ActionRequest,
@@ -119,6 +120,7 @@ class RunEnds(JobListener):
         self._scope = context.part(JobScope)
         self._workers = context.part(Workers)
         self._standings = context.part(Standings)
+        self._backoff = context.part(Backoff)
         # The deadlines of runs, keyed by each run's fencing token.
         self._deadlines = context.agenda.kind(Rank.RUN, self._due_ms, self._on_deadline)
         for run in self._runs.table.values():
@@ -270,7 +272,7 @@ class RunEnds(JobListener):
         elif self._stop_for_doubts(run, command.error):
             return
         elif command.retryable and not (command.not_now or command.provider_failed or over_cap):
-            self._standings.count_failure(run, command.error[:TIMELINE_ERROR_MAX])
+            self._standings.count_failure(run, command.error[:TIMELINE_ERROR_MAX], self._backoff.next_delay_ms)
 
         why_not = Why.OVER_CAP if over_cap else self._why_no_retry(row, command)
         if why_not == Why.OVER_CAP:
@@ -629,7 +631,7 @@ class RunEnds(JobListener):
         self._retry_or_end_interrupted(run, reason, error, acknowledged=acknowledged)
         row = self._occurrences.table.get((run.tenant, run.job, run.due_ms, run.sequence))
         if cause == Why.TIMEOUT and (row is None or not row.held):
-            self._standings.count_failure(run, reason)
+            self._standings.count_failure(run, reason, self._backoff.next_delay_ms)
 
     def _retry_or_end_interrupted(self, run: Run, reason: str, error: str, *, acknowledged: bool) -> None:
         """Retry the occurrence of a run that has timed out, if its job allows that. Otherwise end the occurrence."""

@@ -8,7 +8,7 @@ import msgspec
 
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.runs.standings import Stake
+from sidecar.core.jobs.runs.backoff import Stake
 from sidecar.core.jobs.specification import Canary, Mode
 from sidecar.core.kernel.ordering import Key, unindex
 

@@ -4,7 +4,7 @@ Rules
   * A worker gets runs only while its session is live and connected, and while it has a free slot.
   * The worker with the fewest runs per slot is chosen. Ties go to the worker that has waited longest since its last
     assignment, and then to the lowest session id.
-  * A retry prefers a free worker where it has not failed. A worker that keeps failing backs off (standings.py).
+  * A retry prefers a free worker where it has not failed. A worker that keeps failing backs off (backoff.py).
   * A run that a session has claimed by polling takes no slot.
 """
 

@@ -18,6 +18,8 @@ WANTED = {
         "failing replica tried another handler",
         "stuck replica named",
     },
+    "workers-busy": {"failing replica held back: a last retry"},
+    "upgrade-busy": {"failing replica held back: a last retry"},
     "upgrade-sick": {"failing replica held back: level 6 needs no evidence"},
 }
 
