@@ -358,8 +358,8 @@ class Explainer:
         if canary is not None:
             label = f"{canary.label}={canary.value}"
             return f"it waits for a free slot of a worker {'with' if row.canary else 'without'} {label} (canary)"
-        if self._machine.has_failing_worker(job):
-            return "it waits for a free slot: the free replicas keep failing, and are backing off"
+        if backoff := replica_views.describe_backoff(self._machine, job):
+            return f"it waits for a free slot: {backoff}"
         return ""
 
     # ---- no worker --------------------------------------------------------------------------------------------------

@@ -27,6 +27,7 @@ from sidecar.scheduling.expected import expected_ms
 from sidecar.services.translate.caveats import FAILED_TRIGGER_HOURS
 from sidecar.services.translate.doubts import DoubtKind
 from sidecar.services.translate.job_views import Views
+from sidecar.services.translate.replica_views import describe_backoff
 from sidecar.text.reasons import describe, in_words
 
 # An occurrence that has waited longer than this is late.
@@ -281,7 +282,8 @@ class HealthCheck:
         # A lack of slots is reported early: once half of the starting deadline has passed.
         is_at_risk = is_late or ready_for_ms > job.spec.starting_deadline_ms // 2
         if cause is WaitCause.FREE_SLOT and is_at_risk:
-            return JobHealth(job, _LATE, JobCause.JOB_CAUSE_NO_FREE_SLOT, waiting, waiting.due_ms)
+            detail = describe_backoff(self._machine, job)
+            return JobHealth(job, _LATE, JobCause.JOB_CAUSE_NO_FREE_SLOT, waiting, waiting.due_ms, detail)
         if not is_late:
             return None
         detail = in_words(reasons.write(cause, subject=subject))

@@ -70,6 +70,8 @@ def _describe_obstacle(health: JobHealth, jobs: str, are: str) -> str:
     if health.shortage is not None:
         subject = f"Job {jobs}" if are == "is" else jobs
         return f'{subject} {are} blocked: the budget "{detail}" {_describe_shortage(health.shortage)}'
+    if health.cause == JobCause.JOB_CAUSE_NO_FREE_SLOT and detail:
+        return f"Work of {jobs} is waiting: {detail}"
     return {
         JobCause.JOB_CAUSE_AUTOMATIC_PAUSE: f"Repeated failures have paused {jobs}, and work is queued",
         JobCause.JOB_CAUSE_BUDGET_MISSING: f"Budget {detail} does not exist, so {jobs} cannot run",

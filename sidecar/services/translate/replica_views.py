@@ -85,6 +85,14 @@ def explain_losses(row: Occurrence) -> list[str]:
     return [f"it has lost {row.lost_in_a_row} replicas in a row, and gives up at {DISTURBED_MAX}"]
 
 
+def describe_backoff(machine: Machine, job: Job) -> str:
+    """Return a clause if ready work of the job waits beside free slots because of a backoff, or else ""."""
+    if job.spec.canary is not None or not machine.has_failing_worker(job):  # A canary leaves slots unused too.
+        return ""
+    *_, free_slots = machine.job_counts(job.tenant, job.name)
+    return "the free replicas keep failing, and are backing off" if free_slots else ""
+
+
 def explain_sick(machine: Machine, job: Job | None, row: Occurrence) -> list[str]:
     """Describe the sick replicas that have run an occurrence without success, or that it is waiting for."""
     if row.state is OccurrenceState.SUCCEEDED:

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 from tenure.v1 import switch_pb2
 
 from sidecar.core.kernel.levels import LEVEL
+from sidecar.services.overview.health import HealthCheck
+from sidecar.services.overview.sentences import state_problem
 from tests.cli.agent import Agent
 from tests.client.test_budgets_sidecar import set_budget
+from tests.core.job_world import EPOCH_MS
+from tests.core.jobs.test_last_retries import in_second_pause
 from tests.services.api import open_session
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_triggers_then_succeed, overview_with
@@ -67,3 +73,14 @@ async def test_succeeding_job_needs_attention_only_for_failed_payloads(
     assert [(group.example.name, group.example.failed_triggers) for group in now.groups] == [("orders", 2)]
     monkeypatch.setattr("sidecar.services.overview.health.FAILED_TRIGGER_HOURS", 0)
     await overview_with(cluster)
+
+
+def test_late_work_beside_a_free_slot_names_the_backoff() -> None:
+    fleet = in_second_pause()
+    later_ms = fleet.now_ms + 60_000
+    check = HealthCheck(fleet.machine, mock.Mock(now_ms=lambda: later_ms, wall_ms=lambda: EPOCH_MS + later_ms))
+    job = fleet.machine.job("t", "j2")
+    backoff = "Work of t/j2 is waiting: the free replicas keep failing, and are backing off."
+    assert state_problem(check.assess(job, [])) == backoff
+    fleet.add("other", 2)
+    assert state_problem(check.assess(job, [])) == "No agent has a free slot for t/j2."
