@@ -79,7 +79,16 @@ function buildRecord(key: string, { state = "completed", repeats, ...fields }: J
 function buildCall(fields: CallFields): EffectCall {
   const { key, decorated = true, keyDefinition = "", isRetry = false, arguments: digests = "" } = fields;
   const keyFor = keyDefinition ? (other: string) => `${other} ${nameOf(key).detail}` : undefined;
-  return { ...nameOf(key), decorated, isWrapped: decorated, inside: [], keyDefinition, keyFor, digests, isRetry };
+  return {
+    ...nameOf(key),
+    decorated,
+    isWrapped: decorated,
+    inside: fields.inside ?? [],
+    keyDefinition,
+    keyFor,
+    digests,
+    isRetry,
+  };
 }
 
 function buildFacts(record: Record<string, JsonObject>, known: Known): Facts {
@@ -165,6 +174,8 @@ function ask(row: Case): Answer | Answer[] {
   switch (row.ask) {
     case "step":
       return decisions.decideStep({ wasSaved: given("wasSaved"), isUsable: given("isUsable") });
+    case "step result":
+      return decisions.decideStepResult(facts, call.key, { isInEffect: given("isInEffect") });
     case "failed call":
       return askFailedCall(facts, call, row);
     case "arguments":

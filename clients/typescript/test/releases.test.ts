@@ -13,6 +13,7 @@ interface Case {
   given?: string[];
   releases: Record<string, string[]>;
   counts: boolean;
+  asks?: boolean;
 }
 
 const read = (path: string) => readFileSync(resolve(__dirname, path), "utf8");
@@ -32,10 +33,11 @@ for (const [rule, cases] of Object.entries(RULES)) {
     test(`${rule}: ${row.case}`, () => {
       const get = (_: unknown, name: string) => readFact(row, name);
       const facts = new Proxy({}, { get }) as AttemptFacts<string> & FailureFacts<string>;
-      const { releases, counts } = decideEnding(facts, readFact(row, "hasReturned") ? undefined : facts);
+      const { releases, counts, asks = false } = decideEnding(facts, readFact(row, "hasReturned") ? undefined : facts);
       const named = [...releases].filter(([, calls]) => calls.length).map(([owed, calls]) => [Owed[owed], calls]);
       assert.deepEqual(Object.fromEntries(named), row.releases);
       assert.equal(counts, row.counts);
+      assert.equal(asks, row.asks ?? false);
     });
   }
 }

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 from google.protobuf.json_format import ParseDict
 from tenure._durable import decisions
-from tenure._durable.calls import Call
+from tenure._durable.calls import Call, call_id
 from tenure._durable.decisions import Action, Decision
 from tenure._durable.facts import Facts, FailedCall, Lookup
 from tenure._durable.journal import releases
@@ -57,6 +57,7 @@ def build_call(fields: Fields) -> Call:
     call.key_definition = fields.get("keyDefinition", "")
     call.key_for = (lambda other: f"{other} {detail}") if call.key_definition else None
     call.arguments = fields.get("arguments", "")
+    call.parent = next(map(Call, fields.get("inside", ())), None)
     call.is_retry = fields.get("isRetry", False)
     return call
 
@@ -159,6 +160,9 @@ def ask(case: Fields) -> list[Any]:
         return decisions.decide_return(facts, hand_overs) or ["succeed"]
     asks = {
         "step": lambda: decisions.decide_step(was_saved="wasSaved" in given, is_usable="isUsable" in given),
+        "step result": lambda: decisions.decide_step_result(
+            facts, call_id(call.key), is_in_effect="isInEffect" in given
+        ),
         "failed call": lambda: ask_failed_call(facts, call, case.get("error", {}), given),
         "arguments": lambda: ask_arguments(facts, call, given),
         "after own doubt": lambda: "stop" if decisions.may_repeat_doubt(facts, call) else "continue",
@@ -217,6 +221,7 @@ def test_ending_matches_the_table(case: Fields) -> None:
     ending = releases.decide_ending(build_ending_facts(releases.AttemptFacts, case), failure)
     assert {owed.name: sorted(calls) for owed, calls in ending.releases.items() if calls} == case["releases"]
     assert ending.counts is case["counts"]
+    assert ending.asks is case.get("asks", False)
 
 
 @pytest.mark.parametrize(("module", "part"), [(decisions, "rules"), (releases, "endings")])

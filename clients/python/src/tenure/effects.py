@@ -27,6 +27,7 @@ from tenure._durable.identity.arguments import captured_by
 from tenure._durable.identity.message_ids import MessageIds
 from tenure._durable.journal.sites import Site, find_site
 from tenure._durable.journal.trails import find_trail
+from tenure._durable.keyed_tries import KeyedTry
 from tenure._durable.passages import Passage
 from tenure._durable.state import RunState
 from tenure._durable.steps import Step
@@ -102,11 +103,15 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
 
         # The journal groups identical calls under the first one's key, and gives each its number.
         first_key = key_of(0)
-        passage = await Passage(run, first_key, is_decorated=True, site=str(site)).enter(driver)
+        passage = Passage(run, first_key, is_decorated=True, site=str(site))
+        if definition.has_key:
+            passage.keyed = KeyedTry(run.keyed_failures, definition, args, kwargs)
+        await passage.enter(driver)
         passage.entry.bare = identity.which == []  # a step without arguments
         number = passage.take_number(numbers, group)
         try:
             call = Call(key_of(number) if number else first_key, definition.name, identity.detail)
+            call.site = site
             this_step = Step(run, call, functools.partial(ids.marking(function), *args, **kwargs))
             this_step.passage = passage
             return ids.resolve(await this_step.run(driver))
@@ -205,7 +210,7 @@ def effect(
         return effect_options(function, owner_loss, ProofPolicy(is_strict=is_strict, has_one_write=one_write))
 
     async def perform(
-        run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], _: Site
+        run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], site: Site
     ) -> Any:
         """Make one call: identify it, and run or replay its effect, after an approval if it needs one."""
         if run is None:
@@ -226,6 +231,7 @@ def effect(
         call.key_definition = definition.key_definition(identity.which) if definition.has_key else ""
         call.key_for = (lambda other: run.key(f"{other}/{which}")) if definition.has_key else None
         call.arguments = definition.digest_arguments(args, kwargs)
+        call.site = site
         call.has_job_scope = scope == "job"
         if (call.name, identity.digest) in run.mutated:
             raise _changed_arguments(run, call, "an earlier call has changed them to these, so it may be the same call")

@@ -51,6 +51,10 @@ class Attachment implements Durable {
     return this.state.facts.oversizedRepeat;
   }
 
+  get keptError(): string {
+    return this.state.keptError;
+  }
+
   get isWorking(): boolean {
     return this.state.path.isWorking();
   }

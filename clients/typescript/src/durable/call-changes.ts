@@ -135,13 +135,15 @@ export class Recording implements ChangingCall {
     const mayHaveMore = this.#isBlind || this.#snapshot?.isPartial === true;
     if (this.strict && this.#isBlind) this.#showNotice();
     const isIncomplete = hasOmission || mayHaveMore;
-    if (!this.#patches.length && !this.whyLost && !isIncomplete) return "";
+    const switched = this.strict?.collectSwitched();
+    if (!this.#patches.length && !this.whyLost && !isIncomplete && !switched) return "";
 
     const origin = { occurrence: callId(context.message.idempotencyKey), token: restorer.token };
     const text = JSON.stringify({
       ...origin,
       patches: this.#patches,
       shared: isIncomplete,
+      switched,
       omitted: named ?? (mayHaveMore && !hasOmission ? [] : undefined),
     } satisfies Changes);
     if (measure(text) > VALUE_BYTES_MAX) this.whyLost ||= "they are too large";

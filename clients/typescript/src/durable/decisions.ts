@@ -64,6 +64,9 @@
  * - Dropped effect. A return is held if it has never called an approved effect, or one that was not done and whose
  *   error the handler is not known to have caught. Another occurrence may take over an effect with job scope, and a
  *   fallback is not needed once the call that failed before it has succeeded.
+ * - Hidden doubt. A step that has caught the error of an effect in doubt stops the attempt instead of returning. Its
+ *   stored result would hide the person's answer, and a model that reads it would ask for the effect again.
+ * - Key in a step. A key that a replayed call has used excuses no other arguments. Without the replay, they would throw.
  * - One answer. An accepted path also covers the attempt that was held, and "new work" the effect that it stood for.
  * A merge by key stays a notice: the key is its author's word. So do other arguments, which any reloaded row has.
  *
@@ -163,6 +166,16 @@ export function decideStep(step: { wasSaved: boolean; isUsable: boolean }): Deci
   return step.wasSaved ? { ...RUN, isLoss: true } : RUN;
 }
 
+/** Decides whether a step whose function has returned may store its result and return it. See Hidden doubt. */
+export function decideStepResult(facts: Facts, stepId: string, given: { isInEffect: boolean }): Decision {
+  const doubt = [...facts.doubts.values()].find(
+    (it) => it.inside.includes(stepId) && !facts.finishedEffects.has(it.key),
+  );
+  // An enclosing effect may finish, or it would be left in doubt too.
+  if (!doubt || !facts.isStrict || given.isInEffect) return RUN;
+  return { action: "stop", why: `the effect ${show(doubt)} is in doubt, and a step has caught its error` };
+}
+
 // ---- an effect, in the order in which the driver asks
 
 export function hasOtherArguments(facts: Facts, call: EffectCall): boolean {
@@ -181,6 +194,7 @@ export function decideOtherArguments(facts: Facts, call: EffectCall, given: { ha
   if (followsLoss(facts, record)) cause = explanations.explainLoss(facts, record);
   else if (facts.owes(record) === Owed.ARGUMENTS) cause = explanations.AFTER_RETRY;
   else if (given.hasSwappedSteps) cause = explanations.AFTER_SWAP;
+  else if (facts.isStrict && isInsideReplayedCall(facts, record)) cause = explanations.AFTER_USE;
   else return REPLAY;
   const why = `${cause}, and the effect ${show(call)} is now called with other arguments than when it happened`;
   return { action: "hold", why, holdsPath: true };

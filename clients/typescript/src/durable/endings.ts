@@ -1,6 +1,7 @@
 /** Ends an attempt: gathers the facts for `decideReturn` and `decideEnding`, and carries their decisions out. */
 
 import { callId } from "../base/codec/keys.js";
+import { quoted } from "../base/descriptions.js";
 import { RecordInProgress, TenureError } from "../base/errors.js";
 import { RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
@@ -9,9 +10,11 @@ import { type RunContext, throwAsRunEnded } from "../jobs/context.js";
 import type { ProviderErrors } from "../jobs/extensions.js";
 import { isDeferred, unwrap } from "../jobs/failures.js";
 import { decideReturn, listDropped, listSkipped } from "./decisions.js";
+import { explainKept } from "./explanations.js";
+import { findReplaced } from "./fallbacks.js";
 import { holdPath, holdTry } from "./holds.js";
-import { type Entry, hasFailed, isNewWork } from "./journal/entries.js";
-import { type AttemptFacts, decideEnding, type FailureFacts } from "./journal/releases.js";
+import { type Entry, hasFailed, isNewWork, lineOf } from "./journal/entries.js";
+import { type AttemptFacts, decideEnding, type Ending, type FailureFacts } from "./journal/releases.js";
 import { findNeedlessFallbacks, noteUnfinished } from "./journal/unfinished.js";
 import { needsRehearsal } from "./rehearsals.js";
 import type { Replay } from "./replay.js";
@@ -75,7 +78,11 @@ export async function closeJournal(
   for (const [owed, released] of ending.releases) {
     if (released.length) journal.release(released, owed, state.path.withOtherArguments);
   }
+  // No retry has overcome these errors, so they displace no call.
+  for (const each of described?.ending ?? [])
+    if (each.series && hasFailed(each) && !each.bound) journal.discardError(each);
   journal.isUncounted = !ending.counts;
+  if (ending.kept?.length) await reportKept(state, ending);
 
   // A stored journal is brought up to date, even if this attempt alone would not have needed one.
   journal.needsSaving ||= replay.hasPages && journal.entries.size > 0;
@@ -85,6 +92,28 @@ export async function closeJournal(
   // If this fails, the saved pages still cover every effect, as they do after a crash.
   const isSaved = await replay.save().catch(() => false);
   return isSaved && journal.isUncounted;
+}
+
+/** Names an error that stays for its fallback, because a batch that waits for that call would never finish. */
+async function reportKept(state: RunState, { kept: [first] = [], asks }: Ending<Entry>): Promise<void> {
+  const call = first && state.replay.seen?.get(first);
+  if (!call) return;
+  const { log, message } = state.context;
+  state.keptError = explainKept(call);
+  log.warn(`run ${message.runId} of ${quoted(message.job)}: ${quoted(state.keptError)}`);
+  const why = `${state.keptError}. Accept the new path only if such calls may happen in addition to their fallbacks`;
+  if (asks) await holdPath(state, call, why).catch(() => {}); // The attempt fails in any case.
+}
+
+function listReplaced({ facts, replay }: RunState, hasRaisedLater: boolean): Set<Entry> {
+  const groups = replay.seen && findReplaced(facts, replay.seen, { hasRaisedLater });
+  if (!groups) return new Set();
+  // A success with the same key and other arguments may be a retry with a new client, or the next item of a batch.
+  const byKey = replay.journal.findOvercome();
+  for (const each of replay.journal.findOvercome({ needsEqualArguments: true }).keys()) byKey.delete(each);
+  const replaced = [...replay.replayedErrors].filter((each) => groups.has(each.group) || byKey.has(each));
+  const isAllowed = replaced.some((each) => facts.accepted.has(`path ${replay.seen?.get(each)?.key}`));
+  return new Set(replaced.filter((each) => !(isAllowed && facts.isAccepted(BigInt(each.failed_token)))));
 }
 
 function describeAttempt(state: RunState): AttemptFacts<Entry> {
@@ -126,8 +155,12 @@ function describeFailure(state: RunState, error: unknown, providers: ProviderErr
     ending: new Set(ending),
     uncaught: listUncaught(replay, ending),
     collectors: new Set(raised.filter((each) => enclosing.has(each.call))),
-    overcome: new Set(replay.journal.findOvercome().keys()),
+    overcome: new Set(replay.journal.findOvercome({ needsEqualArguments: state.facts.isStrict }).keys()),
     bare: new Set(replayed.filter((each) => each.bare)),
+    replaced: listReplaced(
+      state,
+      passedOn.some((each) => replay.replayedErrors.has(each)),
+    ),
     likeRaised: passedOn.length ? new Set(listAlike(replay, replayed, passedOn)) : undefined,
     // JavaScript does not show whether a call is made in a `catch` block.
     isRaisedAgain: false,
@@ -159,8 +192,5 @@ function listUncaught(replay: Replay, ending: Entry[]): Set<Entry> {
   const later = own.filter((each) => hasFailed(each) && each.ended > lastStart);
   return new Set([...uncaught, ...listAlike(replay, later, uncaught)]);
 }
-
-/** Returns the digest of the source line that has made the call. See `digestSite`. */
-const lineOf = (each: Entry) => each.site.split(".")[0];
 
 const enclosingCalls = (each: Entry) => each.inside.split("/");

@@ -8,10 +8,16 @@ const AFTER_LOSS = "a step has lost its result";
 const AFTER_REQUEST = "a recorded model request has changed or was not made";
 export const AFTER_RETRY = "a call whose error the handler had caught was tried again";
 export const AFTER_SWAP = "a task may have the result of another task's identical step";
+export const AFTER_USE = "a replayed call has already used this key";
 const KEEP_PATH =
   "Make the work list a step, and likewise any condition, race or value that decides which effects are called";
 export const REPEATED_TOOL =
   "If a model may call this tool twice, pass the tool call's ID to an effect without a key, or leave the tool unwrapped and use the adapter's oneWrite: docs/guide/agent-loops.md#a-tool-that-is-called-twice";
+
+export function explainKept(call: Named): string {
+  const remedy = "If the handler needs that call, throw its error, or your own error with it as the cause";
+  return `${show(call)} is not tried again, because a fallback or a call with its key has followed its error. ${remedy}`;
+}
 
 export function explainNewEffect(facts: Facts, call: Named, closest: Record, unreached: number): string {
   const missing = unreached === 1 ? "the earlier effect" : `${unreached} earlier effects, such as`;

@@ -24,6 +24,7 @@ import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome } from "./j
 import type { Journal } from "./journal/journal.js";
 import type { TakenNumbers } from "./journal/taken-numbers.js";
 import { Trail } from "./journal/trails.js";
+import type { KeyedTry } from "./keyed-tries.js";
 import { type Position, positionOf, Rank } from "./order.js";
 import { holdError } from "./path.js";
 import type { Replay } from "./replay.js";
@@ -41,6 +42,8 @@ export class Passage implements OpenCall {
   /** True if this call has left its effect in doubt. */
   isInDoubt = false;
   hasNumber = false;
+  /** For a step with a key. */
+  keyed: KeyedTry | undefined;
   /** The numbers whose stored results are known to belong to other calls. */
   foreignNumbers: ReadonlySet<number> | undefined;
   /** Set inside a tool that has a context. */
@@ -106,6 +109,11 @@ export class Passage implements OpenCall {
   }
 
   #replaceIfForeign(entry: Entry | undefined): Entry | undefined {
+    if (entry?.displaced && this.keyed) {
+      const stamp = this.keyed.digest();
+      if (entry.stamp === stamp) return entry;
+      return this.#journal.listUnclaimedOf(this.#group).find((each) => each.displaced && each.stamp === stamp);
+    }
     const foreign = this.foreignNumbers;
     if (!entry || !holdsNumber(entry) || !foreign?.has(entry.number)) return entry;
     return this.#journal.listUnclaimedOf(this.#group).find((each) => holdsNumber(each) && !foreign.has(each.number));
@@ -119,6 +127,8 @@ export class Passage implements OpenCall {
       this.#replay.order.noteClaimed(recorded);
     }
     this.entry = entry;
+    this.keyed?.mark(entry);
+    this.#journal.needsSaving ||= entry.stamp !== "";
     this.trail.entry = entry;
     this.trail.isRetry ||= entry.outcome === "retry";
     this.#replay.hasRetried ||= entry.outcome === "retry";
@@ -215,9 +225,9 @@ export class Passage implements OpenCall {
     this.hasNumber = true;
   }
 
-  /** True if other tasks are likely to make an identical call, so only the journal tells whose result it is. */
+  /** True if an identical call may come first in a replay, so only the journal tells whose result it is. */
   get mayBeSwapped(): boolean {
-    return this.#journal.isConcurrent && (this.entry.bare || this.entry.number > 0);
+    return this.entry.stamp !== "" || (this.#journal.isConcurrent && (this.entry.bare || this.entry.number > 0));
   }
 
   /** Returns or throws the call's outcome, in the recorded order. `work` loads its result or performs it. */
@@ -268,8 +278,17 @@ export class Passage implements OpenCall {
     if (state.facts.isStrict) {
       const { given = [] } = call;
       const self = !isStep && isSubject(call.callee.self) ? call.callee.self : undefined;
+      const isNested = parent !== undefined && !parent.call.isWrapper;
       const caller = { inside: this.entry.inside, started: parent ? parent.#startEvent : 0 };
-      this.#strict = new StrictChanges(state, { about, caller, given, self, roots: loop?.roots ?? [], isStep });
+      this.#strict = new StrictChanges(state, {
+        about,
+        caller,
+        isNested,
+        given,
+        self,
+        roots: loop?.roots ?? [],
+        isStep,
+      });
     }
     this.changes = loop && new Recording(state, about, loop, parent?.changes, this.#strict);
   }
@@ -300,6 +319,8 @@ export class Passage implements OpenCall {
     if (!keepsRecordedOutcome) this.#record(ending, outcome, encodedError);
     this.#replay.order.forget(entry);
     this.#replay.open.delete(entry);
+    const hasValue = "value" in ending && ending.value != null;
+    this.#replay.seen?.set(entry, { ...this.call.description, key: this.#key, site: this.call.shown?.site, hasValue });
     this.changes?.end();
     this.trail.end();
   }
@@ -390,6 +411,7 @@ export class Passage implements OpenCall {
   #noteThrown(error: unknown, outcome: Outcome): void {
     const { entry, state } = this;
     if (outcome === "error") this.#discardInnerErrors(error);
+    this.keyed?.noteFailure(entry);
     const earlierCalls = this.#replay.thrown.get(error) ?? [];
     this.#replay.thrown.set(error, [...earlierCalls, entry]);
     if (!this.#replay.outdatedErrors.has(entry)) return;

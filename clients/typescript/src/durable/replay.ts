@@ -4,7 +4,8 @@ import { InvalidArgument, LimitReached } from "../base/errors.js";
 import type { RunContext } from "../jobs/context.js";
 import { supports } from "../session/older-sidecars.js";
 import { listBypassed } from "./decisions.js";
-import type { Entry } from "./journal/entries.js";
+import type { Seen } from "./fallbacks.js";
+import { type Entry, hasFailed } from "./journal/entries.js";
 import { Journal } from "./journal/journal.js";
 import { JournalPages } from "./journal/journal-pages.js";
 import { Order } from "./order.js";
@@ -26,6 +27,8 @@ export class Replay {
   readonly outdatedErrors = new Set<Entry>();
   /** The count of events when the handler threw. Its other tasks continue after that. */
   handlerEnded = Number.POSITIVE_INFINITY;
+  /** The ended calls, if the attempt is strict and has errors to replay. */
+  seen: Map<Entry, Seen> | undefined;
   hasNewStep = false;
   hasNewEffect = false;
   hasTriedEffect = false;
@@ -107,6 +110,7 @@ export class Replay {
     for (const { call } of journal.leftOut) facts.leftOut.add(call);
     facts.unreachedRequests.expect(journal.recorded.values(), journal.lastPage?.token);
     this.expected = journal.listExpected();
+    if (facts.isStrict && [...journal.recorded.keys()].some(hasFailed)) this.seen = new Map();
     this.overcome = journal.findOvercome();
     if (journal.isConcurrent) this.order.expect(this.expected);
   }

@@ -25,6 +25,7 @@ import { decideAfterStop } from "./decisions.js";
 import type { Facts } from "./facts.js";
 import { HandOver } from "./hand-overs.js";
 import type { TakenNumbers } from "./journal/taken-numbers.js";
+import type { Failures } from "./keyed-tries.js";
 import { Notices } from "./notices.js";
 import { Path } from "./path.js";
 import { StepScan } from "./read-ahead.js";
@@ -56,6 +57,9 @@ interface Failure {
 const scopes = new AsyncLocalStorage<Scope>();
 
 export class RunState {
+  readonly keyedFailures: Failures = new Map();
+  /** Explains a call that a fallback keeps from being tried again. */
+  keptError = "";
   readonly path: Path;
   readonly facts: Facts;
   readonly approvals: Approvals;

@@ -8,7 +8,7 @@
 import { callId, numberedStepSuffix, runKey } from "../base/codec/keys.js";
 import { readChanges, readResult, storeResult } from "../base/codec/results.js";
 import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
-import { RunEnded } from "../base/errors.js";
+import { RecordUnknown, RunEnded } from "../base/errors.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../jobs/context.js";
 import { persistInRun } from "../jobs/context.js";
@@ -18,9 +18,10 @@ import { supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import type { Call, Callee, RunUserCode } from "./calls.js";
 import { OMITTED, watchArguments } from "./changes/arguments.js";
-import { decideStep } from "./decisions.js";
+import { decideStep, decideStepResult } from "./decisions.js";
 import { show } from "./facts.js";
 import { TakenNumbers } from "./journal/taken-numbers.js";
+import type { KeyedTry } from "./keyed-tries.js";
 import { loadFromRecord, saveAsRecord } from "./older-steps.js";
 import { Passage } from "./passages.js";
 import type { Stored } from "./read-ahead.js";
@@ -32,6 +33,7 @@ export async function performNumberedStep<T>(
   call: Call<T>,
   identity: unknown,
   isBare: boolean,
+  keyed?: KeyedTry,
 ): Promise<T> {
   const { inside, taken } = state.scope;
   const keyOf = (number: number): string =>
@@ -41,6 +43,7 @@ export async function performNumberedStep<T>(
   const numbers = taken.get(firstKey) ?? new TakenNumbers();
   taken.set(firstKey, numbers);
   const passage = new Passage(state, call, firstKey);
+  passage.keyed = keyed;
   await passage.enter({ taken: numbers, isBare });
   const { number } = passage.entry;
   try {
@@ -89,6 +92,8 @@ export function performInPassage<T>(
 
 /** One call of a step. It gathers the facts for decisions.ts, and does the I/O. */
 class Step<T> {
+  #lacksPlace = false;
+
   constructor(
     private readonly state: RunState,
     private readonly call: Call<T>,
@@ -145,7 +150,10 @@ class Step<T> {
     // After an outdated error, the attempt only finds out which calls follow it (decisions.ts), so no step runs.
     if (replay.outdatedErrors.size) state.throwIfStopped(quoted(call.name));
     // The journal must say whose step this is before its result is stored.
-    if (passage?.mayBeSwapped) await replay.save();
+    if (passage?.mayBeSwapped) {
+      const isSaved = (await replay.save()) && replay.isOn;
+      this.#lacksPlace = passage.entry.stamp !== "" && !isSaved;
+    }
     if (!call.isWrapper) await passage?.changes?.catchUp();
     if (passage) await handOver.admit(call, passage);
     context.throwIfEnded();
@@ -164,9 +172,19 @@ class Step<T> {
 
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
+    if (state.facts.doubts.size) this.#stopForCaughtDoubt();
     if (call.keeps?.(value) === false) return value;
     if (state.facts.covered.has(callId(key))) await state.replay.saveBypassed(callId(key));
     return this.#store(value, performance.now() - started, isNew, change === "omitted" ? OMITTED : "");
+  }
+
+  #stopForCaughtDoubt(): void {
+    const { state } = this;
+    const isInEffect = state.approvals.hasBegun(state.scope.inside);
+    const { action, why } = decideStepResult(state.facts, callId(this.key), { isInEffect });
+    if (action !== "stop") return;
+    state.stopEffects(why);
+    throw new RecordUnknown(why, { reason: "RECORD_UNKNOWN" });
   }
 
   #reportNotRestored(): void {
@@ -183,6 +201,7 @@ class Step<T> {
     if (stored.bytes) {
       const result = passage?.attachChanges(stored.bytes, changes) ?? stored.bytes;
       whyNot = this.#explainLostChanges();
+      if (this.#lacksPlace) whyNot = "a failed call has the same key, and the order of calls is not stored";
       if (!whyNot) whyNot = await save(context, { ...fields, result });
     } else {
       whyNot = stored.whyNot;

@@ -5,6 +5,7 @@
  *   * A context that is too large to compare is mostly a catalogue to read, and nothing can read `#private` fields.
  *   * A person who has supplied a result has already answered.
  *   * A lookup or job scope is the author's word that a result from elsewhere is enough.
+ * So does a flag or a status in an effect's `this`, because a lost `paid` looks the same as a harmless `connected`.
  */
 
 import { callId } from "../base/codec/keys.js";
@@ -12,7 +13,7 @@ import { quoted } from "../base/descriptions.js";
 import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
 import type { Entry } from "../jobs/reporting/call-log.js";
-import { OMITTED, watchEmptyFields, watchFields } from "./changes/arguments.js";
+import { OMITTED, watchEmptyFields, watchFields, watchSwitchedFields } from "./changes/arguments.js";
 import { readPart } from "./changes/containers.js";
 import { digestField } from "./changes/fields.js";
 import { type Caller, explain, type Field, findField, nameFields } from "./changes/omissions.js";
@@ -36,6 +37,7 @@ export function holdUnlessAccepted(state: RunState, about: Named, why: string): 
 interface Subject {
   about: Named;
   caller: Caller;
+  isNested: boolean;
   given: readonly unknown[];
   /** An effect's `this`, which is also the first of `given`. */
   self: object | undefined;
@@ -47,6 +49,7 @@ export class StrictChanges {
   readonly #entry: Entry;
   #omissions: Omission[] = [];
   #compareArguments: ((roots: readonly object[]) => Omission[]) | undefined;
+  #listSwitched: (() => Record<string, string>) | undefined;
   #whyLost = "";
   #isMerged = false;
 
@@ -62,6 +65,7 @@ export class StrictChanges {
     const { given, self } = this.call;
     if (!given.length || this.#compareArguments) return;
     const compare = watchFields(given.map((each) => (each === self ? undefined : each)));
+    this.#listSwitched = self && watchSwitchedFields(self);
     const listFilled = self && watchEmptyFields(self);
     this.#compareArguments = (roots) => {
       const filled = listFilled?.() ?? [];
@@ -90,13 +94,34 @@ export class StrictChanges {
     return omissions;
   }
 
+  /** Returns the switched fields to store, if there are any, and warns of them. */
+  collectSwitched(): Changes["switched"] {
+    const { about, self, roots, isNested } = this.call;
+    const switched = this.#listSwitched?.() ?? {};
+    const fields = Object.keys(switched).map((key) => this.#find({ cause: "argument", path: [0, key] }));
+    if (!fields.length || new Snapshot(roots).visits.has(self)) return undefined;
+    const warning = quoted(`${about.name} ${explain(fields, "A replay continues with the old value")}`);
+    warnOnce(this.state.context.log, warning, warning);
+    // An enclosing call's replay skips this one, so only a notice from now can make that success doubtful.
+    if (isNested) this.#showNotice();
+    return switched;
+  }
+
   /** Returns the stored changes of a call that has no loop's context, or "" if there are none. */
   encode(): string {
     const { context, restorer } = this.state;
     const omitted = this.collect([]);
-    if (!omitted.length) return "";
+    const switched = this.collectSwitched();
+    if (!omitted.length && !switched) return "";
     const occurrence = callId(context.message.idempotencyKey);
-    return JSON.stringify({ occurrence, token: restorer.token, patches: [], shared: true, omitted } satisfies Changes);
+    return JSON.stringify({
+      occurrence,
+      token: restorer.token,
+      patches: [],
+      shared: omitted.length > 0,
+      omitted,
+      switched,
+    } satisfies Changes);
   }
 
   /** Notes that the caller gets a result with changes. */
@@ -110,7 +135,8 @@ export class StrictChanges {
   /** Takes the stored changes of an outcome that is replayed. A replica without `strict` has named no fields. */
   load(text: string): void {
     const { given, roots } = this.call;
-    const { occurrence, patches = [], lost = "", shared, omitted }: Changes = JSON.parse(text);
+    const { occurrence, patches = [], lost = "", shared, omitted, switched = {} }: Changes = JSON.parse(text);
+    if (Object.entries(switched).some(([key, old]) => digestField(given, [0, key]) === old)) this.#showNotice();
     if (text === OMITTED) {
       const first = given.findIndex((each) => typeof each === "object");
       this.add([{ cause: "argument", path: [first] }]);

@@ -20,6 +20,8 @@ export interface Durable {
   readonly isInsideEffect: boolean;
   /** The explanation for a step that this attempt has repeated because of its result's size, or "". */
   readonly oversizedRepeat: string;
+  /** The explanation for a failed call that its fallback keeps from being tried again, or "". */
+  readonly keptError: string;
   /** True while a step, an effect or a recorded request runs, and does not wait for the others. */
   readonly isWorking: boolean;
   noteCheckpointLoaded(): void;

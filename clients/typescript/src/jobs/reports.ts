@@ -216,7 +216,8 @@ export class Report {
     return guessed ? DelaySource.GUESS : DelaySource.PROVIDER;
   }
 
-  #fail(text: string, failure: Failure): Promise<void> {
+  #fail(cause: string, failure: Failure): Promise<void> {
+    const text = [cause, this.attempt.durable?.keptError].filter(Boolean).join("; ");
     const request = { error: shorten(text, ERROR_BYTES_MAX), retryable: true, ...failure };
     const how = `${describeEnding(failure)} (${JSON.stringify(shorten(text, 500))})`;
     const hasDetails = supports(this.attempt.message, "detailedReports");

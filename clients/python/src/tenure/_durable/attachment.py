@@ -80,6 +80,10 @@ class _Attached(DurableCalls):
     def oversized_repeat(self) -> str:
         return self._state.facts.oversized_repeat
 
+    @property
+    def kept_error(self) -> str:
+        return self._state.kept_error
+
     def note_checkpoint_loaded(self) -> None:
         self._state.facts.note_checkpoint_loaded()
 

@@ -92,6 +92,7 @@ class Call:
         # With a key: returns the key that the effect of this name would have for the same value.
         self.key_for: Callable[[str], str] | None = None
         self.arguments = ""  # as in `Placement`. Empty unless this is a call of `tenure.effect`.
+        self.site: object = None  # the line that has called a decorated function
         self.has_job_scope = False
         self.has_passage = False  # True if the journal has an entry for it
         self.is_retry = False  # True if it, or an earlier call of its task, has failed in an earlier attempt

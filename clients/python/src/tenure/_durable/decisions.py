@@ -64,6 +64,9 @@ Strict. These rules apply only to a strict agent, because each also stops a corr
   * Dropped effect. A return is held if it has never called an approved effect, or one that was not done and whose
     error the handler is not known to have caught. Another occurrence may take over an effect with job scope, and a
     fallback is not needed once the call that failed before it has succeeded.
+  * Hidden doubt. A step that has caught the error of an effect in doubt stops the attempt instead of returning. Its
+    stored result would hide the person's answer, and a model that reads it would ask for the effect again.
+  * Key in a step. A key that a replayed call has used excuses no other arguments. Without the replay, they would raise.
   * One answer. An accepted path also covers the attempt that was held, and "new work" the effect that it stood for.
 A merge by key stays a notice, because the key is its author's word. So do other arguments, which any reloaded row has.
 """
@@ -79,6 +82,7 @@ from itertools import chain
 from tenure._durable.explanations import (
     AFTER_RETRY,
     AFTER_SWAP,
+    AFTER_USE,
     explain_abandoned,
     explain_dropped,
     explain_half_done,
@@ -190,6 +194,16 @@ def decide_step(*, was_saved: bool, is_usable: bool) -> Decision:
     return Decision(Action.RUN, is_loss=True) if was_saved else _RUN
 
 
+def decide_step_result(facts: Facts, step_id: str, *, is_in_effect: bool) -> Decision:
+    """Decide whether a step whose function has returned may store its result and return it (Hidden doubt)."""
+    if not facts.is_strict or is_in_effect:  # An enclosing effect may finish, or it would be left in doubt too.
+        return _RUN
+    for doubt in list(facts.doubts.values()):
+        if step_id in doubt.inside and doubt.key not in facts.finished_effects:
+            return Decision(Action.STOP, f"the effect {show(doubt)} is in doubt, and a step has caught its error")
+    return _RUN
+
+
 # ---- an effect, in the order in which the driver asks ----------------------------------------------------------------
 
 
@@ -216,6 +230,8 @@ def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps:
         cause = AFTER_SWAP
     elif facts.owes(record) == Owed.ARGUMENTS:
         cause = AFTER_RETRY
+    elif facts.is_strict and _is_inside_replayed_call(facts, record):
+        cause = AFTER_USE
     else:
         return _REPLAY
     why = f"{cause}, and the effect {show(call)} is now called with other arguments than when it happened"

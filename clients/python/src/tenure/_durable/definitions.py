@@ -200,6 +200,11 @@ class Definition:
         _, named, instance = self._bind(args, kwargs)
         return named, instance
 
+    def list_inputs(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[object]:
+        """Return a call's arguments, its ``self`` and the variables that its function has captured."""
+        _, named, instance = self._bind(args, kwargs, reads_contexts=False)
+        return [*named.values(), instance, *self._captured()]
+
     def digest_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, may_load: bool = False) -> str:
         """Return `Placement.arguments`: a digest of each of the first arguments, and one of ``self`` and the rest."""
         bound, named, instance = self._bind(args, kwargs, reads_contexts=may_load or not self.has_key)

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import suppress
+
 from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP
 from tenure._base.tracebacks import identify_error
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
+from tenure._durable.explanations import explain_kept
+from tenure._durable.facts import Question
 from tenure._durable.journal.entries import Entry
-from tenure._durable.journal.releases import AttemptFacts, FailureFacts, decide_ending
+from tenure._durable.journal.releases import AttemptFacts, Ending, FailureFacts, decide_ending
 from tenure._durable.journal.unfinished import find_needless_fallbacks, note_unfinished
 from tenure._durable.records import hold_path, hold_try
 from tenure._durable.rehearsals import needs_rehearsal
@@ -20,6 +25,8 @@ from tenure.v1 import job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_RETRYABLE, Placement, Record
 
 __all__ = ["check_success", "close_journal"]
+
+log = logging.getLogger("tenure")
 
 
 async def check_success(run: RunState) -> BaseException | None:
@@ -89,11 +96,15 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
         for owed, released in ending.releases.items():
             if released:
                 replay.journal.release(released, owed, run.path.with_other_arguments)
+        for each in () if failure is None else failure.ending:
+            if each.series and each.has_failed and not each.bound:
+                replay.journal.discard_error(each)  # No retry has overcome it, so it displaces no call.
         replay.journal.is_uncounted = not ending.counts
         # The next attempt reads the last page as this attempt's, so an existing journal always gets a new one.
         replay.journal.needs_saving |= replay.has_pages
         # After a success without any failed call, no later attempt needs the journal.
         may_continue = error is not None or any(each.has_failed for each in replay.journal.entries.values())
+    await _report_kept(run, ending)
     if not may_continue:
         return False
     try:
@@ -102,6 +113,32 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
         return False  # The saved pages still cover every effect, as they do after a crash.
     # Without the saved journal, the next attempt would do the same again, so this one has to count.
     return is_saved and not ending.counts
+
+
+async def _report_kept(run: RunState, ending: Ending[Entry]) -> None:
+    """Name an error that stays for its fallback, because a batch that waits for that call would never finish."""
+    if not ending.kept or run.replay.fallbacks is None:
+        return
+    call = run.replay.fallbacks.calls[min(ending.kept, key=lambda each: each.ended)]
+    run.kept_error = explain_kept(call)
+    log.warning("run %s of %s: %s", run.run_id, run.job, run.kept_error)
+    if ending.asks:
+        why = f"{run.kept_error}. Accept the new path only if such calls may happen in addition to their fallbacks"
+        with suppress(errors.TenureError):  # The attempt fails in any case.
+            await hold_path(run, IN_LOOP, Call(call.key, call.name, call.detail), why)
+
+
+def _list_replaced(run: RunState, *, has_raised_later: bool) -> frozenset[Entry]:
+    fallbacks = run.replay.fallbacks
+    if fallbacks is None:
+        return frozenset()
+    groups = fallbacks.find_replaced(has_raised_later=has_raised_later)
+    journal = run.replay.journal
+    # A success with the same key and other arguments may be a retry with a new client, or the next item of a batch.
+    by_key = journal.find_overcome().keys() - journal.find_overcome(needs_equal_arguments=True).keys()
+    replaced = [each for each in run.replay.replayed if each.group in groups or each in by_key]
+    is_allowed = any((Question.PATH, fallbacks.calls[each].key) in run.facts.accepted for each in replaced)
+    return frozenset(each for each in replaced if not (is_allowed and run.facts.is_accepted(each.failed_token)))
 
 
 def _describe_attempt(run: RunState) -> AttemptFacts[Entry]:
@@ -138,6 +175,7 @@ def _describe_failure(run: RunState, error: BaseException) -> FailureFacts[Entry
     uncaught = _list_uncaught(replay, ending)
     enclosing = {call for each in functions for call in _enclosing_calls(each)}
     raised_later = {functions[each] for each in ending - uncaught if each in functions}
+    replaced = _list_replaced(run, has_raised_later=bool(raised_later))
     unwrapped = map(unwrap, errors.flatten_group(error))
     return FailureFacts(
         is_deferral=run.active.is_deferred(error),
@@ -149,9 +187,10 @@ def _describe_failure(run: RunState, error: BaseException) -> FailureFacts[Entry
         ending=frozenset(ending),
         uncaught=frozenset(uncaught),
         collectors=frozenset(each for each in raised if each.call in enclosing),
-        overcome=frozenset(journal.find_overcome()),
+        overcome=frozenset(journal.find_overcome(needs_equal_arguments=run.facts.is_strict)),
         bare=frozenset(each for each in functions if each.bare),
-        without_fallback=failed.difference(journal.find_fallbacks(journal.list_own()).values()),
+        without_fallback=failed.difference(replaced, journal.find_fallbacks(journal.list_own()).values()),
+        replaced=replaced,
         like_raised=frozenset(each for each in functions if functions[each] in raised_later) or None,
     )
 

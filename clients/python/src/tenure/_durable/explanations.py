@@ -10,11 +10,19 @@ AFTER_LOSS = "a step has lost its result"
 AFTER_REQUEST = "a recorded model request has changed or was not made"
 AFTER_SWAP = "a step has got the result of another, identical call"
 AFTER_RETRY = "a call whose error the handler had caught was tried again"
+AFTER_USE = "a replayed call has already used this key"
 KEEP_PATH = "Make the work list a step, and likewise any condition, race or value that decides which effects are called"
 REPEATED_TOOL = (
     "If a model may call this tool twice, pass the tool call's ID to an effect without a key, or leave the tool "
     "undecorated and use the adapter's one_write=[...]: docs/guide/agent-loops.md#a-tool-that-is-called-twice"
 )
+
+
+def explain_kept(call: Named) -> str:
+    return (
+        f"{show(call)} is not tried again, because a fallback or a call with its key has followed its error. If the "
+        "handler needs that call, raise its error, or your own error from it"
+    )
 
 
 def explain_new_effect(facts: Facts, call: Named, closest: Record, unreached: int) -> str:

@@ -54,6 +54,9 @@ class EffectCall(Named, Protocol):
     arguments: str  # a digest of each argument, separated by "."
     is_retry: bool  # True if it, or an earlier call of its task, has failed in an earlier attempt
 
+    @property
+    def inside(self) -> str: ...
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailedCall:

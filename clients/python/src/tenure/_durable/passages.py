@@ -26,6 +26,7 @@ from tenure._durable.decisions import Action
 from tenure._durable.facts import FailedCall
 from tenure._durable.journal.entries import Entry, Outcome
 from tenure._durable.journal.trails import find_trail
+from tenure._durable.keyed_tries import KeyedTry
 from tenure._durable.order import Position, Rank
 from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_changes import CallChanges
@@ -71,6 +72,7 @@ class Passage:
         self.arguments: object = None  # the function, bound to its arguments, if a replay can compare those
         self.is_step = False
         self.has_number = False
+        self.keyed: KeyedTry | None = None  # for a step with a key
         self.foreign_numbers: set[int] = set()  # those whose stored results are known to belong to other calls
         # A loop sets these for its own calls. A handler's timeout covers the whole loop, whose start replays quickly.
         self.records_errors = is_decorated
@@ -115,6 +117,8 @@ class Passage:
             if entry is not None and entry.holds_number and entry.number in self.foreign_numbers:
                 others = (each for each in journal.list_unclaimed(self._group) if each.holds_number)
                 entry = next((each for each in others if each.number not in self.foreign_numbers), None)
+            if entry is not None and entry.displaced and self.keyed is not None:
+                entry = journal.replace_displaced(entry, self.keyed.digest())
             if entry is None:
                 entry = journal.add(self._group)
             else:
@@ -124,6 +128,9 @@ class Passage:
 
             self.entry = entry
             entry.site = self._site
+            if self.keyed is not None:
+                self.keyed.mark(entry)
+                journal.needs_saving |= bool(entry.stamp)
             self._is_retry = entry.outcome == Outcome.RETRY
             self._is_recorded = not entry.is_new_work
             self._owns_number = entry in journal.positions and entry.holds_number
@@ -159,8 +166,8 @@ class Passage:
 
     @property
     def may_be_confused(self) -> bool:
-        """True if other tasks are likely to make an identical call, so only the journal tells whose result it is."""
-        return self._journal.is_concurrent and (self.entry.bare or self.entry.number > 0)
+        """True if an identical call may come first in a replay, so only the journal tells whose result it is."""
+        return bool(self.entry.stamp) or (self._journal.is_concurrent and (self.entry.bare or self.entry.number > 0))
 
     @property
     def lineage(self) -> tuple[object, ...]:
@@ -210,6 +217,8 @@ class Passage:
             except Exception as error:
                 await self._deliver(driver, call, error)
                 raise
+            if self._replay.fallbacks is not None:
+                self._replay.fallbacks.calls[self.entry].has_value = value is not None
             await self._deliver(driver, call, error=None)
         except asyncio.CancelledError as error:
             if self._run.stopping.is_unwinding:  # The cancellation stands for HandedOver.
@@ -246,6 +255,8 @@ class Passage:
         with replay.lock:
             self.entry.call = call_id(call.key)
             self.entry.handling = sys.exception() is not None
+            if replay.fallbacks is not None:
+                replay.fallbacks.note_call(self.entry, call, self._trail, self._started)
             was_woken_by_outcome = self._opened_at - replay.last_outcome_at <= REACTION_S
             has_open_subtasks = replay.open_below[self._task] > 0
             if has_open_subtasks and not was_woken_by_outcome:
@@ -447,6 +458,8 @@ class Passage:
         if error is not None:
             self._replay.raised.setdefault(identify_error(error), []).append(entry)
             self._replay.lineages[entry] = self._trail.lineage
+            if self.keyed is not None:
+                self.keyed.note_failure(entry)
 
     def _classify(self, call: Call, error: BaseException | None) -> Outcome:
         """Return the outcome for the journal. OPEN keeps nothing, so the next attempt makes the call again."""

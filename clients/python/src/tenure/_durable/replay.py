@@ -16,6 +16,7 @@ from tenure._base import errors
 from tenure._base.runtime.drivers import IN_THREAD, Driver
 from tenure._base.runtime.loop import IOThread
 from tenure._durable.decisions import list_bypassed
+from tenure._durable.fallbacks import Fallbacks
 from tenure._durable.journal.entries import Entry
 from tenure._durable.journal.journal import Journal
 from tenure._durable.journal.journal_pages import JournalPages
@@ -57,6 +58,7 @@ class Replay:
         self.lineages: dict[Entry, tuple[object, ...]] = {}  # the `Trail.lineage` of each call that has raised
         self.last_starts: dict[object, int] = {}  # when each task has started its last call
         self.last_fresh_start = 0  # when a new task made its first call while no other call was open
+        self.fallbacks: Fallbacks | None = None
         self.has_new_step = False
         self.has_new_effect = False
         self.has_retried = False
@@ -108,6 +110,8 @@ class Replay:
             facts.load_covers(journal.bypassed)
             journal.answers = facts.answers
             journal.needs_saving |= bool(facts.answers)
+            if any(each.has_failed for each in journal.positions):
+                self.fallbacks = Fallbacks(facts, self.raised)
         facts.left_out = {each.call for each in journal.left_out}
         facts.unreached_requests.expect(journal.start_positions, journal.positions, journal.last_page.token)
 

@@ -30,6 +30,7 @@ from tenure._durable.decisions import Action
 from tenure._durable.definitions import Caller
 from tenure._durable.identity.hashing import Conversations
 from tenure._durable.journal.journal_pages import JournalPages
+from tenure._durable.keyed_tries import Failures
 from tenure._durable.path import Path
 from tenure._durable.read_ahead import EffectScan, StepScan
 from tenure._durable.replay import Replay
@@ -85,6 +86,7 @@ class RunState:
         self.callers: dict[str, Caller] = {}
         # The identities that effects have given their own arguments by changing them, as name and digest.
         self.mutated: set[tuple[str, str]] = set()
+        self.keyed_failures: Failures = {}
         self.running_steps: dict[str, Future[None]] = {}
         self.saved_steps: set[str] = set()
         self.paid_again: set[str] = set()  # the keys of the calls that every attempt repeats for their size
@@ -95,6 +97,7 @@ class RunState:
         # For each effect's key, the number of the last try that this run has begun.
         self.last_tries: dict[str, int] = {}
         self.stopping = run.stopping
+        self.kept_error = ""  # explains a call that a fallback keeps from being tried again
 
     @property
     def replay(self) -> Replay:
@@ -132,7 +135,7 @@ class RunState:
         self.step_scan.close()
         self.effect_scan.close()
         # These refer to the user's objects and exceptions, which must not stay alive with the run.
-        for each in (self.callers, self.facts.doubts, self.unstored_results):
+        for each in (self.callers, self.keyed_failures, self.facts.doubts, self.unstored_results):
             each.clear()
 
     def reject(self, error: E) -> E:

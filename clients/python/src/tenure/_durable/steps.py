@@ -70,6 +70,7 @@ class Step:
         self._message = run.message
         self._stored_as = call.key
         self._repeats = 0
+        self._lacks_place = False
         # How the call is reported. Tenure's own steps have no kind.
         self.kind: job_pb2.CallKind.ValueType | None = job_pb2.CALL_KIND_STEP
         self.arguments: object = function
@@ -205,7 +206,8 @@ class Step:
             self._state.check_not_stopped(self._call)
         # Only the journal can show a replay which of several identical calls this result belongs to.
         if self.passage is not None and self.passage.may_be_confused:
-            await self._state.replay.save(driver)
+            is_saved = await self._state.replay.save(driver) and self._state.replay.is_on
+            self._lacks_place = bool(self.passage.entry.stamp) and not is_saved
 
     async def _perform(self, driver: Driver) -> Any:
         """Call the function, store its result and return it."""
@@ -220,6 +222,8 @@ class Step:
         value, self._call.own_error, cancelled = await driver.call(function)
         # If Tenure has rejected an inner call, the step fails even if it caught that. Its replay would skip that call.
         failure = first_error(self._call.own_error, self._call.rejection)
+        if failure is None and self._state.facts.doubts:
+            failure = self._stop_for_caught_doubt()
         if failure is not None:
             raise cancelled or failure
 
@@ -242,6 +246,15 @@ class Step:
             await self._state.replay.save(driver)
         return value
 
+    def _stop_for_caught_doubt(self) -> errors.RecordUnknown | None:
+        """Stop the attempt if the function has left an effect in doubt, and return the error for the caller."""
+        is_in_effect = any(each.has_begun for each in self._call.with_parents())
+        decision = decisions.decide_step_result(self._state.facts, call_id(self._key), is_in_effect=is_in_effect)
+        if decision.action is not Action.STOP:
+            return None
+        self._state.stop_effects(decision.why)
+        return errors.RecordUnknown(decision.why, reason="RECORD_UNKNOWN")
+
     def _make_save_request(self, value: object, started_at: float) -> job_pb2.SaveStepRequest:
         """Return the request that saves the step, without its result if that cannot be stored."""
         request = job_pb2.SaveStepRequest(
@@ -257,6 +270,8 @@ class Step:
             request.result = result if self.passage is None else self.passage.changes.attach_to(result)
         except Exception as error:  # noqa: BLE001  the caller gets the value even if encoding it fails
             self._drop_result(request, errors.format_error(error))
+        if self._lacks_place:
+            self._drop_result(request, "a failed call has the same key, and the order of calls is not stored")
         if len(request.result) > RESULT_BYTES_MAX:
             why = f"it has {len(request.result):,} bytes, and the limit is {RESULT_BYTES_MAX:,}. {STORE_ELSEWHERE}"
             self._drop_result(request, why)

@@ -65,6 +65,11 @@ class DurableCalls:
         """The explanation for a step that this attempt has repeated because of its result's size, or ""."""
         return ""
 
+    @property
+    def kept_error(self) -> str:
+        """The explanation for a failed call that its fallback keeps from being tried again, or ""."""
+        return ""
+
     def note_checkpoint_loaded(self) -> None: ...
 
     async def prepare_checkpoint(self, driver: Driver) -> None:

@@ -260,7 +260,16 @@ class CallLog:
         finally:
             entry.end()
 
-    def notice(self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str, text: str = "") -> None:
+    def notice(
+        self,
+        notice: job_pb2.CallNotice.ValueType,
+        name: str,
+        detail: str,
+        key: str,
+        text: str = "",
+        *,
+        is_shown: bool = True,
+    ) -> None:
         """Show a notice on the occurrence's page, and log it. In the log, ``text`` replaces the usual wording."""
         if (notice, key) in self.notices:
             return
@@ -271,7 +280,8 @@ class CallLog:
         is_among_first = self._notice_counts[notice] <= NOTICES_LOGGED_MAX
         if is_among_first:
             log.warning("run %s of %s: %s", self.run.run_id, self.run.job, self.notices[notice, key])
-        self.show_notice(notice, name, detail, key, is_spared=is_among_first)
+        if is_shown:
+            self.show_notice(notice, name, detail, key, is_spared=is_among_first)
 
     def show_notice(
         self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str, *, is_spared: bool

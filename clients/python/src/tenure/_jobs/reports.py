@@ -113,6 +113,8 @@ class Reports:
 
         error = await _find_error(run, outcome)
         is_uncounted = await run.durable.close_journal(error)
+        if run.durable.kept_error:
+            suffix += f"; {run.durable.kept_error}"
         if is_uncounted:
             await self._report_replayed(run, "replayed the errors that an earlier attempt had caught")
         elif error is None:

@@ -43,6 +43,8 @@ export interface Changes {
   shared?: boolean;
   /** What is known to be left out. Without `strict`, this is stored only if it is empty. */
   omitted?: Omission[] | undefined;
+  /** As from `watchSwitchedFields`. */
+  switched?: Record<string, string> | undefined;
 }
 
 export type Cause = "hidden" | "argument" | "shared" | "misfit" | "unstored";

@@ -15,6 +15,7 @@ import { captureSite } from "../../jobs/reporting/sites.js";
 import { currentDurableRun } from "../attachment.js";
 import type { Call } from "../calls.js";
 import { performEffect } from "../effects.js";
+import { KeyedTry } from "../keyed-tries.js";
 import { addDefinition } from "../path.js";
 import type { RunState } from "../state.js";
 import { performNumberedStep } from "../steps.js";
@@ -68,11 +69,12 @@ export function step<A extends unknown[], T, This = unknown>(
   options: KeyOptions<A, This>,
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
   checkOptions(options, "step", { key: "any" });
-  return wrap(define("step", name, fn, options), (state, call, { key, values }) => {
+  return wrap(define("step", name, fn, options), (state, call, { key, values, self }) => {
     // A bare step has no key or argument that says which item it is for.
     const isBare = key === undefined && values.every((each) => each === RUN);
     const identity = key === undefined ? ["arguments", values] : ["key", key];
-    return performNumberedStep(state, call, identity, isBare);
+    const keyed = key === undefined ? undefined : new KeyedTry(state.keyedFailures, [fn, self, ...values]);
+    return performNumberedStep(state, call, identity, isBare, keyed);
   });
 }
 

@@ -75,6 +75,10 @@ export function newEntry(label: string, group: string) {
     elapsed_ms: 0,
     /** True for a step without arguments. */
     bare: false,
+    /** These three are for a step with a key, after a failure (keyed-tries.ts). */
+    series: "",
+    stamp: "",
+    displaced: false,
     /** True for a model request that a metered `fetch` records, and once the handler has got the start of its response. */
     request: false,
     answered: false,
@@ -102,6 +106,8 @@ export function newEntry(label: string, group: string) {
   };
 }
 
+/** Returns the digest of the source line that has made the call. See `digestSite`. */
+export const lineOf = (each: Entry): string | undefined => each.site.split(".")[0];
 export const hasFailed = ({ outcome }: Entry): boolean => outcome === "error" || outcome === "cancelled";
 export const isNewWork = ({ outcome }: Entry): boolean => outcome === "open" || outcome === "retry";
 /** Returns whether a result may be stored under the entry's number. A call that fails frees its number. */

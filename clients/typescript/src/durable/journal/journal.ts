@@ -77,8 +77,13 @@ export class Journal {
     // Binding comes first, because every error that stays unbound is then dropped or marked for a retry.
     this.#bindRecorded(pages, this.lastPage.token, happened);
     this.#dropUnboundTries();
+    const retried = new Set<string>();
     for (const entry of this.entries.values()) {
-      if (hasFailed(entry) && !entry.bound) markForRetry(entry);
+      entry.displaced ||= entry.stamp !== "" && retried.has(entry.group);
+      if (hasFailed(entry) && !entry.bound) {
+        retried.add(entry.group);
+        markForRetry(entry);
+      }
       if (entry.bare || entry.number > 0) this.#sharedByItems.add(entry.group);
       this.recorded.set(entry, { ...entry });
       this.#unsaved.add(entry);
@@ -131,7 +136,7 @@ export class Journal {
   #dropUnboundTries(): void {
     // For the label of each dropped try, that of the success which takes its place.
     const heirs = new Map<string, string>();
-    for (const [entry, success] of this.findOvercome()) {
+    for (const [entry, success] of this.findOvercome({ needsEqualArguments: true })) {
       if (entry.bound) continue;
       // The success takes the failed try's place, so that the handler's first call finds it.
       success.after = entry.after;
@@ -231,6 +236,7 @@ export class Journal {
 
   /** Takes a recorded entry for a call of this attempt, so that no other call finds it. */
   claim(entry: Entry): void {
+    entry.displaced = false;
     for (const index of indexesOf(entry)) {
       const entries = this.#unclaimed.get(index);
       entries?.delete(entry);
@@ -361,8 +367,11 @@ export class Journal {
     return inOrder(this.entries.values(), "ended").filter((each) => each.token === this.token);
   }
 
-  /** Returns the failed tries that the handler itself has repeated until they succeeded, each with that success. */
-  findOvercome(): Map<Entry, Entry> {
+  /**
+   * Returns the failed tries that the handler itself has repeated until they succeeded, each with that success.
+   * An equal key is enough to keep an error, which protects the effects after a retry with a new client.
+   */
+  findOvercome({ needsEqualArguments = false } = {}): Map<Entry, Entry> {
     const overcome = new Map<Entry, Entry>();
     const nextTries = new Map<string, Entry>();
     // Going backwards lets each failed try inherit the success of the try after it.
@@ -372,7 +381,7 @@ export class Journal {
       nextTries.set(entry.group, entry);
       nextTries.set(byPlace(entry.group, entry.after), entry);
       const isRetriedFailure = later && hasFailed(entry) && !entry.doubt && this.#isNextTry(entry, later);
-      if (!isRetriedFailure) continue;
+      if (!isRetriedFailure || (needsEqualArguments && later.series !== entry.series)) continue;
       const lastTry = overcome.get(later) ?? later;
       if (lastTry.outcome === "result") overcome.set(entry, lastTry);
     }

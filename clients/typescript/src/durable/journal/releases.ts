@@ -12,6 +12,8 @@
  * - Own failure. If the handler fails or defers by itself, its caught errors are released, so a batch that collects
  *   its failures recovers. Otherwise only those that it has raised after all are released.
  * - Likely cause. That is narrowed to the errors like one that it has raised, or else to those without a fallback.
+ * - Final fallback. Under `strict`, an error that a fallback has replaced stays unless the handler raises it, or both
+ *   calls would happen. If an operator's retry fails too, and has nothing else to try, a person is asked.
  * - Overcome error. An error stays if the handler's own retry of the call has succeeded.
  * - Progress. Caught errors stay after progress. It can shrink the work list, which hides the calls that are owed.
  * - Inside a doubt. The errors inside an effect in doubt are released, or its next try would fail alike.
@@ -51,13 +53,17 @@ export type FailureFacts<Call> = Readonly<{
   overcome: ReadonlySet<Call>;
   bare: ReadonlySet<Call>;
   withoutFallback: ReadonlySet<Call>; // They have failed, and are known to have no fallback.
+  replaced: ReadonlySet<Call>; // As in fallbacks.ts, unless a person has allowed another try.
   likeRaised: ReadonlySet<Call> | undefined; // If the handler has raised a caught error later: the errors of that kind.
 }>;
 
-interface Ending<Call> {
+export interface Ending<Call> {
   /** The calls to try again, by what is owed of the calls after them. */
   releases: Map<Owed, Call[]>;
   counts: boolean;
+  /** Only their fallbacks keep these from being released. With `asks`, a person decides about them. */
+  kept?: Call[];
+  asks?: boolean;
 }
 
 /** Decides how the attempt ends. There is no `failure` if its handler has returned. */
@@ -86,6 +92,8 @@ function decideFailure<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<
   else if (failure.likeRaised) released = among(caught, failure.likeRaised);
   // The suspects may fail forever without being the cause, so an operator's retry releases the others too.
   else if (suspects.length && !attempt.isRetriedByOperator) released = among(caught, failure.withoutFallback);
+  const kept = except(among(released, failure.replaced), failure.ending);
+  released = except(released, new Set(kept));
 
   let isFree = released.length > 0 || among(attempt.replayed, failure.ending).length > 0;
   // Calls that keep failing must use up the attempts.
@@ -95,7 +103,8 @@ function decideFailure<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<
 
   // The calls after an uncaught error have only run beside it. Those after a caught one may depend on it.
   const releases = new Map([[Owed.BESIDE, among(failure.uncaught, failure.failed)]]).set(Owed.ARGUMENTS, released);
-  return { releases, counts: !isFree };
+  const asks = kept.length > 0 && attempt.isRetriedByOperator && !failure.isDeferral && !isFree;
+  return { releases, counts: !isFree, kept, asks };
 }
 
 /** Returns the replayed errors that the handler has caught, except those that its own retry loop has overcome. */

@@ -46,21 +46,23 @@ class Stored:
     occurrence: str
     token: int
     changes: list[StoredChange]
+    switched: dict[str, str] = field(default_factory=dict)  # as in restoring/switched_fields.py
 
     def encode(self) -> str:
         changes = [{each.name: getattr(change, each.name) for each in fields(change)} for change in self.changes]
         for change in changes:
             change["edits"] = list(map(tuple, change["edits"]))
-        return b64encode(zlib.compress(codec.encode([self.occurrence, self.token, changes]))).decode()
+        further = [self.switched] if self.switched else []
+        return b64encode(zlib.compress(codec.encode([self.occurrence, self.token, changes, *further]))).decode()
 
     @classmethod
     def decode(cls, text: str) -> Stored:
         # Further items and fields are ignored, so that a later release can add some.
-        occurrence, token, rows, *_ = codec.decode(zlib.decompress(b64decode(text)))
+        occurrence, token, rows, *further = codec.decode(zlib.decompress(b64decode(text)))
         changes = [StoredChange(*(row[each.name] for each in fields(StoredChange))) for row in rows]
         for change in changes:
             change.edits = [Edit(*each) for each in change.edits]
-        return cls(occurrence, token, changes)
+        return cls(occurrence, token, changes, *further[:1])
 
 
 def list_changes(watch: Watch) -> list[StoredChange]:

@@ -43,6 +43,10 @@ class Entry:
     # Set if a timer may have started or cancelled it: the attempt's age by then, which that timer cannot have exceeded.
     elapsed_ms: int = 0
     bare: bool = False  # True for a step without arguments
+    # These three are for a step with a key, after a failure (keyed_tries.py).
+    series: str = ""
+    stamp: str = ""
+    displaced: bool = False
     request: bool = False  # True for a model request that a metered client records
     answered: bool = False  # True once the handler has got the start of that request's response
     # The last run that reached the call, and that run's count of events when the call started and ended.

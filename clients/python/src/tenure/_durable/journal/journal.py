@@ -106,8 +106,11 @@ class Journal:
         self._number_events()
 
         # All other failed calls are tried again. The attempt's first page will have every entry.
+        retried: set[tuple[str, str]] = set()
         for entry in self.entries.values():
+            entry.displaced |= bool(entry.stamp) and (entry.group, entry.task) in retried
             if entry.has_failed and not entry.bound:
+                retried.add((entry.group, entry.task))
                 _mark_for_retry(entry)
             self._unsaved[entry] = None
 
@@ -190,7 +193,7 @@ class Journal:
 
         The success takes their place, so that a replay gets the stored result at its first try.
         """
-        for entry, success in self.find_overcome().items():
+        for entry, success in self.find_overcome(needs_equal_arguments=True).items():
             if not entry.bound:
                 success.after = entry.after
                 del self.entries[entry.label]
@@ -316,8 +319,14 @@ class Journal:
             return False
         return recorded.group == present.group and recorded.number != present.number
 
+    def replace_displaced(self, entry: Entry, stamp: str) -> Entry | None:
+        """Return this displaced entry if it has the call's stamp, or else another one that has."""
+        entries = itertools.chain([entry], self._unclaimed[entry.group])
+        return next((each for each in entries if each.displaced and each.stamp == stamp), None)
+
     def claim(self, entry: Entry) -> None:
         """Take a recorded entry for a call of this attempt, so that no other call finds it."""
+        entry.displaced = False
         del self._unclaimed[entry.group][entry]
         self._by_place[entry.group, entry.after].remove(entry)
         if entry.holds_number:
@@ -420,8 +429,11 @@ class Journal:
         own = [each for each in self.entries.values() if each.token == self.token]
         return sorted(own, key=lambda each: each.ended)
 
-    def find_overcome(self) -> dict[Entry, Entry]:
-        """Return the failed tries that the handler itself has repeated until they succeeded, each with that success."""
+    def find_overcome(self, *, needs_equal_arguments: bool = False) -> dict[Entry, Entry]:
+        """Return the failed tries that the handler itself has repeated until they succeeded, each with that success.
+
+        An equal key is enough to keep an error, which protects the effects after a retry with a new client.
+        """
         overcome: dict[Entry, Entry] = {}
         next_tries: dict[tuple[str, str], Entry] = {}
         # Walk the order of `restore` backwards, so that the fate of each later try is already known.
@@ -431,6 +443,8 @@ class Journal:
             next_tries[entry.group, entry.task] = entry
             is_clear_failure = entry.has_failed and not entry.doubt
             if later is None or not is_clear_failure or not self._is_next_try(entry, later):
+                continue
+            if needs_equal_arguments and later.series != entry.series:
                 continue
             if later in overcome:
                 overcome[entry] = overcome[later]

@@ -11,6 +11,8 @@ It has no lock, clock or I/O. endings.py gathers the facts, and clients/conforma
   * Own failure. If the handler fails or defers by itself, its caught errors are released, so a batch that collects
     its failures recovers. Otherwise only those that it has raised after all are released.
   * Likely cause. That is narrowed to the errors like one that it has raised, or else to those without a fallback.
+  * Final fallback. Under ``strict``, an error that a fallback has replaced stays unless the handler raises it, or both
+    calls would happen. If an operator's retry fails too, and has nothing else to try, a person is asked.
   * Overcome error. An error stays if the handler's own retry of the call has succeeded.
   * Progress. Caught errors stay after progress. It can shrink the work list, which hides the calls that are owed.
   * Inside a doubt. The errors inside an effect in doubt are released, or its next try would fail alike.
@@ -62,6 +64,7 @@ class FailureFacts(Generic[Call]):
     overcome: frozenset[Call]
     bare: frozenset[Call]
     without_fallback: frozenset[Call]  # They have failed, and are known to have no fallback.
+    replaced: frozenset[Call]  # as in fallbacks.py, unless a person has allowed another try
     like_raised: frozenset[Call] | None  # If the handler has raised a caught error later: the errors of that kind.
 
 
@@ -69,6 +72,8 @@ class FailureFacts(Generic[Call]):
 class Ending(Generic[Call]):
     releases: dict[Owed, frozenset[Call]]  # the calls to try again, by what is owed of the calls after them
     counts: bool
+    kept: frozenset[Call] = frozenset()  # Only their fallbacks keep these from being released.
+    asks: bool = False  # True if a person decides about those.
 
 
 def decide_ending(attempt: AttemptFacts[Call], failure: FailureFacts[Call] | None) -> Ending[Call]:
@@ -100,6 +105,8 @@ def _decide_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) ->
         released = caught & failure.without_fallback
     else:
         released = caught
+    kept = (released & failure.replaced) - failure.ending
+    released -= kept
 
     retries_replayed = bool(released or attempt.replayed & failure.ending)
     if attempt.follows_uncounted:
@@ -109,7 +116,9 @@ def _decide_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) ->
         is_partly_retried = is_own_failure and bool(caught) and attempt.has_retried
         is_free = retries_replayed or (is_partly_retried and not failure.is_deferral)
     # The calls after an uncaught error have only run beside it. Those after a caught one may depend on it.
-    return Ending({Owed.BESIDE: failure.uncaught & failure.failed, Owed.ARGUMENTS: released}, counts=not is_free)
+    releases = {Owed.BESIDE: failure.uncaught & failure.failed, Owed.ARGUMENTS: released}
+    asks = bool(kept) and attempt.is_retried_by_operator and not (failure.is_deferral or is_free)
+    return Ending(releases, not is_free, kept, asks)
 
 
 def _list_caught(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) -> frozenset[Call]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -23,6 +24,7 @@ from weakref import ref
 from tenure._base.runtime.host_process.inspection import task_arguments
 from tenure._durable.calls import call_id
 from tenure._durable.identity.arguments import name_mapped_row, stored_fields
+from tenure._durable.journal.handling import list_handled
 from tenure._jobs.origins import Origin, current_trail
 from tenure._jobs.proxies import is_proxy
 
@@ -45,6 +47,8 @@ class Trail:
     is_retry: bool = False  # True after a call that an earlier attempt saw fail
     submitters: tuple[int, ...] = ()  # the ids of the threads that gave this task and its parents to pools
     lineage: tuple[object, ...] = (None,)  # like ``task``, but it also differs between tasks with equal arguments
+    starters: tuple[ref[object] | None, ...] = ()  # the owners of the trails that have started this one
+    handled: tuple[object, ...] = ()  # the errors in whose `except` blocks it was given to a pool
     submitted: Counter[str] | None = None
 
     @property
@@ -60,12 +64,13 @@ class Trail:
 
     def advance(self, place: str, *, is_retry: bool = False) -> Trail:
         """Return the trail of the same task after one more call."""
-        return Trail(place, self.task, self.owner, self, self.is_retry or is_retry, self.submitters, self.lineage)
+        descent = self.submitters, self.lineage, self.starters, self.handled
+        return Trail(place, self.task, self.owner, self, self.is_retry or is_retry, *descent)
 
     def branch(self, name: str, owner: ref[object] | None) -> Trail:
         """Return the trail of a new task or thread that starts here."""
-        lineage = (*self.lineage, object())
-        return Trail(f"{self.place}/{name}", f"{self.task}{name}/", owner, self, self.is_retry, lineage=lineage)
+        descent = (), (*self.lineage, object()), (*self.starters, self.owner), self.handled
+        return Trail(f"{self.place}/{name}", f"{self.task}{name}/", owner, self, self.is_retry, *descent)
 
     def for_pool(self, arguments: Sequence[object], submitter: int | None) -> Trail:
         """Return the trail of a function that is submitted to a thread pool.
@@ -77,6 +82,7 @@ class Trail:
             self.submitted = Counter()
         self.submitted[name] += 1
         branch = self.branch(f"{name}-{self.submitted[name]}", owner=None)
+        branch.handled += tuple(list_handled(sys.exception()))
         if submitter is not None:  # order.py has to know which threads wait.
             branch.submitters = (*self.submitters, submitter)
         return branch

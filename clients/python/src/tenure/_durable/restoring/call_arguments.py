@@ -32,10 +32,11 @@ from tenure._durable.codec.loaded_classes import derives
 from tenure._durable.codec.object_state import declares_fields, has
 from tenure._durable.identity.graph_arguments import is_injected
 from tenure._durable.identity.tool_contexts import data_of, is_context
+from tenure._durable.restoring.switched_fields import find_switched
 from tenure._durable.state import RunState
 from tenure.v1 import job_pb2
 
-__all__ = ["ARGUMENTS", "UNNAMED", "CallArguments", "list_omitted_arguments"]
+__all__ = ["ARGUMENTS", "UNNAMED", "CallArguments", "find_self", "list_omitted_arguments"]
 
 # Every call pays for this check, so it covers only the outer parts of large arguments.
 OBJECTS_MAX = 100
@@ -63,7 +64,7 @@ class CallArguments:
         self._given = _list_watched_arguments(function, is_effect=call.has_begun)
         given = [each for _, each in self._given]
         is_strict_effect = run.facts.is_strict and call.has_begun
-        self._self = _find_self(function) if is_strict_effect else None
+        self._self = find_self(function) if is_strict_effect else None
         self._self_before = None if self._self is None else self._read(self._self)
         self._before = walk(given, OBJECTS_MAX, self._read).found if given else {}
         # `walk` skips clients unless they are its root, so the method's own object may need a walk of its own.
@@ -124,6 +125,10 @@ class CallArguments:
             if is_new and not is_secret(name, value) and (after := digest_data(value)):
                 filled["self", name] = _Field("self", (name,), after, before=digest_data(None))
         return filled
+
+    @functools.cached_property
+    def switched(self) -> dict[str, str]:
+        return find_switched(self._self, self._self_before)
 
     def _add_field(self, fields: dict[Path, _Field], edit: Edit) -> None:
         index, *keys = edit.field
@@ -187,7 +192,7 @@ def list_omitted_arguments(
         field = _Field(*edit.key[: len(_Field._fields)])
         argument = given.get(field.argument)
         if argument is None and field.argument == "self" and isinstance(function, functools.partial):
-            argument = _find_self(function)
+            argument = find_self(function)
         if not (skips_present and argument is not None and _has_change(argument, field)):
             omissions.append(Omission(field.argument, argument, field.place, ARGUMENT))
     return omissions
@@ -246,7 +251,7 @@ def _list_watched_arguments(function: functools.partial[Any], *, is_effect: bool
     return watched
 
 
-def _find_self(function: functools.partial[Any]) -> object:
+def find_self(function: functools.partial[Any]) -> object:
     is_unbound_method = bool(function.args) and _has_method(function.args[0], function)
     return function.args[0] if is_unbound_method else getattr(function.func, "__self__", None)
 

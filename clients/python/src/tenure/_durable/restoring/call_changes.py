@@ -14,6 +14,7 @@ Rules
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 from collections.abc import Callable
@@ -33,9 +34,10 @@ from tenure._durable.changes.values import HAS_SECRET, decode_values
 from tenure._durable.codec.credentials import has_secret
 from tenure._durable.databases.lazy_values import own_dict
 from tenure._durable.records import hold_path
-from tenure._durable.restoring.call_arguments import ARGUMENTS, UNNAMED, CallArguments
+from tenure._durable.restoring.call_arguments import ARGUMENTS, UNNAMED, CallArguments, find_self
 from tenure._durable.restoring.overlaps import Overlaps, describe_place
 from tenure._durable.restoring.strict_changes import StrictChanges
+from tenure._durable.restoring.switched_fields import report_lost, warn_of_switched
 from tenure._durable.state import RunState
 from tenure._jobs.call_log import current_entry
 from tenure._session.records.attempts import RESULT_BYTES_MAX
@@ -60,6 +62,7 @@ class CallChanges:
         self._strict = StrictChanges(run, call, arguments, is_step=is_step) if run.facts.is_strict else None
         self._run = run
         self._call = call
+        self._function = arguments
         self._tracker = run.changes
         self._entry = run.calls.current()
         self.arguments: CallArguments | None = None  # set before the function runs
@@ -155,7 +158,7 @@ class CallChanges:
 
     def attach_to(self, result: bytes) -> bytes:
         """Return a result with the call's changes, and mark the present state as already having them."""
-        if not (self.has_changes or self._is_unknown or self._omits_arguments()):
+        if not (self.has_changes or self._is_unknown or self._omits_arguments() or self._switched):
             return result
         with self._tracker.lock:
             self._tracker.mark(self._call.key, list(self._roots.values()), targets=[])
@@ -163,7 +166,12 @@ class CallChanges:
         return attach(result, self._encode(bytes_left))
 
     def encode_for_error(self) -> str:
-        return self._encode(ERROR_CHANGES_BYTES_MAX) if self.has_changes or self._omits_arguments() else ""
+        is_needed = self.has_changes or self._omits_arguments() or self._switched
+        return self._encode(ERROR_CHANGES_BYTES_MAX) if is_needed else ""
+
+    @property
+    def _switched(self) -> dict[str, str]:
+        return {} if self.arguments is None else self.arguments.switched
 
     def _omits_arguments(self) -> bool:
         return bool(self._list_argument_edits())
@@ -188,7 +196,8 @@ class CallChanges:
             # This placeholder makes every replay show a notice too.
             root = next(name for name, each in self._roots.items() if not each.is_counter)
             changes.append(StoredChange(self._call.key, 0, root, [Edit((), "omit", None)]))
-        stored = Stored(self._run.message.idempotency_key, self._run.token, changes)
+        warn_of_switched(self._run, self._call, self._switched)
+        stored = Stored(self._run.message.idempotency_key, self._run.token, changes, self._switched)
         try:
             text = stored.encode()
             # The text is compressed, and the limit applies to the uncompressed values too.
@@ -249,6 +258,8 @@ class CallChanges:
             )
         if stored is None:
             return ""
+        if stored.switched and isinstance(self._function, functools.partial):
+            report_lost(self._run, self._call, find_self(self._function), stored.switched)
         is_from_other_occurrence = stored.occurrence != self._run.message.idempotency_key
         if self._strict and not is_from_other_occurrence:
             self._strict.load([each for each in stored.changes if not self._is_placeholder(each)], is_error=is_error)

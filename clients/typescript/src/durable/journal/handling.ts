@@ -1,0 +1,91 @@
+/**
+ * Finds the blocks that handle errors around a call. JavaScript shows those only in the source, so this reads the
+ * files that the call's stack names. A *block* is a `try`, or a `catch` or `finally` as a clause or a promise's method.
+ */
+
+import { readFileSync } from "node:fs";
+import { CLIENT_FOLDER, type Site } from "../../base/stacks.js";
+
+interface Source {
+  lineStarts: number[];
+  /** A `catch` clause has the `id` of its `try`. */
+  blocks: { kind: string; id: number; start: number; end: number }[];
+}
+
+const FRAME = /^\s+at (?:.*? \(|async )?(.+):(\d+):(\d+)\)?$/;
+const TOKEN = /\s+|\/\/.*|\/\*[\s\S]*?\*\/|("(?:\\[\s\S]|[^"\\\n])*"|'(?:\\[\s\S]|[^'\\\n])*'|[\w$]+|=>|\+\+|--|.)/y;
+const REST_OF_TEMPLATE = /(?:\\[\s\S]|[^\\])*?(?:`|\$\{)/y;
+const REST_OF_PATTERN = /(?:\\.|\[(?:\\.|[^\]\\\n])*\]|[^/\\[\n])+\//y;
+const BEFORE_PATTERN = /^(?:[(,=:[!&|?{;+]|=>|return|case|)$/;
+
+const sources = new Map<string, Source | undefined>();
+
+/** Returns a name for each block, which starts with its kind. Returns undefined if the caller's source is unreadable. */
+export function listBlocks(site: Site | undefined): string[] | undefined {
+  let names: string[] | undefined;
+  for (const frame of String(site?.stack).split("\n")) {
+    const [, file = CLIENT_FOLDER, line, column] = FRAME.exec(frame) ?? [];
+    if (file.includes(CLIENT_FOLDER) || file.startsWith("node:")) continue;
+    const source = readSource(file);
+    if (!source && !names) return undefined;
+    if (!source) continue;
+    names ??= [];
+    const at = Number(source.lineStarts[Number(line) - 1]) + Number(column) - 1;
+    for (const { kind, id } of source.blocks.filter((each) => each.start < at && at < each.end)) {
+      let name = `${kind} ${file} ${id}`;
+      while (names.includes(name)) name += " again"; // A recursive function can be inside one block several times.
+      names.push(name);
+    }
+  }
+  return names;
+}
+
+function readSource(file: string): Source | undefined {
+  if (sources.has(file)) return sources.get(file);
+  let source: Source | undefined;
+  try {
+    source = scan(readFileSync(file.startsWith("file:") ? new URL(file) : file, "utf8"));
+  } catch {} // The code was evaluated, or its source map names a file that was not deployed.
+  sources.set(file, source);
+  return source;
+}
+
+/** Matches the brackets outside comments and literals. Returns undefined if they do not match. */
+export function scan(text: string): Source | undefined {
+  const blocks: Source["blocks"] = [];
+  const open: { kind: string; id: number; start: number }[] = [];
+  let previous = "";
+  let lastId = 0;
+  let at = 0;
+  const take = (pattern: RegExp) => {
+    pattern.lastIndex = at;
+    const match = pattern.exec(text);
+    if (match) at = pattern.lastIndex;
+    return match;
+  };
+  while (at < text.length) {
+    let token = take(TOKEN)?.[1];
+    if (token === undefined) continue;
+    if (token === "(" || token === "{") {
+const isClause = token === "{" && previous === "catch";
+open.push({ kind: previous, id: isClause ? lastId : at, start: at - 1 });
+}
+    if (token === ")" || token === "}") {
+      const block = open.pop();
+      if (!block) return undefined;
+      if (block.kind === "try") lastId = block.id;
+      if (["try", "catch", "finally"].includes(block.kind)) blocks.push({ ...block, end: at });
+      // A clause's body follows its parameter, and a template continues after its expression.
+      if (block.kind === "catch" && token === ")") token = "catch";
+      if (block.kind === "${") token = "`";
+    }
+    if (token === "`" && take(REST_OF_TEMPLATE)?.[0].endsWith("{")) {
+      open.push({ kind: "${", id: at, start: at });
+      token = "{";
+    }
+    if (token === "/" && BEFORE_PATTERN.test(previous)) take(REST_OF_PATTERN);
+    previous = token;
+  }
+  const lineStarts = [0, ...Array.from(text.matchAll(/\r\n|[\n\r\u2028\u2029]/g), (it) => it.index + it[0].length)];
+  return open.length ? undefined : { lineStarts, blocks };
+}

@@ -1,0 +1,124 @@
+"""A step's key may be the same for several customers. Each still gets the result of their own call."""
+
+import contextlib
+import random
+import threading
+
+import pytest
+import tenure
+from tenure._durable.journal.journal_pages import JournalPages
+
+pytestmark = pytest.mark.process
+CUSTOMERS = ["ann", "bob", "cy", "di"]
+
+
+class Api:
+    def __init__(self, customer, is_opaque=False):
+        self._customer = customer
+        self.name = "" if is_opaque else customer
+        self.lock = threading.Lock()
+
+
+@pytest.fixture
+def fetch(style, mail):
+    return style.step(lambda api, path: mail.send(api._customer), name="fetch", key="path")
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("shape", ["argument", "opaque", "self", "closure", "changed", "full store"])
+async def test_next_customer_is_no_retry(start, style, fetch, mail, monkeypatch, strict, shape):
+    texts = {}
+
+    def get(self, path):
+        return mail.send(self._customer)
+
+    async def reject(self):
+        raise tenure.LimitReached("full")
+
+    def read(customer, shared):
+        if shape == "closure":
+            return style.step(lambda path: mail.send(customer), name="fetch", key="path")("/inbox")
+        if shape == "changed":
+            shared.name = shared._customer = customer
+            return fetch(shared, "/inbox")
+        return (style.step(get, key="path") if shape == "self" else fetch)(Api(customer, shape == "opaque"), "/inbox")
+
+    async def handler(run):
+        errors = []
+        shared = Api("")
+        for customer in CUSTOMERS:
+            try:
+                texts[customer] = await read(customer, shared)
+            except OSError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+
+    if shape == "full store":
+        monkeypatch.setattr(JournalPages, "send", reject)
+    mail.faults = {"ann": [404]}
+    async with start(handler, strict=strict) as job:
+        await job.reaches("SUCCEEDED")
+    assert texts == {each: f"to {each}" for each in CUSTOMERS}
+    assert shape == "full store" or sorted(mail.received) == CUSTOMERS
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("is_new_client", [False, True])
+async def test_own_retry_is_paid_once(start, style, fetch, mail, strict, is_new_client):
+    send = style.effect(lambda text: mail.send("mail"), name="send")
+
+    async def handler(run):
+        api = Api("ann")
+        for _ in range(3):
+            with contextlib.suppress(OSError):
+                text = await fetch(Api("ann") if is_new_client else api, "/inbox")
+                break
+        if is_new_client or run.attempt > 1:
+            await send(text)
+        if run.attempt < 4:
+            raise ValueError("a later failure")
+
+    mail.faults = {"ann": [404, 404]}
+    async with start(handler, strict=strict, attempts_max=5) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", "mail"]
+
+
+@pytest.mark.parametrize("seed", range(40))
+async def test_no_customer_gets_anothers_result(start, style, fetch, mail, seed):
+    rng = random.Random(seed)
+    is_opaque, is_new_client, raises_cause, sends_at_once = (rng.random() < 0.5 for _ in range(4))
+    tries = rng.randint(1, 3)
+    stops = {(attempt, rng.choice(CUSTOMERS)) for attempt in range(1, rng.randint(1, 4))}
+    mail.faults = {each: rng.choices([200, 404], k=4) for each in CUSTOMERS}
+    sent = []
+    send = style.effect(lambda to, text: sent.append((to, text)), name="send", key="to")
+
+    async def read(customer):
+        api = Api(customer, is_opaque)
+        for left in reversed(range(tries)):
+            with contextlib.suppress(OSError if left else ()):
+                return await fetch(Api(customer, is_opaque) if is_new_client else api, "/inbox")
+        raise AssertionError("the last try raises")
+
+    async def handler(run):
+        texts = {}
+        errors = []
+        for customer in CUSTOMERS:
+            try:
+                texts[customer] = await read(customer)
+                if sends_at_once:
+                    await send(customer, texts.pop(customer))
+            except OSError as error:
+                errors.append(error)
+            if (run.attempt, customer) in stops:
+                raise ValueError("a later failure")
+        if errors:
+            raise errors[0] if raises_cause or sends_at_once else ValueError("some have failed")
+        for customer, text in texts.items():
+            await send(customer, text)
+
+    async with start(handler, strict=seed % 2 == 0, attempts_max=30, retry_max=0.01) as job:
+        await job.reaches("SUCCEEDED")
+    assert sorted(sent) == [(each, f"to {each}") for each in CUSTOMERS]
