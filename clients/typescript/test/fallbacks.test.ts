@@ -136,6 +136,14 @@ for (const answer of ["completed", "retry"] as const) {
   });
 }
 
+test("a deferral does not hide a doubt", async (t) => {
+  const write = effect("write", () => assert.fail("the reply is lost"));
+  const { name, ended, succeeds } = await start(t, () => write().catch(() => Promise.reject(new NotNow())));
+  assert.ok((await ended()).held);
+  await settle(t, sidecar, name, "completed");
+  await succeeds();
+});
+
 for (const second of ["10", "25"]) {
   test(`one key in two steps, with 10 and ${second}`, async (t) => {
     const { request, accepted } = await openShop(t);

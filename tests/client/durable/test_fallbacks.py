@@ -221,6 +221,20 @@ async def test_step_cannot_hide_the_answer(start, style, mail, happened, is_nest
     assert mail.received == ["write"]
 
 
+async def test_deferral_cannot_hide_a_doubt(start, send, mail):
+    async def handler(run):
+        try:
+            await send("a")
+        except (OSError, tenure.RecordUnknown):
+            raise tenure.NotNow from None
+
+    mail.faults = {"a": ["reset"]}
+    async with start(handler, strict=True) as job:
+        await job.settle(happened=True)
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["a"]
+
+
 async def test_step_may_catch_a_best_effort_error(start, style, mail):
     notify = style.effect(lambda: mail.send("note"), name="notify", in_doubt="repeat")
 

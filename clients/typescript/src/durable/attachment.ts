@@ -1,6 +1,7 @@
 /** Attaches durable calls to a run. That can happen at any point of its handler. */
 
 import { describe } from "../base/descriptions.js";
+import { RecordUnknown } from "../base/errors.js";
 import type { RunContext } from "../jobs/context.js";
 import { type CurrentRun, currentRun } from "../jobs/current.js";
 import type { Durable, Suspension } from "../jobs/extensions.js";
@@ -53,6 +54,11 @@ class Attachment implements Durable {
 
   get keptError(): string {
     return this.state.keptError;
+  }
+
+  get metDoubt(): Error | undefined {
+    const error = this.state.findRejection()?.error;
+    return this.state.facts.isStrict && error instanceof RecordUnknown ? error : undefined;
   }
 
   get isWorking(): boolean {

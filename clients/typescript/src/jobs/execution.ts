@@ -15,7 +15,7 @@ import { NotNow, Permanent, Retry } from "../base/outcomes.js";
 import type { Attempt } from "./attempt.js";
 import { activeRuns, currentRun } from "./current.js";
 import type { ProviderErrors } from "./extensions.js";
-import { unwrap } from "./failures.js";
+import { isDeferred, unwrap } from "./failures.js";
 import { awaitUserFunction } from "./races.js";
 import { Report } from "./reports.js";
 import { type Schema, validate } from "./schema.js";
@@ -136,6 +136,8 @@ function wrapHandler(attempt: Attempt, handler: () => unknown): () => Promise<un
     } catch (error) {
       attempt.durable?.noteHandlerThrew();
       await attempt.callLog.waiting("steps", waitAfterFailure(attempt, error), LEFTOVERS_MS);
+      // Every further attempt would stop at that doubt, and a deferral asks nobody.
+      if (attempt.durable?.metDoubt && isDeferred(error, attempt.providers)) throw attempt.durable.metDoubt;
       warnIfPollingInStep(attempt, error);
       throw error;
     }

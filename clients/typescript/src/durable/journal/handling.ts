@@ -67,9 +67,9 @@ export function scan(text: string): Source | undefined {
     let token = take(TOKEN)?.[1];
     if (token === undefined) continue;
     if (token === "(" || token === "{") {
-const isClause = token === "{" && previous === "catch";
-open.push({ kind: previous, id: isClause ? lastId : at, start: at - 1 });
-}
+      const isClause = token === "{" && previous === "catch";
+      open.push({ kind: previous, id: isClause ? lastId : at, start: at - 1 });
+    }
     if (token === ")" || token === "}") {
       const block = open.pop();
       if (!block) return undefined;
