@@ -85,6 +85,26 @@ async def test_own_retry_is_paid_once(start, style, fetch, mail, strict, is_new_
     assert mail.received == ["ann", "mail"]
 
 
+@pytest.mark.parametrize("faults", [{"ann": [404], "mail": [404]}, {"ann": [404, 404], "bob": [404, 404]}])
+async def test_effect_keeps_the_results_of_own_retries(start, style, mail, faults):
+    fetch = style.step(lambda api: mail.send(api.name) and len(mail.received), name="fetch", key=lambda api: "inbox")
+    send = style.effect(lambda texts: mail.send("mail"), name="send", one_write=True)
+
+    async def read(customer):
+        with contextlib.suppress(OSError):
+            return await fetch(Api(customer))
+        return await fetch(Api(customer))
+
+    async def handler(run):
+        await send([await read("ann"), await read("bob")])
+        assert run.attempt > 4
+
+    mail.faults = {name: list(each) for name, each in faults.items()}
+    async with start(handler, strict=True, attempts_max=6) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", "bob", "mail"]
+
+
 @pytest.mark.parametrize("seed", range(40))
 async def test_no_customer_gets_anothers_result(start, style, fetch, mail, seed):
     rng = random.Random(seed)

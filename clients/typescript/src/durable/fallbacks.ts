@@ -5,7 +5,7 @@
  *   * A `catch` block that has made an effect has replaced the failed call.
  *   * So has a block whose step has returned a value, like a second model's answer, unless the call is an item of a
  *     batch. That step may only describe the error, and the batch must recover.
- *   * A call is such an item if the handler throws a caught error later, makes the same effect for other items, or
+ *   * A call is such an item if the handler throws a caught error later, makes other effects from its line, or
  *     skips the call that follows the same step's successes.
  *   * The handler's own retries of a call share its fallback.
  *   * Without readable source, the call after an error counts as its fallback if its line is called only after errors.
@@ -84,16 +84,16 @@ function listItems(calls: Calls, handled: Handled, effects: Set<string>): Set<En
     while (later && handled.get(later)?.includes(entry)) later = following.get(later.label);
     return later && lineOf(later);
   };
-  // Both are by the function's name.
-  const groups = new Map<string, Set<unknown>>();
+  // The groups are by line, and the sequels by the function's name.
+  const groups = new Map<unknown, Set<unknown>>();
   const sequels = new Map<string, Set<unknown>>();
   for (const [entry, { name }] of calls) {
     if (handled.has(entry)) continue;
-    groups.set(name, (groups.get(name) ?? new Set()).add(entry.group));
+    groups.set(lineOf(entry), (groups.get(lineOf(entry)) ?? new Set()).add(entry.group));
     if (entry.outcome === "result") sequels.set(name, (sequels.get(name) ?? new Set()).add(findNextLine(entry)));
   }
   const isItem = (entry: Entry, name: string) => {
-    if (effects.has(entry.call)) return (groups.get(name)?.size ?? 0) > 1;
+    if (effects.has(entry.call)) return (groups.get(lineOf(entry))?.size ?? 0) > 1;
     const usual = sequels.get(name);
     return usual !== undefined && !usual.has(lineOf(entry)) && !usual.has(findNextLine(entry));
   };

@@ -91,7 +91,7 @@ export class Passage implements OpenCall {
     });
     if (this.state.context.valid) journal.reachStop(this.#group);
 
-    const exact = journal.find(this.#group, this.trail);
+    const exact = journal.find(this.#group, this.trail) ?? (this.keyed && journal.findStamped(this.#group, this.keyed));
     // Before guessing among identical steps, wait for the other tasks. One of them may match the entry exactly.
     const mayHaveRivals = numbering !== undefined && journal.isConcurrent;
     if (!exact && mayHaveRivals && journal.guess(this.#group, this.trail)) {
@@ -109,11 +109,6 @@ export class Passage implements OpenCall {
   }
 
   #replaceIfForeign(entry: Entry | undefined): Entry | undefined {
-    if (entry?.displaced && this.keyed) {
-      const stamp = this.keyed.digest();
-      if (entry.stamp === stamp) return entry;
-      return this.#journal.listUnclaimedOf(this.#group).find((each) => each.displaced && each.stamp === stamp);
-    }
     const foreign = this.foreignNumbers;
     if (!entry || !holdsNumber(entry) || !foreign?.has(entry.number)) return entry;
     return this.#journal.listUnclaimedOf(this.#group).find((each) => holdsNumber(each) && !foreign.has(each.number));

@@ -4,7 +4,7 @@ Rules
   * An `except` block that has made an effect has replaced the failed call.
   * So has a block whose step has returned a value, like a second model's answer, unless the call is an item of a
     batch. That step may only describe the error, and the batch must recover.
-  * A call is such an item if the handler raises a caught error later, makes the same effect for other items, or skips
+  * A call is such an item if the handler raises a caught error later, makes other effects from its line, or skips
     the call that follows the same step's successes.
   * The handler's own retries of a call share its fallback.
 """
@@ -76,8 +76,8 @@ class Fallbacks:
     def _list_items(self, effects: set[str]) -> set[Entry]:
         """Return the failed calls that look like items of a batch."""
         following = {entry.predecessor: entry for entry in self.calls}
-        groups: dict[str, set[str]] = defaultdict(set)  # by the function's name, like ``sequels``
-        sequels: dict[str, set[object]] = defaultdict(set)
+        groups: dict[object, set[str]] = defaultdict(set)  # by line
+        sequels: dict[str, set[object]] = defaultdict(set)  # by the function's name
 
         def find_next_line(entry: Entry) -> object:
             later = following.get(entry.label)
@@ -87,13 +87,13 @@ class Fallbacks:
 
         for entry, call in self.calls.items():
             if not call.handled:
-                groups[call.name].add(entry.group)
+                groups[call.line].add(entry.group)
                 if entry.outcome == Outcome.RESULT:
                     sequels[call.name].add(find_next_line(entry))
 
         def is_item(entry: Entry, name: str) -> bool:
             if entry.call in effects:
-                return len(groups[name]) > 1
+                return len(groups[self.calls[entry].line]) > 1
             return bool(sequels[name]) and sequels[name].isdisjoint([self.calls[entry].line, find_next_line(entry)])
 
         return {entry for entry, call in self.calls.items() if entry.has_failed and is_item(entry, call.name)}

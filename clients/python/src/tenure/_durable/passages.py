@@ -110,6 +110,8 @@ class Passage:
             journal.note_reached(self._group, before=journal.token)
             # Prefer the entry from exactly this place, then the most likely one, and else add a new one.
             entry = journal.find(self._group, self._trail.place, self._site)
+            if entry is None and self.keyed is not None:
+                entry = journal.find_stamped(self._group, self.keyed.digest)
             if entry is None:
                 entry = journal.guess(self._group, self._trail, self._site)
                 if entry is not None and not may_guess:
@@ -117,8 +119,6 @@ class Passage:
             if entry is not None and entry.holds_number and entry.number in self.foreign_numbers:
                 others = (each for each in journal.list_unclaimed(self._group) if each.holds_number)
                 entry = next((each for each in others if each.number not in self.foreign_numbers), None)
-            if entry is not None and entry.displaced and self.keyed is not None:
-                entry = journal.replace_displaced(entry, self.keyed.digest())
             if entry is None:
                 entry = journal.add(self._group)
             else:

@@ -77,11 +77,12 @@ export class Journal {
     // Binding comes first, because every error that stays unbound is then dropped or marked for a retry.
     this.#bindRecorded(pages, this.lastPage.token, happened);
     this.#dropUnboundTries();
+    this.#bindKeyedTries(pages, this.lastPage.token);
     const retried = new Set<string>();
     for (const entry of this.entries.values()) {
-      entry.displaced ||= entry.stamp !== "" && retried.has(entry.group);
+      entry.displaced ||= entry.stamp !== "" && retried.has(entry.group + entry.token);
       if (hasFailed(entry) && !entry.bound) {
-        retried.add(entry.group);
+        retried.add(entry.group + entry.token);
         markForRetry(entry);
       }
       if (entry.bare || entry.number > 0) this.#sharedByItems.add(entry.group);
@@ -151,6 +152,24 @@ export class Journal {
     for (const entry of this.entries.values()) entry.task = heirs.get(entry.task) ?? entry.task;
   }
 
+  /**
+   * Binds the tries before a success with their key once any effect has followed it, even a rejected one. The handler
+   * must come back to that effect with the same result.
+   */
+  #bindKeyedTries(pages: Page[], token: number): void {
+    const times = pages.filter((page) => page.token === token).flatMap((page) => Object.values(page.effects));
+    const lastEffectAt = times.reduce((last, at) => Math.max(last, at), 0);
+    for (const [entry, success] of this.findOvercome()) {
+      entry.bound ||= entry.series !== "" && success.token === token && success.ended < lastEffectAt;
+    }
+  }
+
+  /** Returns the first unclaimed entry with the call's stamp. Nothing else finds a displaced entry. */
+  findStamped(group: string, keyed: { digest(): string }): Entry | undefined {
+    const [first] = this.#listUnclaimed(group).size ? this.#listUnclaimed(byStamp(group, keyed.digest())) : [];
+    return first;
+  }
+
   /** Returns, in order, the recorded calls that an unchanged handler makes without any new outcome. */
   listExpected(): Entry[] {
     // New work is itself expected, but its outcome is unknown, and so is every call that follows it.
@@ -168,7 +187,7 @@ export class Journal {
   find(group: string, trail: Trail): Entry | undefined {
     const ofTask = this.#listUnclaimed(byPlaceInTask(group, trail.predecessorLabel, trail.prerequisiteLabel));
     // Prefer the same line of code: a skipped try of a retry loop has the same predecessor as the call after the loop.
-    for (const entry of ofTask) if (entry.site === trail.site) return entry;
+    for (const entry of ofTask) if (entry.site === trail.site && !entry.displaced) return entry;
     for (const entry of ofTask) if (this.#mayClaim(entry, trail)) return entry;
     // Last, accept the entry of another task, because the work list may have shrunk. That goes by the order of the
     // calls, which is reliable only if no plain `await` has delayed them.
@@ -195,6 +214,7 @@ export class Journal {
 
   /** Returns whether a call may take the entry. An entry that is reserved for an item needs the same line of code. */
   #mayClaim(entry: Entry, trail: Trail): boolean {
+    if (entry.displaced) return false;
     return entry.site === trail.site || !this.#isReservedForLaterItem(entry, trail);
   }
 
@@ -203,6 +223,7 @@ export class Journal {
     const nearby = this.findNearby(group, trail);
     if (nearby) return nearby;
     for (const entry of this.#listUnclaimed(group)) {
+      if (entry.displaced) continue;
       if (!this.#isReservedForLaterItem(entry, trail)) return entry;
       if (this.#hasComeToItem(entry, trail)) return entry;
     }
@@ -455,6 +476,7 @@ export class Journal {
 const byPlace = (group: string, after: string) => `${group}@${after}`;
 const byPlaceInTask = (group: string, after: string, task: string) => `${group}@${after}/${task}`;
 const byNumber = (group: string, number: number) => `${group}#${number}`;
+const byStamp = (group: string, stamp: string) => `${group}=${stamp}`;
 const byParent = (id: string) => `>${id}`;
 
 /** Returns, in order, the effects in `happened` that a run came to. `at` is the run's count of events at that time. */
@@ -469,6 +491,7 @@ function listReachedEffects(pages: Page[], token: number, happened: Map<string, 
 function indexesOf(entry: Entry): string[] {
   const { group, after, task, number, inside } = entry;
   const indexes = [group, byPlace(group, after), byPlaceInTask(group, after, task)];
+  if (entry.stamp) indexes.push(byStamp(group, entry.stamp));
   if (inside) indexes.push(...inside.split("/").map(byParent));
   if (holdsNumber(entry)) indexes.push(byNumber(group, number));
   return indexes;

@@ -110,7 +110,8 @@ function decideFailure<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<
 /** Returns the replayed errors that the handler has caught, except those that its own retry loop has overcome. */
 function listCaught<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<Call>): Call[] {
   const replayed = except(attempt.replayed, failure.uncaught);
-  const caught = replayed.filter((each) => !failure.overcome.has(each) || failure.ending.has(each));
+  const overcome = new Set(except(failure.overcome, new Set(among(failure.bare, failure.replaced))));
+  const caught = replayed.filter((each) => !overcome.has(each) || failure.ending.has(each));
   // If each item of a batch starts with the same bare step, the next item's success only looks like a retry.
   if (!caught.length && attempt.isRetriedByOperator && !failure.isDeferral) return among(replayed, failure.bare);
   return caught;

@@ -26,10 +26,11 @@ Rules
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import NamedTuple
 
 from tenure._durable.journal.entries import Answer, Entry, Outcome, Owed, Page, StoppedCall
@@ -103,14 +104,15 @@ class Journal:
         self._bind_recorded(pages, happened)
         self._keep_replaced_doubts(happened)
         self._drop_unbound_tries()
+        self._bind_keyed_tries(pages)
         self._number_events()
 
         # All other failed calls are tried again. The attempt's first page will have every entry.
-        retried: set[tuple[str, str]] = set()
+        retried: set[tuple[str, str, int]] = set()
         for entry in self.entries.values():
-            entry.displaced |= bool(entry.stamp) and (entry.group, entry.task) in retried
+            entry.displaced |= bool(entry.stamp) and (entry.group, entry.task, entry.token) in retried
             if entry.has_failed and not entry.bound:
-                retried.add((entry.group, entry.task))
+                retried.add((entry.group, entry.task, entry.token))
                 _mark_for_retry(entry)
             self._unsaved[entry] = None
 
@@ -198,6 +200,16 @@ class Journal:
                 success.after = entry.after
                 del self.entries[entry.label]
 
+    def _bind_keyed_tries(self, pages: list[Page]) -> None:
+        """Bind the tries before a success with their key once any effect has followed it, even a rejected one.
+
+        The handler must come back to that effect with the same result.
+        """
+        token = self.last_page.token
+        last_effect_at = max((at for page in pages if page.token == token for at in page.effects.values()), default=0)
+        for entry, success in self.find_overcome().items():
+            entry.bound |= bool(entry.series) and success.token == token and success.ended < last_effect_at
+
     def _index(self, entry: Entry) -> None:
         """Make a recorded entry available for a call of this attempt to find and claim."""
         self._recorded_sites.add(entry.site)
@@ -237,7 +249,7 @@ class Journal:
 
     def find(self, group: str, place: str, site: str) -> Entry | None:
         """Return the first unclaimed entry that was called at exactly this place."""
-        entries = self._by_place.get((group, place), ())
+        entries = (each for each in self._by_place.get((group, place), ()) if not each.displaced)
         return next((each for each in entries if not self._is_owed_to_another_line(each, site)), None)
 
     def _is_owed_to_another_line(self, entry: Entry, site: str) -> bool:
@@ -269,7 +281,7 @@ class Journal:
 
     def _choose_spare(self, unclaimed: Iterable[Entry], group: str, trail: Trail, site: str) -> Entry | None:
         """Return an unclaimed entry of the group that no other call is likely to come for, if there is one."""
-        free = [each for each in unclaimed if not self._is_owed_to_another_line(each, site)]
+        free = [each for each in unclaimed if not (each.displaced or self._is_owed_to_another_line(each, site))]
         if group in self._shared:
             free = [each for each in free if not self._is_for_a_later_call(each, trail)]
         # Prefer an entry of the same task, and then one with the same predecessor.
@@ -319,10 +331,10 @@ class Journal:
             return False
         return recorded.group == present.group and recorded.number != present.number
 
-    def replace_displaced(self, entry: Entry, stamp: str) -> Entry | None:
-        """Return this displaced entry if it has the call's stamp, or else another one that has."""
-        entries = itertools.chain([entry], self._unclaimed[entry.group])
-        return next((each for each in entries if each.displaced and each.stamp == stamp), None)
+    def find_stamped(self, group: str, digest: Callable[[], str]) -> Entry | None:
+        """Return the first unclaimed entry with the call's stamp. Nothing else finds a displaced entry."""
+        stamp = functools.cache(digest)
+        return next((each for each in self._unclaimed.get(group, ()) if each.stamp and each.stamp == stamp()), None)
 
     def claim(self, entry: Entry) -> None:
         """Take a recorded entry for a call of this attempt, so that no other call finds it."""

@@ -124,7 +124,7 @@ def _decide_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) ->
 def _list_caught(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) -> frozenset[Call]:
     """Return the replayed errors that the handler has caught, except those that its own retry loop has overcome."""
     replayed = attempt.replayed - failure.uncaught
-    caught = replayed - (failure.overcome - failure.ending)
+    caught = replayed - (failure.overcome - failure.ending - (failure.bare & failure.replaced))
     if not caught and attempt.is_retried_by_operator and not failure.is_deferral:
         # If each item of a batch starts with the same bare step, the next item's success only looks like a retry.
         return replayed & failure.bare
