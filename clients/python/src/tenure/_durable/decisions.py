@@ -83,6 +83,7 @@ from tenure._durable.explanations import (
     AFTER_RETRY,
     AFTER_SWAP,
     AFTER_USE,
+    REPEATED_TOOL,
     explain_abandoned,
     explain_dropped,
     explain_half_done,
@@ -235,6 +236,8 @@ def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps:
     else:
         return _REPLAY
     why = f"{cause}, and the effect {show(call)} is now called with other arguments than when it happened"
+    if cause == AFTER_USE:
+        why += f". Pass a key= that distinguishes the calls. {REPEATED_TOOL}"
     return Decision(Action.HOLD, why, holds_path=True)
 
 
