@@ -196,7 +196,9 @@ export function decideOtherArguments(facts: Facts, call: EffectCall, given: { ha
   else if (given.hasSwappedSteps) cause = explanations.AFTER_SWAP;
   else if (facts.isStrict && isInsideReplayedCall(facts, record)) cause = explanations.AFTER_USE;
   else return REPLAY;
-  const why = `${cause}, and the effect ${show(call)} is now called with other arguments than when it happened`;
+  let why = `${cause}, and the effect ${show(call)} is now called with other arguments than when it happened`;
+  if (cause === explanations.AFTER_USE)
+    why += `. Add what tells the calls apart to the key. ${explanations.REPEATED_TOOL}`;
   return { action: "hold", why, holdsPath: true };
 }
 
