@@ -35,6 +35,10 @@ from chaos.handlers.trees import (
 from chaos.handlers.undisturbed import is_explained
 
 LOSSES = ("evicted", "dropped", "unstorable")
+DOUBTS = ("lose", "time_out")
+
+MIXED = "a keyed step got the result of another customer"
+HIDDEN = "a stored step hid the answer to a doubt"
 
 
 class Verdict(NamedTuple):
@@ -97,7 +101,7 @@ def _name_doubts_of_tools(case: Case, events: list[Event]) -> Iterator[Event]:
         if event.kind == "answered" and event.site.rstrip(ITEMS) in tools:
             answers[event.call] = event.answer
         cause = answers.get(event.call, "")
-        is_doubt = event.answer == "other" and cause.startswith(("lose", "time_out"))
+        is_doubt = event.answer == "other" and cause.startswith(DOUBTS)
         yield replace(event, answer=cause) if is_doubt else event
 
 
@@ -131,11 +135,13 @@ class _Checker:
         return None
 
     def judge(self) -> Verdict:
-        if verdict := self.check_invariants() or self._check_turns():
+        if verdict := self.check_invariants() or self._check_turns() or self._check_customers():
             return verdict
         has_succeeded = self._last.kind == "succeeded"
         if not self._is_explained(self._received, exactly=has_succeeded):
             return self._judge_difference()
+        if has_succeeded and self._case.is_strict and self._has_hidden_an_answer():
+            return Verdict("violation", HIDDEN)
         if self._unrestored and not is_explained(self._case, self._events, self._received, exactly=has_succeeded):
             return Verdict("limit", "the changes of a settled tool are missing, named")
         if not all(map(self._was_unknown, self._select("settled"))):
@@ -192,7 +198,7 @@ class _Checker:
 
     def _was_unknown(self, settled: Event) -> bool:
         # Tenure cannot know what else the function of an outer effect has done before it raised.
-        unclear = ERRORS if settled.function == "outer_effect" else ("lose", "time_out")
+        unclear = ERRORS if settled.function == "outer_effect" else DOUBTS
         earlier = self._events[: self._events.index(settled)]
         if any(each.kind == "killed" for each in earlier):
             return True
@@ -204,6 +210,26 @@ class _Checker:
         if settled.site.rstrip(ITEMS) in cancellable and any(each.answer == "no" for each in earlier):
             return True
         return any(each.call[:2] == settled.call[:2] and each.answer.startswith(unclear) for each in earlier)
+
+    def _check_customers(self) -> Verdict | None:
+        fetched = [each for each in self._select("answered", "saw") if each.function.startswith("fetch")]
+        owners = {each.answer: each.site for each in fetched if each.kind == "answered"}
+        if all(owners.get(each.answer, each.site) == each.site for each in fetched):
+            return None
+        return Verdict("violation", MIXED)
+
+    def _has_hidden_an_answer(self) -> bool:
+        """Return whether a success rests on the error of a settled effect, although nothing did when it was settled."""
+        for settled in self._select("settled"):
+            tries = (each for each in self._select("answered") if identify(each) == identify(settled))
+            doubts = {each.answer for each in tries if each.attempt == settled.attempt and each.answer.startswith(DOUBTS)}
+            before = [each for each in self._received if each.attempt <= settled.attempt]
+            is_replayed = any(each.answer in doubts and each.attempt > settled.attempt for each in self._select("saw"))
+            if not doubts or is_replayed or self._is_explained(self._received, exactly=True, without=doubts):
+                continue
+            if self._is_explained(before, without=doubts):
+                return True
+        return False
 
     # ---- agent loops -----------------------------------------------------------------------------------------------
 
@@ -290,7 +316,7 @@ class _Checker:
         calls = {each.call for each in earlier}
         sites = {each.site for each in earlier}
         changed = {each.site for each in self._select("saw") if each.call not in calls and each.site in sites}
-        steps = (each for each in earlier if each.function in ("ask", "sample", "model"))
+        steps = (each for each in earlier if each.function in ("ask", "sample", "model", "fetch", "fetch_method"))
         yield from (each.answer for each in steps if self._is_inside(each.site, changed))
 
     def _is_inside(self, site: str, outer_sites: Iterable[str]) -> bool:
@@ -314,6 +340,14 @@ class _Checker:
                     later = itertools.dropwhile(lambda each: each.answer not in retried, events)
                     yield from (each.answer for each in later if (each.site, each.answer) not in still_seen)
 
+    def _list_final_errors(self, events: list[Event]) -> set[str]:
+        """Return the errors that a strict agent must keep after this attempt, because they have had their fallback."""
+        attempt = events[0].attempt
+        is_retried = any(each.attempt < attempt for each in self._select("retried"))
+        if not self._case.is_strict or is_retried:
+            return set()
+        return {each.answer for each in events if each.kind == "fell_back"}
+
     def _permit_retries(self, events: list[Event]) -> dict[Event, str]:
         """Return the errors that may be tried again after the attempt with these events, each with the reason."""
         if not events:
@@ -329,12 +363,13 @@ class _Checker:
         outer = [site for function, site in settled if function == "outer_effect"]
         doubted = {each.answer for each in errors if each.call[:2] in settled or self._is_inside(each.site, outer)}
         has_progressed = any(each.kind == "received" for each in events)
+        final = self._list_final_errors(events)
         permitted: dict[Event, str] = {}
         for error in errors:
             if error.answer in doubted:
                 permitted[error] = "a settled doubt"
             elif error.answer == ending:
                 permitted[error] = "the error that ended an attempt"
-            elif ending in ("own", "batch", "denied") and not has_progressed and error.answer not in fresh:
+            elif ending in ("own", "batch", "denied") and not has_progressed and error.answer not in fresh | final:
                 permitted[error] = "a replay without progress"
         return permitted

@@ -3,42 +3,42 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import gc
 import logging
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack
 from random import Random
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from chaos.handlers import in_node, on_sidecar, strict_checker
+from chaos.handlers import comparison, in_memory, in_node, on_sidecar, strict_checker
 from chaos.handlers.checker import Verdict, judge
 from chaos.handlers.events import Event
 from chaos.handlers.generator import generate
-from chaos.handlers.in_memory import play_async, play_sync
 from chaos.handlers.listing import format_case, format_history
 from chaos.handlers.mutants import MUTANTS
 from chaos.handlers.shrink import shrink
 from chaos.handlers.trees import Case
 from chaos.handlers.waits import disable_waits
+from chaos.sim.releases import LATEST
 
 Play = Callable[[Case], list[Event]]
 
-HANDLERS_PER_NEEDLESS_HOLD = 1_000
 SEEDS_SHOWN = 8
 
 
 class Form(NamedTuple):
-    start: Callable[[], AbstractContextManager[Play]]
+    start: Callable[..., AbstractContextManager[Play]]  # takes the release for `Case.released_attempts`, if any
     at_once: int = 1  # above 1 if its handlers wait in real time
 
 
 FORMS = {
-    "async": Form(lambda: nullcontext(play_async)),
-    "sync": Form(lambda: nullcontext(play_sync), 4),
+    "async": Form(functools.partial(in_memory.start, is_sync=False)),
+    "sync": Form(functools.partial(in_memory.start, is_sync=True), 4),
     "typescript": Form(in_node.start),
     "sidecar": Form(on_sidecar.start, 32),
 }
@@ -50,12 +50,13 @@ class Variant(NamedTuple):
     loops: bool = False
     hand_overs: bool = False
     unrecorded: bool = False
+    caught: bool = False
     strict: bool = False
     no_waits: bool = False
 
     def draw(self, seed: int) -> Case:
         case = generate(
-            Random(seed), with_loops=self.loops, with_hand_overs=self.hand_overs, with_unrecorded=self.unrecorded
+            Random(seed), with_loops=self.loops, with_hand_overs=self.hand_overs, with_unrecorded=self.unrecorded, with_caught=self.caught
         )
         return replace(case, is_strict=self.strict, has_waits=not self.no_waits)
 
@@ -92,32 +93,38 @@ def minimize(play: Play, found: Result) -> Result:
     return smallest
 
 
-def run_campaign(name: str, seeds: range, examples: int, variant: Variant) -> bool:
-    """Print the verdicts of one form, and return whether it has passed."""
+def run_campaign(name: str, client: str, seeds: range, examples: int, variant: Variant) -> comparison.Outcome:
+    """Print and return the verdicts of one form on one of `comparison.CLIENTS`."""
+
+    def check_seed(seed: int) -> Result:
+        attempts = comparison.count_released_attempts(client, seed)
+        return check(play, replace(variant.draw(seed), released_attempts=attempts))
+
+    outcome = comparison.Outcome()
+    flag = "" if client == "current" else f" --client {client}"
     by_verdict: defaultdict[Verdict, list[int]] = defaultdict(list)
     findings: dict[int, Result] = {}
     with ExitStack() as stack:
         if variant.no_waits:
             stack.enter_context(disable_waits())
-        play = stack.enter_context(FORMS[name].start())
+        play = stack.enter_context(FORMS[name].start(None if client == "current" else LATEST))
         pool = ThreadPoolExecutor(FORMS[name].at_once)
         stack.callback(pool.shutdown, cancel_futures=True)
-        results = pool.map(lambda seed: check(play, variant.draw(seed)), seeds)
+        results = pool.map(check_seed, seeds)
         for seed, result in zip(seeds, results, strict=True):
             by_verdict[result.verdict].append(seed)
+            outcome.add(seed, *result)
             if len(seeds) == 1:
                 print(result)
             if result.verdict.is_finding and len(by_verdict[result.verdict]) <= examples:
                 findings[seed] = result
-        print(f"{name}: {len(seeds):,} handlers")
+        print(f"{name}{flag}: {len(seeds):,} handlers")
         for verdict, found in sorted(by_verdict.items()):
             shown = "" if verdict.kind == "right" else f" (seeds {', '.join(map(str, found[:SEEDS_SHOWN]))})"
             print(f"{len(found):8,}  {verdict.kind}: {verdict.reason}{shown}", flush=True)
         for seed, result in zip(findings, pool.map(lambda each: minimize(play, each), findings.values()), strict=True):
-            print(f"\npython -m chaos handlers{variant} --form {name} --seeds {seed}\n{result}", flush=True)
-    holds = sum(len(found) for verdict, found in by_verdict.items() if verdict.kind == "needless hold")
-    is_wrong = any(verdict.kind in ("violation", "no recovery") for verdict in by_verdict)
-    return not is_wrong and holds * HANDLERS_PER_NEEDLESS_HOLD < len(seeds)
+            print(f"\npython -m chaos handlers{variant}{flag} --form {name} --seeds {seed}\n{result}", flush=True)
+    return outcome
 
 
 def _parse_seeds(text: str) -> range:
@@ -138,11 +145,21 @@ def main(arguments: list[str]) -> int:
     parser.add_argument(
         "--unrecorded", action="store_true", help="add conditions, early returns and races outside steps"
     )
+    parser.add_argument("--caught", action="store_true", help="add polling, alerts, keyed steps and steps that catch")
+    parser.add_argument(
+        "--client",
+        nargs="+",
+        choices=comparison.CLIENTS,
+        default=["current"],
+        help=f"'released' is {LATEST}, and 'upgraded' changes from it to 'current' (the default) during each occurrence",
+    )
     parser.add_argument("--strict", action="store_true", help="use a strict agent, and accept each of its holds")
     parser.add_argument("--no-waits", action="store_true", help="let each timer of replay expire at once")
     parser.add_argument("--examples", type=int, default=1, help="how many findings of each kind to shrink (default: 1)")
     parser.add_argument("--mutant", choices=MUTANTS, help="remove one rule from the Python engine")
     options = parser.parse_args(arguments)
+    if options.client != ["current"] and (options.mutant or options.no_waits):
+        parser.error("--mutant and --no-waits patch only the current client: leave out --client")
     with ExitStack() as stack:
         gc.freeze()  # Each full collection would scan all the imported modules.
         stack.callback(gc.unfreeze)
@@ -151,5 +168,11 @@ def main(arguments: list[str]) -> int:
         if options.mutant:
             stack.enter_context(MUTANTS[options.mutant]())
         variant = Variant(*(getattr(options, name) for name in Variant._fields))
-        passed = [run_campaign(name, options.seeds, options.examples, variant) for name in options.form]
-    return 0 if all(passed) else 1
+        outcomes = {
+            (name, client): run_campaign(name, client, options.seeds, options.examples, variant)
+            for name in options.form
+            for client in options.client
+        }
+    if len(options.client) > 1:
+        print(f"\n{comparison.format_table(outcomes)}")
+    return 0 if all(each.has_passed(client) for (_, client), each in outcomes.items()) else 1

@@ -13,6 +13,7 @@ from chaos.handlers.trees import (
     Block,
     Branch,
     Case,
+    Client,
     Condition,
     Each,
     Effect,
@@ -23,6 +24,7 @@ from chaos.handlers.trees import (
     Naming,
     Nested,
     Node,
+    Poll,
     Race,
     Retry,
     Return,
@@ -45,13 +47,14 @@ AMOUNTS = ((240,), (240,), (240, 95), (240, 9000), (240, 240, 95), (95, 240))
 
 
 def generate(
-    random: Random, *, with_loops: bool = False, with_hand_overs: bool = False, with_unrecorded: bool = False
+    random: Random, *, with_loops: bool = False, with_hand_overs: bool = False, with_unrecorded: bool = False, with_caught: bool = False
 ) -> Case:
-    kinds = (_UnrecordedGenerator, _UnrecordedAgentGenerator) if with_unrecorded else (_Generator, _AgentGenerator)
-    case = follow_rules(kinds[with_loops](random).draw_case())
+    parts = {_UnrecordedGenerator: with_unrecorded, _AgentGenerator: with_loops, _CaughtGenerator: with_caught}
+    combined = type("Generator", (*(part for part, is_wanted in parts.items() if is_wanted), _Generator), {})
+    case = follow_rules(combined(random).draw_case())
     # The stops are drawn last, so that a seed has the same tree with and without them.
     gaps = [random.randint(1, 16) for _ in range(random.randint(1, 4))] if with_hand_overs else []
-    return replace(case, stops=tuple(itertools.accumulate(gaps)))
+    return replace(case, stops=tuple(itertools.accumulate(gaps)), shares_lines=case.timing % 2 == 1)
 
 
 class _Position(NamedTuple):
@@ -273,8 +276,79 @@ class _UnrecordedGenerator(_Generator):
         return (effect,), (replace(effect, verb="mail", faults=self._draw_faults(at, EFFECT_FAULTS)),)
 
 
-class _UnrecordedAgentGenerator(_UnrecordedGenerator, _AgentGenerator):
-    pass
+class _CaughtGenerator(_Generator):
+    """Adds polling, alerts and keyed steps, and the ways to catch an error that chance alone rarely builds."""
+
+    def draw_case(self) -> Case:
+        case = super().draw_case()
+        if self._chance(60):
+            ending: Ending = "defer" if self._chance(75) else "fail"
+            case = replace(case, endings=(ending,) * self._random.randint(2, 4) + case.endings[:1])
+        place = self._random.randint(1, len(case.body))
+        return replace(case, body=(*case.body[:place], Poll(), *case.body[place:]))
+
+    def _draw_block(self, at: _Position, at_least: int = 1) -> Block:
+        if self._calls >= self._size or at.depth >= DEPTH_MAX or not self._chance(35 if at.depth else 70):
+            return super()._draw_block(at, at_least)
+        shapes = [self._draw_payment, self._draw_second_sample, self._draw_catching_step]
+        if at.loops < LOOPS_MAX:
+            shapes += [self._draw_customers, self._draw_alerting_batch]
+        block = self._random.choice(shapes)(at._replace(depth=at.depth + 1))
+        return (*block, *self._draw_effects(at)) if self._chance(70) else block
+
+    def _draw_step(self, at: _Position) -> Step:
+        step = super()._draw_step(at)
+        return replace(step, client=self._draw_client()) if self._chance(15) else step
+
+    def _draw_client(self) -> Client:
+        client: Client = self._random.choice(get_args(Client)[1:])
+        return client
+
+    def _draw_failing(self, at: _Position, faults: tuple[Fault, ...] = ("reject",)) -> Step | Effect:
+        is_effect = "lose" in faults or self._chance(65)
+        call = self._draw_effects(at)[0] if is_effect else self._draw_step(at)
+        assert isinstance(call, Step | Effect)
+        return replace(call, faults=(self._random.choice(faults), *call.faults))
+
+    def _draw_payment(self, at: _Position) -> Block:
+        other = self._draw_effects(at) if self._chance(60) else self._draw_block(at, 0)
+        return (Fallback((self._draw_failing(at),), other, catches_all=self._chance(40)),)
+
+    def _draw_second_sample(self, at: _Position) -> Block:
+        """Return a fallback and later code that call the same step."""
+        first, second = (replace(self._draw_step(at), identical=True, client="") for _ in range(2))
+        other = (first, *self._draw_effects(at)) if self._chance(50) else (first,)
+        return Fallback((self._draw_failing(at),), other), second
+
+    def _draw_catching_step(self, at: _Position) -> Block:
+        call = self._draw_failing(at, ("lose", "lose", "time_out", "reject"))
+        other = self._draw_block(at) if self._chance(30) else ()
+        catcher = Fallback((call,), other, catches_all=True) if self._chance(85) else Retry((call,), catches_all=True)
+        step = Nested(self._next_label(), (catcher,))
+        return (Nested(self._next_label(), (step,)) if self._chance(20) else step,)
+
+    def _draw_customers(self, at: _Position) -> Block:
+        inside = _Position(at.depth, at.loops + 1, at.copies * 2, is_caught=True)
+        step = self._draw_step(inside)
+        fetch = replace(step, client=self._draw_client(), faults=("reject", *step.faults))
+        body: Block = (self._random.choice((fetch, fetch, Retry((fetch,)), Fallback((fetch,)))),)
+        return (self._draw_batch((*body, *self._draw_effects(inside)) if self._chance(40) else body),)
+
+    def _draw_alerting_batch(self, at: _Position) -> Block:
+        inside = _Position(at.depth, at.loops + 1, at.copies * 2, is_caught=True)
+        alerting = Fallback((self._draw_failing(inside),), self._draw_effects(inside), raises_again=True)
+        return (self._draw_batch((alerting,)),)
+
+    def _draw_batch(self, body: Block) -> Each:
+        return Each(
+            body,
+            mode="loop" if self._chance(60) else self._random.choice(get_args(Mode)),
+            count=self._random.choice((2, 2, 3)),
+            collects=self._chance(80),
+            defers=self._chance(40),
+            catches_all=self._chance(40),
+            anonymous=self._chance(25),
+        )
 
 
 def follow_rules(case: Case) -> Case:
@@ -288,7 +362,7 @@ def _always_calls(block: Block) -> bool:
             return True
         if isinstance(node, Agent):
             return bool(node.turns)
-        if isinstance(node, Return):
+        if isinstance(node, Return | Poll):
             return False
         if isinstance(node, Branch | Condition | Race):
             return _always_calls(node.body) and _always_calls(node.other)
@@ -301,6 +375,8 @@ def _correct(node: Node, around: tuple[Node, ...]) -> Node:
     is_repeated = any(isinstance(each, Retry) for each in around)
     needs_key = any(isinstance(each, Each) and each.shrinks for each in around)
     match node:
+        case Step() if node.client:
+            return replace(node, takes_value=False, identical=False)
         case Step():
             return replace(node, takes_value=node.takes_value and not node.identical)
         case Effect():

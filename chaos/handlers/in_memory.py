@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import copy
-import itertools
 import json
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from typing import Any, cast
 
 from tenure._base.marks import Suspension
@@ -28,10 +27,11 @@ from tenure.testing._fake.lifecycle import FAILED, SUCCEEDED, Report
 from tenure.testing._fake.store import Store
 from tenure.v1 import dedup_pb2, job_pb2
 
+from chaos.handlers import released
 from chaos.handlers.events import Event, Kind
 from chaos.handlers.interpreter import TICK_S, Interpreter
 from chaos.handlers.on_call import Question, Status, attend
-from chaos.handlers.services import Process, Services
+from chaos.handlers.services import Process, Sequence, Services
 from chaos.handlers.trees import Case, Each, Race, Turn, walk
 
 SPEC = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=1))
@@ -44,13 +44,16 @@ LOOP_NOTICES = {job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: "state", job_pb2.CALL_NO
 WITHHELD = "nobody was asked to approve"
 
 
+def start(release: str | None = None, *, is_sync: bool) -> AbstractContextManager[Callable[[Case], list[Event]]]:
+    return released.start(release, lambda case: _Occurrence(case, is_sync=is_sync))
+
+
 def play_async(case: Case) -> list[Event]:
-    with closing(SimulationLoop()) as loop:
-        return attend(case, _Occurrence(case, loop))
+    return released.finish(_Occurrence(case, is_sync=False))
 
 
 def play_sync(case: Case) -> list[Event]:
-    return attend(case, _Occurrence(case, None))
+    return released.finish(_Occurrence(case, is_sync=True))
 
 
 def has_race(case: Case) -> bool:
@@ -121,17 +124,32 @@ class _Connection(MemoryConnection):
         return None
 
 
+def _agree(*_: object) -> Any:
+    """Stand in for the lambdas of the double, which cannot be pickled."""
+    return True
+
+
 class _Occurrence:
-    def __init__(self, case: Case, loop: SimulationLoop | None) -> None:
+    def __init__(self, case: Case, *, is_sync: bool) -> None:
         self._services = Services(case)
         self.events = self._services.events
-        self._loop = loop
-        self._quiet_s = QUIET_IN_LOOP_S if loop else QUIET_IN_THREADS_S if has_tasks(case) else QUIET_ALONE_S
-        self._store = Store(now_ms=itertools.count(1).__next__)
+        self._is_sync = is_sync
+        self._loop: SimulationLoop | None = None
+        self._quiet_s = QUIET_IN_LOOP_S if not is_sync else QUIET_IN_THREADS_S if has_tasks(case) else QUIET_ALONE_S
+        self._store = Store(now_ms=Sequence(), on_finished=_agree)
+        self._store._next_revision = Sequence()
         self._store.page_items_max = 3  # so that a short replay has both buffered results and misses
-        self._history = History(self._store, SPEC, first_run("generated", SPEC, 0))
+        self._history = History(self._store, SPEC, first_run("generated", SPEC, 0), approve=_agree)
         self._key = self._history.run.idempotency_key
         self._notices: set[int] = set()
+
+    def resume(self, until: int) -> list[Event] | None:
+        if self._is_sync:
+            return attend(self._services.case, self, until)
+        with closing(SimulationLoop()) as self._loop:
+            history = attend(self._services.case, self, until)
+        self._loop = None
+        return history
 
     def advance(self) -> Status:
         report = contextvars.Context().run(self._attempt)

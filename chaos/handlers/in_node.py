@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,25 +14,67 @@ import msgspec
 
 from chaos.handlers.events import Event, Kind
 from chaos.handlers.on_call import Status, attend
+from chaos.handlers.released import finish
 from chaos.handlers.trees import Case
+from chaos.sim import releases
 
-SCRIPT = Path(__file__).resolve().parents[2] / "clients/typescript/build/test/handlers/main.js"
+CLIENT = releases.ROOT / "clients/typescript"
+RUNNER = "build/test/handlers"
 
 
 @contextmanager
-def start() -> Iterator[Callable[[Case], list[Event]]]:
-    node = shutil.which("node")
-    if node is None or not SCRIPT.exists():
+def start(release: str | None = None) -> Iterator[Callable[[Case], list[Event]]]:
+    if shutil.which("node") is None or not (CLIENT / RUNNER).exists():
         raise SystemExit("--form typescript needs Node 20 and the compiled client. Run 'make sim-handlers'")
-    with subprocess.Popen([node, SCRIPT], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        yield lambda case: attend(case, _Occurrence(case, process))
+
+    def play_upgrade(case: Case) -> list[Event]:
+        occurrence = _Occurrence(case, released)
+        if history := occurrence.resume(case.released_attempts):
+            return history
+        occurrence.move_to(current)
+        return finish(occurrence)
+
+    with _start_runner(CLIENT) as current:
+        if release is None:
+            yield lambda case: finish(_Occurrence(case, current))
+            return
+        with tempfile.TemporaryDirectory() as directory, _start_runner(_build(release, Path(directory))) as released:
+            yield play_upgrade
+
+
+def _start_runner(client: Path) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(["node", client / RUNNER / "main.js"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+
+def _build(release: str, directory: Path) -> Path:
+    """Compile a released client, and put today's runner beside it."""
+    archive = directory / "client.zip"
+    client = directory / "client"
+    tree = f"{releases.RELEASES[release]}:clients/typescript"
+    subprocess.run(["git", "archive", "--output", archive, tree], cwd=releases.ROOT, check=True)
+    shutil.unpack_archive(archive, client)
+    shutil.rmtree(client / "test")
+    (client / "node_modules").symlink_to(CLIENT / "node_modules")
+    subprocess.run([CLIENT / "node_modules/.bin/tsc", "--noCheck"], cwd=client, check=True)
+    shutil.copytree(CLIENT / RUNNER, client / RUNNER)
+    return client
 
 
 class _Occurrence:
     def __init__(self, case: Case, process: subprocess.Popen[bytes]) -> None:
         self.events: list[Event] = []
         self._process = process
+        self._case = case
         self._call("start", case)
+
+    def resume(self, until: int) -> list[Event] | None:
+        return attend(self._case, self, until)
+
+    def move_to(self, process: subprocess.Popen[bytes]) -> None:
+        saved = self._call("save")
+        self._process = process
+        self._call("start", self._case)
+        self._call("load", saved)
 
     def _call(self, method: str, *arguments: object) -> Any:
         assert self._process.stdin is not None

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import functools
+import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -36,6 +37,7 @@ from chaos.handlers.trees import (
     Fallback,
     Nested,
     Node,
+    Poll,
     Race,
     Retry,
     Return,
@@ -66,6 +68,35 @@ class Account:
         self.amount = amount
 
 
+class Api:
+    def __init__(self, customer: str) -> None:
+        self.customer = customer
+
+
+class OpaqueApi:
+    def __init__(self, customer: str) -> None:
+        self._lock = threading.Lock()
+        self._authorize = lambda: customer
+
+
+def _define_fetch(is_method: bool, is_sync: bool) -> Callable[..., Any]:
+    def plain(api: Api | OpaqueApi, path: str) -> Any:
+        return run_blocking(_body.get()())
+
+    def method(self: Api, path: str) -> Any:
+        return run_blocking(_body.get()())
+
+    async def async_plain(api: Api | OpaqueApi, path: str) -> Any:
+        return await _body.get()()
+
+    async def async_method(self: Api, path: str) -> Any:
+        return await _body.get()()
+
+    if is_method:
+        return method if is_sync else async_method
+    return plain if is_sync else async_plain
+
+
 def _define_functions(is_sync: bool) -> tuple[Callable[..., Any], ...]:
     """Return a function without parameters, one with them, and a method."""
 
@@ -92,6 +123,8 @@ def _define_functions(is_sync: bool) -> tuple[Callable[..., Any], ...]:
 
 @functools.cache
 def _decorate(name: str, is_sync: bool, is_strict: bool) -> Callable[..., Any]:
+    if name.startswith("fetch"):
+        return tenure.step(_define_fetch("method" in name, is_sync), name=name, key="path")
     bare, plain, method = _define_functions(is_sync)
     if name in ("sample", "ask", "outer_step"):
         return tenure.step(bare if name == "sample" else plain, name=name)
@@ -121,7 +154,7 @@ def _decorate(name: str, is_sync: bool, is_strict: bool) -> Callable[..., Any]:
 
 @functools.cache
 def _define_caller(label: str) -> Callable[..., Any]:
-    """Return a function that makes the calls of one node, so that each node has its own line, as in a real handler."""
+    """Return a function that makes calls from a line of its own."""
 
     def call(function: Callable[..., Any], *arguments: object) -> Any:
         return function(*arguments)
@@ -178,10 +211,10 @@ class Interpreter:
                 is_taken = items.endswith("a") if node.on_item else checksum(value) % 2 == 0
                 return await self._run_block(node.body if is_taken else node.other, items, value)
             case Fallback():
-                try:
-                    return await self._run_block(node.body, items, value)
-                except Exception as error:  # noqa: BLE001
-                    return await self._run_block(node.other, items, f"after-{_catch(node, error)}")
+                return await self._run_fallback(node, items, value)
+            case Poll():
+                self._process.end()
+                return value
             case Retry():
                 for _ in range(TRIES - 1):
                     try:
@@ -199,6 +232,17 @@ class Interpreter:
                 assert isinstance(node, Race)
                 race = self._race_thread if self.is_sync else self._race_timeout if node.cancels else self._race_task
                 return await race(node, items, value)
+
+    async def _run_fallback(self, node: Fallback, items: str, value: str) -> str:
+        try:
+            return await self._run_block(node.body, items, value)
+        except Exception as error:
+            value = await self._run_block(node.other, items, f"after-{_catch(node, error)}")
+            if node.raises_again:
+                raise
+            if node.other and isinstance(node.other[0], Step | Effect | Nested):
+                self._process.note("fell_back", answer=describe_error(error))
+            return value
 
     # ---- unrecorded choices ----------------------------------------------------------------------------------------
 
@@ -270,6 +314,8 @@ class Interpreter:
 
     async def call_decorated(self, node: Step | Effect | Nested | Agent, site: str, value: str, body: Body) -> object:
         arguments: tuple[object, ...] = () if node.function == "sample" else (site, value)
+        if isinstance(node, Step) and node.client:
+            arguments = (OpaqueApi(site) if node.client == "opaque" else Api(site), f"/{node.label}")
         if isinstance(node, Effect):
             amount = node.amount_in(self._process.attempt)
             wording = self._process.attempt if node.reworded else 0
@@ -277,7 +323,8 @@ class Interpreter:
             _lookup.set(functools.partial(self._process.find_receipt, node, site, value))
         _body.set(body)
         function = _decorate(node.function, self.is_sync, self._process.case.is_strict)
-        called = _define_caller(str(node.label))(function, *arguments)
+        line = "shared" if self._process.case.shares_lines else str(node.label)
+        called = _define_caller(line)(function, *arguments)
         return called if self.is_sync else await called
 
     async def observe(self, function: str, site: str, value: str, call: Body) -> str:
@@ -336,8 +383,10 @@ class Interpreter:
                 await work(item)
         else:
             await (self._run_threads if self.is_sync else self._run_tasks)(node, todo, work, consume)
+        if "denied" in failures:
+            raise BatchFailed("denied")
         if failures:
-            raise BatchFailed("denied" if "denied" in failures else "batch")
+            raise tenure.NotNow("batch") if node.defers else BatchFailed("batch")
         return value if node.shrinks else join(results[item] for item in todo)
 
     def _has_left_list(self, node: Each, item: str) -> bool:

@@ -18,6 +18,7 @@ from chaos.handlers.trees import (
     Effect,
     Fallback,
     Nested,
+    Poll,
     Race,
     Retry,
     Return,
@@ -82,8 +83,10 @@ def _format_head(node: Data) -> str:
     match node:
         case Step(identical=True):
             return f"v = sample()  # at {node.label}"
+        case Poll():
+            return "poll()"
         case Step():
-            return f"v = ask({node.label}{', v' * node.takes_value})"
+            return f"v = {node.function}({node.label}{', v' * node.takes_value})"
         case Effect():
             return f"{'v = ' * node.gives_value}{node.function}({node.label}{', v' * node.takes_value})"
         case Nested():
@@ -116,7 +119,7 @@ def format_history(events: list[Event]) -> str:
     receipts = {each.answer for each in events if each.kind == "received"}
     shown = [each for each in events if each.kind != "saw" or (each.attempt, each.site, each.answer) not in fresh]
     shown = [each for each in shown if each.kind != "answered" or each.answer not in receipts]
-    shown = [each for each in shown if each.kind not in ("called", "computed")]
+    shown = [each for each in shown if each.kind not in ("called", "computed", "fell_back")]
     attempts = itertools.groupby(shown, lambda each: each.attempt)
     return "\n".join(f"{attempt}: {'; '.join(map(_format_event, group))}" for attempt, group in attempts)
 

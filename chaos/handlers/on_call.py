@@ -62,11 +62,12 @@ class Occurrence(Protocol):
         """Retry after one of `Case.losses`, and return what has happened to the steps."""
 
 
-def attend(case: Case, occurrence: Occurrence) -> list[Event]:
-    """Return the history of the occurrence."""
+def attend(case: Case, occurrence: Occurrence, until: int) -> list[Event] | None:
+    """Return the history of the occurrence, or None if it continues after attempt ``until``."""
     operator = _Operator(case, occurrence)
-    while (ending := operator.respond(occurrence.advance())) is None:
-        pass
+    while (ending := operator.respond(status := occurrence.advance())) is None:
+        if status.attempt >= until:
+            return None
     return sorted([*occurrence.events, ending], key=lambda each: each.attempt)
 
 
@@ -76,8 +77,9 @@ class _Operator:
         self._occurrence = occurrence
         self._events = occurrence.events
         self._effects = {(each.function, str(each.label)): each for each in walk(case.body) if isinstance(each, Effect)}
-        self._losses = iter(case.losses)
-        self._retries_success = case.retries_success
+        retried = [each.answer for each in self._events if each.kind == "retried"]
+        self._losses = iter(case.losses[retried.count("failed") :])
+        self._retries_success = case.retries_success and "succeeded" not in retried
 
     def respond(self, status: Status) -> Event | None:
         """Do what the occurrence needs, or return its last event."""

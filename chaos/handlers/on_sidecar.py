@@ -11,6 +11,7 @@ import itertools
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any
 from uuid import uuid4
 
@@ -31,6 +32,7 @@ from tenure.v1 import (
     story_pb2_grpc,
 )
 
+from chaos.handlers import released
 from chaos.handlers.events import Event, Kind
 from chaos.handlers.in_memory import LOOP_NOTICES, PATH_NOTICES, WITHHELD, build_resolution, describe_doubt
 from chaos.handlers.interpreter import Interpreter
@@ -48,20 +50,37 @@ MOMENTS_PER_CALL = 4
 
 
 @contextmanager
-def start() -> Iterator[Callable[[Case], list[Event]]]:
+def start(release: str | None = None) -> Iterator[Callable[[Case], list[Event]]]:
     next_number = itertools.count().__next__
-    with tenure.testing.sidecar() as sidecar, grpc.insecure_channel(sidecar.address) as channel:
-        yield lambda case: asyncio.run(_play(case, f"generated-{next_number()}", sidecar.address, channel))
+
+    def create(case: Case) -> _Job:
+        return _Job(Services(case), f"generated-{next_number()}", sidecar.address)
+
+    with tenure.testing.sidecar() as sidecar, released.start(release, create) as play:
+        yield play
 
 
-async def _play(case: Case, job: str, address: str, channel: grpc.Channel) -> list[Event]:
-    services = Services(case)
+@dataclass
+class _Job:
+    services: Services
+    name: str
+    address: str
+    triggered: job_pb2.Occurrence | None = None
+
+    def resume(self, until: int) -> list[Event] | None:
+        with grpc.insecure_channel(self.address) as channel:
+            return asyncio.run(_play(self, channel, until))
+
+
+async def _play(job: _Job, channel: grpc.Channel, until: int) -> list[Event] | None:
+    services = job.services
+    case = services.case
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # Nobody awaits the tasks of a killed attempt.
     async with tenure.connect(
-        address, ttl_ms=SESSION_TTL_MS, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S, strict=case.is_strict
+        job.address, ttl_ms=SESSION_TTL_MS, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S, strict=case.is_strict
     ) as client:
         await client.apply_job(
-            job, owner="chaos", runbook_url="https://example.com/runbook", attempts_max=1, retry_initial=0.1
+            job.name, owner="chaos", runbook_url="https://example.com/runbook", attempts_max=1, retry_initial=0.1
         )
 
         def close_session() -> None:
@@ -70,17 +89,20 @@ async def _play(case: Case, job: str, address: str, channel: grpc.Channel) -> li
             )
             session_pb2_grpc.SessionServiceStub(channel).CloseSession(request, TIMEOUT_S)
 
-        @client.job(job)
+        @client.job(job.name)
         async def handle(run: tenure.Run) -> None:
             try:
                 await Interpreter(_Process(services, run, close_session), is_sync=False).handle()
             except Crash:
                 raise asyncio.CancelledError from None
+            finally:
+                if services.attempts >= until:
+                    stop.set()
 
         stop = asyncio.Event()
         serving = asyncio.create_task(client.work(stop=stop))
         try:
-            return await asyncio.to_thread(lambda: attend(case, _Occurrence(services, job, channel)))
+            return await asyncio.to_thread(lambda: attend(case, _Occurrence(job, channel), until))
         finally:
             stop.set()
             await serving
@@ -98,31 +120,31 @@ def _sign() -> dict[str, Any]:
 
 
 class _Occurrence:
-    def __init__(self, services: Services, job: str, channel: grpc.Channel) -> None:
-        self.events = services.events
-        self._services = services
+    def __init__(self, job: _Job, channel: grpc.Channel) -> None:
+        self.events = job.services.events
+        self._services = job.services
+        self._reported = 0
         self._jobs = job_pb2_grpc.JobServiceStub(channel)
         self._records = dedup_pb2_grpc.DedupServiceStub(channel)
         self._approvals = approval_pb2_grpc.ApprovalServiceStub(channel)
         self._stories = story_pb2_grpc.StoryServiceStub(channel)
-        first = self._jobs.TriggerJob(
-            job_pb2.TriggerJobRequest(tenant="default", name=job, **_sign()), TIMEOUT_S
-        ).occurrence
+        request = job_pb2.TriggerJobRequest(tenant="default", name=job.name, **_sign())
+        first = job.triggered = job.triggered or self._jobs.TriggerJob(request, TIMEOUT_S).occurrence
         self._which: dict[str, Any] = {
             "tenant": "default",
-            "job": job,
+            "job": job.name,
             "due_wall_ms": first.due_wall_ms,
             "sequence": first.sequence,
         }
         self._doubts: dict[str, dedup_pb2.Record] = {}
 
     def advance(self) -> Status:
-        before = self._services.attempts
         deadline = time.monotonic() + ATTEMPT_TIMEOUT_S
         while True:
             found = self._jobs.GetOccurrence(job_pb2.GetOccurrenceRequest(**self._which, wait_ms=POLL_MS), TIMEOUT_S)
             status = self._describe(found.occurrence)
-            if status != Status("continues", before, loop_notices=status.loop_notices):
+            if status != Status("continues", self._reported, loop_notices=status.loop_notices):
+                self._reported = status.attempt
                 return status
             if time.monotonic() > deadline or found.occurrence.held:
                 raise RuntimeError(f"{self._which['job']} does not continue: {found.explanation}")

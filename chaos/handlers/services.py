@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -38,6 +37,16 @@ def read_answer(result: object) -> str:
     return str(result() if callable(result) else result)
 
 
+class Sequence:
+    """Returns 1, 2, 3 and so on. Unlike `itertools.count`, it can be pickled."""
+
+    last = 0
+
+    def __call__(self) -> int:
+        self.last += 1
+        return self.last
+
+
 class Services:
     """The state that outlives an attempt."""
 
@@ -47,8 +56,8 @@ class Services:
         self.attempts = 0
         self.visits: Counter[tuple[str, str]] = Counter()
         self.endings = iter(case.endings)
-        self.next_number = itertools.count(1).__next__
-        self.next_moment = itertools.count(1).__next__
+        self.next_number = Sequence()
+        self.next_moment = Sequence()
 
 
 class Process:

@@ -8,17 +8,18 @@ from typing import Any
 from msgspec.structs import replace
 
 from chaos.handlers.generator import follow_rules
-from chaos.handlers.trees import Case, Data, Tool, list_defaults
+from chaos.handlers.trees import CHOSEN_BY_CAMPAIGN, Case, Data, Tool, list_defaults
 
 
 def shrink(case: Case, still_fails: Callable[[Case], bool]) -> Case:
     tried = {case}
+    kept = {name: getattr(case, name) for name in CHOSEN_BY_CAMPAIGN}
     start = 0
     while True:
         candidates = list(enumerate(_simplify(case)))
         # The candidates before the last success have just been tried in a similar form, so they go last.
         for at, candidate in candidates[start:] + candidates[:start]:
-            smaller = follow_rules(replace(candidate, is_strict=case.is_strict, has_waits=case.has_waits))
+            smaller = follow_rules(replace(candidate, **kept))
             is_new = smaller not in tried
             tried.add(smaller)
             if is_new and still_fails(smaller):

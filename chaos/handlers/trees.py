@@ -18,6 +18,8 @@ Fault = Literal["", "reject", "defer", "lose", "time_out", "kill_before", "kill_
 Ending = Literal["defer", "fail", "kill"]
 Mode = Literal["loop", "gather", "as_completed", "pool", "workers"]
 Naming = Literal["message", "key", "prompt", "state"]
+# A customer's client is an argument with plain data, an argument that only hides its customer, or ``self``.
+Client = Literal["", "data", "opaque", "self"]
 
 ITEMS = "abc"
 POOL_SIZE = 2
@@ -43,9 +45,12 @@ class Step(Call, frozen=True):
     """Replaces the value with an answer that no other call gets."""
 
     identical: bool = False  # it has no arguments
+    client: Client = ""  # its key is its label, and only a new client for each call says which item it is for
 
     @property
     def function(self) -> str:
+        if self.client:
+            return "fetch_method" if self.client == "self" else "fetch"
         return "sample" if self.identical else "ask"
 
 
@@ -92,6 +97,11 @@ class Fallback(Data, frozen=True):
     body: Block = ()
     other: Block = ()
     catches_all: bool = False  # also deferrals, timeouts and Tenure's own errors
+    raises_again: bool = False  # ``other`` is only an alert
+
+
+class Poll(Data, frozen=True):
+    """The place in the handler's own block at which it meets `Case.endings`, so that calls can follow them."""
 
 
 class Retry(Data, frozen=True):
@@ -107,6 +117,7 @@ class Each(Data, frozen=True):
     mode: Mode = "loop"
     count: int = 2
     collects: bool = False  # it is a batch, which catches the failures of its items and raises at its end
+    defers: bool = False  # the batch raises a deferral, unless an approver has denied an item
     catches_all: bool = False
     raises_early: bool = False  # an error does not wait for the other tasks
     anonymous: bool = False  # a task finds its item in a closure, and has no arguments
@@ -173,7 +184,7 @@ class Agent(Data, frozen=True):
     keeps_order: bool = False  # whoever reads its state sees the order of the changes
 
 
-Node = Step | Effect | Nested | Branch | Fallback | Retry | Each | Agent | Condition | Return | Race
+Node = Step | Effect | Nested | Branch | Fallback | Retry | Each | Agent | Condition | Return | Race | Poll
 Block = tuple[Node, ...]
 
 
@@ -186,9 +197,14 @@ class Case(Data, frozen=True):
     timing: int = 0  # seeds the durations of calls
     stops: tuple[int, ...] = ()  # the moments, counted as for ``kills``, at which the replica gets a stop signal
     answers_narrowly: bool = False  # the operator settles a held effect as new work, and not as a new path
-    # The campaign chooses these two, and shrinking keeps them.
+    shares_lines: bool = False  # a helper makes all calls from one line
+    # The campaign chooses these, and shrinking keeps them.
     is_strict: bool = False
     has_waits: bool = True  # see waits.py
+    released_attempts: int = 0  # how many attempts a released client makes, before today's takes over
+
+
+CHOSEN_BY_CAMPAIGN = ("is_strict", "has_waits", "released_attempts")
 
 
 @functools.cache

@@ -28,6 +28,7 @@ from chaos.handlers.trees import (
     Fallback,
     Nested,
     Node,
+    Poll,
     Race,
     Retry,
     Return,
@@ -156,9 +157,9 @@ class _Search:
                 if state.value == UNKNOWN and not node.on_item:
                     yield from self.run_block(node.other if is_taken else node.body, items, state, may_repeat)
             case Fallback():
-                for end in self.run_block(node.body, items, state, may_repeat):
-                    caught = end._replace(value=f"after-{end.error}", error="")
-                    yield from self.run_block(node.other, items, caught, may_repeat) if _catches(node, end) else [end]
+                yield from self._run_fallback(node, items, state, may_repeat)
+            case Poll():
+                yield state
             case Retry():
                 yield from self._run_tries(node, items, state, may_repeat, TRIES)
             case Each():
@@ -171,6 +172,15 @@ class _Search:
                     yield from self.run_block(node.body if choice == "yes" else node.other, items, start, may_repeat)
             case Race():
                 yield from self._run_race(node, items, state, may_repeat)
+
+    def _run_fallback(self, node: Fallback, items: str, state: _State, may_repeat: bool) -> Iterator[_State]:
+        for end in self.run_block(node.body, items, state, may_repeat):
+            if not _catches(node, end):
+                yield end
+                continue
+            caught = end._replace(value=f"after-{end.error}", error="")
+            for after in self.run_block(node.other, items, caught, may_repeat):
+                yield after._replace(error=after.error or end.error) if node.raises_again else after
 
     def _list_choices(self, node: Unrecorded, items: str) -> set[str]:
         return {each.answer for each in self._choices if each.site == f"{node.label}{items}"} or {"yes", "no"}

@@ -11,13 +11,14 @@ from random import Random
 from unittest import mock
 
 import tenure.clock
+from msgspec.structs import replace
 
 from chaos.handlers.command import FORMS
 from chaos.handlers.generator import generate
 from chaos.handlers.in_memory import has_tasks
 
 # The release's interpreter does not note these.
-NEWER_KINDS = ("called", "computed")
+NEWER_KINDS = ("called", "computed", "fell_back")
 
 
 def main(form: str, seeds: int) -> None:
@@ -28,6 +29,8 @@ def main(form: str, seeds: int) -> None:
     with mock.patch.object(Future, "__hash__", lambda _: 0), FORMS[form].start() as play:
         for seed, loops, hand_overs in itertools.product(range(seeds), (False, True), (False, True)):
             case = generate(Random(seed), with_loops=loops, with_hand_overs=hand_overs)
+            if hasattr(case, "shares_lines"):  # The release's interpreter gives each call its own line.
+                case = replace(case, shares_lines=False)
             if form == "sync" and has_tasks(case):  # Threads do not repeat their history.
                 continue
             # The explanation of a hold may be reworded.

@@ -7,20 +7,20 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.handlers.generator import generate
-from chaos.handlers.trees import Call, Case, Data, Each, Fault, Mode, Node, Tool, Turn, list_defaults, walk
+from chaos.handlers.trees import CHOSEN_BY_CAMPAIGN, Call, Case, Data, Each, Fault, Mode, Node, Tool, Turn, list_defaults, walk
 
 
 @pytest.mark.gate
 def test_every_construct_and_fault_is_drawn() -> None:
     cases = [
-        generate(Random(seed), with_loops=loops, with_hand_overs=True, with_unrecorded=True)
+        generate(Random(seed), with_loops=loops, with_hand_overs=True, with_unrecorded=True, with_caught=seed % 2 == 0)
         for seed in range(300)
         for loops in (False, True)
     ]
     drawn: list[Data] = [*cases, *(node for case in cases for node in walk(case.body))]
     for kind in (Case, Turn, Tool, *get_args(Node)):
         for name, default in list_defaults(kind):
-            if name in ("is_strict", "has_waits"):  # A campaign chooses these.
+            if name in CHOSEN_BY_CAMPAIGN:
                 continue
             assert any(getattr(each, name) != default for each in drawn if type(each) is kind), (kind, name)
     assert {each.mode for each in drawn if isinstance(each, Each)} == set(get_args(Mode))

@@ -13,6 +13,7 @@ import {
   checksum,
   type Each,
   type Effect,
+  type Fallback,
   functionOf,
   ITEMS,
   join,
@@ -67,6 +68,33 @@ const functions: Record<string, Wrapped> = {
   ask: step("ask", perform),
   outer_step: step("outer_step", perform),
 };
+
+class Api {
+  constructor(readonly customer: string) {}
+}
+
+class OpaqueApi {
+  readonly #customer: string;
+
+  constructor(customer: string) {
+    this.#customer = customer;
+  }
+
+  authorize(): string {
+    return this.#customer;
+  }
+}
+
+const fetchWith = step("fetch", (_api: object, _path: string) => behaviour.getStore()?.body(), { key: (_api, path) => path });
+const fetchMethod = step("fetch_method", (_path: string) => behaviour.getStore()?.body(), { key: (path) => path });
+
+/** Returns the function, the `this` and the arguments of a step whose identity lacks its item. */
+function bindShared(node: Step, site: string): [unknown, unknown, unknown[]] {
+  if (!node.client) return [functions.sample, undefined, []];
+  const api = node.client === "opaque" ? new OpaqueApi(site) : new Api(site);
+  const path = `/${node.label}`;
+  return node.client === "self" ? [fetchMethod, api, [path]] : [fetchWith, undefined, [api, path]];
+}
 
 function isHigh(this: Account | undefined, input: Input): boolean {
   return (this?.amount ?? input.amount ?? 0) > APPROVAL_ABOVE;
@@ -152,11 +180,10 @@ export class Interpreter {
         return this.#runBlock(isTaken ? node.body : node.other, items, value);
       }
       case "fallback":
-        try {
-          return await this.#runBlock(node.body, items, value);
-        } catch (error) {
-          return this.#runBlock(node.other, items, `after-${catchError(node, error)}`);
-        }
+        return this.#runFallback(node, items, value);
+      case "poll":
+        await this.process.end();
+        return value;
       case "retry":
         for (let tries = 1; tries < TRIES; tries++) {
           try {
@@ -175,6 +202,17 @@ export class Interpreter {
       }
       case "race":
         return this.#runRace(node, items, value);
+    }
+  }
+
+  async #runFallback(node: Fallback, items: string, value: string): Promise<string> {
+    try {
+      return await this.#runBlock(node.body, items, value);
+    } catch (error) {
+      const result = await this.#runBlock(node.other, items, `after-${catchError(node, error)}`);
+      if (node.raises_again) throw error;
+      if (["step", "effect", "nested"].includes(node.other[0]?.kind ?? "")) this.process.note("fell_back", { answer: describe(error) });
+      return result;
     }
   }
 
@@ -221,12 +259,13 @@ export class Interpreter {
   }
 
   callWrapped(node: Step | Effect | Nested | Agent, site: string, value: string, body: Body): Promise<unknown> {
-    const wrapped = findFunction(functionOf(node), this.process.services.plan.is_strict);
-    if (wrapped === functions.sample) {
-      // Only their lines tell identical steps apart, so each node gets its own, as in a real handler.
-      const call = compileFunction("return step(input)", ["step", "input"], { filename: `line-${node.label}` });
-      return behaviour.run({ body }, () => call(wrapped, { site, value }));
+    const { is_strict, shares_lines } = this.process.services.plan;
+    if (node.kind === "step" && (node.identical || node.client)) {
+      const filename = `line-${shares_lines ? "shared" : node.label}`;
+      const call = compileFunction("return step.apply(self, given)", ["step", "self", "given"], { filename });
+      return behaviour.run({ body }, () => call(...bindShared(node, site)));
     }
+    const wrapped = findFunction(functionOf(node), is_strict);
     if (node.kind !== "effect") return behaviour.run({ body }, () => wrapped.call(undefined, { site, value }));
     const { attempt } = this.process;
     const amount = node.amounts[attempt - 1] ?? node.amounts.at(-1) ?? 0;
@@ -280,7 +319,8 @@ export class Interpreter {
     const todo = all.filter((item) => !this.#hasLeftList(node, item));
     if (node.mode === "loop") for (const item of todo) await work(item);
     else await this.#awaitTasks(node, startTasks(node, todo, work), consume);
-    if (failures.length) throw new BatchFailed(failures.includes("denied") ? "denied" : "batch");
+    if (failures.includes("denied")) throw new BatchFailed("denied");
+    if (failures.length) throw node.defers ? new NotNow({ reason: "batch" }) : new BatchFailed("batch");
     return node.shrinks ? value : join(todo.map((item) => results.get(item)));
   }
 

@@ -1,6 +1,7 @@
 /** An occurrence of a generated handler on the double, with the methods that chaos/handlers/on_call.py needs. */
 
 import { setTimeout as sleep } from "node:timers/promises";
+import { deserialize, serialize } from "node:v8";
 import { serveJobs } from "../../src/api/wiring.js";
 import { RecordState } from "../../src/base/generated/tenure/v1/dedup_pb.js";
 import { type ActionRequest, CallNotice, type ReportCallsRequest } from "../../src/base/generated/tenure/v1/job_pb.js";
@@ -92,6 +93,30 @@ export class Occurrence {
     if (!first) return undefined;
     store.dropSteps(KEY, first);
     return "dropped";
+  }
+
+  /** Returns the state between two attempts, with which a process of another release can continue. */
+  save(): string {
+    const { store, run } = this.#history;
+    const state = { run, progress: store.of(KEY), revision: this.#takeRevision(), services: this.#services };
+    return serialize(state).toString("base64");
+  }
+
+  load(saved: string): void {
+    const { run, progress, revision, services } = deserialize(Buffer.from(saved, "base64"));
+    const { store } = this.#history;
+    this.#history.run = run;
+    store.lastToken = run.token;
+    Object.assign(store.of(KEY), progress);
+    Object.assign(this.#services, services);
+    while (this.#takeRevision() < revision);
+  }
+
+  /** The store keeps its revision private, but gives the next one to a first checkpoint. */
+  #takeRevision(): bigint {
+    const copy = { ...this.#history.run, checkpointRevision: 0n };
+    this.#history.store.saveCheckpoint(copy, copy.checkpoint);
+    return copy.checkpointRevision;
   }
 
   #hasEffectsNotDone(): boolean {

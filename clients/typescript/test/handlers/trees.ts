@@ -10,6 +10,7 @@ export interface Call {
 export interface Step extends Call {
   kind: "step";
   identical: boolean;
+  client: "" | "data" | "opaque" | "self";
 }
 
 export interface Effect extends Call {
@@ -30,6 +31,7 @@ export interface Each {
   mode: "loop" | "gather" | "as_completed" | "pool" | "workers";
   count: number;
   collects: boolean;
+  defers: boolean;
   catches_all: boolean;
   raises_early: boolean;
   shrinks: boolean;
@@ -90,6 +92,14 @@ export interface Return {
   flips: number[];
 }
 
+export interface Fallback {
+  kind: "fallback";
+  body: Node[];
+  other: Node[];
+  catches_all: boolean;
+  raises_again: boolean;
+}
+
 export type Node =
   | Step
   | Effect
@@ -100,7 +110,8 @@ export type Node =
   | Condition
   | Return
   | { kind: "branch"; body: Node[]; other: Node[]; on_item: boolean }
-  | { kind: "fallback"; body: Node[]; other: Node[]; catches_all: boolean }
+  | Fallback
+  | { kind: "poll" }
   | { kind: "retry"; body: Node[]; catches_all: boolean };
 
 export interface Case {
@@ -109,6 +120,7 @@ export interface Case {
   kills: number[];
   stops?: number[];
   timing: number;
+  shares_lines: boolean;
   is_strict: boolean;
   has_waits: boolean;
 }
@@ -125,6 +137,7 @@ export function functionOf(node: Step | Effect | Nested | Turn | Agent): string 
   if (node.kind === "turn") return "model";
   if (node.kind === "agent") return "outer_step";
   if (node.kind === "nested") return node.is_effect ? "outer_effect" : "outer_step";
+  if (node.kind === "step" && node.client) return node.client === "self" ? "fetch_method" : "fetch";
   if (node.kind === "step") return node.identical ? "sample" : "ask";
   const options = [
     node.keyed && "keyed",
