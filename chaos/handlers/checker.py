@@ -130,6 +130,8 @@ class _Checker:
             return Verdict("violation", "an effect arrived twice")
         if problem := self._check_approvals():
             return Verdict("violation", problem)
+        if self._last.kind == "stuck" and self._last.answer == "named":
+            return Verdict("limit", "it keeps deferring for a caught error, named")
         if self._last.kind == "stuck":
             return Verdict("no recovery", "it keeps failing after the last fault")
         return None
@@ -340,14 +342,6 @@ class _Checker:
                     later = itertools.dropwhile(lambda each: each.answer not in retried, events)
                     yield from (each.answer for each in later if (each.site, each.answer) not in still_seen)
 
-    def _list_final_errors(self, events: list[Event]) -> set[str]:
-        """Return the errors that a strict agent must keep after this attempt, because they have had their fallback."""
-        attempt = events[0].attempt
-        is_retried = any(each.attempt < attempt for each in self._select("retried"))
-        if not self._case.is_strict or is_retried:
-            return set()
-        return {each.answer for each in events if each.kind == "fell_back"}
-
     def _permit_retries(self, events: list[Event]) -> dict[Event, str]:
         """Return the errors that may be tried again after the attempt with these events, each with the reason."""
         if not events:
@@ -363,7 +357,7 @@ class _Checker:
         outer = [site for function, site in settled if function == "outer_effect"]
         doubted = {each.answer for each in errors if each.call[:2] in settled or self._is_inside(each.site, outer)}
         has_progressed = any(each.kind == "received" for each in events)
-        final = self._list_final_errors(events)
+        final = {each.answer for each in events if each.kind == "fell_back" and self._case.is_strict}
         permitted: dict[Event, str] = {}
         for error in errors:
             if error.answer in doubted:

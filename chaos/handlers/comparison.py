@@ -31,7 +31,9 @@ class Outcome:
         """Count a documented limit like a violation, because the receivers cannot tell them apart."""
         is_unaided = events[-1].kind == "succeeded" and not any(each.kind == "accepted" for each in events)
         column: str = verdict.kind
-        if verdict.kind == "limit" and verdict.reason.startswith(("held before", "held for")):
+        if events[-1].kind == "stuck":
+            column = "no recovery"
+        elif verdict.kind == "limit" and verdict.reason.startswith(("held before", "held for")):
             column = "precaution"
         elif verdict.kind in ("limit", "violation"):
             column = "wrong success" if is_unaided else "wrong, stopped"

@@ -285,7 +285,7 @@ class _CaughtGenerator(_Generator):
             ending: Ending = "defer" if self._chance(75) else "fail"
             case = replace(case, endings=(ending,) * self._random.randint(2, 4) + case.endings[:1])
         place = self._random.randint(1, len(case.body))
-        return replace(case, body=(*case.body[:place], Poll(), *case.body[place:]))
+        return replace(case, body=(*case.body[:place], Poll(), *case.body[place:]), attempts_max=self._random.choice((1, 4)))
 
     def _draw_block(self, at: _Position, at_least: int = 1) -> Block:
         if self._calls >= self._size or at.depth >= DEPTH_MAX or not self._chance(35 if at.depth else 70):

@@ -34,14 +34,12 @@ from chaos.handlers.on_call import Question, Status, attend
 from chaos.handlers.services import Process, Sequence, Services
 from chaos.handlers.trees import Case, Each, Race, Turn, walk
 
-SPEC = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=1))
 # The quiet periods of a replay, which a handler waits out by polling. In a thread, that takes real time.
 QUIET_IN_LOOP_S = (0.1, 0.5)
 QUIET_IN_THREADS_S = (0.02, 1.0)
 QUIET_ALONE_S = (0.0001, 0.0001)
 PATH_NOTICES = (job_pb2.CALL_NOTICE_SKIPPED, job_pb2.CALL_NOTICE_OTHER_ARGUMENTS)
 LOOP_NOTICES = {job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: "state", job_pb2.CALL_NOTICE_OTHER_PROMPT: "prompt"}
-WITHHELD = "nobody was asked to approve"
 
 
 def start(release: str | None = None, *, is_sync: bool) -> AbstractContextManager[Callable[[Case], list[Event]]]:
@@ -139,7 +137,8 @@ class _Occurrence:
         self._store = Store(now_ms=Sequence(), on_finished=_agree)
         self._store._next_revision = Sequence()
         self._store.page_items_max = 3  # so that a short replay has both buffered results and misses
-        self._history = History(self._store, SPEC, first_run("generated", SPEC, 0), approve=_agree)
+        spec = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=case.attempts_max))
+        self._history = History(self._store, spec, first_run("generated", spec, 0), approve=_agree)
         self._key = self._history.run.idempotency_key
         self._notices: set[int] = set()
 
@@ -169,7 +168,7 @@ class _Occurrence:
             has_effects_not_done=last.not_done > 0,
             has_notice=not self._notices.isdisjoint(PATH_NOTICES),
             loop_notices=loop_notices,
-            is_withheld=has_failed and WITHHELD in last.failure.error,
+            error=last.failure.error,
         )
 
     def settle(self, key: str, receipt: str | None) -> None:

@@ -21,6 +21,9 @@ from chaos.handlers.trees import ITEMS, Case, Effect, walk
 IDLE_ATTEMPTS_MAX = 10
 ATTEMPTS_MAX = 100
 ACTIVITIES = ("answered", "killed", "stopping", "approved", "denied", "accepted")
+# The words with which Tenure says that a replay may not come to its approval request, and that it keeps a caught error.
+WITHHELD = "nobody was asked to approve"
+KEPT = "is not tried again, because"
 
 
 class Question(msgspec.Struct):
@@ -41,11 +44,11 @@ class Status(msgspec.Struct):
     has_effects_not_done: bool = False
     has_notice: bool = False  # of an effect that was skipped, or called with other arguments
     loop_notices: list[str] = []  # "state" or "prompt", if the occurrence has got such a notice
-    is_withheld: bool = False  # the attempt has failed because a replay may not come to its approval request
+    error: str = ""  # of the last attempt, or the reason for its deferral
 
 
 class Occurrence(Protocol):
-    """An occurrence of a job that allows one attempt, so that the operator sees each failure."""
+    """An occurrence, which fails after `Case.attempts_max` attempts."""
 
     events: list[Event]
 
@@ -93,11 +96,12 @@ class _Operator:
             return Event(attempt, "succeeded", answer=" ".join(word for word, is_said in said.items() if is_said))
         if self._fails_by_denial(status):
             return Event(attempt, "failed")
-        if status.is_withheld and not any(each.kind == "unstorable" for each in self._since_retry()):
+        is_withheld = status.state == "failed" and WITHHELD in status.error
+        if is_withheld and not any(each.kind == "unstorable" for each in self._since_retry()):
             return Event(attempt, "withheld")
         active = (each.attempt for each in self._events if each.kind in ACTIVITIES)
-        if attempt >= min(max(active, default=0) + IDLE_ATTEMPTS_MAX, ATTEMPTS_MAX):
-            return Event(attempt, "stuck")
+        if attempt >= min(max(active, default=0) + IDLE_ATTEMPTS_MAX + 2 * (self._case.attempts_max - 1), ATTEMPTS_MAX):
+            return Event(attempt, "stuck", answer="named" if KEPT in status.error else "")
         for doubt in status.doubts:
             (self._accept if doubt.hold else self._settle)(attempt, doubt)
         for request in status.requests:

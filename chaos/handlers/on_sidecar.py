@@ -34,7 +34,7 @@ from tenure.v1 import (
 
 from chaos.handlers import released
 from chaos.handlers.events import Event, Kind
-from chaos.handlers.in_memory import LOOP_NOTICES, PATH_NOTICES, WITHHELD, build_resolution, describe_doubt
+from chaos.handlers.in_memory import LOOP_NOTICES, PATH_NOTICES, build_resolution, describe_doubt
 from chaos.handlers.interpreter import Interpreter
 from chaos.handlers.on_call import Question, Status, attend
 from chaos.handlers.services import Process, Services
@@ -80,7 +80,7 @@ async def _play(job: _Job, channel: grpc.Channel, until: int) -> list[Event] | N
         job.address, ttl_ms=SESSION_TTL_MS, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S, strict=case.is_strict
     ) as client:
         await client.apply_job(
-            job.name, owner="chaos", runbook_url="https://example.com/runbook", attempts_max=1, retry_initial=0.1
+            job.name, owner="chaos", runbook_url="https://example.com/runbook", attempts_max=case.attempts_max, retry_initial=0.1, retry_max=0.5
         )
 
         def close_session() -> None:
@@ -143,14 +143,14 @@ class _Occurrence:
         while True:
             found = self._jobs.GetOccurrence(job_pb2.GetOccurrenceRequest(**self._which, wait_ms=POLL_MS), TIMEOUT_S)
             status = self._describe(found.occurrence)
-            if status != Status("continues", self._reported, loop_notices=status.loop_notices):
+            if status != Status("continues", self._reported, loop_notices=status.loop_notices, error=status.error):
                 self._reported = status.attempt
                 return status
             if time.monotonic() > deadline or found.occurrence.held:
                 raise RuntimeError(f"{self._which['job']} does not continue: {found.explanation}")
 
     def _describe(self, occurrence: job_pb2.Occurrence) -> Status:
-        status = Status("continues", 0)
+        status = Status("continues", 0, error=occurrence.error)
         periods = self._stories.GetStory(story_pb2.GetStoryRequest(**self._which), TIMEOUT_S).story.periods
         notices = {call.notice for period in periods for call in period.calls}
         status.loop_notices = [name for notice, name in LOOP_NOTICES.items() if notice in notices]
@@ -161,7 +161,6 @@ class _Occurrence:
             status.has_notice = any(call.notice in PATH_NOTICES for call in calls)
         elif occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED:
             status.state = "failed"
-            status.is_withheld = WITHHELD in occurrence.error
         elif occurrence.held:
             request = dedup_pb2.ListRecordsRequest(tenant="default", prefix=occurrence.idempotency_key, page_size=1_000)
             records = {each.key: each for each in self._records.ListRecords(request, TIMEOUT_S).records}

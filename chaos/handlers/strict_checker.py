@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from chaos.handlers import checker
 from chaos.handlers.checker import LOSSES, Verdict, identify
 from chaos.handlers.events import Event
+from chaos.handlers.on_call import KEPT
 from chaos.handlers.trees import ITEMS, Agent, Call, Case, Effect, Nested, Tool, Unrecorded, walk
 from chaos.handlers.undisturbed import is_explained
 
@@ -159,6 +160,8 @@ class _Checker:
         """Judge the first hold by what had happened until then, and by the end to which accepting it has led."""
         before = [*self._events[: self._events.index(hold)], Event(hold.attempt, "held")]
         verdict = checker.judge(self._case, before)
+        if KEPT in hold.answer and verdict.kind == "needless hold" and any(each.kind == "retried" for each in before):
+            return self._judge_kept_error(hold)
         cause = self._find_cause(hold)
         if not cause:
             return verdict
@@ -168,6 +171,11 @@ class _Checker:
         if self._has_succeeded and is_explained(self._case, self._events, self._select("received"), exactly=True):
             return Verdict("precaution", f"held after {cause}")
         return Verdict("right", f"held after {cause}")
+
+    def _judge_kept_error(self, hold: Event) -> Verdict:
+        """Judge the question whether a call may follow its fallback. Only a batch needs that call."""
+        endings = {each.answer for each in self._select("ended", attempt=hold.attempt)}
+        return Verdict("precaution" if "own" in endings else "right", "held after a retry by command has failed again")
 
     def _find_cause(self, hold: Event) -> str:
         if hold.function == "merge":

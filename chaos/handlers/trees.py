@@ -197,6 +197,7 @@ class Case(Data, frozen=True):
     timing: int = 0  # seeds the durations of calls
     stops: tuple[int, ...] = ()  # the moments, counted as for ``kills``, at which the replica gets a stop signal
     answers_narrowly: bool = False  # the operator settles a held effect as new work, and not as a new path
+    attempts_max: int = 1  # the job retries by itself until this many have failed, and then the operator does
     shares_lines: bool = False  # a helper makes all calls from one line
     # The campaign chooses these, and shrinking keeps them.
     is_strict: bool = False

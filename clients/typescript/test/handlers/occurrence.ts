@@ -34,7 +34,7 @@ export class Occurrence {
   readonly #services: Services;
   #requests: ActionRequest[] = [];
   readonly #notices = new Set<CallNotice>();
-  #isWithheld = false;
+  #error = "";
 
   constructor(plan: Case) {
     this.#services = new Services(plan);
@@ -43,8 +43,9 @@ export class Occurrence {
   async advance(): Promise<object> {
     await runInVirtualTime(this.#attempt());
     const { outcome, run, inDoubt, effects } = this.#history;
+    const isRetried = outcome === "retrying" && ++this.#services.failures < this.#services.plan.attempts_max;
     return {
-      state: STATES[outcome ?? ""] ?? "continues",
+      state: isRetried ? "continues" : (STATES[outcome ?? ""] ?? "continues"),
       attempt: run.attempt,
       doubts: (outcome === "held" ? inDoubt : []).map(({ key, name, detail, placement, error }) => {
         return {
@@ -59,7 +60,7 @@ export class Occurrence {
       has_effects_not_done: this.#hasEffectsNotDone(),
       has_notice: PATH_NOTICES.some((each) => this.#notices.has(each)),
       loop_notices: [...this.#notices].flatMap((each) => LOOP_NOTICES[each] ?? []),
-      is_withheld: this.#isWithheld,
+      error: this.#error,
       events: this.#services.events.filter((each) => each.attempt === run.attempt),
     };
   }
@@ -85,6 +86,7 @@ export class Occurrence {
     const { store } = this.#history;
     const { steps, pages } = store.of(KEY);
     this.#history.retry();
+    this.#services.failures = 0;
     if (loss === 0 && steps.size + pages.size > 0) {
       store.evictSteps(KEY);
       return "evicted";
@@ -133,7 +135,7 @@ export class Occurrence {
       history.store.loseOwner(KEY);
       const outcome = history.endAttempt(end);
       this.#requests = outcome === "asked" && end.case === "failRun" ? end.value.actions : [];
-      this.#isWithheld = end.case === "failRun" && end.value.error.startsWith("nobody was asked to approve");
+      this.#error = end.case === "failRun" ? end.value.error : "";
       if (end.case === "crash") replica.abortAll(0);
       else replica.stop();
     });

@@ -31,6 +31,8 @@ export class Services {
   readonly visits = new Map<string, number>();
   answers = 0;
   moments = 0;
+  /** The failed attempts since the operator's last retry, which the double does not count. */
+  failures = 0;
 
   constructor(readonly plan: Case) {}
 }

@@ -120,6 +120,7 @@ export interface Case {
   kills: number[];
   stops?: number[];
   timing: number;
+  attempts_max: number;
   shares_lines: boolean;
   is_strict: boolean;
   has_waits: boolean;
