@@ -283,12 +283,14 @@ class _Checker:
                 retried |= gone
                 before = [each for each in self._received if each.attempt < attempt]
                 later_tries = set(self._list_later_tries(attempt, retried))
-                void = {*retried, *self._list_outdated(attempt), *later_tries, *self._list_unseen_errors()}
+                sites = {each.site for each in permitted if each.answer in gone}
+                earlier = {each.answer for each in self._select("saw") if each.site in sites and each.attempt < attempt}
+                replaced = {each for each in earlier - answers if each.startswith(ERRORS)}
+                void = {*retried, *replaced, *self._list_outdated(attempt), *later_tries, *self._list_unseen_errors()}
                 still_seen = {each.answer for each in self._select("saw") if each.attempt == self._last.attempt}
                 has_left_a_try = any(each.answer in later_tries - still_seen for each in before)
                 if has_left_a_try or not self._is_explained(before, without=void):
                     return new[0] if self._is_explained(before) else ""
-                sites = {each.site for each in permitted if each.answer in gone}
                 if self._has_decided_a_rank(sites, before):
                     return f"{new[0]}, which changed the order"
             permitted |= self._permit_retries(events)
