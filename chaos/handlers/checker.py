@@ -224,7 +224,9 @@ class _Checker:
         """Return whether a success rests on the error of a settled effect, although nothing did when it was settled."""
         for settled in self._select("settled"):
             tries = (each for each in self._select("answered") if identify(each) == identify(settled))
-            doubts = {each.answer for each in tries if each.attempt == settled.attempt and each.answer.startswith(DOUBTS)}
+            doubts = {
+                each.answer for each in tries if each.attempt == settled.attempt and each.answer.startswith(DOUBTS)
+            }
             before = [each for each in self._received if each.attempt <= settled.attempt]
             is_replayed = any(each.answer in doubts and each.attempt > settled.attempt for each in self._select("saw"))
             if not doubts or is_replayed or self._is_explained(self._received, exactly=True, without=doubts):

@@ -56,7 +56,11 @@ class Variant(NamedTuple):
 
     def draw(self, seed: int) -> Case:
         case = generate(
-            Random(seed), with_loops=self.loops, with_hand_overs=self.hand_overs, with_unrecorded=self.unrecorded, with_caught=self.caught
+            Random(seed),
+            with_loops=self.loops,
+            with_hand_overs=self.hand_overs,
+            with_unrecorded=self.unrecorded,
+            with_caught=self.caught,
         )
         return replace(case, is_strict=self.strict, has_waits=not self.no_waits)
 
@@ -151,7 +155,7 @@ def main(arguments: list[str]) -> int:
         nargs="+",
         choices=comparison.CLIENTS,
         default=["current"],
-        help=f"'released' is {LATEST}, and 'upgraded' changes from it to 'current' (the default) during each occurrence",
+        help=f"'released' is {LATEST}, and 'upgraded' changes from it to 'current' (the default) midway",
     )
     parser.add_argument("--strict", action="store_true", help="use a strict agent, and accept each of its holds")
     parser.add_argument("--no-waits", action="store_true", help="let each timer of replay expire at once")

@@ -47,7 +47,12 @@ AMOUNTS = ((240,), (240,), (240, 95), (240, 9000), (240, 240, 95), (95, 240))
 
 
 def generate(
-    random: Random, *, with_loops: bool = False, with_hand_overs: bool = False, with_unrecorded: bool = False, with_caught: bool = False
+    random: Random,
+    *,
+    with_loops: bool = False,
+    with_hand_overs: bool = False,
+    with_unrecorded: bool = False,
+    with_caught: bool = False,
 ) -> Case:
     parts = {_UnrecordedGenerator: with_unrecorded, _AgentGenerator: with_loops, _CaughtGenerator: with_caught}
     combined = type("Generator", (*(part for part, is_wanted in parts.items() if is_wanted), _Generator), {})
@@ -285,7 +290,9 @@ class _CaughtGenerator(_Generator):
             ending: Ending = "defer" if self._chance(75) else "fail"
             case = replace(case, endings=(ending,) * self._random.randint(2, 4) + case.endings[:1])
         place = self._random.randint(1, len(case.body))
-        return replace(case, body=(*case.body[:place], Poll(), *case.body[place:]), attempts_max=self._random.choice((1, 4)))
+        return replace(
+            case, body=(*case.body[:place], Poll(), *case.body[place:]), attempts_max=self._random.choice((1, 4))
+        )
 
     def _draw_block(self, at: _Position, at_least: int = 1) -> Block:
         if self._calls >= self._size or at.depth >= DEPTH_MAX or not self._chance(35 if at.depth else 70):

@@ -30,7 +30,7 @@ from tenure.v1 import dedup_pb2, job_pb2
 from chaos.handlers import released
 from chaos.handlers.events import Event, Kind
 from chaos.handlers.interpreter import TICK_S, Interpreter
-from chaos.handlers.on_call import Question, Status, attend
+from chaos.handlers.on_call import UNEXPLAINED, Question, Status, attend
 from chaos.handlers.services import Process, Sequence, Services
 from chaos.handlers.trees import Case, Each, Race, Turn, walk
 
@@ -67,7 +67,7 @@ def has_tasks(case: Case) -> bool:
 def describe_doubt(record: dedup_pb2.Record, records: Mapping[str, dedup_pb2.Record]) -> Question:
     earlier = record.placement.stands_for
     tries = records[earlier].attempt if earlier in records else 0
-    hold = (record.error or "the attempt has left its path") if earlier else ""
+    hold = (record.error or UNEXPLAINED) if earlier else ""
     return Question(record.key, record.name, record.detail, hold, f"{earlier} {tries}")
 
 

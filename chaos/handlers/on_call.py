@@ -24,6 +24,7 @@ ACTIVITIES = ("answered", "killed", "stopping", "approved", "denied", "accepted"
 # The words with which Tenure says that a replay may not come to its approval request, and that it keeps a caught error.
 WITHHELD = "nobody was asked to approve"
 KEPT = "is not tried again, because"
+UNEXPLAINED = "the attempt has left its path"  # A kill has kept the explanation from a hold.
 
 
 class Question(msgspec.Struct):

@@ -80,7 +80,12 @@ async def _play(job: _Job, channel: grpc.Channel, until: int) -> list[Event] | N
         job.address, ttl_ms=SESSION_TTL_MS, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S, strict=case.is_strict
     ) as client:
         await client.apply_job(
-            job.name, owner="chaos", runbook_url="https://example.com/runbook", attempts_max=case.attempts_max, retry_initial=0.1, retry_max=0.5
+            job.name,
+            owner="chaos",
+            runbook_url="https://example.com/runbook",
+            attempts_max=case.attempts_max,
+            retry_initial=0.1,
+            retry_max=0.5,
         )
 
         def close_session() -> None:

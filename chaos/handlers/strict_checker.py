@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from chaos.handlers import checker
 from chaos.handlers.checker import LOSSES, Verdict, identify
 from chaos.handlers.events import Event
-from chaos.handlers.on_call import KEPT
-from chaos.handlers.trees import ITEMS, Agent, Call, Case, Effect, Nested, Tool, Unrecorded, walk
+from chaos.handlers.on_call import KEPT, UNEXPLAINED
+from chaos.handlers.trees import ITEMS, Agent, Call, Case, Effect, Fallback, Nested, Tool, Unrecorded, walk
 from chaos.handlers.undisturbed import is_explained
 
 UNREACHED = "it succeeded while an earlier effect was unreached"
@@ -160,8 +160,8 @@ class _Checker:
         """Judge the first hold by what had happened until then, and by the end to which accepting it has led."""
         before = [*self._events[: self._events.index(hold)], Event(hold.attempt, "held")]
         verdict = checker.judge(self._case, before)
-        if KEPT in hold.answer and verdict.kind == "needless hold" and any(each.kind == "retried" for each in before):
-            return self._judge_kept_error(hold)
+        if verdict.kind == "needless hold" and (by_rule := self._judge_caught_error(hold, before)):
+            return by_rule
         cause = self._find_cause(hold)
         if not cause:
             return verdict
@@ -172,10 +172,19 @@ class _Checker:
             return Verdict("precaution", f"held after {cause}")
         return Verdict("right", f"held after {cause}")
 
-    def _judge_kept_error(self, hold: Event) -> Verdict:
-        """Judge the question whether a call may follow its fallback. Only a batch needs that call."""
-        endings = {each.answer for each in self._select("ended", attempt=hold.attempt)}
-        return Verdict("precaution" if "own" in endings else "right", "held after a retry by command has failed again")
+    def _judge_caught_error(self, hold: Event, before: list[Event]) -> Verdict | None:
+        """Judge the holds with which a strict agent asks about a fallback."""
+        kinds = {each.kind for each in before}
+        if "retried" in kinds and (KEPT in hold.answer or hold.answer == UNEXPLAINED):
+            is_needed = any(each.answer == "batch" for each in self._select("ended", attempt=hold.attempt))
+            return Verdict("right" if is_needed else "precaution", "held after a retry by command has failed again")
+        fallbacks = walk(node for each in walk(self._case.body) if isinstance(each, Fallback) for node in each.other)
+        labels = {str(each.label) for each in fallbacks if isinstance(each, Effect)}
+        killed = {each.attempt for each in before if each.kind == "killed"}
+        is_cut_off = any(each.attempt in killed and each.site.rstrip(ITEMS) in labels for each in before)
+        if is_cut_off and "has left undone" in hold.answer:
+            return Verdict("precaution", "held for an undone fallback of a killed attempt")
+        return None
 
     def _find_cause(self, hold: Event) -> str:
         if hold.function == "merge":

@@ -7,7 +7,20 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.handlers.generator import generate
-from chaos.handlers.trees import CHOSEN_BY_CAMPAIGN, Call, Case, Data, Each, Fault, Mode, Node, Tool, Turn, list_defaults, walk
+from chaos.handlers.trees import (
+    CHOSEN_BY_CAMPAIGN,
+    Call,
+    Case,
+    Data,
+    Each,
+    Fault,
+    Mode,
+    Node,
+    Tool,
+    Turn,
+    list_defaults,
+    walk,
+)
 
 
 @pytest.mark.gate

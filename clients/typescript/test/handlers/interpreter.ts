@@ -85,7 +85,9 @@ class OpaqueApi {
   }
 }
 
-const fetchWith = step("fetch", (_api: object, _path: string) => behaviour.getStore()?.body(), { key: (_api, path) => path });
+const fetchWith = step("fetch", (_api: object, _path: string) => behaviour.getStore()?.body(), {
+  key: (_api, path) => path,
+});
 const fetchMethod = step("fetch_method", (_path: string) => behaviour.getStore()?.body(), { key: (path) => path });
 
 /** Returns the function, the `this` and the arguments of a step whose identity lacks its item. */
@@ -211,7 +213,8 @@ export class Interpreter {
     } catch (error) {
       const result = await this.#runBlock(node.other, items, `after-${catchError(node, error)}`);
       if (node.raises_again) throw error;
-      if (["step", "effect", "nested"].includes(node.other[0]?.kind ?? "")) this.process.note("fell_back", { answer: describe(error) });
+      if (["step", "effect", "nested"].includes(node.other[0]?.kind ?? ""))
+        this.process.note("fell_back", { answer: describe(error) });
       return result;
     }
   }
