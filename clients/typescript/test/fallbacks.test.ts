@@ -52,6 +52,10 @@ const PAYMENTS: Record<string, (send: Send, ask: Send) => Promise<unknown>> = {
       await new Promise(setImmediate);
       return await send(to);
     }),
+  "a clause that is many frames away": (send) => {
+    const descend = (to: string, depth: number): Promise<string> => (depth ? descend(to, depth - 1) : send(to));
+    return payEither((to) => descend(to, 30));
+  },
   "a step": (send) => payEither(step("pay", (to: string) => send(to))),
   "a third choice": (send) => send("card").catch(() => send("cheque").catch(() => send("bank"))),
   "a block after cleanup": (send) =>

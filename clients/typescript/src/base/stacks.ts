@@ -16,6 +16,8 @@ const FRAME = /^\s+at /;
 /** The stack from which the user's code has called a step or an effect. */
 export interface Site {
   stack?: string;
+  /** The same stack with more frames than Node keeps by default. */
+  deep?: Site;
 }
 
 /** Returns an error, the members of an `AggregateError` and their causes, outermost first. */

@@ -315,7 +315,12 @@ export class Passage implements OpenCall {
     this.#replay.order.forget(entry);
     this.#replay.open.delete(entry);
     const hasValue = "value" in ending && ending.value != null;
-    this.#replay.seen?.set(entry, { ...this.call.description, key: this.#key, site: this.call.shown?.site, hasValue });
+    this.#replay.seen?.set(entry, {
+      ...this.call.description,
+      key: this.#key,
+      site: this.call.shown?.site?.deep,
+      hasValue,
+    });
     this.changes?.end();
     this.trail.end();
   }

@@ -237,6 +237,11 @@ export class RunState {
     return Boolean(this.facts.whyNoEffects);
   }
 
+  /** True if the attempt may have to find the `catch` block around a call, which can be many frames away. */
+  get seeksFallbacks(): boolean {
+    return this.facts.isStrict && this.context.message.mayHaveSteps;
+  }
+
   /** Throws after `stopEffects`. An effect that has begun may finish, with the calls inside it. */
   throwIfStopped(what: string): void {
     const isInEffect = this.approvals.hasBegun(this.scope.inside);

@@ -243,7 +243,7 @@ function buildCall<A extends unknown[], T, This>(
   return {
     name,
     description,
-    shown: { input: masked, site: captureSite() },
+    shown: { input: masked, site: captureSite(state.seeksFallbacks) },
     decorated: true,
     isWrapped: true,
     given: isSubject(self) ? [self, ...values] : values,

@@ -32,7 +32,7 @@ export async function runStep<I, T>(
   checkOptions(options, "run.step", { key: "any" });
   const key = runKey(state.context.message, stepSuffix(name, input, options.key, state.hashes));
   const description = describeCall(name, input, options.key);
-  const shown = { input, site: captureSite() };
+  const shown = { input, site: captureSite(state.seeksFallbacks) };
   const call = {
     name,
     description,
@@ -80,7 +80,7 @@ export async function runOnce<I, T>(
   const policy = { ...options, repeat: inDoubt !== "throw" };
   checkPolicy(policy, "Remove them, or remove inDoubt");
   const description = describeCall(name, input, options.key);
-  const shown = { input, site: captureSite() };
+  const shown = { input, site: captureSite(state.seeksFallbacks) };
   const call = { name, description, shown, decorated: false, callee: { fn }, work: () => fn(input) } as const;
   return performEffect(state, call, effectSuffix(name, input, options.key), {
     policy,

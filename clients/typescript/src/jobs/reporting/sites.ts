@@ -6,11 +6,18 @@ import { CLIENT_FOLDER, type Site } from "../../base/stacks.js";
 import { Calls } from "../unawaited.js";
 
 const SITE_DIGEST_LENGTH = 6;
+const DEEP_FRAMES_MAX = 100;
 
 /** An error's own stack ends in the client, and does not reach the handler. Call this before the first `await`. */
-export function captureSite(): Site {
-  const site = {};
+export function captureSite(isDeep: boolean): Site {
+  const site: Site = {};
   Error.captureStackTrace(site, Calls.prototype.start);
+  if (!isDeep) return site;
+  const { stackTraceLimit } = Error;
+  site.deep = {};
+  Reflect.set(Error, "stackTraceLimit", DEEP_FRAMES_MAX);
+  Error.captureStackTrace(site.deep, Calls.prototype.start);
+  Reflect.set(Error, "stackTraceLimit", stackTraceLimit);
   return site;
 }
 
