@@ -361,13 +361,21 @@ class _Checker:
         outer = [site for function, site in settled if function == "outer_effect"]
         doubted = {each.answer for each in errors if each.call[:2] in settled or self._is_inside(each.site, outer)}
         has_progressed = any(each.kind == "received" for each in events)
-        final = {each.answer for each in events if each.kind == "fell_back" and self._case.is_strict}
+        fallbacks = {each.answer: each.value for each in events if each.kind == "fell_back" and self._case.is_strict}
         permitted: dict[Event, str] = {}
         for error in errors:
             if error.answer in doubted:
                 permitted[error] = "a settled doubt"
             elif error.answer == ending:
                 permitted[error] = "the error that ended an attempt"
-            elif ending in ("own", "batch", "denied") and not has_progressed and error.answer not in fresh | final:
-                permitted[error] = "a replay without progress"
+            elif ending in ("own", "batch", "denied") and not has_progressed and error.answer not in fresh:
+                if error.answer not in fallbacks:
+                    permitted[error] = "a replay without progress"
+                elif fallbacks[error.answer] == "step" and self._looks_like_an_item(error, events):
+                    permitted[error] = "a step as the fallback of an apparent item of a batch"
         return permitted
+
+    def _looks_like_an_item(self, error: Event, events: list[Event]) -> bool:
+        """Return whether the line of a failed call has called its function for something else too."""
+        others = {each.site for each in events if each.function == error.function} - {error.site}
+        return any(self._case.shares_lines or each.rstrip(ITEMS) == error.site.rstrip(ITEMS) for each in others)

@@ -19,7 +19,7 @@ Kind = Literal[
     "saw",
     "ended",
     "computed",  # the function of an outer call has run to this outcome
-    "fell_back",  # an `except` block with calls of its own has dealt with this error
+    "fell_back",  # an `except` block has dealt with this error. Its value is "effect" if it has one, or "step"
     "chose",  # by unrecorded data. Its answer is "yes" or "no", and a race that ends in time has "yes"
     # An agent. It has read its state, whose sorted form is the value, has finished a loop, or runs tools in threads.
     "read",

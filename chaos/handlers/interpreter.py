@@ -241,7 +241,8 @@ class Interpreter:
             if node.raises_again:
                 raise
             if node.other and isinstance(node.other[0], Step | Effect | Nested):
-                self._process.note("fell_back", answer=describe_error(error))
+                has_effect = any(isinstance(each, Effect) for each in node.other)
+                self._process.note("fell_back", value="effect" if has_effect else "step", answer=describe_error(error))
             return value
 
     # ---- unrecorded choices ----------------------------------------------------------------------------------------

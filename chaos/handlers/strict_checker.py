@@ -105,6 +105,8 @@ class _Checker:
         return len(set(decided)) < len(decided) or any(self._repeats(*each) for each in pairs)
 
     def _repeats(self, first: Event, second: Event) -> bool:
+        if KEPT in second.answer and first.site != second.site and KEPT not in first.answer:
+            return False  # An accepted path does not say whether a call may follow its fallback.
         is_about_same_call = first.site == second.site
         # A handler that changes its path again may have retried that call, or may have dropped the new work.
         is_about_same_path = is_about_same_call and not self._find_change(second.attempt, since=first.attempt)

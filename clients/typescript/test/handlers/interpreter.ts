@@ -98,6 +98,16 @@ function bindShared(node: Step, site: string): [unknown, unknown, unknown[]] {
   return node.client === "self" ? [fetchMethod, api, [path]] : [fetchWith, undefined, [api, path]];
 }
 
+type Caller = (wrapped: unknown, self: unknown, given: unknown[]) => Promise<unknown>;
+const callers: Caller[] = [];
+
+/** Returns a function that calls from this line. The client reads a caller's file, so it names one without a `try`. */
+function defineCaller(line: number): Caller {
+  const place = { filename: require.resolve("./trees.js"), lineOffset: line };
+  callers[line] ??= compileFunction("return wrapped.apply(self, given)", ["wrapped", "self", "given"], place) as Caller;
+  return callers[line];
+}
+
 function isHigh(this: Account | undefined, input: Input): boolean {
   return (this?.amount ?? input.amount ?? 0) > APPROVAL_ABOVE;
 }
@@ -213,8 +223,10 @@ export class Interpreter {
     } catch (error) {
       const result = await this.#runBlock(node.other, items, `after-${catchError(node, error)}`);
       if (node.raises_again) throw error;
-      if (["step", "effect", "nested"].includes(node.other[0]?.kind ?? ""))
-        this.process.note("fell_back", { answer: describe(error) });
+      if (["step", "effect", "nested"].includes(node.other[0]?.kind ?? "")) {
+        const hasEffect = node.other.some((each) => each.kind === "effect");
+        this.process.note("fell_back", { value: hasEffect ? "effect" : "step", answer: describe(error) });
+      }
       return result;
     }
   }
@@ -263,18 +275,20 @@ export class Interpreter {
 
   callWrapped(node: Step | Effect | Nested | Agent, site: string, value: string, body: Body): Promise<unknown> {
     const { is_strict, shares_lines } = this.process.services.plan;
-    if (node.kind === "step" && (node.identical || node.client)) {
-      const filename = `line-${shares_lines ? "shared" : node.label}`;
-      const call = compileFunction("return step.apply(self, given)", ["step", "self", "given"], { filename });
-      return behaviour.run({ body }, () => call(...bindShared(node, site)));
-    }
+    const isShared = node.kind === "step" && (node.identical || node.client !== "");
+    // A lenient agent's other calls always share their lines, as in the release that its histories are compared with.
+    const hasOwnLine = !shares_lines && (is_strict || isShared);
+    const call = defineCaller(hasOwnLine ? node.label : 0);
+    if (isShared) return behaviour.run({ body }, () => call(...bindShared(node, site)));
     const wrapped = findFunction(functionOf(node), is_strict);
-    if (node.kind !== "effect") return behaviour.run({ body }, () => wrapped.call(undefined, { site, value }));
+    if (node.kind !== "effect") return behaviour.run({ body }, () => call(wrapped, undefined, [{ site, value }]));
     const { attempt } = this.process;
     const amount = node.amounts[attempt - 1] ?? node.amounts.at(-1) ?? 0;
     const input = { site, value, amount: node.is_method ? 0 : amount, wording: node.reworded ? attempt : 0 };
     const lookup = () => this.process.findReceipt(node, site, value);
-    return behaviour.run({ body, lookup }, () => wrapped.call(node.is_method ? new Account(amount) : undefined, input));
+    return behaviour.run({ body, lookup }, () =>
+      call(wrapped, node.is_method ? new Account(amount) : undefined, [input]),
+    );
   }
 
   /** Makes a call, and notes the outcome that the handler sees. */
