@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from chaos.handlers import checker
 from chaos.handlers.checker import LOSSES, Verdict, identify
-from chaos.handlers.events import Event
+from chaos.handlers.events import ERRORS, Event
 from chaos.handlers.on_call import KEPT, UNEXPLAINED
 from chaos.handlers.trees import ITEMS, Agent, Call, Case, Effect, Fallback, Nested, Tool, Unrecorded, walk
 from chaos.handlers.undisturbed import is_explained
@@ -105,8 +105,9 @@ class _Checker:
         return len(set(decided)) < len(decided) or any(self._repeats(*each) for each in pairs)
 
     def _repeats(self, first: Event, second: Event) -> bool:
-        if KEPT in second.answer and first.site != second.site and KEPT not in first.answer:
-            return False  # An accepted path does not say whether a call may follow its fallback.
+        if KEPT in second.answer:  # An answer to this question allows one more try, which may fail again.
+            answers = (each for each in self._select("answered") if first.attempt < each.attempt <= second.attempt)
+            return KEPT in first.answer and not any(each.answer.startswith(ERRORS) for each in answers)
         is_about_same_call = first.site == second.site
         # A handler that changes its path again may have retried that call, or may have dropped the new work.
         is_about_same_path = is_about_same_call and not self._find_change(second.attempt, since=first.attempt)
@@ -190,7 +191,7 @@ class _Checker:
 
     def _find_cause(self, hold: Event) -> str:
         if hold.function == "merge":
-            calls = Counter(each.call for each in self._select("called", attempt=hold.attempt))
+            calls = Counter(each.call for each in self._list_reached(hold.attempt))
             unkeyed = {each.function for each in walk(self._case.body) if isinstance(each, Effect) and not each.keyed}
             is_repeated = any(count > 1 and call[0] in {*unkeyed, "outer_effect"} for call, count in calls.items())
             return "a repeated effect without a key" if is_repeated else ""
