@@ -272,3 +272,20 @@ async def test_key_in_two_steps_needs_equal_arguments(start, style, mail, second
         else:
             assert "already used this key" in (await job.doubt()).error
     assert mail.received == ["10"]
+
+
+async def test_identical_step_may_reword_its_effect(start, style, mail):
+    remind = style.effect(lambda to, text: mail.send(to), name="remind", key="to")
+
+    @style.step
+    async def handle():
+        await remind("ann", tenure.current().attempt)
+
+    async def handler(run):
+        await handle()
+        disturb(run)
+        await handle()
+
+    async with start(handler, strict=True) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann"]

@@ -67,6 +67,7 @@
  * - Hidden doubt. A step that has caught the error of an effect in doubt stops the attempt instead of returning. Its
  *   stored result would hide the person's answer, and a model that reads it would ask for the effect again.
  * - Key in a step. A key that a replayed call has used excuses no other arguments. Without the replay, they would throw.
+ *   An identical step is exempt, because the handler's own retry loop repeats it for the same work.
  * - One answer. An accepted path also covers the attempt that was held, and "new work" the effect that it stood for.
  * A merge by key stays a notice: the key is its author's word. So do other arguments, which any reloaded row has.
  *
@@ -194,12 +195,21 @@ export function decideOtherArguments(facts: Facts, call: EffectCall, given: { ha
   if (followsLoss(facts, record)) cause = explanations.explainLoss(facts, record);
   else if (facts.owes(record) === Owed.ARGUMENTS) cause = explanations.AFTER_RETRY;
   else if (given.hasSwappedSteps) cause = explanations.AFTER_SWAP;
-  else if (facts.isStrict && isInsideReplayedCall(facts, record)) cause = explanations.AFTER_USE;
+  else if (facts.isStrict && isUsedByOtherCall(facts, record, call)) cause = explanations.AFTER_USE;
   else return REPLAY;
   let why = `${cause}, and the effect ${show(call)} is now called with other arguments than when it happened`;
   if (cause === explanations.AFTER_USE)
     why += `. Add what tells the calls apart to the key. ${explanations.REPEATED_TOOL}`;
   return { action: "hold", why, holdsPath: true };
+}
+
+function isUsedByOtherCall(facts: Facts, record: Record, call: EffectCall): boolean {
+  // The first of several identical steps has their group as its id.
+  const groupOf = (id: string) => facts.groups.get(id) ?? id;
+  const replayed = enclosingIds(record)
+    .filter((id) => facts.replayed.has(id))
+    .map(groupOf);
+  return isInsideReplayedCall(facts, record) && !call.inside.some((id) => replayed.includes(groupOf(id)));
 }
 
 /** Returns whether a new effect without a key looks like the handler's retry of an effect that is now in doubt. */

@@ -112,6 +112,8 @@ export class Facts {
   readonly finishedEffects = new Set<string>();
   /** The effects that it has left in doubt, by key. */
   readonly doubts = new Map<string, EffectCall>();
+  /** The `Entry.group` of each later one of several identical steps, by id. */
+  readonly groups = new Map<string, string>();
   hasRepeatedStepSinceDoubt = false;
   /** The explanation of its one hold. */
   hold = "";

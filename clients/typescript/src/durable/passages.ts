@@ -266,6 +266,7 @@ export class Passage implements OpenCall {
   #setKey(key: string): void {
     this.#key = key;
     this.entry.call = callId(key);
+    if (this.entry.number) this.state.facts.groups.set(this.entry.call, this.#group);
     const { loop } = this.#scope;
     const [parent] = this.#ancestors;
     const { state, call, isStep } = this;

@@ -67,6 +67,7 @@ Strict. These rules apply only to a strict agent, because each also stops a corr
   * Hidden doubt. A step that has caught the error of an effect in doubt stops the attempt instead of returning. Its
     stored result would hide the person's answer, and a model that reads it would ask for the effect again.
   * Key in a step. A key that a replayed call has used excuses no other arguments. Without the replay, they would raise.
+    An identical step is exempt, because the handler's own retry loop repeats it for the same work.
   * One answer. An accepted path also covers the attempt that was held, and "new work" the effect that it stood for.
 A merge by key stays a notice, because the key is its author's word. So do other arguments, which any reloaded row has.
 """
@@ -231,7 +232,7 @@ def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps:
         cause = AFTER_SWAP
     elif facts.owes(record) == Owed.ARGUMENTS:
         cause = AFTER_RETRY
-    elif facts.is_strict and _is_inside_replayed_call(facts, record):
+    elif facts.is_strict and _is_inside_replayed_call(facts, record) and not _repeats_step(facts, record, call):
         cause = AFTER_USE
     else:
         return _REPLAY
@@ -239,6 +240,12 @@ def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps:
     if cause == AFTER_USE:
         why += f". Pass a key= that distinguishes the calls. {REPEATED_TOOL}"
     return Decision(Action.HOLD, why, holds_path=True)
+
+
+def _repeats_step(facts: Facts, record: Record, call: EffectCall) -> bool:
+    # The first of several identical steps has their group as its id.
+    replayed = {facts.groups.get(each, each) for each in enclosing_ids(record) if each in facts.replayed}
+    return any(facts.groups.get(each, each) in replayed for each in call.inside.split("/"))
 
 
 def may_repeat_doubt(facts: Facts, call: EffectCall) -> bool:

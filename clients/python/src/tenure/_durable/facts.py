@@ -115,6 +115,7 @@ class Facts:
         # How far this attempt has followed that record.
         self.reached: set[str] = set()  # keys
         self.replayed: set[str] = set()  # the ids of the calls that were answered without their functions
+        self.groups: dict[str, str] = {}  # the `Entry.group` of each later one of several identical steps, by id
         self.tried_again: set[str] = set()  # the ids of the open effects that have had an earlier try
         self.unreached_requests = UnreachedRequests()
         self.has_decorated_call = False

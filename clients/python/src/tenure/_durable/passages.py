@@ -254,6 +254,8 @@ class Passage:
         self._opened_at = self._run.session.clock()
         with replay.lock:
             self.entry.call = call_id(call.key)
+            if self.entry.number:
+                self._run.facts.groups[self.entry.call] = self._group
             self.entry.handling = sys.exception() is not None
             if replay.fallbacks is not None:
                 replay.fallbacks.note_call(self.entry, call, self._trail, self._started)
