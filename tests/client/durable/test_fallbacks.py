@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import tenure
+import tenure.effects
 
 from tests.client.durable.support import triggered
 from tests.client.durable.test_replay import retry
@@ -279,7 +280,7 @@ async def test_identical_step_may_reword_its_effect(start, style, mail):
 
     @style.step
     async def handle():
-        await remind("ann", tenure.current().attempt)
+        await remind("ann", tenure.effects.current().attempt)
 
     async def handler(run):
         await handle()
