@@ -43,6 +43,11 @@ async function payEither(send: Send) {
   }
 }
 
+async function payLater(send: Send) {
+  await new Promise(setImmediate);
+  await send("bank");
+}
+
 const PAYMENTS: Record<string, (send: Send, ask: Send) => Promise<unknown>> = {
   "a clause": payEither,
   "a promise's method": (send) => send("card").catch(() => send("bank")),
@@ -55,6 +60,26 @@ const PAYMENTS: Record<string, (send: Send, ask: Send) => Promise<unknown>> = {
   "a clause that is many frames away": (send) => {
     const descend = (to: string, depth: number): Promise<string> => (depth ? descend(to, depth - 1) : send(to));
     return payEither((to) => descend(to, 30));
+  },
+  "a helper that is not awaited": (send) => send("card").catch(() => payLater(send)),
+  "a named callback": (send) => {
+    const byBank = () => send("bank");
+    return send("card").catch(byBank);
+  },
+  "the second callback of then": (send) => send("card").then(String, () => send("bank")),
+  "a returned promise": async (send) => {
+    const bank = {
+      transfer: () => new Promise(setImmediate),
+      async pay() {
+        await this.transfer();
+        await send("bank");
+      },
+    };
+    try {
+      return await send("card");
+    } catch {
+      return bank.pay();
+    }
   },
   "a step": (send) => payEither(step("pay", (to: string) => send(to))),
   "a third choice": (send) => send("card").catch(() => send("cheque").catch(() => send("bank"))),

@@ -78,6 +78,34 @@ for (const strict of [false, true]) {
   }
 }
 
+for (const first of ["page", "login"]) {
+  test(`a retried customer leaves the next one's pages alone, after a failed ${first}`, async (t) => {
+    const requests: string[] = [];
+    const get = (customer: string, path: string) => {
+      assert.ok(![1, 8].includes(requests.push(customer + path)) || customer !== "ann");
+      return customer;
+    };
+    const fetch = step("fetch", (api: Api, path: string) => get(api.customer, path), { key: (_, path) => path });
+    const login = step("login", (customer: string) => get(customer, "login"));
+    let owners: string[] = [];
+    await succeed(t, true, async () => {
+      const errors: unknown[] = [];
+      owners = [];
+      for (const customer of ["ann", "bob"]) {
+        try {
+          if (first === "login") await login(customer);
+          for (const path of "wxyz") owners.push(await fetch(new Api(customer, true), path));
+        } catch (error) {
+          errors.push(error);
+        }
+      }
+      if (errors.length) throw errors[0];
+    });
+    assert.equal(owners.join(""), "ann".repeat(4) + "bob".repeat(4));
+    assert.equal(requests.length, new Set(requests).size + 2);
+  });
+}
+
 for (let seed = 0; seed < 40; seed++) {
   test(`no customer gets another's result: seed ${seed}`, async (t) => {
     const draw = (what: string, count = 2) =>

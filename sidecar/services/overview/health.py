@@ -44,6 +44,8 @@ _NEUTRAL_STATES = (OccurrenceState.SKIPPED, OccurrenceState.CANCELLED)
 _LATE = JobCondition.JOB_CONDITION_LATE
 _LEAST_TROUBLE = JobCondition.JOB_CONDITION_UNSERVED
 # A failing job is often late or in a backoff as well, which is no second problem.
+# Both clients report these words. Such a deferral may never end, and a trigger would be held only after a month.
+_KEPT_ERROR = "is not tried again, because a fallback"
 _SYMPTOMS = (JobCause.JOB_CAUSE_OVERDUE, JobCause.JOB_CAUSE_WAITING)
 _CLOCK_WAS_AHEAD = "a clock was ahead"
 
@@ -271,6 +273,10 @@ class HealthCheck:
 
     def _check_wait(self, job: Job, waiting: Occurrence) -> JobHealth | None:
         """Report a queued occurrence that is late, or may miss its starting deadline for lack of slots."""
+        is_past_deadline = self._views.wall_ms() - waiting.due_ms > job.spec.starting_deadline_ms
+        if waiting.is_deferred and is_past_deadline and _KEPT_ERROR in waiting.error:
+            detail = "it keeps deferring, and a failed call is not tried again"
+            return JobHealth(job, _LATE, JobCause.JOB_CAUSE_WAITING, waiting, waiting.due_ms, detail)
         cause, _, subject = self._machine.waits_for(waiting) or Waiting(WaitCause.FREE_SLOT)
         ready_for_ms = self._views.now_ms() - waiting.ready_ms
         # For a retried, backfilled, deferred or approved occurrence, measure the wait from when it became ready. Its

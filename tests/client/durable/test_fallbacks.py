@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import tenure
-import tenure.effects
+from tenure.v1 import overview_pb2, overview_pb2_grpc
 
 from tests.client.durable.support import triggered
 from tests.client.durable.test_replay import retry
@@ -154,6 +154,27 @@ async def test_batch_still_recovers(start, style, send, mail, shape, failing):
     assert len(set(mail.received)) == len(mail.received) and {"a", "b", "c"} <= set(mail.received)
 
 
+async def test_collecting_batch_recovers_before_keyed_effects(start, style, mail):
+    ask = style.step(lambda item: mail.send(item) and 1, name="ask")
+    describe = style.step(lambda item: "it is down", name="describe")
+    report = style.effect(lambda to: mail.send(to) and None, name="report", key="to")
+
+    async def handler(run):
+        problems = []
+        for item in "abc":
+            try:
+                await ask(item)
+            except OSError:
+                problems.append(await describe(item))
+        await report("progress")
+        assert not problems
+
+    mail.faults = {"a": [404]}
+    async with start(handler, strict=True) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["b", "c", "progress", "a"]
+
+
 def alerting_batch(send, error):
     async def handler(run):
         failed = False
@@ -171,10 +192,13 @@ def alerting_batch(send, error):
 
 async def test_deferred_batch_with_alert_is_reported(start, send, mail, caplog):
     mail.faults = {"a": [404]}
-    async with start(alerting_batch(send, tenure.NotNow), strict=True) as job:
+    async with start(alerting_batch(send, tenure.NotNow), strict=True, starting_deadline=5) as job:
 
         async def is_explained():
-            return "is not tried again, because a fallback" in (await job.occurrence()).error
+            stub = overview_pb2_grpc.OverviewServiceStub(job.channel)
+            overview = str(await stub.GetOverview(overview_pb2.GetOverviewRequest(), timeout=10))
+            is_problem = job.name in overview and "it keeps deferring" in overview
+            return is_problem and "is not tried again, because a fallback" in (await job.occurrence()).error
 
         await eventually(is_explained, 60, "the deferral names the call")
     assert "raise its error" in caplog.text and mail.received == ["alert", "b"]
@@ -278,11 +302,14 @@ async def test_key_in_two_steps_needs_equal_arguments(start, style, mail, second
 async def test_identical_step_may_reword_its_effect(start, style, mail):
     remind = style.effect(lambda to, text: mail.send(to), name="remind", key="to")
 
+    attempts = []
+
     @style.step
     async def handle():
-        await remind("ann", tenure.effects.current().attempt)
+        await remind("ann", len(attempts))
 
     async def handler(run):
+        attempts.append(run.attempt)
         await handle()
         disturb(run)
         await handle()

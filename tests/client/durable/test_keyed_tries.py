@@ -8,6 +8,8 @@ import pytest
 import tenure
 from tenure._durable.journal.journal_pages import JournalPages
 
+from tests.client.durable.support import triggered
+
 pytestmark = pytest.mark.process
 CUSTOMERS = ["ann", "bob", "cy", "di"]
 
@@ -105,10 +107,29 @@ async def test_effect_keeps_the_results_of_own_retries(start, style, mail, fault
     assert mail.received == ["ann", "bob", "mail"]
 
 
+async def test_failed_login_leaves_the_next_inbox_alone(address, mail):
+    login = tenure.step(lambda customer: mail.send(f"login-{customer}"), name="login")
+    fetch = tenure.step(lambda api, path: mail.send(api._customer), name="fetch", key="path")
+    texts = {}
+
+    def handler(run):
+        for customer in CUSTOMERS:
+            with contextlib.suppress(OSError):
+                login(customer)
+                texts[customer] = fetch(Api(customer, is_opaque=True), "/inbox")
+        assert "ann" in texts
+
+    mail.faults = {"login-ann": [404]}
+    async with triggered(address, handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert texts == {each: f"to {each}" for each in CUSTOMERS} and len(mail.received) == 8
+
+
 @pytest.mark.parametrize("seed", range(40))
 async def test_no_customer_gets_anothers_result(start, style, fetch, mail, seed):
     rng = random.Random(seed)
     is_opaque, is_new_client, raises_cause, sends_at_once = (rng.random() < 0.5 for _ in range(4))
+    pages = "abc"[: seed % 3 + 1]
     tries = rng.randint(1, 3)
     stops = {(attempt, rng.choice(CUSTOMERS)) for attempt in range(1, rng.randint(1, 4))}
     mail.faults = {each: rng.choices([200, 404], k=4) for each in CUSTOMERS}
@@ -116,10 +137,13 @@ async def test_no_customer_gets_anothers_result(start, style, fetch, mail, seed)
     send = style.effect(lambda to, text: sent.append((to, text)), name="send", key="to")
 
     async def read(customer):
+        return " and ".join({await read_page(customer, path) for path in pages})
+
+    async def read_page(customer, path):
         api = Api(customer, is_opaque)
         for left in reversed(range(tries)):
             with contextlib.suppress(OSError if left else ()):
-                return await fetch(Api(customer, is_opaque) if is_new_client else api, "/inbox")
+                return await fetch(Api(customer, is_opaque) if is_new_client else api, path)
         raise AssertionError("the last try raises")
 
     async def handler(run):

@@ -6,7 +6,7 @@
  *   * So has a block whose step has returned a value, like a second model's answer, unless the call is an item of a
  *     batch. That step may only describe the error, and the batch must recover.
  *   * A call is such an item if the handler throws a caught error later, makes other effects from its line, or
- *     skips the call that follows the same step's successes.
+ *     skips the call that follows the same step's successes. If all effects have keys, so is a step that follows itself.
  *   * The handler's own retries of a call share its fallback.
  *   * Without readable source, the call after an error counts as its fallback if its line is called only after errors.
  */
@@ -33,7 +33,8 @@ export function findReplaced(facts: Facts, calls: Calls, given: { hasRaisedLater
   const listIds = (some: typeof records) => new Set(some.flatMap((each) => [callId(each.key), ...enclosingIds(each)]));
   const happened = listIds(records.filter(mayHaveHappened));
   const handled = findHandled(calls);
-  const items = listItems(calls, handled, listIds(records));
+  const hasKeys = [...facts.listPossible()].every((each) => each.placement?.keyDefinition);
+  const items = listItems(calls, handled, listIds(records), hasKeys);
   const groups = new Set<string>();
   for (const [entry, errors] of handled) {
     const mayReplace = calls.get(entry)?.hasValue && !given.hasRaisedLater;
@@ -77,7 +78,7 @@ function findHandled(calls: Calls): Handled {
 }
 
 /** Returns the failed calls that look like items of a batch. */
-function listItems(calls: Calls, handled: Handled, effects: Set<string>): Set<Entry> {
+function listItems(calls: Calls, handled: Handled, effects: Set<string>, hasKeys: boolean): Set<Entry> {
   const following = new Map([...calls.keys()].map((each) => [each.after, each]));
   const findNextLine = (entry: Entry): string | undefined => {
     let later = following.get(entry.label);
@@ -95,7 +96,9 @@ function listItems(calls: Calls, handled: Handled, effects: Set<string>): Set<En
   const isItem = (entry: Entry, name: string) => {
     if (effects.has(entry.call)) return (groups.get(lineOf(entry))?.size ?? 0) > 1;
     const usual = sequels.get(name);
-    return usual !== undefined && !usual.has(lineOf(entry)) && !usual.has(findNextLine(entry));
+    // The handler only collects results. If they change an effect, its key holds that in time.
+    if (usual?.has(lineOf(entry)) || (hasKeys && lineOf(entry) === findNextLine(entry))) return hasKeys;
+    return usual !== undefined && !usual.has(findNextLine(entry));
   };
   return new Set([...calls].filter(([entry, { name }]) => hasFailed(entry) && isItem(entry, name)).map(([it]) => it));
 }

@@ -7,6 +7,8 @@
  *   * Any other call after a failure keeps its own place, and gets a *stamp*: a digest of its arguments.
  *   * It may still be a retry, with a new client. If the next attempt's first try succeeds, the next item would come to
  *     its place. So it is then *displaced*, and its result goes only to a call with its stamp.
+ *   * The failed item has not come to its further steps, whose keys later items may have used. So each of those results
+ *     stays *behind* its own item's counterpart of the failed call, until the attempt has reached that.
  */
 
 import { digestArguments } from "../base/codec/instances.js";

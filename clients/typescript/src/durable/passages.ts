@@ -123,7 +123,8 @@ export class Passage implements OpenCall {
     }
     this.entry = entry;
     this.keyed?.mark(entry);
-    this.#journal.needsSaving ||= entry.stamp !== "";
+    entry.keyed = this.keyed !== undefined && this.#replay.thrown.size > 0;
+    this.#journal.needsSaving ||= entry.keyed;
     this.trail.entry = entry;
     this.trail.isRetry ||= entry.outcome === "retry";
     this.#replay.hasRetried ||= entry.outcome === "retry";
@@ -222,7 +223,8 @@ export class Passage implements OpenCall {
 
   /** True if an identical call may come first in a replay, so only the journal tells whose result it is. */
   get mayBeSwapped(): boolean {
-    return this.entry.stamp !== "" || (this.#journal.isConcurrent && (this.entry.bare || this.entry.number > 0));
+    if (this.entry.stamp || (this.entry.keyed && this.#journal.hasUnboundErrors)) return true;
+    return this.#journal.isConcurrent && (this.entry.bare || this.entry.number > 0);
   }
 
   /** Returns or throws the call's outcome, in the recorded order. `work` loads its result or performs it. */

@@ -5,7 +5,7 @@ Rules
   * So has a block whose step has returned a value, like a second model's answer, unless the call is an item of a
     batch. That step may only describe the error, and the batch must recover.
   * A call is such an item if the handler raises a caught error later, makes other effects from its line, or skips
-    the call that follows the same step's successes.
+    the call that follows the same step's successes. If all effects have keys, so is a step that follows itself.
   * The handler's own retries of a call share its fallback.
 """
 
@@ -91,9 +91,14 @@ class Fallbacks:
                 if entry.outcome == Outcome.RESULT:
                     sequels[call.name].add(find_next_line(entry))
 
+        has_keys = all(each.placement.key_definition for each in self._facts.list_possible())
+
         def is_item(entry: Entry, name: str) -> bool:
+            line = self.calls[entry].line
             if entry.call in effects:
-                return len(groups[self.calls[entry].line]) > 1
-            return bool(sequels[name]) and sequels[name].isdisjoint([self.calls[entry].line, find_next_line(entry)])
+                return len(groups[line]) > 1
+            if line in sequels[name] or (has_keys and line == find_next_line(entry)):
+                return has_keys  # It only collects results. If they change an effect, its key holds that in time.
+            return bool(sequels[name]) and find_next_line(entry) not in sequels[name]
 
         return {entry for entry, call in self.calls.items() if entry.has_failed and is_item(entry, call.name)}

@@ -130,7 +130,8 @@ class Passage:
             entry.site = self._site
             if self.keyed is not None:
                 self.keyed.mark(entry)
-                journal.needs_saving |= bool(entry.stamp)
+                entry.keyed = bool(self._replay.raised)
+                journal.needs_saving |= entry.keyed
             self._is_retry = entry.outcome == Outcome.RETRY
             self._is_recorded = not entry.is_new_work
             self._owns_number = entry in journal.positions and entry.holds_number
@@ -167,7 +168,9 @@ class Passage:
     @property
     def may_be_confused(self) -> bool:
         """True if an identical call may come first in a replay, so only the journal tells whose result it is."""
-        return bool(self.entry.stamp) or (self._journal.is_concurrent and (self.entry.bare or self.entry.number > 0))
+        if self.entry.stamp or (self.entry.keyed and self._journal.has_unbound_errors):
+            return True
+        return self._journal.is_concurrent and (self.entry.bare or self.entry.number > 0)
 
     @property
     def lineage(self) -> tuple[object, ...]:

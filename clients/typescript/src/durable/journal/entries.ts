@@ -75,7 +75,9 @@ export function newEntry(label: string, group: string) {
     elapsed_ms: 0,
     /** True for a step without arguments. */
     bare: false,
-    /** These three are for a step with a key, after a failure (keyed-tries.ts). */
+    /** These five are for a step with a key, after a failure (keyed-tries.ts). */
+    keyed: false,
+    behind: "",
     series: "",
     stamp: "",
     displaced: false,

@@ -8,14 +8,17 @@ import { CLIENT_FOLDER, type Site } from "../../base/stacks.js";
 
 interface Source {
   lineStarts: number[];
+  /** The functions whose promises a `catch` returns without `await`. Their stacks do not show that block. */
+  handlers: Set<string>;
   /** A `catch` clause has the `id` of its `try`. */
   blocks: { kind: string; id: number; start: number; end: number }[];
 }
 
-const FRAME = /^\s+at (?:.*? \(|async )?(.+):(\d+):(\d+)\)?$/;
+const FRAME = /^\s+at (?:async )?(?:\S*?([\w$]*)(?: [^(]*)? \()?(.+):(\d+):(\d+)\)?$/;
 const TOKEN = /\s+|\/\/.*|\/\*[\s\S]*?\*\/|("(?:\\[\s\S]|[^"\\\n])*"|'(?:\\[\s\S]|[^'\\\n])*'|[\w$]+|=>|\+\+|--|.)/y;
 const REST_OF_TEMPLATE = /(?:\\[\s\S]|[^\\])*?(?:`|\$\{)/y;
 const REST_OF_PATTERN = /(?:\\.|\[(?:\\.|[^\]\\\n])*\]|[^/\\[\n])+\//y;
+const MEMBERS = /(?:\.[\w$]+)*/y;
 const BEFORE_PATTERN = /^(?:[(,=:[!&|?{;+]|=>|return|case|)$/;
 
 const sources = new Map<string, Source | undefined>();
@@ -24,12 +27,13 @@ const sources = new Map<string, Source | undefined>();
 export function listBlocks(site: Site | undefined): string[] | undefined {
   let names: string[] | undefined;
   for (const frame of String(site?.stack).split("\n")) {
-    const [, file = CLIENT_FOLDER, line, column] = FRAME.exec(frame) ?? [];
+    const [, caller = "", file = CLIENT_FOLDER, line, column] = FRAME.exec(frame) ?? [];
     if (file.includes(CLIENT_FOLDER) || file.startsWith("node:")) continue;
     const source = readSource(file);
     if (!source && !names) return undefined;
     if (!source) continue;
     names ??= [];
+    if ([...sources.values()].some((each) => each?.handlers.has(caller))) names.push(`catch ${caller}`);
     const at = Number(source.lineStarts[Number(line) - 1]) + Number(column) - 1;
     for (const { kind, id } of source.blocks.filter((each) => each.start < at && at < each.end)) {
       let name = `${kind} ${file} ${id}`;
@@ -54,6 +58,7 @@ function readSource(file: string): Source | undefined {
 export function scan(text: string): Source | undefined {
   const blocks: Source["blocks"] = [];
   const open: { kind: string; id: number; start: number }[] = [];
+  const handlers = new Set<string>();
   let previous = "";
   let lastId = 0;
   let at = 0;
@@ -66,6 +71,14 @@ export function scan(text: string): Source | undefined {
   while (at < text.length) {
     let token = take(TOKEN)?.[1];
     if (token === undefined) continue;
+    const inner = open.at(-1);
+    if (inner?.kind === "then" && token === ",") Object.assign(inner, { kind: "catch", start: at - 1 });
+    const isReturned = previous === "return" && open.some((each) => each.kind === "catch");
+    if (isReturned || (inner?.kind === "catch" && ["(", ",", "=>"].includes(previous))) {
+      const members = /^[\w$]/.test(token) ? take(MEMBERS)?.[0] : "";
+      token = members?.split(".").at(-1) || token;
+      handlers.add(token);
+    }
     if (token === "(" || token === "{") {
       const isClause = token === "{" && previous === "catch";
       open.push({ kind: previous, id: isClause ? lastId : at, start: at - 1 });
@@ -87,5 +100,5 @@ export function scan(text: string): Source | undefined {
     previous = token;
   }
   const lineStarts = [0, ...Array.from(text.matchAll(/\r\n|[\n\r\u2028\u2029]/g), (it) => it.index + it[0].length)];
-  return open.length ? undefined : { lineStarts, blocks };
+  return open.length ? undefined : { lineStarts, handlers, blocks };
 }

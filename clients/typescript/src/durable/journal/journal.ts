@@ -22,6 +22,7 @@ import {
   hasFailed,
   holdsNumber,
   isNewWork,
+  lineOf,
   newEntry,
   Owed,
   type Page,
@@ -90,8 +91,35 @@ export class Journal {
       this.#unsaved.add(entry);
     }
 
+    this.#placeBehind();
     this.#indexAsUnclaimed();
     this.#collectLeftOut();
+  }
+
+  /** Sets `Entry.behind`. A counterpart has the group or the line of a call that is tried again. */
+  #placeBehind(): void {
+    const retried = new Set<string>();
+    const groupOf = (each: Entry) => `${each.token} ${each.group}`;
+    let other: Entry | undefined;
+    for (const entry of this.entries.values()) {
+      if (other?.token !== entry.token) other = undefined;
+      const hasGroup = other !== undefined && retried.has(groupOf(other));
+      // Calls from one line with different keys are items themselves, which may leave the work list.
+      if (entry.keyed && other && (hasGroup || lineOf(other) !== lineOf(entry))) entry.behind ||= other.label;
+      const line = `${entry.token} ${lineOf(entry)}`;
+      const isCounterpart = retried.has(groupOf(entry)) || (retried.has(line) && !hasGroup);
+      if (entry.outcome === "retry") retried.add(groupOf(entry)).add(line);
+      else if (entry.outcome === "result" && isCounterpart) other = entry;
+    }
+  }
+
+  #isWithheld(entry: Entry): boolean {
+    const other = this.entries.get(entry.behind);
+    return entry.displaced || (other !== undefined && this.isUnclaimed(other));
+  }
+
+  get hasUnboundErrors(): boolean {
+    return this.#unbound.size > 0;
   }
 
   #indexAsUnclaimed(): void {
@@ -214,7 +242,7 @@ export class Journal {
 
   /** Returns whether a call may take the entry. An entry that is reserved for an item needs the same line of code. */
   #mayClaim(entry: Entry, trail: Trail): boolean {
-    if (entry.displaced) return false;
+    if (this.#isWithheld(entry)) return false;
     return entry.site === trail.site || !this.#isReservedForLaterItem(entry, trail);
   }
 
@@ -223,7 +251,7 @@ export class Journal {
     const nearby = this.findNearby(group, trail);
     if (nearby) return nearby;
     for (const entry of this.#listUnclaimed(group)) {
-      if (entry.displaced) continue;
+      if (this.#isWithheld(entry)) continue;
       if (!this.#isReservedForLaterItem(entry, trail)) return entry;
       if (this.#hasComeToItem(entry, trail)) return entry;
     }
@@ -258,6 +286,7 @@ export class Journal {
   /** Takes a recorded entry for a call of this attempt, so that no other call finds it. */
   claim(entry: Entry): void {
     entry.displaced = false;
+    entry.behind = "";
     for (const index of indexesOf(entry)) {
       const entries = this.#unclaimed.get(index);
       entries?.delete(entry);

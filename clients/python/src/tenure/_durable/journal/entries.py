@@ -43,7 +43,9 @@ class Entry:
     # Set if a timer may have started or cancelled it: the attempt's age by then, which that timer cannot have exceeded.
     elapsed_ms: int = 0
     bare: bool = False  # True for a step without arguments
-    # These three are for a step with a key, after a failure (keyed_tries.py).
+    # These five are for a step with a key, after a failure (keyed_tries.py).
+    keyed: bool = False
+    behind: str = ""
     series: str = ""
     stamp: str = ""
     displaced: bool = False

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import functools
 import gc
 import linecache
+import math
+import re
 from types import CoroutineType
 
 from tenure._base.tracebacks import identify_error, list_causes
 
 __all__ = ["list_handled", "list_handled_in_task"]
+
+STATEMENT = re.compile(r"(\s*)(?:async +)?(\w+)")
 
 
 def list_handled(error: BaseException | None) -> list[object]:
@@ -19,7 +22,7 @@ def list_handled(error: BaseException | None) -> list[object]:
     if error is None or error.__traceback__ is None:
         return []
     frame = error.__traceback__.tb_frame
-    if frame.f_lineno in _list_cleanup_lines(frame.f_code.co_filename):
+    if _is_cleanup(frame.f_code.co_filename, frame.f_lineno or 0):
         return []
     return [identify_error(each) for each in list_causes(error)]
 
@@ -37,20 +40,14 @@ def list_handled_in_task(task: object) -> list[object]:
     return found
 
 
-@functools.lru_cache(maxsize=64)
-def _list_cleanup_lines(file: str) -> set[int]:
-    """Return the lines of `finally` blocks and the heads of `with` statements, other than inside `except` blocks."""
-    try:
-        tree = ast.parse("".join(linecache.getlines(file)))
-    except (SyntaxError, ValueError, RecursionError):
-        return set()
-    cleanup: set[int] = set()
-    handlers: set[int] = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.ExceptHandler):
-            handlers.update(range(node.lineno, (node.end_lineno or 0) + 1))
-        elif isinstance(node, ast.With | ast.AsyncWith):
-            cleanup.update(range(node.lineno, node.body[0].lineno))
-        elif isinstance(node, ast.Try | ast.TryStar) and node.finalbody:
-            cleanup.update(range(node.finalbody[0].lineno, (node.end_lineno or 0) + 1))
-    return cleanup - handlers
+@functools.lru_cache(maxsize=1_024)
+def _is_cleanup(file: str, line: int) -> bool:
+    """Return whether a line is in a `finally` block or leaves a `with` block, other than inside an `except` block."""
+    # This goes by indentation, because `ast.parse` can fail when another thread parses too.
+    heads: list[str] = []
+    indent = math.inf
+    for text in reversed(linecache.getlines(file)[:line]):
+        if (start := STATEMENT.match(text)) and len(start[1]) < indent and "def" not in heads:
+            indent = len(start[1])
+            heads.append(start[2])
+    return "except" not in heads and ("finally" in heads or heads[:1] == ["with"])

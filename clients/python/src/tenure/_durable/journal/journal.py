@@ -116,9 +116,38 @@ class Journal:
                 _mark_for_retry(entry)
             self._unsaved[entry] = None
 
+        self._place_behind()
+
         # Index the entries in their final form. `_collect_left_out` needs the index of children.
         self._index_entries()
         self._collect_left_out()
+
+    def _place_behind(self) -> None:
+        """Set `Entry.behind`. A counterpart has the group or the site of a call that is tried again, in its task."""
+        retried: set[tuple[int, str, str]] = set()
+        counterparts: dict[tuple[int, str], Entry] = {}
+        for entry in self.entries.values():
+            task = entry.token, entry.task
+            other = counterparts.get(task)
+            # Calls from one line with different keys are items themselves, which may leave the work list.
+            if entry.keyed and other and ((*task, other.group) in retried or other.site != entry.site):
+                entry.behind = entry.behind or other.label
+            marks = {(*task, entry.group), (*task, entry.site)}
+            is_in_same_item = (
+                other is not None and (*task, other.group) in retried and (*task, entry.group) not in retried
+            )
+            if entry.outcome == Outcome.RETRY:
+                retried |= marks
+            elif entry.outcome == Outcome.RESULT and not retried.isdisjoint(marks) and not is_in_same_item:
+                counterparts[task] = entry
+
+    def _is_withheld(self, entry: Entry) -> bool:
+        other = self.entries.get(entry.behind)
+        return entry.displaced or (other is not None and other in self._unclaimed[other.group])
+
+    @property
+    def has_unbound_errors(self) -> bool:
+        return bool(self._unbound)
 
     def _index_entries(self) -> None:
         for entry in sorted(self.entries.values(), key=lambda entry: (-entry.token, entry.started)):
@@ -281,7 +310,9 @@ class Journal:
 
     def _choose_spare(self, unclaimed: Iterable[Entry], group: str, trail: Trail, site: str) -> Entry | None:
         """Return an unclaimed entry of the group that no other call is likely to come for, if there is one."""
-        free = [each for each in unclaimed if not (each.displaced or self._is_owed_to_another_line(each, site))]
+        free = [
+            each for each in unclaimed if not (self._is_withheld(each) or self._is_owed_to_another_line(each, site))
+        ]
         if group in self._shared:
             free = [each for each in free if not self._is_for_a_later_call(each, trail)]
         # Prefer an entry of the same task, and then one with the same predecessor.
@@ -339,6 +370,7 @@ class Journal:
     def claim(self, entry: Entry) -> None:
         """Take a recorded entry for a call of this attempt, so that no other call finds it."""
         entry.displaced = False
+        entry.behind = ""
         del self._unclaimed[entry.group][entry]
         self._by_place[entry.group, entry.after].remove(entry)
         if entry.holds_number:
