@@ -43,9 +43,9 @@ _NEUTRAL_STATES = (OccurrenceState.SKIPPED, OccurrenceState.CANCELLED)
 # which cannot print a condition that they do not know.
 _LATE = JobCondition.JOB_CONDITION_LATE
 _LEAST_TROUBLE = JobCondition.JOB_CONDITION_UNSERVED
-# A failing job is often late or in a backoff as well, which is no second problem.
 # Both clients report these words. Such a deferral may never end, and a trigger would be held only after a month.
 _KEPT_ERROR = "is not tried again, because a fallback"
+# A failing job is often late or in a backoff as well, which is no second problem.
 _SYMPTOMS = (JobCause.JOB_CAUSE_OVERDUE, JobCause.JOB_CAUSE_WAITING)
 _CLOCK_WAS_AHEAD = "a clock was ahead"
 
