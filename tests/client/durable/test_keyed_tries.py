@@ -115,8 +115,7 @@ async def test_failed_login_leaves_the_next_inbox_alone(address, mail):
     def handler(run):
         for customer in CUSTOMERS:
             with contextlib.suppress(OSError):
-                login(customer)
-                texts[customer] = fetch(Api(customer, is_opaque=True), "/inbox")
+                texts[customer] = login(customer) and fetch(Api(customer, is_opaque=True), "/inbox")
         assert "ann" in texts
 
     mail.faults = {"login-ann": [404]}

@@ -259,6 +259,7 @@ class Passage:
             self.entry.call = call_id(call.key)
             if self.entry.number:
                 self._run.facts.groups[self.entry.call] = self._group
+            self.entry.function = call_id(call.name)[:6] if replay.raised else ""
             self.entry.handling = sys.exception() is not None
             if replay.fallbacks is not None:
                 replay.fallbacks.note_call(self.entry, call, self._trail, self._started)
@@ -430,6 +431,7 @@ class Passage:
         """Restore the call's stored changes and write its outcome to the journal, just before the handler gets it."""
         entry = self.entry
         if error is not None:
+            entry.function = call_id(call.name)[:6]
             self.changes.note_failure()
         self._replay.order.forget(self._journal.positions.get(entry))
         self._replay.order.in_use = entry.label

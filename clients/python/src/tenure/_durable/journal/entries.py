@@ -38,6 +38,7 @@ class Entry:
     after: str = ""  # the `Trail.place` at which it was called
     task: str = ""  # the `Trail.task`
     site: str = ""  # the `Site` of a step
+    function: str = ""  # from the first failure on: a digest of its name, because a line can call several
     handling: bool = False  # True if it was called in an `except` block
     timed_out: bool = False  # True if its task had stopped waiting for the tasks that it started
     # Set if a timer may have started or cancelled it: the attempt's age by then, which that timer cannot have exceeded.

@@ -129,16 +129,15 @@ class Journal:
         for entry in self.entries.values():
             task = entry.token, entry.task
             other = counterparts.get(task)
+            line = entry.site + entry.function
+            has_group = other is not None and (*task, other.group) in retried
             # Calls from one line with different keys are items themselves, which may leave the work list.
-            if entry.keyed and other and ((*task, other.group) in retried or other.site != entry.site):
+            if entry.keyed and other and (has_group or other.site + other.function != line):
                 entry.behind = entry.behind or other.label
-            marks = {(*task, entry.group), (*task, entry.site)}
-            is_in_same_item = (
-                other is not None and (*task, other.group) in retried and (*task, entry.group) not in retried
-            )
+            is_counterpart = (*task, entry.group) in retried or ((*task, line) in retried and not has_group)
             if entry.outcome == Outcome.RETRY:
-                retried |= marks
-            elif entry.outcome == Outcome.RESULT and not retried.isdisjoint(marks) and not is_in_same_item:
+                retried |= {(*task, entry.group), (*task, line)}
+            elif entry.outcome == Outcome.RESULT and is_counterpart:
                 counterparts[task] = entry
 
     def _is_withheld(self, entry: Entry) -> bool:
