@@ -35,7 +35,7 @@ async function start(t: TestContext, handler: Handler) {
 const disturb = (run: Run) => assert.ok(run.attempt > 2);
 type Send = (to: string) => Promise<string>;
 
-async function payEither(send: Send) {
+async function payEither(send: (to: string) => Promise<unknown>) {
   try {
     await send("card");
   } catch {
@@ -81,6 +81,8 @@ const PAYMENTS: Record<string, (send: Send, ask: Send) => Promise<unknown>> = {
       return bank.pay();
     }
   },
+  "a nested helper": (send) =>
+    payEither(async (to) => await (to === "bank" ? send(to) : payEither((it) => send(it === "card" ? it : "cheque")))),
   "a step": (send) => payEither(step("pay", (to: string) => send(to))),
   "a third choice": (send) => send("card").catch(() => send("cheque").catch(() => send("bank"))),
   "a block after cleanup": (send) =>

@@ -36,12 +36,16 @@ export function listBlocks(site: Site | undefined): string[] | undefined {
     if ([...sources.values()].some((each) => each?.handlers.has(caller))) names.push(`catch ${caller}`);
     const at = Number(source.lineStarts[Number(line) - 1]) + Number(column) - 1;
     for (const { kind, id } of source.blocks.filter((each) => each.start < at && at < each.end)) {
-      let name = `${kind} ${file} ${id}`;
-      while (names.includes(name)) name += " again"; // A recursive function can be inside one block several times.
-      names.push(name);
+      names.push(`${kind} ${file} ${id}`);
     }
   }
-  return names;
+  // A shared helper can be inside one statement several times, so each name gets its depth, counted from the outside.
+  const depths = new Map<string, number>();
+  return names?.reverse().map((name) => {
+    const statement = name.slice(name.indexOf(" "));
+    depths.set(statement, (depths.get(statement) ?? 0) + 1);
+    return `${name} ${depths.get(statement)}`;
+  });
 }
 
 function readSource(file: string): Source | undefined {
