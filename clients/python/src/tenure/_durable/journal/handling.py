@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import gc
 import linecache
 import math
 import re
 from types import CoroutineType
 
+from tenure._base.runtime.host_process.inspection import list_referents
 from tenure._base.tracebacks import identify_error, list_causes
 
 __all__ = ["list_handled", "list_handled_in_task"]
@@ -33,9 +33,9 @@ def list_handled_in_task(task: object) -> list[object]:
     coroutine: object = task.get_coro() if isinstance(task, asyncio.Task) else None
     while isinstance(coroutine, CoroutineType):
         # No attribute has the exception that a coroutine is handling, but it is the last object that it refers to.
-        last = gc.get_referents(coroutine)[-1]
-        if issubclass(type(last), BaseException):
-            found += list_handled(last)
+        for last in list_referents(coroutine)[-1:]:
+            if isinstance(last, BaseException):
+                found += list_handled(last)
         coroutine = coroutine.cr_await
     return found
 
