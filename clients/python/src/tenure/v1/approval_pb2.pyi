@@ -235,6 +235,7 @@ class ListApprovalsRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     APPROVAL_ID_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    JOB_PREFIX_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty means all tenants that the caller may see."""
     job: _builtins.str
@@ -243,6 +244,8 @@ class ListApprovalsRequest(_message.Message):
     approval_id: _builtins.str
     """If set, return only this approval, with all facts in full. Fails with APPROVAL_NOT_FOUND if it is not open."""
     page_token: _builtins.str
+    job_prefix: _builtins.str
+    """If set, return only the approvals of jobs whose names start with this text."""
     def __init__(
         self,
         *,
@@ -251,10 +254,11 @@ class ListApprovalsRequest(_message.Message):
         consistency: _lease_pb2.Consistency.ValueType = ...,
         approval_id: _builtins.str = ...,
         page_token: _builtins.str = ...,
+        job_prefix: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "consistency", b"consistency", "job", b"job", "page_token", b"page_token", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "consistency", b"consistency", "job", b"job", "job_prefix", b"job_prefix", "page_token", b"page_token", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

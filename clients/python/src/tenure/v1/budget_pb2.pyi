@@ -604,18 +604,29 @@ class ListBudgetsRequest(_message.Message):
 
     TENANT_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty means all tenants that the caller may see."""
     consistency: _lease_pb2.Consistency.ValueType
+    name: _builtins.str
+    """If set, return only the budgets with this name."""
+    page_size: _builtins.int
+    """At most 1,000; a page can be shorter. 0 means all budgets in one response."""
+    page_token: _builtins.str
     def __init__(
         self,
         *,
         tenant: _builtins.str = ...,
         consistency: _lease_pb2.Consistency.ValueType = ...,
+        name: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "name", b"name", "page_size", b"page_size", "page_token", b"page_token", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -627,9 +638,12 @@ class ListBudgetsResponse(_message.Message):
 
     BUDGETS_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """Empty on the last page."""
     @_builtins.property
     def budgets(self) -> _containers.RepeatedCompositeFieldContainer[Global___Budget]:
-        """Sorted by tenant and name, with fleet budgets first. Never cut: the fleet and each tenant have at most 200."""
+        """Sorted by tenant and name, with fleet budgets first."""
 
     @_builtins.property
     def read(self) -> _lease_pb2.ReadInfo: ...
@@ -638,10 +652,11 @@ class ListBudgetsResponse(_message.Message):
         *,
         budgets: _abc.Iterable[Global___Budget] | None = ...,
         read: _lease_pb2.ReadInfo | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budgets", b"budgets", "read", b"read"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budgets", b"budgets", "next_page_token", b"next_page_token", "read", b"read"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

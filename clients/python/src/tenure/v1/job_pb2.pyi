@@ -1080,6 +1080,7 @@ class JobSpec(_message.Message):
     MAX_COST_MICROS_FIELD_NUMBER: _builtins.int
     MAX_TOKENS_FIELD_NUMBER: _builtins.int
     PROTECTED_FIELD_NUMBER: _builtins.int
+    ENABLED_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     runbook_url: _builtins.str
     description: _builtins.str
@@ -1153,6 +1154,10 @@ class JobSpec(_message.Message):
     """If true, agents run and trigger the job, but only an operator can change, delete, pause, drain or kill it, or trigger
     it with another payload. Only an operator can set it, and not with `from_code`. Requires feature level 3.
     """
+    enabled: _builtins.bool
+    """If false, the job has no due times and is never late, and enabling it catches up on nothing. Triggers still run.
+    Unset keeps the stored value, which is true for a new job. False requires feature level 8.
+    """
     @_builtins.property
     def schedule(self) -> Global___Schedule: ...
     @_builtins.property
@@ -1213,10 +1218,11 @@ class JobSpec(_message.Message):
         max_cost_micros: _builtins.int = ...,
         max_tokens: _builtins.int = ...,
         protected: _builtins.bool = ...,
+        enabled: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "retry", b"retry", "schedule", b"schedule", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_enabled", b"_enabled", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "enabled", b"enabled", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "retry", b"retry", "schedule", b"schedule", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "budget", b"budget", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_max", b"catch_up_max", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "delivery", b"delivery", "description", b"description", "estimated_cost_micros", b"estimated_cost_micros", "estimated_tokens", b"estimated_tokens", "expected_by", b"expected_by", "expected_within_ms", b"expected_within_ms", "free", b"free", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "jitter_ms", b"jitter_ms", "labels", b"labels", "limits", b"limits", "max_cost_micros", b"max_cost_micros", "max_tokens", b"max_tokens", "misfire_policy", b"misfire_policy", "mode", b"mode", "on_failure", b"on_failure", "on_holder_loss", b"on_holder_loss", "on_missed", b"on_missed", "on_recovery", b"on_recovery", "overlap_policy", b"overlap_policy", "owner", b"owner", "pause_after_failures", b"pause_after_failures", "payload", b"payload", "priority", b"priority", "protected", b"protected", "remove_when_over", b"remove_when_over", "retry", b"retry", "runbook_url", b"runbook_url", "schedule", b"schedule", "selector", b"selector", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_enabled", b"_enabled", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "budget", b"budget", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_max", b"catch_up_max", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "delivery", b"delivery", "description", b"description", "enabled", b"enabled", "estimated_cost_micros", b"estimated_cost_micros", "estimated_tokens", b"estimated_tokens", "expected_by", b"expected_by", "expected_within_ms", b"expected_within_ms", "free", b"free", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "jitter_ms", b"jitter_ms", "labels", b"labels", "limits", b"limits", "max_cost_micros", b"max_cost_micros", "max_tokens", b"max_tokens", "misfire_policy", b"misfire_policy", "mode", b"mode", "on_failure", b"on_failure", "on_holder_loss", b"on_holder_loss", "on_missed", b"on_missed", "on_recovery", b"on_recovery", "overlap_policy", b"overlap_policy", "owner", b"owner", "pause_after_failures", b"pause_after_failures", "payload", b"payload", "priority", b"priority", "protected", b"protected", "remove_when_over", b"remove_when_over", "retry", b"retry", "runbook_url", b"runbook_url", "schedule", b"schedule", "selector", b"selector", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__buffer_max: _TypeAlias = _typing.Literal["buffer_max"]  # noqa: Y015
     _WhichOneofArgType__buffer_max: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max"]  # noqa: Y015
@@ -1224,6 +1230,8 @@ class JobSpec(_message.Message):
     _WhichOneofArgType__catch_up_window_ms: _TypeAlias = _typing.Literal["_catch_up_window_ms", b"_catch_up_window_ms"]  # noqa: Y015
     _WhichOneofReturnType__concurrent_max: _TypeAlias = _typing.Literal["concurrent_max"]  # noqa: Y015
     _WhichOneofArgType__concurrent_max: _TypeAlias = _typing.Literal["_concurrent_max", b"_concurrent_max"]  # noqa: Y015
+    _WhichOneofReturnType__enabled: _TypeAlias = _typing.Literal["enabled"]  # noqa: Y015
+    _WhichOneofArgType__enabled: _TypeAlias = _typing.Literal["_enabled", b"_enabled"]  # noqa: Y015
     _WhichOneofReturnType__history_age_ms: _TypeAlias = _typing.Literal["history_age_ms"]  # noqa: Y015
     _WhichOneofArgType__history_age_ms: _TypeAlias = _typing.Literal["_history_age_ms", b"_history_age_ms"]  # noqa: Y015
     _WhichOneofReturnType__history_count: _TypeAlias = _typing.Literal["history_count"]  # noqa: Y015
@@ -1240,6 +1248,8 @@ class JobSpec(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__catch_up_window_ms) -> _WhichOneofReturnType__catch_up_window_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__concurrent_max) -> _WhichOneofReturnType__concurrent_max | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__enabled) -> _WhichOneofReturnType__enabled | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__history_age_ms) -> _WhichOneofReturnType__history_age_ms | None: ...
     @_typing.overload
@@ -2333,6 +2343,7 @@ class DeleteJobRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     BLOCK_DEFINITIONS_FIELD_NUMBER: _builtins.int
+    ERASE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     actor: _builtins.str
@@ -2347,6 +2358,11 @@ class DeleteJobRequest(_message.Message):
     changed definition still creates the job, and so does ApplyJobs without `from_code`. This field is ignored unless
     the caller has at least the operator role and the feature level is at least 3.
     """
+    erase: _builtins.bool
+    """If true, the job's content is erased too: its history, steps, calls and effect records, and the arguments in the
+    audit log. The job may already be deleted. The call fails while a run is active or an effect is in doubt. Requires
+    the operator role and feature level 8.
+    """
     def __init__(
         self,
         *,
@@ -2357,10 +2373,11 @@ class DeleteJobRequest(_message.Message):
         request_id: _builtins.str = ...,
         dry_run: _builtins.bool = ...,
         block_definitions: _builtins.bool = ...,
+        erase: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "block_definitions", b"block_definitions", "dry_run", b"dry_run", "name", b"name", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "block_definitions", b"block_definitions", "dry_run", b"dry_run", "erase", b"erase", "name", b"name", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2989,8 +3006,11 @@ class GetOccurrenceResponse(_message.Message):
 
     OCCURRENCE_FIELD_NUMBER: _builtins.int
     EXPLANATION_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_FIELD_NUMBER: _builtins.int
     explanation: _builtins.str
     """A sentence about the state, for people."""
+    checkpoint: _builtins.bytes
+    """The occurrence's latest checkpoint, also between its runs. Empty for viewers."""
     @_builtins.property
     def occurrence(self) -> Global___Occurrence:
         """The state is UNSPECIFIED if the occurrence is not in the history."""
@@ -3000,10 +3020,11 @@ class GetOccurrenceResponse(_message.Message):
         *,
         occurrence: Global___Occurrence | None = ...,
         explanation: _builtins.str = ...,
+        checkpoint: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["occurrence", b"occurrence"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "occurrence", b"occurrence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "explanation", b"explanation", "occurrence", b"occurrence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4306,11 +4327,21 @@ class InterruptRunRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    DUE_WALL_MS_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     run_id: _builtins.str
     actor: _builtins.str
     reason: _builtins.str
     request_id: _builtins.str
+    job: _builtins.str
+    """Instead of `run_id`: the occurrence to cancel, whether it runs or waits. Its approval requests are withdrawn, and an
+    effect that has started may finish within `interrupt_grace_ms`. With an effect in doubt, the occurrence is held, and
+    ends cancelled once the doubt is settled. A finished occurrence is returned as it is. Requires feature level 8.
+    """
+    due_wall_ms: _builtins.int
+    sequence: _builtins.int
     def __init__(
         self,
         *,
@@ -4319,10 +4350,13 @@ class InterruptRunRequest(_message.Message):
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
         request_id: _builtins.str = ...,
+        job: _builtins.str = ...,
+        due_wall_ms: _builtins.int = ...,
+        sequence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "reason", b"reason", "request_id", b"request_id", "run_id", b"run_id", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "due_wall_ms", b"due_wall_ms", "job", b"job", "reason", b"reason", "request_id", b"request_id", "run_id", b"run_id", "sequence", b"sequence", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4334,18 +4368,24 @@ class InterruptRunResponse(_message.Message):
 
     RUN_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    OCCURRENCE_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     @_builtins.property
     def run(self) -> Global___Run: ...
+    @_builtins.property
+    def occurrence(self) -> Global___Occurrence:
+        """Set if the request named an occurrence. It is still running until its run has stopped."""
+
     def __init__(
         self,
         *,
         run: Global___Run | None = ...,
         revision: _builtins.int = ...,
+        occurrence: Global___Occurrence | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["run", b"run"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["occurrence", b"occurrence", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["occurrence", b"occurrence", "revision", b"revision", "run", b"run"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -302,7 +302,7 @@ class JobServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def InterruptRun(self, request, context):
-        """Lets an operator stop a single run. The run's occurrence is cancelled.
+        """Lets an operator stop a single run, or a single occurrence. The occurrence is cancelled.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -91,7 +91,7 @@ class JobServiceStub:
     AcknowledgeInterrupt: _grpc.UnaryUnaryMultiCallable[_job_pb2.AcknowledgeInterruptRequest, _job_pb2.AcknowledgeInterruptResponse]
     """Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/reference/protocol.md)."""
     InterruptRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.InterruptRunRequest, _job_pb2.InterruptRunResponse]
-    """Lets an operator stop a single run. The run's occurrence is cancelled."""
+    """Lets an operator stop a single run, or a single occurrence. The occurrence is cancelled."""
     GetRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.GetRunRequest, _job_pb2.GetRunResponse]
     ListRuns: _grpc.UnaryUnaryMultiCallable[_job_pb2.ListRunsRequest, _job_pb2.ListRunsResponse]
 
@@ -158,7 +158,7 @@ class JobServiceAsyncStub(JobServiceStub):
     AcknowledgeInterrupt: _aio.UnaryUnaryMultiCallable[_job_pb2.AcknowledgeInterruptRequest, _job_pb2.AcknowledgeInterruptResponse]  # type: ignore[assignment]
     """Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/reference/protocol.md)."""
     InterruptRun: _aio.UnaryUnaryMultiCallable[_job_pb2.InterruptRunRequest, _job_pb2.InterruptRunResponse]  # type: ignore[assignment]
-    """Lets an operator stop a single run. The run's occurrence is cancelled."""
+    """Lets an operator stop a single run, or a single occurrence. The occurrence is cancelled."""
     GetRun: _aio.UnaryUnaryMultiCallable[_job_pb2.GetRunRequest, _job_pb2.GetRunResponse]  # type: ignore[assignment]
     ListRuns: _aio.UnaryUnaryMultiCallable[_job_pb2.ListRunsRequest, _job_pb2.ListRunsResponse]  # type: ignore[assignment]
 
@@ -372,7 +372,7 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _job_pb2.InterruptRunRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_job_pb2.InterruptRunResponse, _abc.Awaitable[_job_pb2.InterruptRunResponse]]:
-        """Lets an operator stop a single run. The run's occurrence is cancelled."""
+        """Lets an operator stop a single run, or a single occurrence. The occurrence is cancelled."""
 
     @_abc_1.abstractmethod
     def GetRun(
