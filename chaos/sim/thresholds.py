@@ -55,6 +55,7 @@ CONSTANTS = {
     "extensions.approvals.approvals.LINKS_MAX": 2,
     "extensions.approvals.changes.PATTERNS_MAX": 2,
     "extensions.budgets.budgets.BUDGETS_MAX": 4,
+    "extensions.budgets.budgets.RENEWALS_MAX": 2,
     "extensions.budgets.budgets.REVISIONS_MAX": 3,
     "extensions.budgets.estimates.RECENT_MAX": 3,
     "extensions.budgets.run_costs.RETIRED_MAX": 8,

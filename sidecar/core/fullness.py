@@ -53,10 +53,18 @@ def measure(context: Context, wall_ms: int) -> Iterator[Fullness]:
     yield Fullness("elections", len(elections), ELECTIONS_MAX, "")
     kept = Counter(row.tenant for row in elections if not row.is_abandoned)
     yield from _fixed_quotas("elections", kept, ELECTIONS_PER_TENANT_MAX)
-    budgets = Counter(tenant for tenant, _ in context.part(Budgets).table)
-    yield from _fixed_quotas("budgets", budgets, BUDGETS_MAX)
+    yield from _measure_budgets(context)
     shared_limits = Counter(tenant for tenant, _ in context.part(SharedLimits).table)
     yield from _fixed_quotas("shared_limits", shared_limits, SHARED_LIMITS_MAX)
+
+
+def _measure_budgets(context: Context) -> Iterator[Fullness]:
+    usage = context.part(Budgets).usage
+    if not context.has(Feature.MANY_BUDGETS):
+        yield from _fixed_quotas("budgets", usage.used, BUDGETS_MAX)
+        return
+    for each in _measure_store(context, usage, stored=usage.used, pinned=usage.used):
+        yield each._replace(kind="budgets", limit=max(each.limit, BUDGETS_MAX))
 
 
 def _count_pinned(context: Context, usage: Usage) -> Mapping[str, int]:

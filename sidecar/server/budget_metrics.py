@@ -58,7 +58,7 @@ class BudgetMetrics(Collector):
         waiting = GaugeMetricFamily("tenure_budget_waiting", "occurrences waiting for the budget", labels=LABELS)
         skipped = CounterMetricFamily("tenure_budget_skipped", "occurrences skipped by the budget", labels=LABELS)
         tenants = {tenant for tenant, _ in machine.budgets.table}
-        budgets = budget_views.budgets(machine, tenants, self._wall_ms())
+        budgets = budget_views.budgets(machine, machine.budgets.order, tenants, self._wall_ms())
         # The tenants alternate, so that one with many budgets cannot use up all series.
         for position, budget in enumerate(take_fairly(budgets, lambda budget: budget.tenant, len(budgets))):
             labels = (budget.tenant, budget.name, budget.spec.owner)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
+from itertools import islice
 
 from msgspec.structs import replace
 from tenure.v1 import budget_pb2, job_pb2, lease_pb2
@@ -11,31 +13,62 @@ from sidecar.core import commands
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.costs import AMOUNT_MAX, Cost
 from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Key
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, problem
-from sidecar.services.calls.pages import Page
-from sidecar.services.calls.resource import Resource, revision_response
+from sidecar.services.calls.pages import Page, in_batches
+from sidecar.services.calls.resource import Resource, is_linearizable, revision_response
 from sidecar.services.translate import budget_views, webhooks
 from sidecar.services.translate.budget_specs import budget_of, causes_of, cost_message, cost_of, doubt_of, offsets_of
 from sidecar.services.translate.unconfirmed_costs import list_unsettled, unsettled_message
 
+BUDGETS_STEP = 50  # built between two turns of the event loop
+WHOLE_LIST_BYTES_MAX = 15 << 20  # Released clients accept 16 MiB.
+
 
 class Budgets(Resource):
     @allows_empty_tenant
-    def list_budgets(self, request: budget_pb2.ListBudgetsRequest, caller: Caller, answer: Answer) -> None:
-        def produce(info: lease_pb2.ReadInfo) -> budget_pb2.ListBudgetsResponse:
-            found = budget_views.budgets(self._machine, caller.tenants, self._runtime.clock.wall_ms(), details=True)
-            budget_views.add_unconfirmed(self._machine, found, caller.tenants)
-            for each in found:
-                each.warnings.extend(self._warnings(each.tenant, each.name, each.spec.notify))
-            # A tenant sees the fleet's budgets, but must not learn their webhook URLs.
-            if caller.peer.access.tenant:
-                budget_views.hide_targets(each for each in found if not each.tenant)
-            return budget_pb2.ListBudgetsResponse(budgets=found, read=info)
+    async def list_budgets(
+        self, request: budget_pb2.ListBudgetsRequest, caller: Caller
+    ) -> budget_pb2.ListBudgetsResponse:
+        """Return a page, or without a page size all budgets, which released callers expect."""
+        name = request.name and check.job_name(request.name)
+        page = Page(("budgets", caller.tenant, name), request.page_size, request.page_token)
+        if linearizable := is_linearizable(request):
+            await self._reads.wait_until_current(caller.timeout_ms)
+        response = budget_pb2.ListBudgetsResponse(read=self._reads.info(linearizable=linearizable))
+        tenant, _, after = page.after.partition("/")
+        rest = budget_views.keys_after(self._machine, caller.tenants, name, (tenant, after))
+        keys = list(islice(rest, page.limit if request.page_size else None))
+        size = 0
+        async for batch in in_batches(keys, BUDGETS_STEP):
+            for budget in self._describe(batch, caller):
+                if request.page_size and not page.take(f"{budget.tenant}/{budget.name}", budget):
+                    response.next_page_token = page.next_token
+                    return response
+                size += budget.ByteSize()
+                response.budgets.append(budget)
+        if request.page_size and len(keys) == page.limit:  # Some of these were removed meanwhile, but more may follow.
+            page.after = "/".join(keys[-1])
+            response.next_page_token = page.next_token
+        if size > WHOLE_LIST_BYTES_MAX:
+            async for budgets in in_batches(response.budgets, BUDGETS_STEP):
+                for budget in budgets:
+                    del budget.revisions[1:], budget.costliest_runs[:]
+                    budget.warnings.append("its history is left out of so long a list; upgrade this client")
+        return response
 
-        self._read(request, caller, answer, produce)
+    def _describe(self, keys: Iterable[Key], caller: Caller) -> list[budget_pb2.Budget]:
+        found = budget_views.budgets(self._machine, keys, caller.tenants, self._runtime.clock.wall_ms(), details=True)
+        budget_views.add_unconfirmed(self._machine, found, caller.tenants)
+        for each in found:
+            each.warnings.extend(self._warnings(each.tenant, each.name, each.spec.notify))
+        # A tenant sees the fleet's budgets, but must not learn their webhook URLs.
+        if caller.peer.access.tenant:
+            budget_views.hide_targets(each for each in found if not each.tenant)
+        return found
 
     @list_across_tenants("runs")
     def list_unsettled_runs(self, request: budget_pb2.ListUnsettledRunsRequest, caller: Caller, answer: Answer) -> None:

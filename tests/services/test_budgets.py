@@ -12,9 +12,9 @@ from tests.services.work import BY, apply, assigned, complete, definition, expla
 from tests.support.waiting import eventually
 
 
-async def set_budget(stubs, tenant="default", amount=1_000_000, **spec):
+async def set_budget(stubs, tenant="default", amount=1_000_000, name="b", **spec):
     caps = [{"unit": "BUDGET_UNIT_USD_MICROS", "window": "BUDGET_WINDOW_MONTH", "amount": amount}]
-    request = budget_pb2.SetBudgetRequest(tenant=tenant, name="b", spec={"caps": caps, **spec}, **BY)
+    request = budget_pb2.SetBudgetRequest(tenant=tenant, name=name, spec={"caps": caps, **spec}, **BY)
     await budget_pb2_grpc.BudgetServiceStub(stubs.channel).SetBudget(request, timeout=DEADLINE_S)
 
 
@@ -151,3 +151,39 @@ async def test_webhook_gets_approval_link_except_for_fleet_budget():
             await approvals.RedeemApprovalLink(request, timeout=DEADLINE_S)
             await eventually(lambda: b"b has $0 left" in server.requests[-1][2])
         assert b"approval_path" not in server.requests[-1][2]
+
+
+async def test_budgets_are_listed_whole_in_pages_or_by_name(cluster, monkeypatch):
+    monkeypatch.setattr("sidecar.services.budgets.BUDGETS_STEP", 2)
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stubs = cluster.stubs(local=True)
+    keys = [("", "b"), ("default", "a"), ("default", "b"), ("default", "bb"), ("other", "a"), ("other", "b")]
+    for tenant, name in reversed(keys):
+        await set_budget(stubs, tenant, name=name)
+
+    async def pages(**fields):
+        request = budget_pb2.ListBudgetsRequest(**fields)
+        found = []
+        while not found or request.page_token:
+            response = await budget_pb2_grpc.BudgetServiceStub(stubs.channel).ListBudgets(request, timeout=DEADLINE_S)
+            found.append([(each.tenant, each.name) for each in response.budgets if each.revisions])
+            request.page_token = response.next_page_token
+        return found
+
+    assert await pages() == [keys]
+    assert await pages(page_size=3) == [keys[:3], keys[3:]]
+    assert await pages(page_size=1, tenant="other") == [[keys[0]], [keys[4]], [keys[5]]]
+    assert await pages(page_size=2, name="b") == [[keys[0], keys[2]], [keys[5]]]
+    assert await pages(name="bb", tenant="other") == [[]]
+    assert (await refused(pages(page_token="x"))).reason == "PAGE_TOKEN_INVALID"
+
+
+async def test_oversized_whole_list_leaves_out_history(cluster, monkeypatch):
+    monkeypatch.setattr("sidecar.services.budgets.WHOLE_LIST_BYTES_MAX", 1)
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stubs = cluster.stubs(local=True)
+    for amount in (1, 2):
+        await set_budget(stubs, amount=amount)
+    stub = budget_pb2_grpc.BudgetServiceStub(stubs.channel)
+    (budget,) = (await stub.ListBudgets(budget_pb2.ListBudgetsRequest(), timeout=DEADLINE_S)).budgets
+    assert [each.revision for each in budget.revisions] == [2] and "history is left out" in budget.warnings[0]

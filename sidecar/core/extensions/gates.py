@@ -211,35 +211,36 @@ class Gates(Part, StartChecks):
             self._occurrences.swept_budgets = {}
         if not (budgets.changed or budgets.renewed):
             return
-        changed = budgets.changed
-        renewed = budgets.renewed
-        budgets.changed = {}
-        budgets.renewed = False
-        if renewed:
-            for key in sorted(self._occurrences.budget_waiters):
-                self._reopen_all(key)
-            return
+        waiters = self._occurrences.budget_waiters
+        renewed = dict.fromkeys(waiters) if budgets.affects_all else budgets.renewed
+        changed, jobs = budgets.changed, {} if budgets.affects_all else budgets.affected_jobs
+        budgets.changed, budgets.renewed, budgets.affected_jobs, budgets.affects_all = {}, {}, {}, False
+        for key in sorted(renewed):
+            for waiter in sorted(chain(*waiters.get(key, {}).values())):
+                self._reopen(self._occurrences.table[waiter.key])
+        # These jobs may wait for another budget, with an estimate or a parent that has changed.
+        for job in jobs:
+            for row in self._occurrences.special(job):
+                self._reopen(row)
         for key in sorted(changed):
-            if key in self._occurrences.budget_waiters and key in budgets.table:
+            if key in waiters and key in budgets.table and key not in renewed:
                 self._reopen_fitting(key)
 
-    def _reopen_all(self, key: Key) -> None:
-        """Resume all waiters of a budget, except those whose request to exceed it is still needed."""
-        budget = self._budgets.table.get(key)
-        for waiter in sorted(chain(*self._occurrences.budget_waiters[key].values())):
-            row = self._occurrences.table[waiter.key]
-            would_ask_again = (
-                budget is not None
-                and budget.spec.when_spent is WhenSpent.ASK
-                and not waiter.wait.need.fits(budget.seen_by(row.tenant).remaining())
-            )
-            keeps_request = waiter.wait.question is not None and would_ask_again
-            if not keeps_request and not self._occurrences.is_ending(row):
-                self._occurrences.resume(row)
+    def _reopen(self, row: Occurrence) -> None:
+        """Resume an occurrence if it waits for a budget, unless its request to exceed that is still needed."""
+        wait = row.wait
+        if wait is None or wait.budget is None or self._occurrences.is_ending(row):
+            return
+        would_ask_again = wait.question is not None and any(
+            budget.spec.when_spent is WhenSpent.ASK and not wait.need.fits(budget.remaining())
+            for budget in self._budgets.seen_by(row.tenant, [wait.budget])
+        )
+        if not would_ask_again:
+            self._occurrences.resume(row)
 
     def _reopen_fitting(self, key: Key) -> None:
         """Resume a budget's waiters in order, starting each before checking whether enough is left for the next."""
-        budget = self._budgets.table[key]
+        (budget,) = self._budgets.rows([key])
         left: dict[str, tuple[Cost, Cost]] = {}  # by tenant: what is unspent, and what is not reserved either
 
         def resumes(waiter: Waiter) -> bool:

@@ -141,6 +141,10 @@ class Context:
         self._new_events.append(event)
         return self.revision
 
+    @property
+    def revision_before_apply(self) -> int:
+        return self.revision - len(self._new_events)
+
     def jump(self, revision: int) -> None:
         """Skip to ``revision`` and discard the event history, so that no watcher can resume from before it."""
         self.revision = revision

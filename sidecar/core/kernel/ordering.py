@@ -41,6 +41,9 @@ class Sorted(Generic[Entry]):
     def __iter__(self) -> Iterator[Entry]:
         return chain.from_iterable(self._chunks)
 
+    def first(self) -> Entry:
+        return self._chunks[0][0]
+
     def starting_at(self, start: tuple[Any, ...]) -> Iterator[Entry]:
         """Yield, in order, the keys that are at least ``start``, which may be a key's first fields."""
         index = bisect_left(self._lasts, start)

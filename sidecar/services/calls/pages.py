@@ -7,9 +7,10 @@ A token is valid only for the list and the filters that it was issued for.
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 import msgspec
@@ -128,6 +129,14 @@ def walk(fetch: Callable[[str, int], Sequence[R]], after: str, name_of: Callable
         if len(rows) < SCAN_STEP:
             return
         after = name_of(rows[-1])
+
+
+async def in_batches(rows: Sequence[R], size: int) -> AsyncIterator[Sequence[R]]:
+    """Yield the rows in batches, and let the event loop run between them. The state can change meanwhile."""
+    for start in range(0, len(rows), size):
+        if start:
+            await asyncio.sleep(0)
+        yield rows[start : start + size]
 
 
 def encode_page_token(scope: tuple[str, ...], after: str) -> str:

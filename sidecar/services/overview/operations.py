@@ -214,7 +214,9 @@ class Overviews(Resource):
         nodes = list(self._nodes.all(warnings=may_see_all_tenants))
         sick = replica_views.list_sick(self._machine, tenants, self._views.now_ms(), self._explainer.wall_ms_of)
         approvals_total = self._machine.count_approvals(tenants)
-        budgets = budget_views.budgets(self._machine, tenants, self._views.wall_ms())
+        budgets = budget_views.budgets(
+            self._machine, budget_views.keys_after(self._machine, tenants), tenants, self._views.wall_ms()
+        )
         budget_views.hide_targets(budgets)
         budget_views.add_shortages(budgets, (each.shortage for each in problems if each.shortage is not None))
         all_limits = self._machine.shared_limits(tenant=None)

@@ -42,21 +42,29 @@ UNREPORTED_MIN = 3
 UNIT_NAMES = {Unit.USD_MICROS: "money", Unit.TOKENS: "tokens"}
 
 
+def keys_after(machine: Machine, tenants: Iterable[str], name: str = "", after: Key = ("", "")) -> Iterator[Key]:
+    """Yield the sorted keys of the budgets of the fleet and of the given tenants. Name "" means all names."""
+    for tenant in sorted({"", *tenants}):
+        if name:
+            if (tenant, name) > after and (tenant, name) in machine.budgets.table:
+                yield tenant, name
+        elif tenant >= after[0]:
+            yield from machine.budgets.order.after(tenant, "", after[1] if tenant == after[0] else "")
+
+
 def budgets(
-    machine: Machine, tenants: Collection[str], wall_ms: int, *, details: bool = False
+    machine: Machine, keys: Iterable[Key], tenants: Collection[str], wall_ms: int, *, details: bool = False
 ) -> list[budget_pb2.Budget]:
-    """Return the budgets of the fleet and of the given tenants, sorted by tenant and name.
+    """Return those of the budgets that still exist, with the runs and jobs of the given tenants.
 
     ``details`` adds the revisions and the most expensive runs.
     """
     unsettled_runs = (run for tenant in tenants for run in machine.run_costs.unsettled.get(tenant, {}).values())
     unsettled_by_budget = _by_budget(unsettled_runs)
     found = []
-    for key, row in sorted(machine.budgets.table.items()):
-        if row.tenant and row.tenant not in tenants:
-            continue
+    for row in machine.budgets.rows(keys):
         current = row.at(wall_ms, machine.revision)  # with the windows that apply at ``wall_ms``
-        unsettled = unsettled_by_budget.get(key, ())
+        unsettled = unsettled_by_budget.get(row.key, ())
         budget = _budget(machine, current, tenants, unsettled)
         if details:
             budget.costliest_runs.extend(_costliest_runs(machine, current, tenants, unsettled))

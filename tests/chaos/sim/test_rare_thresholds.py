@@ -73,7 +73,7 @@ def test_new_link_evicts_oldest(monkeypatch):
 
 def test_budgets_are_bounded(monkeypatch):
     monkeypatch.setattr(budgets, "BUDGETS_MAX", 2)
-    world = World(level=LEVEL)
+    world = World(level=7)
     spec = BudgetSpec(caps=(Cap(Unit.TOKENS, Window.DAY, 1),))
     for name in "abc":
         result = world.do(c.SetBudget(tenant="t", name=name, spec=spec, **WHO))

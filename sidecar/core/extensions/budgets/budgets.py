@@ -10,6 +10,9 @@ Rules
     stored, so none can outlive its run. A reservation counts in every window during which the run is active.
   * A budget cannot be removed while a job or another budget refers to it.
   * In a fleet budget, a tenant's overrun of its own cap does not count against other tenants (overruns.py).
+  * Budgets have the limit and the quotas of jobs, and are counted apart from them.
+  * Thousands of windows can end together, so a log entry renews only some budgets. Until its turn, a budget is read as
+    if it had been renewed (``rows``), and is renewed before any write (``renew``).
 
 Terms
   * A *cap* limits one unit in one window. An *account* is a budget's spending in its current hour, day or month.
@@ -23,27 +26,31 @@ Terms
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice, takewhile
 from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.extensions.budgets import overruns, unconfirmed, windows
 from sidecar.core.extensions.budgets.commands import RaiseBudget, SetBudget
 from sidecar.core.extensions.budgets.overruns import Overruns
 from sidecar.core.extensions.budgets.portions import PORTIONS, Booked, Portions
+from sidecar.core.extensions.budgets.references import References
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.jobs.interfaces import JobListener
-from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.costs import NOTHING, SUM_MAX, Causes, Cost, Unit, format_amount
 from sidecar.core.kernel.levels import Feature, Since
-from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, unindex
 from sidecar.core.kernel.part import Handlers
 from sidecar.core.kernel.results import Done, Reason, Rejected, reject
 from sidecar.core.kernel.snapshot import Saved, Table
 
-BUDGETS_MAX = 200  # per tenant
+BUDGETS_MAX = 200  # per tenant. With MANY_BUDGETS, a tenant may have this many even if it may have fewer jobs.
+RENEWALS_MAX = 50  # per log entry
 REVISIONS_MAX = 10
 # A new leader's clock may be behind the old leader's. A budget returns to its previous time window only if the clock is
 # more than this far before the start of the current window.
@@ -133,6 +140,14 @@ class Budget(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def spec(self) -> BudgetSpec:
         return self.revisions[0].spec
+
+    @property
+    def period(self) -> tuple[int, int]:
+        """The wall times between which no window ends and no temporary increase expires."""
+        until_ms = min(each.end_ms for each in self.accounts)
+        if self.raised.by:
+            until_ms = min(until_ms, self.raised.until_wall_ms)
+        return max(each.start_ms for each in self.accounts) - SKEW_MS, until_ms
 
     def account(self, cap: Cap) -> Account:
         """Return the account of the cap's window. The accounts are in the order of ``Window``, which starts at 1."""
@@ -251,19 +266,31 @@ class Budgets(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs = context.part(Jobs)
-        self.table = {row.key: row for row in context.stored.rows(BUDGETS)}
+        self.table: dict[Key, Budget] = {}
+        self.order = SortedKeys()
+        self.usage = Usage(context.part(Tenants), "jobs")
+        self._children = References()
+        self._named_by = References((key, job.spec.budget) for key, job in self._jobs.table.items())
+        # Both bounds of each budget's ``period``. The starts are negated, so that the latest is first.
+        self._starts: Sorted[tuple[int, Key]] = Sorted()
+        self._ends: Sorted[tuple[int, Key]] = Sorted()
+        self.raises = 0  # the number of budgets with a temporary increase
+        for row in context.stored.rows(BUDGETS):
+            self._put(row.key, row)
+        self._index_all_jobs()
+        self._stamp = context.stamp  # of the last log entry
         self.spenders: dict[Key, dict[Key, Spender]] = {key: {} for key in self.table}
+        self._spent_from: dict[Key, dict[Key, None]] = {}  # the budgets that list each job as a spender
         for spender in context.stored.rows(SPENDERS):
-            self.spenders[spender.budget][spender.job] = spender
+            self._add_spender(spender)
         self.portions = Portions(context.stored.rows(PORTIONS))
         # Derived from the runs: the reserved (USD micros, model tokens) of each budget.
         self._reserved: dict[Key, tuple[int, int]] = {}
-        # These two attributes tell ``Gates`` when to recheck the occurrences that wait for a budget. ``changed`` holds
-        # the budgets whose remaining amount changed in this apply. ``renewed`` is True if a definition or time window
-        # changed.
-        self.changed: dict[Key, None] = {}
-        self.renewed = False
-        self._index()
+        # These marks tell other parts what to recheck in this apply. ``Gates`` reads them last, and clears them.
+        self.changed: dict[Key, None] = {}  # the budgets whose remaining amount has changed
+        self.renewed: dict[Key, None] = {}  # the budgets whose definition or window has changed
+        self.affected_jobs: dict[Key, None] = {}  # the jobs that a changed definition covers
+        self.affects_all = False
 
     def handlers(self) -> Handlers:
         return {SetBudget: self.set, RaiseBudget: self.raise_}
@@ -272,19 +299,28 @@ class Budgets(JobListener):
         spenders = [row for key in self.table for row in self.spenders[key].values()]
         return {BUDGETS: list(self.table.values()), SPENDERS: spenders, PORTIONS: self.portions.rows()}
 
-    def _index(self) -> None:
-        rows = self.table.values()
+    def _put(self, key: Key, row: Budget | None) -> None:
+        """Store a budget whose definition or period may have changed. None removes it."""
+        before = self.table.get(key)
+        for each, sign, update in ((before, -1, Sorted.remove), (row, 1, Sorted.add)):
+            if each is not None:
+                from_ms, until_ms = each.period
+                update(self._starts, (-from_ms, key))
+                update(self._ends, (until_ms, key))
+                update(self.order, key)
+                self.usage.add(each.tenant, sign)
+                self.raises += sign * bool(each.raised.by)
+        self._children.set(key, row.spec.parent if row else "")
+        if row is None:
+            del self.table[key]
+        else:
+            self.table[key] = row
+
+    def _index_all_jobs(self) -> None:
         self._of_all_jobs: dict[str, list[Key]] = {}
-        for row in rows:
+        for row in self.table.values():
             if row.spec.all_jobs:
                 self._of_all_jobs.setdefault(row.tenant, []).append(row.key)
-        # From ``_from_wall_ms`` to ``until_wall_ms``, no budget starts a new window and no temporary increase expires.
-        # ``before_request`` has nothing to do in that period.
-        accounts = [account for row in rows for account in row.accounts]
-        self._from_wall_ms = max((account.start_ms for account in accounts), default=0) - SKEW_MS
-        window_ends = [account.end_ms for account in accounts]
-        raise_ends = [row.raised.until_wall_ms for row in rows if row.raised.by]
-        self.until_wall_ms = min(window_ends + raise_ends, default=0)
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
@@ -301,20 +337,20 @@ class Budgets(JobListener):
         if refusal is not None:
             return refusal
 
+        self.renew([key])
         row = self.table.get(key) or Budget(tenant=command.tenant, name=command.name)
         revisions = row.revisions  # newest first
         is_new_budget = not revisions
         # Each job's spending is counted in the window of the first cap, so another window restarts these counts.
         if is_new_budget or row.spec.caps[0].window is not spec.caps[0].window:
-            self.spenders[key] = {}
+            self._clear_spenders(key)
         if is_new_budget or row.spec != spec:
             number = 1 if is_new_budget else revisions[0].revision + 1
             newest = BudgetRevision(number, spec, command.actor, command.reason, context.stamp.wall_ms)
             revisions = (newest, *revisions)
 
         row = replace(row, revisions=revisions[:REVISIONS_MAX], source=command.source, offsets=command.offsets)
-        self.table[key] = replace(row, accounts=self._accounts_in_zone(row))
-        return self._reindex()
+        return self._redefine(key, replace(row, accounts=self._accounts_in_zone(row)))
 
     def _accounts_in_zone(self, row: Budget) -> tuple[Account, ...]:
         """Return the budget's accounts, or empty ones, with the window bounds of its time zone, which may be new."""
@@ -331,8 +367,8 @@ class Budgets(JobListener):
 
     def refusal_of(self, commands: Iterable[SetBudget]) -> Rejected | None:
         """Return a rejection if the budgets cannot all be set in this order. The check runs on a copy of the table."""
-        real_table = self.table
-        self.table = dict(self.table)
+        real = self.table, self.usage
+        self.table, self.usage = dict(self.table), self.usage.copy()
         try:
             for command in commands:
                 key = (command.tenant, command.name)
@@ -341,16 +377,20 @@ class Budgets(JobListener):
                     return refusal
                 # Add a placeholder, so that later commands count this budget and can name it as their parent.
                 revision = BudgetRevision(revision=0, spec=command.spec, actor="", reason="", wall_ms=0)
+                self.usage.add(command.tenant, key not in self.table)
                 self.table[key] = Budget(tenant=command.tenant, name=command.name, revisions=(revision,))
             return None
         finally:
-            self.table = real_table
+            self.table, self.usage = real
 
     def _check_spec(self, key: Key, spec: BudgetSpec) -> Rejected | None:
         """Return a rejection if the tenant has too many budgets, or if the parent is missing or would form a cycle."""
         tenant, name = key
-        if key not in self.table and sum(each == tenant for each, _ in self.table) >= BUDGETS_MAX:
-            return reject_at_capacity(Reason.BUDGETS_FULL, "no room for a budget", "budgets_max", BUDGETS_MAX)
+        if key not in self.table and self.usage.used.get(tenant, 0) >= BUDGETS_MAX:
+            if not self._context.has(Feature.MANY_BUDGETS):
+                return reject_at_capacity(Reason.BUDGETS_FULL, "no room for a budget", "budgets_max", BUDGETS_MAX)
+            if full := self.usage.refusal(tenant, what="no room for a budget, as budgets have the same limits as jobs"):
+                return replace(full, reason=Reason.BUDGETS_FULL)
         parents = self.keys_for_name(tenant, spec.parent)
         if spec.parent and not parents:
             return _not_found(spec.parent)
@@ -365,6 +405,8 @@ class Budgets(JobListener):
         name = command.name
         if key not in self.table:
             return _not_found(name)
+        if not (self._children.to(key) or self._named_by.to(key)):
+            return None
         users = [("budget", *each) for each, row in self.table.items() if row.spec.parent == name]
         users += [("job", *each) for each, job in self._jobs.table.items() if job.spec.budget == name]
         for kind, tenant, user in users:
@@ -376,44 +418,90 @@ class Budgets(JobListener):
         return None
 
     def _remove(self, key: Key) -> Done | Rejected:
-        del self.table[key], self.spenders[key]
-        for window in Window:
-            self.portions.close(key, window)
-        return self._reindex()
+        self._clear_spenders(key)
+        del self.spenders[key]
+        self.portions.close([(key, window) for window in Window])
+        return self._redefine(key, None)
 
     def raise_(self, command: RaiseBudget) -> Done | Rejected:
         """Raise a budget's caps for some time, replacing any earlier raise. An amount of 0 only ends that raise."""
-        row = self.table.get((command.tenant, command.name))
+        key = (command.tenant, command.name)
+        self.renew([key])
+        row = self.table.get(key)
         if row is None:
             return _not_found(command.name)
         raised = Raise(command.by, self._context.stamp.wall_ms + command.for_ms, command.actor, command.reason)
-        self.table[row.key] = replace(row, raised=raised if command.by else Raise())
-        return self._reindex()
+        return self._redefine(key, replace(row, raised=raised if command.by else Raise()))
 
-    def _reindex(self) -> Done:
-        """Rebuild the indexes after a change of definitions or windows, and flag that change for other parts."""
-        self.renewed = True
-        self._index()
+    def _redefine(self, key: Key, row: Budget | None) -> Done:
+        """Store or remove a budget, and mark it and the jobs that it covers for other parts."""
+        covered_all = key in self.table and self.table[key].spec.all_jobs
+        self._put(key, row)
+        if covered_all != (row is not None and row.spec.all_jobs):
+            self._index_all_jobs()
+        self.renewed[key] = None
+        self.affects_all |= covered_all or not self._context.has(Feature.MANY_BUDGETS)
+        seen: dict[Key, None] = {}
+        family = [key]
+        for each in family:  # It grows during this loop, so that the children of children are visited too.
+            if each not in seen:
+                seen[each] = None
+                family += self._children.to(each)
+                self.affected_jobs |= dict.fromkeys(self._named_by.to(each))
+                self.affects_all |= each in self.table and self.table[each].spec.all_jobs
         return Done(revision=self._context.revision)
 
+    # ---- windows -------------------------------------------------------------------------------------------------
+
+    @property
+    def until_wall_ms(self) -> int:
+        """The next wall time at which a budget must be renewed, or 0 if there is none."""
+        if not self.table:
+            return 0
+        return self._context.stamp.wall_ms + 1 if self._is_behind() else self._ends.first()[0]
+
+    def next_deadline_ms(self) -> int | None:
+        return self._context.now_ms + 1 if self._is_behind() else None
+
+    def _is_behind(self) -> bool:
+        """Return whether any budget waits for its renewal."""
+        return bool(self.table) and not -self._starts.first()[0] <= self._context.stamp.wall_ms < self._ends.first()[0]
+
     def before_request(self) -> None:
-        """Start new budget windows and end expired temporary increases."""
-        wall_ms = self._context.stamp.wall_ms
-        # Within this period, no window ends and no temporary increase expires.
-        if not self.table or self._from_wall_ms <= wall_ms < self.until_wall_ms:
+        stamp = self._context.stamp
+        is_new_entry = stamp != self._stamp
+        self._stamp = stamp
+        if not self.table or not self._is_behind():
             return
-        for key, before in self.table.items():
-            row = before.at(wall_ms, self._context.revision)
-            self.table[key] = row
-            for old, new in zip(before.accounts, row.accounts, strict=True):
+        if not self._context.has(Feature.MANY_BUDGETS):
+            self.affects_all = True
+            self._renew(list(self.table))
+        elif is_new_entry:
+            ended = takewhile(lambda each: each[0] <= stamp.wall_ms, self._ends)
+            ahead = takewhile(lambda each: -each[0] > stamp.wall_ms, self._starts)
+            self._renew([key for _, key in islice(chain(ended, ahead), RENEWALS_MAX)])
+
+    def renew(self, keys: Iterable[Key]) -> None:
+        """Renew those of these budgets that still wait for it."""
+        if self._is_behind():
+            self._renew([row.key for row in self.rows(keys) if row != self.table[row.key]])
+
+    def _renew(self, keys: list[Key]) -> None:
+        """Start new windows and end expired temporary increases."""
+        ended: dict[tuple[Key, Window], None] = {}
+        for row in self.rows(keys):
+            key = row.key
+            for old, new in zip(self.table[key].accounts, row.accounts, strict=True):
                 # ``previous`` is None if the clock has only returned to a window that it had left by stepping back.
-                has_window_ended = new.start_ms > old.start_ms and new.previous is not None
-                if has_window_ended:
-                    self.portions.close(key, new.window)
+                if new.start_ms > old.start_ms and new.previous is not None:
+                    ended[key, new.window] = None
+            self._put(key, row)
+            self.renewed[key] = None
             # Each job's spending is counted in the window of the first cap, so clear these counts if it is empty.
             if not row.account(row.spec.caps[0]).spent:
-                self.spenders[key] = {}
-        self._reindex()
+                self._clear_spenders(key)
+        if ended:
+            self.portions.close(ended)
 
     # ---- finding the budgets of a job ----------------------------------------------------------------------------
 
@@ -440,7 +528,10 @@ class Budgets(JobListener):
 
     def rows(self, keys: Iterable[Key]) -> list[Budget]:
         """Return the budgets with these keys. Skip missing ones, because a run can outlive a budget that covered it."""
-        return [self.table[key] for key in keys if key in self.table]
+        rows = [self.table[key] for key in keys if key in self.table]
+        if rows and self._is_behind():
+            return [row.at(self._context.stamp.wall_ms, self._context.revision_before_apply) for row in rows]
+        return rows
 
     def seen_by(self, tenant: str, keys: Iterable[Key]) -> list[Budget]:
         """Return the budgets as they limit a tenant's runs. Use this instead of ``rows`` to find what is left."""
@@ -463,8 +554,9 @@ class Budgets(JobListener):
                 # The released amount may let a waiting occurrence start (gates.py).
                 self.changed[key] = None
 
-    def charge(self, keys: Iterable[Key], job: Key, run: str, booked: Booked, *, reserved: Cost) -> None:
+    def charge(self, keys: Sequence[Key], job: Key, run: str, booked: Booked, *, reserved: Cost) -> None:
         """Charge a run's cost to the current windows. ``reserved`` is the amount that the run had reserved for it."""
+        self.renew(keys)
         amount = booked.spent
         rows = self.rows(keys) if amount else []
         tenant = job[0]
@@ -493,6 +585,7 @@ class Budgets(JobListener):
         ``changes`` has the run's old and new portion in the hour, the day and the month of each budget. Windows that
         began after ``revision`` never contained the run, and do not change.
         """
+        self.renew(changes)
         rows = self.rows(changes)
         tenant = job[0]
         # An increase beyond the tenant's own caps is an overrun: in a fleet budget, it counts only against this tenant.
@@ -526,16 +619,31 @@ class Budgets(JobListener):
         self.changed[row.key] = None
         # Removing and inserting the entry keeps the latest spender last (budget_alerts.py).
         before = self.spenders[row.key].pop(job, None)
+        if before:
+            unindex(self._spent_from, job, row.key)
         spent = (before.spent if before else NOTHING) - less + more
         if spent and job in self._jobs.table:
-            self.spenders[row.key][job] = Spender(row.key, job, spent)
+            self._add_spender(Spender(row.key, job, spent))
+
+    def _add_spender(self, row: Spender) -> None:
+        self.spenders[row.budget][row.job] = row
+        self._spent_from.setdefault(row.job, {})[row.budget] = None
+
+    def _clear_spenders(self, key: Key) -> None:
+        for job in self.spenders.get(key, ()):
+            unindex(self._spent_from, job, key)
+        self.spenders[key] = {}
 
     def count_skipped(self, key: Key) -> None:
         self.table[key] = replace(self.table[key], skipped=self.table[key].skipped + 1)
 
+    def on_job_changed(self, job: Job) -> None:
+        self._named_by.set((job.tenant, job.name), job.spec.budget)
+
     def on_job_removed(self, job: Key) -> None:
-        for spenders in self.spenders.values():
-            spenders.pop(job, None)
+        self._named_by.set(job, "")
+        for key in self._spent_from.pop(job, ()):
+            del self.spenders[key][job]
 
     def shortage(self, tenant: str, keys: Iterable[Key], need: Cost, own: Cost = NOTHING) -> Shortage | None:
         """Return a cap of these budgets that has less than ``need`` left for the tenant, or None.

@@ -23,7 +23,8 @@ Terms
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections import ChainMap
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -56,6 +57,9 @@ class Terms(NamedTuple):
     all_jobs: bool
 
 
+TermsByBudget = Mapping[Key, Terms | None]  # None means that the budget did not exist.
+
+
 class Coverage(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -65,9 +69,8 @@ class Coverage(JobListener):
         self._runs = context.part(Runs)
         self._costs = context.part(RunCosts)
         # The terms and the level that the active runs were last adjusted to. Between applies they are the current ones.
-        self._terms = self._read_terms()
+        self._terms: dict[Key, Terms | None] = {key: _terms_of(row) for key, row in self._budgets.table.items()}
         self._level = context.level
-        self._has_raise = any(row.raised.by for row in self._budgets.table.values())
         self._changed_jobs: dict[Key, None] = {}
 
     def handlers(self) -> Handlers:
@@ -78,7 +81,7 @@ class Coverage(JobListener):
 
     def next_deadline_ms(self) -> int | None:
         """Return when the active runs must be checked because a temporary raise may have ended, or None."""
-        if not self._has_raise or not self._runs.table or not self._context.has(Feature.LIVE_BUDGETS):
+        if not self._budgets.raises or not self._runs.table or not self._context.has(Feature.LIVE_BUDGETS):
             return None
         # ``until_wall_ms`` is the next wall time at which any raise or budget window ends.
         left_ms = self._budgets.until_wall_ms - self._context.stamp.wall_ms
@@ -97,38 +100,43 @@ class Coverage(JobListener):
         if not (self._budgets.renewed or self._changed_jobs or upgraded):
             return
 
-        before = self._terms
         jobs = self._changed_jobs
         self._level = self._context.level
         self._changed_jobs = {}
-        if self._budgets.renewed:
-            self._terms = self._read_terms()
-            self._has_raise = any(row.raised.by for row in self._budgets.table.values())
+        replaced = self._update_terms()
         if not self._context.has(Feature.LIVE_BUDGETS):
             return
 
-        # Changed budgets may affect any run, and changed jobs only their own. ``is not`` saves the comparison.
-        terms_changed = self._terms is not before and self._terms != before
-        if upgraded or terms_changed:
-            self._adjust(list(self._runs.table.values()), before)
+        runs = self._runs.table.values()
+        if upgraded or (replaced and self._budgets.affects_all):
+            affected = list(runs)
+        elif replaced:
+            jobs |= self._budgets.affected_jobs
+            keys = replaced.keys()
+            affected = [run for run in runs if (run.tenant, run.job) in jobs or not keys.isdisjoint(run.share.budgets)]
         else:
-            self._adjust([run for job in jobs for run in self._runs.of_job(job)], before)
+            affected = [run for job in jobs for run in self._runs.of_job(job)]
+        self._adjust(affected, ChainMap(replaced, self._terms))
 
-    def _read_terms(self) -> dict[Key, Terms]:
-        terms = {}
-        for key, row in self._budgets.table.items():
-            caps = {(cap.unit, cap.window): row.most(cap) for cap in row.spec.caps}
-            terms[key] = Terms(caps, row.spec.parent, row.spec.all_jobs)
-        return terms
+    def _update_terms(self) -> dict[Key, Terms | None]:
+        """Read the terms of the renewed budgets, and return the earlier terms of those that differ."""
+        replaced = {}
+        for key in self._budgets.renewed:
+            before = self._terms.pop(key, None)
+            if row := self._budgets.table.get(key):
+                self._terms[key] = _terms_of(row)
+            if before != self._terms.get(key):
+                replaced[key] = before
+        return replaced
 
-    def _adjust(self, runs: list[Run], before: dict[Key, Terms]) -> None:
+    def _adjust(self, runs: list[Run], before: TermsByBudget) -> None:
         """Move runs from the earlier terms ``before`` to their current budgets, and revise their allowances."""
         # Move all reservations first, so that the decision about one run does not depend on the order of the runs.
         moved = [(run, *self._move(run, before)) for run in runs]
         for old, new, is_moved in moved:
             self._revise_allowance(old, new, before, is_moved=is_moved)
 
-    def _revise_allowance(self, old: Run, new: Run, before: dict[Key, Terms], *, is_moved: bool) -> None:
+    def _revise_allowance(self, old: Run, new: Run, before: TermsByBudget, *, is_moved: bool) -> None:
         """Withdraw a run's allowance in the units in which it no longer holds, and notify the holder of any change.
 
         ``old`` and ``new`` are the run before and after ``_move``. A set of units is a ``Cost`` of flags (``_flags``).
@@ -152,7 +160,7 @@ class Coverage(JobListener):
             changed = self._set_allowance(new, new.share, change)
             self._runs.emit(Kind.RUN_SHARE_CHANGED, changed)
 
-    def _move(self, run: Run, before: dict[Key, Terms]) -> tuple[Run, bool]:
+    def _move(self, run: Run, before: TermsByBudget) -> tuple[Run, bool]:
         """Add the run to its new budgets. Return the new row, and whether a budget has come, gone or is leaving."""
         share = run.share
         covering = self._covering(run)
@@ -286,17 +294,21 @@ class Coverage(JobListener):
         return self._runs.put(replace(run, share=share, change=change))
 
 
+def _terms_of(row: Budget) -> Terms:
+    return Terms({(cap.unit, cap.window): row.most(cap) for cap in row.spec.caps}, row.spec.parent, row.spec.all_jobs)
+
+
 def _flags(units: Iterable[Unit]) -> Cost:
     """Return a set of units as an amount that is nonzero in exactly those units."""
     return NOTHING.replacing(dict.fromkeys(units, 1))
 
 
-def _units(terms: dict[Key, Terms], keys: Iterable[Key]) -> Cost:
+def _units(terms: TermsByBudget, keys: Iterable[Key]) -> Cost:
     """Return the flags of the units that these budgets cap."""
     units = []
     for key in keys:
-        if key in terms:
-            units += [unit for unit, _ in terms[key].caps]
+        if found := terms.get(key):
+            units += [unit for unit, _ in found.caps]
     return _flags(units)
 
 

@@ -10,7 +10,7 @@ Rules
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Annotated
 
 import msgspec
@@ -74,10 +74,11 @@ class Portions:
             old = portions.get((budget, window))
             portions[budget, window] = booked if old is None else total((old, booked))
 
-    def close(self, budget: Key, window: Window) -> None:
-        """Drop the portions of a window that has ended."""
+    def close(self, ended: Container[tuple[Key, Window]]) -> None:
+        """Drop the portions of the windows that have ended."""
         for run, portions in list(self._of_run.items()):
-            portions.pop((budget, window), None)
+            for window in [each for each in portions if each in ended]:
+                del portions[window]
             if not portions:
                 del self._of_run[run]
 

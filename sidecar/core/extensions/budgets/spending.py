@@ -189,6 +189,7 @@ class Spending(JobListener):
         # A run without a budget, a cap or a reported cost leaves nothing to record.
         if end.spent is None and run.share == NO_ALLOWANCE:
             return
+        self._budgets.renew(run.share.budgets)  # Even a free run belongs to the new windows, as it can be corrected.
         key = (run.tenant, run.job, run.due_ms, run.sequence)
         if end.acknowledged:
             self._charge_ended(key, run.share, run.run, end)

@@ -20,7 +20,8 @@ Terms
 
 from __future__ import annotations
 
-from itertools import islice
+from collections.abc import Iterable
+from itertools import islice, product
 
 import msgspec
 from msgspec.structs import replace
@@ -92,17 +93,22 @@ class BudgetAlerts(Part):
             return
 
         # ``renewed`` means that a definition or a window has changed, so any cap may be new or gone.
-        if budgets.renewed:
-            self._end_alerts_of_removed_caps()
+        keys: Iterable[Key] = budgets.renewed | budgets.changed
+        if budgets.renewed and not self._context.has(Feature.MANY_BUDGETS):
+            self._end_alerts_of_removed_caps(list(self.table))
+            keys = budgets.table
+        elif budgets.renewed:
+            caps = product(budgets.renewed, Unit, Window)
+            self._end_alerts_of_removed_caps([key for key in caps if key in self.table])
 
-        keys = budgets.table if budgets.renewed else budgets.changed
         # The view of tenant "" leaves out all tenants' overruns, which limit nobody else.
         for budget in budgets.seen_by("", keys):
             for cap in budget.spec.caps:
                 self._judge(budget, cap)
 
-    def _end_alerts_of_removed_caps(self) -> None:
-        for key, alert in list(self.table.items()):
+    def _end_alerts_of_removed_caps(self, keys: list[AlertKey]) -> None:
+        for key in keys:
+            alert = self.table[key]
             budget = self._budgets.table.get(alert.budget)
             has_cap = budget is not None and any(_key(budget.key, cap) == key for cap in budget.spec.caps)
             if not has_cap:
@@ -113,7 +119,7 @@ class BudgetAlerts(Part):
         if not self._context.has(Feature.ALERTS) or not shortage.can_ever_fit:
             return
         # The view of tenant "" leaves out overruns, each of which blocks only the tenant that caused it.
-        budget = self._budgets.table[shortage.budget.key].seen_by("")
+        (budget,) = self._budgets.seen_by("", [shortage.budget.key])
         blocks_without_overruns = shortage.need > budget.remaining_under(shortage.cap)
         if blocks_without_overruns:
             self._judge(budget, shortage.cap, blocks=True)
