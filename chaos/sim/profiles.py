@@ -83,6 +83,7 @@ class Shape:
     effects: bool = False
     # True if all jobs have one priority, and workers often hand their runs over or lose their session during an effect.
     deploys: bool = False
+    cancels: bool = False  # True if operators also cancel occurrences, and disable and enable jobs
     healthy: bool = False  # True if none of the faults can make an agent lose its session
     new_job_weight: int = 0  # relative weight of the operator action that defines an additional job
     stubborn_per_thousand: int = 0  # probability that an agent keeps using a lease or session that it has lost
@@ -686,6 +687,11 @@ PROFILES: dict[str, Profile] = {
     "jobs-deploys": Profile(
         "jobs that get slots round-robin, on agents that hand their runs over and report outcomes late",
         replace(_JOBS, job_count=12, faults=(("kill", 10), ("snapshot", 10)), effects=True, deploys=True),
+        seconds=(12, 16),
+    ),
+    "jobs-cancels": Profile(
+        "jobs with effects, which operators disable and enable, and whose occurrences they cancel",
+        replace(_JOBS, faults=(("kill", 10), ("snapshot", 10)), effects=True, cancels=True),
         seconds=(12, 16),
     ),
     "jobs-busy": Profile(

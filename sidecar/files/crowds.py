@@ -28,7 +28,8 @@ def warning(jobs: Iterable[job_pb2.JobDefinition], wall_ms: int) -> str:
     for job in jobs:
         spec = job.spec
         recurs = spec.schedule.WhichOneof("kind") in ("cron", "interval")
-        if recurs and spec.jitter_ms < MINUTE_MS and not spec.limits:
+        is_enabled = spec.enabled or not spec.HasField("enabled")
+        if recurs and is_enabled and spec.jitter_ms < MINUTE_MS and not spec.limits:
             for minute in _minutes(schedule_of(spec.schedule, "schedule"), wall_ms):
                 due_in.setdefault(minute, []).append(job.name)
     if not due_in:

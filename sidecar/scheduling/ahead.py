@@ -11,7 +11,7 @@ from sidecar.scheduling.schedules import COMPILED_MAX, ScheduleError, compile_sc
 
 def waits_for_clock(job: Job, wall_ms: int) -> bool:
     """Return whether a recurring job will pass over a due time. A jump that covered none has done no harm."""
-    if not job.is_settled_ahead(wall_ms) or job.spec.schedule.kind is ScheduleKind.ONCE:
+    if not job.is_settled_ahead(wall_ms) or job.spec.schedule.kind is ScheduleKind.ONCE or job.spec.is_disabled:
         return False
     return _last_settled_ms(job.spec.schedule, job.settled_ms) > wall_ms
 

@@ -27,7 +27,7 @@ def expected_ms(job: Job) -> int:
     first occurrence after that time. The success of a later occurrence also meets the deadline.
     """
     spec = job.spec
-    if not spec.is_expected:
+    if not spec.is_expected or spec.is_disabled:
         return 0
     return _compute_expected_ms(job.met_ms, spec.schedule, spec.expected_by, spec.expected_within_ms)
 

@@ -16,6 +16,7 @@ from sidecar.core import commands
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey
 from sidecar.core.jobs.specification import URL_BYTES_MAX, Decision, notify_of
 from sidecar.core.kernel import field_bounds
+from sidecar.core.kernel.field_bounds import NAME_BYTES_MAX
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.results import Reason
 from sidecar.duties.approval_links import digest_of, new_link
@@ -38,11 +39,22 @@ class Approvals(Resource):
         """Return a page of open requests, or the one that ``approval_id`` names in full."""
         job = check.job_name(request.job, "job") if request.job else ""
         approval_id = check.optional_identifier(request.approval_id, "approval_id", ID_BYTES_MAX)
-        page = Page(("approvals", caller.tenant, job), LISTED_MAX, request.page_token, _POSITION_FORM)
+        prefix = check.text(request.job_prefix, "job_prefix", NAME_BYTES_MAX)
+        page = Page(
+            ("approvals", caller.tenant, f"{job} {prefix}*" if prefix else job),
+            LISTED_MAX,
+            request.page_token,
+            _POSITION_FORM,
+        )
 
         def produce_one(info: lease_pb2.ReadInfo) -> pb.ListApprovalsResponse:
             row = self._machine.approval(approval_id)
-            if row is None or row.tenant not in caller.tenants or job not in ("", row.job):
+            if (
+                row is None
+                or row.tenant not in caller.tenants
+                or job not in ("", row.job)
+                or not row.job.startswith(prefix)
+            ):
                 message = (
                     f"there is no open approval {approval_id}: it was decided or has expired, or the job has changed"
                 )
@@ -51,9 +63,9 @@ class Approvals(Resource):
             return pb.ListApprovalsResponse(approvals=[shown], total=1, read=info)
 
         def produce_page(info: lease_pb2.ReadInfo) -> pb.ListApprovalsResponse:
-            rows = self._machine.approvals(caller.tenants, job, *_parse_position(page.after))
+            rows = self._machine.approvals(caller.tenants, job, *_parse_position(page.after), prefix=prefix)
             shown = page.fill(rows, _position, lambda row: approval_views.approval(self._machine, row, listed=True))
-            total = self._machine.count_approvals(caller.tenants, job)
+            total = self._machine.count_approvals(caller.tenants, job, prefix)
             return pb.ListApprovalsResponse(approvals=shown, total=total, next_page_token=page.next_token, read=info)
 
         self._read(request, caller, answer, produce_one if approval_id else produce_page)

@@ -72,6 +72,8 @@ class Explainer:
             return f"{at} is before the job existed, and no backfill of it is in the history: {created}"
         if not compiled.is_due(due_ms):
             return self._explain_not_due(job, compiled, due_ms)
+        if job.spec.is_disabled and due_ms > job.settled_ms:
+            return f"{at} is not due, because the job is disabled"
         if wall_ms < due_ms <= job.settled_ms:
             through = utc(job.settled_ms)
             return f"{at} will not run: a clock that was ahead has already scheduled the job up to {through}"
@@ -83,6 +85,10 @@ class Explainer:
 
     def _explain_forgotten(self, job: Job, due_ms: int) -> str:
         """Explain a due time that has been processed, and whose occurrence has probably left the history."""
+        revisions = (each for each in self._machine.job_revisions(job.tenant, job.name) if each.wall_ms < due_ms)
+        then = max(revisions, key=lambda each: each.revision, default=None)
+        if then is not None and then.spec.is_disabled:
+            return f"{utc(due_ms)} was not due, because the job was disabled (revision {then.revision})"
         count = job.spec.history_count
         age = duration(job.spec.history_age_ms)
         changed = ""
@@ -116,7 +122,7 @@ class Explainer:
     def _describe_next_due(self, job: Job) -> str:
         """Describe the job's next due time, or why it has none."""
         schedule = job.spec.schedule
-        if schedule.kind is ScheduleKind.MANUAL:
+        if schedule.kind is ScheduleKind.MANUAL or job.spec.is_disabled:
             return "it runs only when it is triggered"
         if job.next_due_ms > 0:
             return f"the next due time is {utc(job.next_due_ms)}{self._describe_blocking_switch(job)}"

@@ -293,7 +293,8 @@ class Jobs(Resource):
             # Unless the request gives a start time, omit the due times that the scheduler has already processed. Those
             # due times can lie in the future if a node's clock was ahead.
             start_ms = from_ms if request.from_wall_ms else max(from_ms, row.settled_ms + 1)
-            response = _build_preview(schedule_in(row.spec), job_specs.text_of(row.spec), start_ms, count)
+            shown = 0 if row.spec.is_disabled else count
+            response = _build_preview(schedule_in(row.spec), job_specs.text_of(row.spec), start_ms, shown)
             _describe_options(response, row.spec)
             return response
 
@@ -316,12 +317,16 @@ class Jobs(Resource):
 def _describe_options(response: job_pb2.PreviewJobResponse, spec: JobSpec, policies: str = "") -> None:
     response.options_text = clauses.join(policies, job_specs.deadline_text(spec))
     response.warnings.extend(option_warnings.warnings(spec))
+    if spec.is_disabled:
+        response.warnings.append(
+            "enabled: the job is disabled, so it is not due until it is applied with enabled: true"
+        )
 
 
 def _explain_differences(wanted: JobSpec, stored: JobSpec, *, drops_free: bool) -> list[str]:
     """List how a job differs from its definition in code. Clients of all releases log these lines as they are."""
     # The option ``protected`` never counts as a difference.
-    found = job_specs.differences(replace(wanted, protected=stored.protected), stored)
+    found = job_specs.differences(replace(wanted.resolve_enabled(stored), protected=stored.protected), stored)
     if found and stored.protected:
         return ["the job is protected, so code cannot change it. Ask an operator to apply these differences", *found]
     if drops_free and not stored.free:

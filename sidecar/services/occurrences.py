@@ -76,7 +76,7 @@ class Occurrences(Resource):
         )
 
         def build_response(result: results.OccurrenceCreated) -> Message:
-            shown = self._occurrence_message(caller.tenant, command.name, result.due_ms, result.sequence)
+            shown = self._views.occurrence_at(caller.tenant, command.name, result.due_ms, result.sequence)
             if key:
                 repeated = isinstance(result, results.TriggerRepeated)
                 return job_pb2.TriggerJobOnceResponse(occurrence=shown, revision=result.revision, repeated=repeated)
@@ -179,7 +179,7 @@ class Occurrences(Resource):
         )
 
         def build_response(result: results.Done) -> Message:
-            occurrence = self._occurrence_message(caller.tenant, command.job, command.due_ms, command.sequence)
+            occurrence = self._views.occurrence_at(caller.tenant, command.job, command.due_ms, command.sequence)
             response = job_pb2.RetryOccurrenceResponse(occurrence=occurrence, revision=result.revision)
             if request.dry_run:
                 self._add_retry_cautions(command, response)
@@ -214,12 +214,13 @@ class Occurrences(Resource):
         await self._wait_until_finished(key, until_s)
 
         row = self._machine.recent_occurrence(key)
-        occurrence = self._occurrence_message(*key)
+        occurrence = self._views.occurrence_at(*key)
         if row is None:
             explanation = remembered_keys.explain_removed(occurrence.remembered)
         else:
             explanation = reveal(self._explainer.explain_occurrence(self._machine.job(row.tenant, row.job), row).full)
-        return job_pb2.GetOccurrenceResponse(occurrence=occurrence, explanation=explanation)
+        checkpoint = b"" if row is None else row.checkpoint
+        return job_pb2.GetOccurrenceResponse(occurrence=occurrence, explanation=explanation, checkpoint=checkpoint)
 
     async def _wait_until_finished(self, key: OccurrenceKey, until_s: float) -> None:
         """Return when the occurrence has finished, or at the event loop time ``until_s``."""
@@ -287,6 +288,8 @@ class Occurrences(Resource):
         late = "" if job is None else self._explainer.describe_lateness(job)
         if late:
             explanation = explanation.then(f"The job is late: {late}")
+        if job is not None and job.spec.is_disabled and not due_ms:
+            explanation = explanation.then("The job is disabled: to resume its schedule, apply it with enabled: true")
         if undelivered := webhooks.list_undelivered(self._machine, tenant, name):
             explanation = explanation.then(webhooks.describe_failure(undelivered[-1]))
         if job is not None:
@@ -326,20 +329,10 @@ class Occurrences(Resource):
         )
 
         def build_response(result: results.Done) -> Message:
-            shown = self._occurrence_message(caller.tenant, command.job, command.due_ms, command.sequence)
+            shown = self._views.occurrence_at(caller.tenant, command.job, command.due_ms, command.sequence)
             return job_pb2.ResolveOccurrenceResponse(occurrence=shown, revision=result.revision)
 
         self._change(command, request, caller, answer, build_response)
-
-    def _occurrence_message(self, tenant: str, job: str, due_ms: int, sequence: int) -> job_pb2.Occurrence:
-        """Build the message for an occurrence in its current state.
-
-        If the occurrence has left the history, the message contains only the ids and what its key remembers.
-        """
-        row = self._machine.recent_occurrence((tenant, job, due_ms, sequence))
-        if row is None:
-            return remembered_keys.describe_removed(self._machine, (tenant, job, due_ms, sequence))
-        return self._views.occurrence(row)
 
 
 def _out_of_range(field: str, at_ms: int, why: str) -> ApiError:
@@ -360,6 +353,8 @@ def _due_in(row: Job, from_ms: int, to_ms: int) -> list[int]:
 
 def _find_adjacent_due_times(job: Job, at_ms: int) -> tuple[int, int]:
     """Return the due times just before and after ``at_ms``, with 0 for one that is missing or unknown."""
+    if job.spec.is_disabled:
+        return 0, 0
     try:
         compiled = schedules.compile_schedule(job.spec.schedule)
     except schedules.ScheduleError:

@@ -218,6 +218,9 @@ class Runs(Resource):
     # ---- for operators ----------------------------------------------------------------------------------------------
 
     def interrupt_run(self, request: job_pb2.InterruptRunRequest, caller: Caller, answer: Answer) -> None:
+        if request.job or request.due_wall_ms or request.sequence:
+            self._cancel_occurrence(request, caller, answer)
+            return
         command = commands.InterruptRun(
             tenant=caller.tenant, run=check.run_id(request.run_id), **caller.attribution(request)
         )
@@ -226,6 +229,25 @@ class Runs(Resource):
             row = self._machine.run(command.run)
             run = self._views.run(row) if row is not None else job_pb2.Run(run_id=command.run, tenant=caller.tenant)
             return job_pb2.InterruptRunResponse(run=run, revision=result.revision)
+
+        self._change(command, request, caller, answer, build_response)
+
+    def _cancel_occurrence(self, request: job_pb2.InterruptRunRequest, caller: Caller, answer: Answer) -> None:
+        if request.run_id:
+            raise check.invalid(Problem.FIELD_INVALID, "run_id", request.run_id, "no value if an occurrence is named")
+        command = commands.CancelOccurrence(
+            tenant=caller.tenant,
+            job=check.job_name(request.job, "job"),
+            due_ms=check.wall_ms(request.due_wall_ms, "due_wall_ms"),
+            sequence=check.number(request.sequence, "sequence", 0, field_bounds.COUNT_MAX),
+            **caller.attribution(request),
+        )
+
+        def build_response(result: results.Done) -> Message:
+            occurrence = self._views.occurrence_at(command.tenant, command.job, command.due_ms, command.sequence)
+            row = self._machine.run(occurrence.run_id)
+            run = None if row is None else self._views.run(row)
+            return job_pb2.InterruptRunResponse(run=run, occurrence=occurrence, revision=result.revision)
 
         self._change(command, request, caller, answer, build_response)
 

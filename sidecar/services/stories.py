@@ -164,8 +164,8 @@ class StoryReader:
 
     def payload(self, row: Occurrence) -> bytes | None:
         """Return the occurrence's own payload, or else its job's. Return None if the payload is no longer known."""
-        if row.payload is not None:
-            return row.payload
+        if row.fixed_payload is not None:
+            return row.fixed_payload
         keeps_own_payload = row.state not in ENDED or row.resumable or row.state is OccurrenceState.UNKNOWN
         if row.origin is Origin.TRIGGER and not keeps_own_payload:
             return None  # The trigger may have had its own payload, so the job's could be the wrong one.

@@ -146,6 +146,8 @@ def _advise_doubts(story: Story, occurrence: Occurrence, job: Job) -> None:
 
 def _predict(occurrence: Occurrence, job: Job) -> str:
     """Return what core/jobs/holds.py does with the occurrence after its last doubt."""
+    if reasons.parse(occurrence.reason).why is reasons.Why.CANCELLED:
+        return "ends as cancelled"
     if reasons.parse(occurrence.reason).why is not reasons.Why.IN_DOUBT:
         return "still waits until you continue it or record its outcome"
     is_deleted = not job.name

@@ -28,7 +28,7 @@ EVENTS = {
     "schedule": "Due by its schedule", "catch_up": "Caught up after a delay", "trigger": "Triggered",
     "backfill": "Backfilled", "checkpointed": "Checkpoint saved", "interrupted": "Asked to stop",
     "approved": "Approved", "rejected": "Rejected", "retried": "Queued again by a retry", "resolved": "Settled",
-    "late_outcome": "A lost replica reconnected and reported",
+    "late_outcome": "A lost replica reconnected and reported", "cancelled": "Cancellation requested",
 }  # fmt: skip
 WAITS = {"approval_asked": "Waiting for approval", Why.OVER_BUDGET.value: "Waiting for its budget"}
 SETTLEMENTS = {"retry": "for another attempt"}

@@ -26,6 +26,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.MISFIRE_LATEST: "it was due while nothing could be started, and a later one ran in its place",
     Why.CATCH_UP_MAX: "it was due while nothing could be started, and the backlog exceeded the job's catch-up limit",
     Why.CATCH_UP_WINDOW: "it was due while nothing could be started, and is older than the catch-up window",
+    Why.ALREADY_PAST: "its time had already passed when the schedule was set",
     Why.RESTORED: "it was unfinished in the backup that this cluster was restored from, and may have run since",
     Why.IN_DOUBT: "an effect is in doubt",
     Why.SETTLED: "its doubts are settled, but it does not continue automatically",
@@ -35,6 +36,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.JOB_DELETED: "the job was deleted",
     Why.TIMEOUT: "its run timed out",
     Why.OPERATOR: "an operator stopped it",
+    Why.CANCELLED: "its cancellation was requested",
     Why.KILLED: "a kill switch stopped it",
     Why.PAUSED: "the job was paused",
     Why.DRAINING: "the job was draining",
@@ -54,6 +56,7 @@ WORDS: Mapping[Why | None, str] = {
 _DETAILS: Mapping[tuple[Why | None, str], str] = {
     (Why.STARTING_DEADLINE, WaitCause.NO_WORKER): "no worker served the job",
     (Why.STARTING_DEADLINE, WaitCause.TIME): "it was still delayed",
+    (Why.IN_DOUBT, "cancelled"): "cancelled",
     (Why.REPEAT, "succeeded"): "it has succeeded",
     (Why.REPEAT, "running"): "it is running",
     (Why.REPEAT, "pending"): "it is queued",
@@ -84,7 +87,7 @@ def describe(reason: ParsedReason) -> str:
 def in_words(stored: str) -> str:
     """Describe a stored reason or cause. Any other text is returned as it is."""
     reason = parse(stored)
-    return describe(reason) if reason.why else stored
+    return describe(reason) if reason.why and stored != Why.CANCELLED else stored  # also the name of a state
 
 
 def describe_event(kind: str, cause: str, reason: str) -> tuple[str, str]:

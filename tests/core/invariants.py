@@ -76,6 +76,10 @@ def check_inputs(row: Occurrence) -> None:
     elif has_known_outcome:
         assert row.payload is None, row
         assert not row.checkpoint, row
+    if row.kept_payload is not None:
+        assert row.asked, row
+        assert row.payload is None, row
+        assert not has_known_outcome, row
     if row.resumable and row.state is OccurrenceState.SUCCEEDED:
         assert row.succeeded_token, row
 

@@ -83,6 +83,10 @@ class World:
         where = {"tenant": "t", "job": "j", "due_ms": self.created.due_ms, "sequence": self.created.sequence}
         return self.do(c.RetryOccurrence(**where, **WHO, **options), by)
 
+    def cancel(self):
+        where = {"tenant": "t", "job": "j", "due_ms": self.created.due_ms, "sequence": self.created.sequence}
+        return self.do(c.CancelOccurrence(**where, **WHO))
+
     def clear(self, switch, tenant="t"):
         return self.do(c.ClearSwitch(tenant=tenant, switch=switch, **WHO))
 

@@ -116,7 +116,7 @@ def test_command_and_result_tags_are_stable() -> None:
         "ApplyJobs": 40, "DeleteJob": 41, "RollbackJob": 42, "SettleDue": 43, "SetTzdata": 44, "TriggerJob": 45,
         "BackfillJob": 46, "DefineJob": 47, "SetClusterName": 48, "SetClusterIdentity": 4,
         "ServeJobs": 50, "ClaimRun": 51, "CheckpointRun": 52, "CompleteRun": 53, "FailRun": 54,
-        "AcknowledgeInterrupt": 55, "InterruptRun": 56, "ResolveOccurrence": 57,
+        "AcknowledgeInterrupt": 55, "InterruptRun": 56, "ResolveOccurrence": 57, "CancelOccurrence": 66,
         "RetryOccurrence": 49, "DeliverRun": 58, "SaveStep": 59, "ReportCalls": 113,
         "SetSwitch": 60, "ClearSwitch": 61, "CreateToken": 70, "RevokeToken": 71, "AuditOperation": 72,
         "SetQuotas": 80, "SetWebhooks": 81, "ReportLate": 82, "RecordDelivery": 83, "RecordMessage": 112,

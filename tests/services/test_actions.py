@@ -7,7 +7,7 @@ from tenure.v1 import approval_pb2, audit_pb2, audit_pb2_grpc, job_pb2
 from sidecar.text.redacted import HIDDEN
 from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.test_approvals import OVER_BUDGET, running_fleet
-from tests.services.work import BY, assigned, explain, fail, trigger, worker
+from tests.services.work import BY, apply, assigned, definition, explain, fail, trigger, worker
 
 ARGUMENTS = json.dumps({"to": "ann", "note": "x" * 2_000 + "the end"})
 FOLLOWS_PATHS = job_pb2.ServeJobsRequest(jobs=["j"], slots=1, plain_keys=True, follows_paths=True)
@@ -100,3 +100,54 @@ async def test_largest_report_is_accepted_and_larger_ones_are_not():
         assert (await agent.do(6, **asking(run, *keys, arguments="x" * 730))).fail_run.retrying
         listed = await fleet.approvals.ListApprovals(approval_pb2.ListApprovalsRequest(), timeout=DEADLINE_S)
         assert (len(listed.approvals), listed.total) == (500, 1_000)
+
+
+async def test_edit_during_an_approval_keeps_the_payload_and_the_checkpoint():
+    async with running_fleet() as fleet, worker(fleet.stubs, ["j"]) as agent:
+        await fleet.operator_applies(payload=b"to ann")
+        run = await start(fleet, agent)
+        await agent.do(3, checkpoint_run=job_pb2.CheckpointRunRequest(run_id=run.run_id, token=run.token, state=b"1/2"))
+        await agent.do(4, **asking(run, "ann"))
+        await fleet.operator_applies(payload=b"to bob")
+        request = job_pb2.GetOccurrenceRequest(
+            tenant="default", job="j", due_wall_ms=run.due_wall_ms, sequence=run.sequence
+        )
+        waiting = await fleet.stubs.job.GetOccurrence(request, timeout=DEADLINE_S)
+        (shown,) = await fleet.listed()
+        await fleet.approve(shown.approval_id)
+        assert (shown.payload_text, (await assigned(agent, 2)).payload) == ("to ann", b"to ann")
+        assert waiting.checkpoint == b"1/2"
+
+
+async def test_prefix_selects_and_counts_requests():
+    async with running_fleet() as fleet, worker(fleet.stubs, ["j"]) as agent:
+        await fleet.operator_applies()
+        await agent.do(3, **asking(await start(fleet, agent), "ann", "bob"))
+        for name in ("j:1", "k"):
+            await apply(fleet.stubs, definition(name, approval={}))
+            await trigger(fleet.stubs, name)
+        for job, prefix, names in (("", "j", ["j", "j", "j:1"]), ("", "j:", ["j:1"]), ("", "x", []), ("k", "j", [])):
+            request = approval_pb2.ListApprovalsRequest(job=job, job_prefix=prefix)
+            response = await fleet.approvals.ListApprovals(request, timeout=DEADLINE_S)
+            assert ([each.job for each in response.approvals], response.total) == (names, len(names))
+
+
+async def test_only_an_operator_cancels_and_that_is_audited():
+    async with running_fleet() as fleet, worker(fleet.stubs, ["j"]) as agent:
+        await fleet.operator_applies()
+        run = await start(fleet, agent)
+        await agent.do(3, **asking(run, "ann"))
+
+        def cancel(metadata=(), **fields):
+            named = {"tenant": "default", "job": "j", "due_wall_ms": run.due_wall_ms, "sequence": run.sequence}
+            request = job_pb2.InterruptRunRequest(**named | fields, **BY)
+            return fleet.stubs.job.InterruptRun(request, timeout=DEADLINE_S, metadata=metadata)
+
+        assert (await refused(cancel(fleet.as_agent))).code == Code.PERMISSION_DENIED
+        assert (await refused(cancel(run_id=run.run_id))).code == Code.INVALID_ARGUMENT
+        assert (await refused(cancel(sequence=0))).code == Code.NOT_FOUND
+        assert (await cancel()).occurrence.state == job_pb2.OCCURRENCE_STATE_CANCELLED
+        assert not await fleet.listed()
+        audit = audit_pb2_grpc.AuditServiceStub(fleet.stubs.channel)
+        change = (await audit.ListChanges(audit_pb2.ListChangesRequest(object="j"), timeout=DEADLINE_S)).changes[0]
+        assert (change.call, change.actor, change.refusal) == ("InterruptRun", "me", "")

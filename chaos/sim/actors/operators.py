@@ -24,6 +24,7 @@ from chaos.sim.world.world import World
 from sidecar.core.commands import (
     ApplyJobs,
     BackfillJob,
+    CancelOccurrence,
     ClearSwitch,
     Command,
     DecideApproval,
@@ -226,6 +227,8 @@ class Operator(Agent):
             (40 * world.shape.budgets, self._decide),
             (10 * world.shape.budgets, self._settle_run),
             (40 * world.shape.effects, self._settle_effects),
+            (80 * world.shape.cancels, self._cancel),
+            (30 * world.shape.cancels, self._toggle),
         )
         if world.shape.sick_workers:
             self._actions = ((1, lambda: self._queue_work(self._pick_job())),)
@@ -349,6 +352,25 @@ class Operator(Agent):
         if runs:
             run = runs[self._world.between(0, len(runs) - 1)]
             yield from self._call(InterruptRun(tenant=tenant, run=run.run, actor=self.name, reason="sim"))
+
+    def _cancel(self) -> Step:
+        """Cancel an occurrence, if possible one that is unfinished or held."""
+        tenant, job = self._pick_job()
+        yield from self._queue_work((tenant, job))
+        rows = yield from self._read_state(lambda machine: machine.occurrences(tenant, job, None, 50))
+        if rows:
+            row = self._world.rng.choice([each for each in rows if each.held or not each.ended_ms] or rows)
+            command = CancelOccurrence(
+                tenant=tenant, job=job, due_ms=row.due_ms, sequence=row.sequence, actor=self.name, reason="sim"
+            )
+            self._note_rejection((yield from self._call(command)))
+
+    def _toggle(self) -> Step:
+        key = self._pick_job()
+        job = yield from self._read_state(lambda machine: machine.job(*key))
+        if job is not None:
+            spec = replace(job.spec, enabled=job.spec.is_disabled)
+            yield from self._call_with_retries(lambda: self._define(key, spec))
 
     def _resolve(self) -> Step:
         tenant, job = self._pick_job()

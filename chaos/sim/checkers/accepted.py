@@ -6,6 +6,8 @@ It may end without a run only in these ways:
   * It is a trigger without a payload, and the overlap policy skips it when it is created.
   * It is a one-shot that becomes due while a backfill of its due time is unfinished or has succeeded.
   * Its idempotency record already has an outcome.
+  * An operator cancels it.
+  * It is a one-shot whose time had long passed when it was applied.
   * It is held for review.
 
 The checker finds these causes in the log itself. It does not trust the reason that the state machine gives.
@@ -17,7 +19,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from chaos.sim.checkers.progress import Jobs, OccurrenceKey
-from sidecar.core.commands import RetryOccurrence, SetSwitch, SwitchMode, TriggerJob
+from sidecar.core.commands import CancelOccurrence, RetryOccurrence, SetSwitch, SwitchMode, TriggerJob
 from sidecar.core.jobs.specification import JobSpec, Mode, ScheduleKind
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
@@ -110,6 +112,8 @@ class AcceptedWorkChecker:
         decision = self._seen.get((Kind.APPROVAL_DECIDED, key))
         if key[:2] not in jobs.jobs:
             return "delete"
+        if self.is_named_by(CancelOccurrence, key):
+            return "cancellation"
         sequence = key[3]
         is_newly_due = is_new and not sequence
         if jobs.effective(key[:2]) is SwitchMode.KILL or (is_newly_due and self._was_due_under_kill(key)):
@@ -151,15 +155,22 @@ class AcceptedWorkChecker:
         Even when the occurrence table is full, it must accept one such occurrence per job.
         """
         jobs = self._jobs
-        if not self._enforced or not is_one_shot(jobs.jobs[key[:2]].spec, key):
+        if not self._enforced or not is_one_shot(jobs.jobs[key[:2]].spec, key) or self.is_past_reminder(event):
             return
         if event.reason != "no_room" or not any(jobs.occurrences[other].one_shot for other in self._others_of(key)):
             jobs.violation("accepted-dropped", host, f"the one-shot {key} is missed ({event.reason})")
 
-    def is_retry(self, key: OccurrenceKey) -> bool:
-        """Return whether the current request is a ``RetryOccurrence`` of this occurrence."""
+    def is_past_reminder(self, event: Event) -> bool:
+        """Return whether the current request has given a job this one-shot time, too late for it to become due."""
+        job = (event.tenant, event.subject)
+        model = self._jobs.jobs[job]
+        is_applied = any(kind is Kind.JOB_APPLIED and key[:2] == job for kind, key in self._seen)
+        return is_applied and model.spec.schedule.at_ms == event.due_ms <= min(model.settled_ms, event.wall_ms)
+
+    def is_named_by(self, kind: type[RetryOccurrence | CancelOccurrence], key: OccurrenceKey) -> bool:
+        """Return whether the current request is a command of this kind for this occurrence."""
         command = self._command
-        named = isinstance(command, RetryOccurrence) and (command.tenant, command.job, command.due_ms, command.sequence)
+        named = isinstance(command, kind) and (command.tenant, command.job, command.due_ms, command.sequence)
         return named == key
 
     def check_inputs(self, agent: str, run: str, idempotency_key: str, payload: bytes) -> None:

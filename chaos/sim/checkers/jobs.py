@@ -17,6 +17,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from chaos.sim.checkers.accepted import AcceptedWorkChecker, is_one_shot
 from chaos.sim.checkers.backoff import is_failing
 from chaos.sim.checkers.budgets import BudgetChecker
@@ -31,6 +33,7 @@ from chaos.sim.world.world import World
 from sidecar.core.commands import (
     ApplyFile,
     ApplyJobs,
+    CancelOccurrence,
     CheckpointRun,
     ClaimRun,
     DelaySource,
@@ -38,6 +41,8 @@ from sidecar.core.commands import (
     FailRun,
     OpenSession,
     Request,
+    ResolveOccurrence,
+    RetryOccurrence,
     RollbackJob,
     ServeJobs,
     SetLevel,
@@ -86,6 +91,10 @@ class JobModel:
     def spec(self) -> JobSpec:
         return self.specs[self.revision]
 
+    def due_until(self, wall_ms: int) -> list[int]:
+        """Return the unsettled due times."""
+        return [] if self.spec.enabled is False else due_times(self.spec.schedule, self.settled_ms, wall_ms)
+
 
 @dataclass
 class OccurrenceModel:
@@ -118,6 +127,7 @@ class OccurrenceModel:
     idempotency_key: str = ""  # the key that the latest worker received
     one_shot: bool = False
     retried: bool = False  # True if a ``RetryOccurrence`` command has retried this occurrence
+    cancelled: bool = False  # True from a cancellation until a command continues the occurrence
     asked: bool = False  # True if a run has asked for the approval of an action
     waits_a_day: bool = False  # True if its job had just lost its approval policy when the last run asked
 
@@ -226,6 +236,7 @@ class JobChecker:
         self._tenants.on_apply(host, request, result, events, self._is_prompt)
         self._limits.on_apply(host, stamp.cluster_ms, request, result, events)
         self.accepted.begin(command, self._level)
+        self._note_cancellation(command, result)
         self._note_command(command, result, stamp)
         claimed = result.run if isinstance(command, ClaimRun) and isinstance(result, RunClaimed) else ""
         self._settlement_events = []
@@ -304,6 +315,15 @@ class JobChecker:
             self._level = max(self._level, command.level)
             self.reach(f"feature level {self._level}")
 
+    def _note_cancellation(self, command: object, result: Result) -> None:
+        if not isinstance(command, CancelOccurrence | ResolveOccurrence | RetryOccurrence):
+            return
+        row = self.occurrences.get((command.tenant, command.job, command.due_ms, command.sequence))
+        if row is not None and not isinstance(result, Rejected):
+            row.cancelled = isinstance(command, CancelOccurrence)
+            if row.cancelled and row.reason == IN_DOUBT:  # No event reports that the hold now waits for all effects.
+                row.reason = "cancelled"
+
     def _accept_earlier_work(self, now_ms: int) -> None:
         """Apply the rules for accepted work (feature level 3) to the occurrences created before the upgrade."""
         for key, row in self.occurrences.items():
@@ -328,7 +348,7 @@ class JobChecker:
         assert model is not None, f"{event.subject} is no job"
         if event.sequence != model.revision + 1:
             self.violation("revision", host, f"job {event.subject}: {event.sequence} after {model.revision}")
-        if spec.schedule != model.spec.schedule:
+        if (spec.schedule, spec.enabled) != (model.spec.schedule, model.spec.enabled):
             self.reach("schedule edited")
             self._check_all_settled(host, key, model, stamp.wall_ms, "another schedule")
             model.settled_ms = self._counts_from_ms(spec, stamp.wall_ms, model)
@@ -348,7 +368,11 @@ class JobChecker:
         if isinstance(command, RollbackJob):
             return self.jobs[key].specs[command.to_revision or self.jobs[key].revision - 1]
         assert isinstance(command, ApplyJobs), f"{command} has changed a job"
-        return next(each.spec for each in command.jobs if (each.tenant, each.name) == key)
+        spec = next(each.spec for each in command.jobs if (each.tenant, each.name) == key)
+        if spec.enabled is None:
+            return replace(spec, enabled=self.jobs[key].spec.enabled) if key in self.jobs else spec
+        self.reach("job enabled" if spec.enabled else "job disabled")
+        return replace(spec, enabled=None) if spec.enabled else spec
 
     def _counts_from_ms(self, spec: JobSpec, wall_ms: int, model: JobModel | None = None) -> int:
         """Return the time after which a new schedule produces due times. This is normally the current time.
@@ -359,6 +383,8 @@ class JobChecker:
         at_ms = spec.schedule.at_ms
         settled_ms = model.settled_ms if model else 0
         again = model and at_ms <= settled_ms and any(old.schedule.at_ms == at_ms for old in model.specs.values())
+        if spec.enabled is False or (model and model.spec.enabled is False and model.spec.schedule.at_ms == at_ms):
+            return max(settled_ms, wall_ms)
         if self._level > 1 and not again and 0 < at_ms <= wall_ms <= at_ms + spec.catch_up_window_ms:
             return at_ms - 1
         return max(settled_ms, wall_ms)
@@ -389,7 +415,7 @@ class JobChecker:
 
         This applies even while a switch is active.
         """
-        left = due_times(model.spec.schedule, model.settled_ms, wall_ms)
+        left = model.due_until(wall_ms)
         if left:
             text = f"{key[1]} gets {instead} at {wall_ms}, and {_format_due_times(left)} were not settled"
             self.violation("due-lost", host, text)
@@ -406,7 +432,7 @@ class JobChecker:
             if model is None or fits != (model.revision, model.settled_ms):
                 self.reach("settlement passed over")
                 continue
-            due = due_times(model.spec.schedule, model.settled_ms, settlement.through_ms)
+            due = model.due_until(settlement.through_ms)
             # A rollback can restore a one-shot schedule. If that schedule already has an occurrence, it
             # gets no second one.
             expected.setdefault(key, []).extend(at for at in due if not self._is_known(model, (*key, at, 0)))
@@ -477,7 +503,8 @@ class JobChecker:
             self._settlement_events.append(event)
 
     def _on_occurrence_missed(self, host: str, event: Event) -> None:
-        self._settlement_events.append(event)
+        if not self.accepted.is_past_reminder(event):
+            self._settlement_events.append(event)
         self._missed[_key(event)] = None
         self._count((event.tenant, event.subject), "missed", event.count)
 
@@ -505,7 +532,7 @@ class JobChecker:
 
     def _on_occurrence_resolved(self, host: str, event: Event) -> None:
         key = _key(event)
-        if self.accepted.is_retry(key):
+        if self.accepted.is_named_by(RetryOccurrence, key):
             self._on_occurrence_retried(host, key, event)
             return
         row = self.occurrences[key]
@@ -580,6 +607,8 @@ class JobChecker:
             was = "never was" if row is None else f"is {row.state} ({row.reason})"
             self.violation("ran-after-end", host, f"{event.run} is a run of {key}, which {was}")
             return
+        if row.cancelled:
+            self.violation("ran-after-end", host, f"{event.run} is a run of {key}, which was cancelled")
         self._check_may_start(host, stamp, event, key, row)
         if not (self.fits(event.session, key) and (claimed or self.has_slot(event.session, key[1]))):
             self.violation("wrong-worker", host, f"{event.run} of {key} goes to {event.session}")
@@ -822,7 +851,7 @@ class JobChecker:
         """Describe each job that has due times up to ``wall_ms`` that the cluster has not processed yet."""
         lines = []
         for (_, name), model in self.jobs.items():
-            if left := due_times(model.spec.schedule, model.settled_ms, wall_ms):
+            if left := model.due_until(wall_ms):
                 lines.append(f"{name}: {_format_due_times(left)}")
         return lines
 

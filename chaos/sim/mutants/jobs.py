@@ -45,7 +45,7 @@ def settle_without_comparing() -> Patches:
 @register_mutant("jobs", "jobs-clock", breaks="due-lost")
 def edit_without_settling() -> Patches:
     """Replace a job's schedule before the past due times of the old schedule have been processed."""
-    yield Jobs, "_reject_if_behind", lambda self, job, schedule: None
+    yield Jobs, "_reject_if_behind", lambda self, job, spec: None
 
 
 @register_mutant("jobs", "jobs-clock", breaks="due-lost")

@@ -287,12 +287,16 @@ def format_row(job: job_pb2.Job, *, everywhere: bool = False) -> tuple[object, .
     )  # fmt: skip
 
 
+def _is_disabled(job: job_pb2.Job) -> bool:
+    return job.spec.HasField("enabled") and not job.spec.enabled
+
+
 def format_next_due(job: job_pb2.Job, now_ms: int) -> str:
     if job.switch_id:
         word = {1: "PAUSED", 2: "DRAINED", 3: "KILLED"}[job.switch_mode]  # the values of SwitchMode
         return f"{word} by {job.switch_id}"
     if not job.next_due_wall_ms:
-        return "-"
+        return "disabled" if _is_disabled(job) else "-"
     mode = ", shadow" if job.spec.mode == job_pb2.JOB_MODE_SHADOW else ""
     return f"{format_utc(job.next_due_wall_ms)} ({format_relative(job.next_due_wall_ms, now_ms)}{mode})"
 
@@ -375,7 +379,8 @@ def _print_schedule(job: job_pb2.Job, flags: str) -> None:
     if job.spec.schedule.WhichOneof("kind") in ("cron", "interval"):
         output.line(f"{line('')}the starting deadline is {durations.duration(job.spec.starting_deadline_ms)}")
     due = f"{format_zoned_time(job.next_due_wall_ms, zone)}, {format_relative(job.next_due_wall_ms, now_ms)}"
-    output.line(f"{line('next due')}{due if job.next_due_wall_ms else 'not scheduled'}")
+    never = "disabled; to resume its schedule, apply it with enabled: true" if _is_disabled(job) else "not scheduled"
+    output.line(f"{line('next due')}{due if job.next_due_wall_ms else never}")
     if job.expected_wall_ms:
         late = "LATE: " if job.expected_wall_ms < now_ms else ""
         by = f"{format_zoned_time(job.expected_wall_ms, zone)}, {format_relative(job.expected_wall_ms, now_ms)}"

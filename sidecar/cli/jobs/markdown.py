@@ -47,6 +47,7 @@ RISKS = {
     "free": "This changes whether its runs start under an exhausted budget.",
     "max_cost_micros": "The cap on the cost of one occurrence changes. An occurrence that reaches it fails.",
     "max_tokens": "The cap on the model tokens of one occurrence changes. An occurrence that reaches it fails.",
+    "enabled": "Its schedule stops or resumes. Nothing is caught up, and triggers still run.",
     "protected": "This changes whether agents can change, delete and stop it.",
     "budget": "Its runs count in another budget, which may stop them.",
     "approval": "Different occurrences need approval.",
@@ -95,7 +96,7 @@ def job_section(job: job_pb2.AppliedJob) -> Iterator[str]:
 def list_risks(before: dict[str, Any], after: dict[str, Any], *, created: bool) -> list[str]:
     """Return the risks of a change. ``before`` and ``after`` hold the job's keys, as written in a job file."""
     if created:
-        manual = "manual" in after["schedule"]
+        manual = "manual" in after["schedule"] or after.get("enabled") is False
         return ["It runs only when it is triggered." if manual else "It starts running on its schedule."]
     changed = [key for key in {**before, **after} if before.get(key) != after.get(key)]
     # The several keys that can hold a payload count as one change.

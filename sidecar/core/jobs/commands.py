@@ -42,7 +42,12 @@ class JobDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     def normalized(self) -> JobDefinition:
         """Return the definition as every feature level reads it, because the level can rise before a retry."""
-        return replace(self, spec=self.spec.with_old_deadline(), omits_deadline=False) if self.omits_deadline else self
+        return replace(self, spec=_normalized_spec(self), omits_deadline=False)
+
+
+def _normalized_spec(definition: JobDefinition | DefineJob) -> JobSpec:
+    spec = definition.spec.resolve_enabled(None)
+    return spec.with_old_deadline() if definition.omits_deadline else spec
 
 
 class ApplyJobs(Command, frozen=True, tag=40):
@@ -113,7 +118,7 @@ class DefineJob(Command, frozen=True, tag=47):
     omits_deadline: Annotated[bool, Since(Feature.CATCH_UP_DEADLINES)] = False  # as in JobDefinition
 
     def normalized(self) -> DefineJob:
-        return replace(self, spec=self.spec.with_old_deadline(), omits_deadline=False) if self.omits_deadline else self
+        return replace(self, spec=_normalized_spec(self), omits_deadline=False)
 
     def problem(self) -> str | None:
         return job_name_problem(self.name) or specification_problem(self.spec)

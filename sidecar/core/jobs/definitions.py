@@ -153,7 +153,9 @@ class Definitions(Part):
         if known:
             return spec if known.chose_old_deadline else old
         job = self._jobs.table.get(key)
-        is_stored = job and self._jobs.keeps_old_deadline(key, replace(spec, protected=job.spec.protected))
+        is_stored = job and self._jobs.keeps_old_deadline(
+            key, replace(spec, protected=job.spec.protected, enabled=job.spec.enabled)
+        )
         return old if is_stored or self._tombstones.number_of(key, old) else spec
 
     def _find(self, key: Key, spec: JobSpec) -> Definition | None:
@@ -237,7 +239,7 @@ class Definitions(Part):
         is_new_definition = definition.number not in self._known.get(key, {})
         if is_new_definition:
             # The fields that new code has changed no longer count as edited.
-            overwritten = _changed_fields(job.spec, spec)
+            overwritten = _changed_fields(job.spec, spec.resolve_enabled(job.spec))
             self._set_edited(key, lambda row: (each for each in row.edited if each not in overwritten))
         return applied
 

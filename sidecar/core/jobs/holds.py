@@ -9,6 +9,8 @@ Rules
     repeats.py finds an obstacle, it ends as cancelled instead.
   * An operator who gives the occurrence an outcome thereby declines the holds of its whole path (records.py).
   * An at-most-once occurrence, or an occurrence under a kill switch, stays held until an operator continues it.
+  * A cancellation ends a hold only if that hides nothing. It waits for every effect that is in doubt or in progress,
+    and leaves the hold to an operator if the handler may have done work without a record.
 """
 
 from __future__ import annotations
@@ -32,6 +34,9 @@ from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected, reject
+
+# The reasons of holds whose work may have happened without a record.
+_UNRECORDED = (Why.HOLDER_LOST, Why.AT_MOST_ONCE, Why.RECORD_UNKNOWN, Why.REPEAT, Why.RESTORED)
 
 
 class Holds(Part):
@@ -58,9 +63,27 @@ class Holds(Part):
         retry = command.resolution is OccurrenceResolution.RETRY
         state = OccurrenceState.RETRYING if retry else OccurrenceState[command.resolution.name]
         row = replace(row, result=command.result, error=command.error)
+        if retry:
+            row = row.without_kept_payload(self._jobs.table[row.tenant, row.job].spec)
         self._decline_path_holds(row, command)
         ended_for = reasons.write(Why.RESOLVED, subject=command.actor)
         return Done(revision=self._leave_unknown(row, state, ended_for, command.actor, command.reason))
+
+    def cancel(self, row: Occurrence, actor: str, reason: str) -> None:
+        """Cancel a held occurrence now, or once all its effects have an outcome."""
+        held_for = reasons.parse(row.reason)
+        if row.attempt and self._occurrences.may_have_doubts(row):
+            if not row.cancelled_for and held_for.why is not Why.RESTORED:
+                stored = reasons.IN_DOUBT_CANCELLED if self._records.doubts(progress_key(row)) else row.reason
+                self._occurrences.put(replace(row, cancelled_for=Why.CANCELLED.value, reason=stored))
+        elif row.cancelled_for or not (held_for.why in _UNRECORDED or held_for.unacknowledged):
+            self._leave_unknown(row, OccurrenceState.CANCELLED, Why.CANCELLED, actor, reason)
+
+    def finish_cancellations(self, occurrence: ProgressKey, actor: str, reason: str) -> None:
+        """End the cancelled occurrences that were held for effects, if all of those now have an outcome."""
+        for row in self._occurrences.sharing_progress(occurrence):
+            if row.cancelled_for == Why.CANCELLED:
+                self.cancel(row, actor, reason)
 
     def _decline_path_holds(self, row: Occurrence, command: ResolveOccurrence) -> None:
         """Decline the open questions about leaving the recorded path, because the whole occurrence is decided."""
@@ -113,8 +136,9 @@ class Holds(Part):
     def on_doubts_settled(self, occurrence: ProgressKey, actor: str, reason: str) -> None:
         """Continue an occurrence once none of its effects is in doubt any more, unless an operator must decide."""
         self._occurrences.sweep_early(occurrence)
+        self.finish_cancellations(occurrence, actor, reason)
         for row in self._occurrences.sharing_progress(occurrence):
-            if not row.held or reasons.parse(row.reason).why is not Why.IN_DOUBT:
+            if not row.held or reasons.parse(row.reason).why is not Why.IN_DOUBT or row.cancelled_for == Why.CANCELLED:
                 continue
             job = self._jobs.table.get((row.tenant, row.job))
             switch = self._switches.effective(row.tenant, row.job)

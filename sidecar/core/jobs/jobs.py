@@ -16,6 +16,8 @@ Rules
   * While a job has unsettled due times, changing its schedule or deleting it is rejected with JOB_BEHIND. The request
     can be retried, because that rejection is not cached. The rule also holds while the job is paused, drained or
     killed, because skipped due times are recorded. A change that keeps the schedule does not affect due times.
+  * A disabled job has no due times, and is never deleted automatically. Disabling and enabling count as changes of the
+    schedule, so nothing is caught up. Existing occurrences and triggers are not affected.
   * ``ApplyJobs`` is atomic. A specification that equals the current one changes nothing, whatever revision was
     expected. A rollback creates a new revision with an old specification.
   * An omitted starting deadline covers the catch-up window. A revision from before CATCH_UP_DEADLINES has an hour
@@ -140,7 +142,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     @property
     def is_over(self) -> bool:
         """True if the job will not be due again and may be deleted automatically."""
-        if not self.spec.remove_when_over or self.next_due_ms:
+        if not self.spec.remove_when_over or self.next_due_ms or self.spec.is_disabled:
             return False
         if self.spec.schedule.kind is ScheduleKind.MANUAL:  # A manual job is never due, but can always be triggered.
             return False
@@ -313,7 +315,7 @@ class Jobs(Part):
                 return refusal
             if job is None:
                 continue
-            if refusal := self._reject_if_behind(job, definition.spec.schedule):
+            if refusal := self._reject_if_behind(job, definition.spec):
                 return refusal
         refusal = self._check_capacity(
             definitions, self._rows, self._bytes, self._callbacks.remove_job_if_idle, self._callbacks.free_bytes
@@ -394,8 +396,9 @@ class Jobs(Part):
         return self._with_absolute_time(replace(definition, spec=self.wanted_spec(definition, by)))
 
     def wanted_spec(self, definition: JobDefinition, by: Author | None) -> JobSpec:
-        """Return what a definition asks of the present job, which may keep its protection and its old deadline."""
-        spec = protection.effective_spec(self._spec_of(definition), definition.spec, by)
+        """Return what a definition asks of the present job, which may keep protection, ``enabled`` and deadline."""
+        present = self._spec_of(definition)
+        spec = protection.effective_spec(present, definition.spec.resolve_enabled(present), by)
         if definition.omits_deadline and self.keeps_old_deadline((definition.tenant, definition.name), spec):
             return spec.with_old_deadline()
         return spec
@@ -466,6 +469,7 @@ class Jobs(Part):
             changed_wall_ms=wall_ms,
             changed_by=actor,
             settled_ms=self._settled_ms(definition.spec, job=None),
+            next_due_ms=_first_due_ms(definition.spec),
             flag_since_ms=wall_ms if _is_flagged(definition.spec) else 0,
         )
         if job.spec.is_expected:
@@ -484,7 +488,9 @@ class Jobs(Part):
         at_ms = spec.schedule.at_ms
         is_one_shot = at_ms > 0
         has_just_passed = is_one_shot and at_ms <= wall_ms <= at_ms + spec.catch_up_window_ms
-        if has_just_passed and self._context.has(Feature.JOB_POLICIES) and not self._was_due_at(job, at_ms):
+        was_disabled = job is not None and job.spec.is_disabled and job.spec.schedule.at_ms == at_ms
+        may_run = has_just_passed and not spec.is_disabled and not was_disabled
+        if may_run and self._context.has(Feature.JOB_POLICIES) and not self._was_due_at(job, at_ms):
             return at_ms - 1  # so that the one-shot time is still due
         # Never move back, even if the clock has, or a settled time could become due again.
         settled_before_ms = 0 if job is None else job.settled_ms
@@ -503,7 +509,7 @@ class Jobs(Part):
     def _change(self, job: Job, spec: JobSpec, actor: str) -> Job:
         """Store a new revision of the job. A changed schedule starts now; an unchanged schedule keeps its due times."""
         wall_ms = self._context.stamp.wall_ms
-        rescheduled = spec.schedule != job.spec.schedule
+        rescheduled = not spec.has_due_times_of(job.spec)
         # A job is flagged while it is in shadow mode or a canary rollout. A change within that period keeps its start.
         flag_since_ms = job.flag_since_ms or wall_ms
         updated = replace(
@@ -515,7 +521,7 @@ class Jobs(Part):
             flag_since_ms=flag_since_ms if _is_flagged(spec) else 0,
         )
         if rescheduled:
-            updated = replace(updated, settled_ms=self._settled_ms(spec, job), next_due_ms=NOT_COMPUTED)
+            updated = replace(updated, settled_ms=self._settled_ms(spec, job), next_due_ms=_first_due_ms(spec))
         was_already_expected = job.spec.is_expected and not rescheduled
         if spec.is_expected and not was_already_expected:
             updated = _start_expecting(updated)
@@ -538,7 +544,7 @@ class Jobs(Part):
         if isinstance(target, Rejected):
             return target
         job = self.table[(command.tenant, command.name)]
-        refusal = self._reject_if_behind(job, target.spec.schedule)
+        refusal = self._reject_if_behind(job, target.spec)
         if refusal is not None:
             return refusal
 
@@ -601,7 +607,7 @@ class Jobs(Part):
             covers_all_kinds = self._context.has(Feature.ZONE_UPDATES)
             for job in list(self.table.values()):
                 if job.spec.schedule.kind is ScheduleKind.CRON or (covers_all_kinds and job.follows_zone):
-                    self.put(replace(job, next_due_ms=NOT_COMPUTED))
+                    self.put(replace(job, next_due_ms=_first_due_ms(job.spec)))
         return Done(revision=self._context.revision)
 
     # ---- due times -----------------------------------------------------------------------------------------------
@@ -638,10 +644,10 @@ class Jobs(Part):
     def next_due_ms(self) -> int | None:
         return next((due_ms for due_ms, _, _ in self._due), None)
 
-    def _reject_if_behind(self, job: Job, schedule: Schedule | None) -> Rejected | None:
+    def _reject_if_behind(self, job: Job, spec: JobSpec | None) -> Rejected | None:
         """Reject a schedule change or a deletion while the leader has not processed all of the job's past due times.
 
-        ``schedule`` is None for a deletion. The check also applies to a paused, drained or killed job, because its
+        ``spec`` is None for a deletion. The check also applies to a paused, drained or killed job, because its
         skipped due times are recorded, and some may predate the switch.
         """
         wall_ms = self._context.stamp.wall_ms
@@ -650,7 +656,7 @@ class Jobs(Part):
         else:
             is_due_again = job.next_due_ms > 0
             is_behind = is_due_again and job.next_due_ms <= wall_ms
-        if schedule == job.spec.schedule or not is_behind:
+        if not is_behind or (spec is not None and spec.has_due_times_of(job.spec)):
             return None
         return reject(
             Reason.JOB_BEHIND,
@@ -858,6 +864,11 @@ def _revision_gone(command: RollbackJob, kept: tuple[JobRevision, ...]) -> Rejec
         job=command.name,
         kept=revisions,
     )
+
+
+def _first_due_ms(spec: JobSpec) -> int:
+    """Return ``next_due_ms`` for a schedule that the leader has not seen. It never sees that of a disabled job."""
+    return 0 if spec.is_disabled else NOT_COMPUTED
 
 
 def _start_expecting(job: Job) -> Job:

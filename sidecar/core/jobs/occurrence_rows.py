@@ -102,7 +102,7 @@ STORED_ORDER = (
     "disturbed_before_progress", "parked", "resumable", "retries", "attempts_before_retry", "nothing_since_backup",
     "one_shot", "lost_allowance", "deferrals_in_a_row", "triggered_by", "by_operator", "reports_costs",
     "checkpoint_revision", "needs_paths", "asked", "forgotten", "spared", "result_type", "restarts", "restart_series",
-    "succeeded_token", "handed_over", "outage_since_ms", "key_words", "capped_by_unconfirmed",
+    "succeeded_token", "handed_over", "outage_since_ms", "key_words", "capped_by_unconfirmed", "kept_payload",
 )  # fmt: skip
 
 # A field keeps the position that a base class has given it. So ``Occurrence`` can declare its fields in any order.
@@ -216,8 +216,12 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     # ---- inputs: the data that the next attempt starts from ----------------------------------------------------------
     # * Only a row with a known outcome is ``resumable``. Without that, such a row has no payload and no checkpoint.
     # * A success is ``resumable`` only if it has a ``succeeded_token``.
+    # * Only a row that has ``asked``, and has neither a ``payload`` nor a known outcome, has a ``kept_payload``.
 
     payload: bytes | None = None  # overrides the job's payload
+    # The job's payload as the run that asked for the approval of actions had it. Unlike ``payload``, it affects neither
+    # overlap nor retention, and a retry by command drops it.
+    kept_payload: Annotated[bytes | None, Since(Feature.KEPT_PAYLOADS)] = None
     checkpoint: bytes = b""
     # The revision at which ``checkpoint`` got its content.
     checkpoint_revision: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
@@ -277,6 +281,19 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     needs_plain_keys: Annotated[bool, Since(Feature.STABLE_KEYS)] = False
     # True while the occurrence waits for a client that follows its recorded path (runs/starts.py).
     needs_paths: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
+
+    @property
+    def fixed_payload(self) -> bytes | None:
+        """The payload of the next attempt, or None if that gets the job's newest."""
+        return self.kept_payload if self.payload is None else self.payload
+
+    def without_kept_payload(self, spec: JobSpec | None) -> Occurrence:
+        """Return the row with the job's newest payload. An approval that showed another one no longer counts."""
+        if self.kept_payload is None:
+            return self
+        is_same = spec is not None and spec.payload == self.kept_payload
+        approved_revision = self.approved_revision if is_same else 0
+        return msgspec.structs.replace(self, kept_payload=None, approved_revision=approved_revision)
 
     @property
     def exists_once(self) -> bool:

@@ -875,5 +875,4 @@ def _droppable_bytes(row: Occurrence) -> int:
 
 def _size_of(row: Occurrence) -> int:
     """Return the number of bytes that the row counts against ``job_bytes_max``."""
-    size = len(row.checkpoint) + len(row.result) + len(row.error)
-    return size if row.payload is None else size + len(row.payload)
+    return len(row.checkpoint) + len(row.result) + len(row.error) + len(row.payload or row.kept_payload or b"")

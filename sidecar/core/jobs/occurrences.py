@@ -19,6 +19,8 @@ Rules
   * The overlap policy is applied at creation, against all unfinished occurrences of the job, catch-ups included.
     For a trigger with ``despite_pause``, only running ones count. Catch-ups and backfills are always queued.
   * A trigger with its own payload and a one-shot job are always queued too.
+  * With the policy SKIP, a due time that meets only triggers with another payload is queued, as they do other work.
+  * A one-shot time that is too old to run when it is applied is recorded as missed, unless it may have run before.
   * A trigger with a key has its own payload, by default a copy of the job's. While its record lasts (records.py), a
     repeat returns the first occurrence, whatever has become of it or of the job. A rejected trigger stores no key.
   * A job runs one occurrence at a time, or up to ``concurrent_max`` with the policy ALLOW. An occurrence that waits for
@@ -590,7 +592,7 @@ class Occurrences(OccurrenceTable):
             return ""
 
         match spec.overlap:
-            case Overlap.SKIP:
+            case Overlap.SKIP if not self._meets_only_other_work(job, row):
                 return Why.OVERLAP
             case Overlap.ALLOW if others >= spec.concurrent_max:
                 return Why.OVERLAP
@@ -600,6 +602,16 @@ class Occurrences(OccurrenceTable):
             case Overlap.BUFFER_ALL if others > spec.buffer_max:
                 return Why.OVERLAP_BUFFER_FULL
         return ""
+
+    def _meets_only_other_work(self, job: Job, row: Occurrence) -> bool:
+        """Return whether a due time overlaps only with triggers whose payload differs from the job's."""
+        if row.origin is not Origin.SCHEDULE or not self._context.has(Feature.OVERLAP_BY_PAYLOAD):
+            return False
+        key = (job.tenant, job.name)
+        groups = (rows for group, rows in self.by_job[key].backlog.remaining() if group is not Group.ASKING)
+        # Short groups go first, so that an earlier due time is found without reading thousands of triggers.
+        others = (self.table[(*key, *position)] for rows in sorted(groups, key=len) for position in rows)
+        return all(each.origin is Origin.TRIGGER and each.payload not in (None, job.spec.payload) for each in others)
 
     def _may_await_report(self, job: Job, origin: Origin) -> bool:
         """Return whether a new occurrence should briefly wait instead of being skipped for overlap.
@@ -675,7 +687,7 @@ class Occurrences(OccurrenceTable):
         if is_recorded:
             return
         # A single due time may be that of a one-shot job, which is held for review instead.
-        if count == 1 and reason != Why.TABLE_FULL:
+        if count == 1 and reason not in (Why.TABLE_FULL, Why.ALREADY_PAST):
             is_held = self._hold_missed_one_shot(job, last_due_ms, reason)
             if is_held:
                 return
@@ -776,9 +788,18 @@ class Occurrences(OccurrenceTable):
     ) -> Occurrence:
         """Return the row with this outcome, or else with a hold for review. ``facts`` go into its timeline."""
         held = row.held
-        if row.attempt and state is OccurrenceState.UNKNOWN:
+        if reasons.parse(reason).why is Why.CANCELLED and row.attempt and self.may_have_doubts(row):
+            # An effect that is still in progress may yet end in doubt, so the cancellation waits for it too.
+            row = replace(row, cancelled_for=Why.CANCELLED.value)
+            state = OccurrenceState.UNKNOWN
+            in_doubt = self._records.doubts(progress_key(row))
+            reason = (
+                reasons.IN_DOUBT_CANCELLED if in_doubt else reasons.write(Why.CANCELLED, reasons.NO_ACKNOWLEDGEMENT)
+            )
+            held = True
+        elif row.attempt and state is OccurrenceState.UNKNOWN:
             # The outcome is unknown anyway, so keep its reason. An effect without an outcome needs a review.
-            held = held or self._may_have_doubts(row)
+            held = held or self.may_have_doubts(row)
         elif row.attempt and self._records.doubts(progress_key(row)):
             # Hold the occurrence until its doubts are settled. A cancellation takes effect then (holds.py).
             cancelled = state is OccurrenceState.CANCELLED
@@ -801,7 +822,7 @@ class Occurrences(OccurrenceTable):
             step = replace(step, wall_ms=decided.stamp.wall_ms, cluster_ms=decided.stamp.cluster_ms)
         return replace(row, state=state, reason=reason, held=held, steps=append_to_timeline(row.steps, step))
 
-    def _may_have_doubts(self, row: Occurrence) -> bool:
+    def may_have_doubts(self, row: Occurrence) -> bool:
         """Return whether any effect of the occurrence may have happened without a recorded outcome.
 
         Such an effect is either marked as in doubt, or still in progress in a handler that no longer responds.
@@ -873,6 +894,8 @@ class Occurrences(OccurrenceTable):
         has_work_left = not unknown and not all_done
         resumable = has_work_left and context.has(Feature.ACCEPTED_WORK)
         keeps_inputs = unknown or resumable
+        if not unknown:  # Only a retry by command can follow.
+            row = row.without_kept_payload(None if job is None else job.spec)
         return replace(
             row,
             state=state,
@@ -993,6 +1016,7 @@ class Occurrences(OccurrenceTable):
 
     def on_job_changed(self, job: Job) -> None:
         """Apply a new revision to the job's occurrences: its canary rollout, approvals, budgets and history limits."""
+        self._miss_past_reminder(job)
         key = (job.tenant, job.name)
         index = self.by_job.get(key)
         if index is None:
@@ -1012,6 +1036,18 @@ class Occurrences(OccurrenceTable):
         self.changed[key] = None
         self.trim_history(key)
         self._arm_expiry(index)
+
+    def _miss_past_reminder(self, job: Job) -> None:
+        """Record a new one-shot time as missed if it will never be due, so that it does not vanish unnoticed."""
+        at_ms = job.spec.schedule.at_ms
+        is_past = 0 < at_ms <= min(job.settled_ms, self._context.stamp.wall_ms)
+        if not is_past or job.spec.is_disabled or not self._context.has(Feature.MISSED_REMINDERS):
+            return
+        *earlier, _ = self._jobs.revisions[job.tenant, job.name]
+        is_new_time = not earlier or earlier[-1].spec.schedule.at_ms != at_ms
+        if is_new_time and not self._evidence(job, at_ms) and self._obstacle(job, at_ms) is None:
+            self._evict_for(job.tenant)
+            self._miss(job, at_ms, at_ms, count=1, reason=reasons.write(Why.ALREADY_PAST))
 
     def is_idle(self, key: Key) -> bool:
         """Return whether the job has nothing left to run.

@@ -25,6 +25,7 @@ class Why(StrEnum):
     OPERATOR = auto()
     OVERLAP = auto()
     JOB_DELETED = auto()
+    CANCELLED = auto()  # unlike after OPERATOR, a worker lets its started effects finish
     # No run was started.
     PAUSED = auto()
     DRAINING = auto()
@@ -43,6 +44,7 @@ class Why(StrEnum):
     MISFIRE_LATEST = auto()
     CATCH_UP_MAX = auto()
     CATCH_UP_WINDOW = auto()
+    ALREADY_PAST = auto()
     # No further attempt follows.
     NOT_RETRYABLE = "not retryable"
     NO_RETRIES = "no retries of failures"

@@ -2,6 +2,7 @@
 
 Rules
   * The occurrence keeps its idempotency key, payload, checkpoint, steps and effects, so finished work is not repeated.
+    Without a payload of its own, it gets the job's newest, so that a corrected job can be retried.
   * It is queued again as accepted work (occurrences.py), with all attempts of the job's current retry policy. During a
     pause or a drain, the occurrence waits. During a kill, the retry is rejected.
   * A retry is rejected if the payload and checkpoint are gone, or if repeats.py finds an obstacle: an effect is in
@@ -109,6 +110,7 @@ class Retries(Part):
         """Return the row without its outcome, with a new deadline and restarted counts of attempts."""
         key = (row.tenant, row.job)
         now_ms = self._context.now_ms
+        row = row.without_kept_payload(self._jobs.table[key].spec)
         return replace(
             row,
             state=OccurrenceState.PENDING,

@@ -257,6 +257,20 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     max_tokens: Annotated[Amount, Since(Feature.RUN_CAPS)] = 0
     # Only an operator can change, delete or stop the job (protection.py).
     protected: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
+    # In a definition, None keeps the job's value. A stored job has False or None, so that equal jobs compare equal.
+    enabled: Annotated[bool | None, Since(Feature.DISABLED_JOBS)] = None
+
+    @property
+    def is_disabled(self) -> bool:
+        return self.enabled is False
+
+    def resolve_enabled(self, present: JobSpec | None) -> JobSpec:
+        """Return this definition as a job stores it. ``present`` is the job's specification, if the job exists."""
+        deciding = present if self.enabled is None and present is not None else self
+        return msgspec.structs.replace(self, enabled=False if deciding.is_disabled else None)
+
+    def has_due_times_of(self, other: JobSpec) -> bool:
+        return self.schedule == other.schedule and self.is_disabled == other.is_disabled
 
     @property
     def hooks(self) -> WebhookTargets:

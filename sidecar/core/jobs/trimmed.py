@@ -38,4 +38,4 @@ def _is_recent(row: Occurrence, now_ms: int) -> bool:
 
 
 def _size_of(row: Occurrence) -> int:
-    return ROW_BYTES + len(row.result) + len(row.error) + len(row.checkpoint) + len(row.payload or b"")
+    return ROW_BYTES + len(row.result) + len(row.error) + len(row.checkpoint) + len(row.fixed_payload or b"")

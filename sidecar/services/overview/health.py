@@ -178,7 +178,7 @@ class HealthCheck:
         name = job.spec.budget
         if not name or self._machine.budgets.keys_for_name(job.tenant, name):
             return None
-        if job.is_over and waiting is None:
+        if (job.is_over or job.spec.is_disabled) and waiting is None:
             return None
         return JobHealth(job, _LATE, JobCause.JOB_CAUSE_BUDGET_MISSING, waiting, job.changed_wall_ms, name)
 

@@ -345,6 +345,7 @@ class Overviews(Resource):
             can_retry=about is not None and about.state in ENDED and not self._machine.why_no_retry(about),
             at_most_once=job.spec.delivery is Delivery.AT_MOST_ONCE,
             switch_id="" if switch is None else switch.switch,
+            disabled=job.spec.is_disabled,
         )
         if health.troubled:
             summary.since_wall_ms = health.since_ms
@@ -409,7 +410,7 @@ class Overviews(Resource):
             return "it keeps trying until it succeeds or gives up"
         if job.next_due_ms > 0:
             return f"it is due again at {utc(job.next_due_ms)}"
-        return "it is not scheduled to run again"
+        return "it is not due until it is enabled" if job.spec.is_disabled else "it is not scheduled to run again"
 
     def _describe_end_of_hold(self, row: Occurrence | None) -> str:
         if row is not None:

@@ -52,6 +52,8 @@ def spec_of(message: job_pb2.JobSpec, at: str, level: int = LEVEL) -> JobSpec:
     """Validate a job specification and fill in its defaults. Raise ApiError for the first invalid field."""
     webhooks.reject_placeholder(message.payload, f"{at}.payload")
     spec = _read(JobSpec, message, at)
+    if spec.enabled and level < Feature.DISABLED_JOBS:
+        spec = replace(spec, enabled=None)  # Every job is enabled at this level.
     if omits_deadline(message, level):
         spec = replace(spec, starting_deadline_ms=spec.default_deadline_ms)
     if spec.delivery is s.Delivery.AT_MOST_ONCE:
@@ -417,6 +419,8 @@ def differences(wanted: JobSpec | Schedule | Retry, there: JobSpec | Schedule | 
 
 def _format_value(name: str, value: object) -> str:
     """Format a field's value for logs: on one line, and without control characters or secrets."""
+    if name == "enabled":
+        value = value is not False
     if name in s.WebhookTargets._fields and isinstance(value, str):
         value = hide_url(value)
     if isinstance(value, s.ApprovalPolicy):
@@ -438,7 +442,8 @@ def warnings_of(spec: JobSpec, wall_ms: int, flag_since_ms: int = 0, *, applied:
     found = []
     if warning := zones.warning(spec.schedule.zone):
         found.append(f"schedule.zone: {warning}")
-    if applied and spec.schedule.kind is not ScheduleKind.MANUAL and not _has_next(spec, wall_ms):
+    is_scheduled = spec.schedule.kind is not ScheduleKind.MANUAL and not spec.is_disabled
+    if applied and is_scheduled and not _has_next(spec, wall_ms):
         found.append("schedule: all its due times are in the past; the job runs only when triggered")
     if spec.starting_deadline_ms < LEADER_CHANGE_MS:
         deadline = durations.duration(spec.starting_deadline_ms)

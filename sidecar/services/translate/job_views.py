@@ -22,6 +22,7 @@ from sidecar.services.translate import (
     job_specs,
     limit_warnings,
     option_warnings,
+    remembered_keys,
     traces,
     webhooks,
 )
@@ -183,6 +184,16 @@ class Views:
 
     # ---- occurrences ------------------------------------------------------------------------------------------------
 
+    def occurrence_at(self, tenant: str, job: str, due_ms: int, sequence: int) -> job_pb2.Occurrence:
+        """Build the message for an occurrence in its current state.
+
+        If the occurrence has left the history, the message contains only the ids and what its key remembers.
+        """
+        row = self._machine.recent_occurrence((tenant, job, due_ms, sequence))
+        if row is None:
+            return remembered_keys.describe_removed(self._machine, (tenant, job, due_ms, sequence))
+        return self.occurrence(row)
+
     def occurrence(self, row: Occurrence, *, listed: bool = False, with_excerpt: bool = False) -> job_pb2.Occurrence:
         """Build an occurrence's message. With ``listed``, omit the result and the steps."""
         run = self._machine.run(row.run) if row.run else None
@@ -242,8 +253,7 @@ class Views:
         session = self._machine.session(row.session)
         occurrence = self._machine.occurrence(row.tenant, row.job, row.due_ms, row.sequence)
         spec = self.spec_of(row.tenant, row.job, row.job_revision)
-        # A trigger's own payload replaces the job's.
-        payload = occurrence.payload if occurrence is not None else None
+        payload = occurrence.fixed_payload if occurrence is not None else None
         if payload is None:
             payload = spec.payload if spec is not None else b""
 

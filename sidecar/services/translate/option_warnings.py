@@ -377,6 +377,6 @@ CHECKS: dict[str, tuple[Callable[[JobSpec], str], ...]] = {
     **_unchecked("timeout_ms interrupt_grace_ms approval.within_ms"),
     # Nothing overrules these, except shadow mode, whose purpose is to run nothing.
     **_unchecked("schedule.kind schedule.cron schedule.interval_ms schedule.anchor_ms"),
-    **_unchecked("schedule.at_ms schedule.after_ms retry.on_failure retry.on_timeout approval.required"),
+    **_unchecked("schedule.at_ms schedule.after_ms retry.on_failure retry.on_timeout approval.required enabled"),
     **_unchecked("owner runbook_url description labels payload priority selector mode protected pause_after_failures"),
 }

@@ -18,7 +18,7 @@ const SENTENCES = {
   DecideApproval: "decided a request of %",
   DeleteJob: "deleted %",
   HoldLimit: "changed the backoff of the limit %",
-  InterruptRun: "interrupted a run of %",
+  InterruptRun: "stopped an occurrence of %",
   RaiseBudget: "raised the budget %",
   RaiseFeatureLevel: "raised the cluster’s feature level",
   RedeemApprovalLink: "decided a request of %",

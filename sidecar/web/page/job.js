@@ -91,7 +91,7 @@ export function show(
   const wanted = total("succeeded") + total("failed") + total("missed") + total("unknown");
   const totals = {
     "Last success": renderTime(summary.lastSuccessWallMs, "never"),
-    "Next due": renderTime(job.nextDueWallMs),
+    "Next due": spec.enabled === false ? "disabled" : renderTime(job.nextDueWallMs),
     Succeeded: wanted ? `${total("succeeded")} of ${wanted}` : "–",
     Agents: `${job.workers ?? 0}`,
   };

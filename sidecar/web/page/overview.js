@@ -260,7 +260,7 @@ function jobs(now, reload) {
     job.scheduleText,
     recent(job),
     renderTime(job.lastSuccessWallMs, "never"),
-    job.switchId ? "stopped" : renderTime(job.nextDueWallMs),
+    job.switchId ? "stopped" : renderTime(job.nextDueWallMs, job.disabled ? "disabled" : undefined),
     job.workers ?? h("b", { class: "unserved" }, "none"),
   ]);
   return section(

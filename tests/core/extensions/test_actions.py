@@ -1,5 +1,7 @@
 """Approvals of single actions. ``World`` checks snapshots at every step."""
 
+import random
+
 import pytest
 from msgspec.structs import replace
 
@@ -33,7 +35,7 @@ class Asking(World):
     """A world whose first occurrence is running. It is a scheduled one, so it is not accepted work from the start."""
 
     def __init__(self, **options):
-        super().__init__(level=4, **SCHEDULED | options)
+        super().__init__(**{"level": 4} | SCHEDULED | options)
         self.created = self.come_due()
 
     def come_due(self):
@@ -334,3 +336,79 @@ def test_audit_entry_has_the_decided_arguments():
     author = c.Author("bob", c.Role.ADMIN, "local", "DecideApproval")
     world.do(c.DecideApproval(tenant="t", approval=name, decision=APPROVE, **WHO), author)
     assert next(world.machine.audit_entries()).arguments == '{"order": 2}'
+
+
+class Editing(Asking):
+    def __init__(self, level=8, **options):
+        self.options = {"schedule": Schedule(kind=ScheduleKind.INTERVAL, interval_ms=1_000), **options}
+        super().__init__(level=level, payload=b"old", **self.options)
+
+    def edit(self, payload):
+        self.define(payload=payload, **self.options)
+
+    def approve(self):
+        """Approve the open request, and return the payload that it showed."""
+        (name,) = self.open
+        shown = self.machine.approval_facts(self.machine.approval(name)).payload
+        self.decide(name)
+        return shown
+
+    @property
+    def payload(self):
+        fixed = self.row.fixed_payload
+        return self.machine.job("t", "j").spec.payload if fixed is None else fixed
+
+
+@pytest.mark.parametrize(("level", "payload"), [(7, b"newest"), (8, b"old")])
+def test_payload_of_the_asking_run_is_kept_until_a_retry(level, payload):
+    world = Editing(level)
+    world.edit(b"new")
+    world.ask("ann")
+    world.edit(b"newest")
+    assert world.approve() == world.payload == payload
+    world.effect("mail", in_doubt=True)
+    world.fail()
+    world.settle("mail")
+    assert (world.row.attempt, world.payload) == (3, payload)
+    world.fail(retryable=False)
+    world.retry()
+    assert world.payload == b"newest"
+
+
+def test_retry_keeps_the_payload_of_a_trigger():
+    world = Editing()
+    world.complete()
+    world.trigger(payload=b"own")
+    world.ask("ann")
+    world.cancel()
+    world.retry()
+    assert world.payload == b"own"
+
+
+def test_kept_payload_must_fit():
+    world = Asking(level=8, payload=b"x" * 60_000, limits=c.Limits(job_bytes_max=100_000))
+    assert not world.ask("ann")
+    assert parse(world.row.reason).why is Why.NOT_ASKED
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_every_run_has_the_payload_that_its_approver_saw(seed):
+    chance = random.Random(seed)
+    world = Editing(approval=ApprovalPolicy(), on_holder_loss=HolderLoss.HOLD_FOR_PERSON)
+    shown = None
+    for number in range(7):
+        if chance.random() < 0.5 and not world.row.run:
+            world.edit(b"%d" % number)
+        while world.open:
+            shown = world.approve()
+        assert (world.row.state, world.payload) == (State.RUNNING, shown)
+        if chance.random() < 0.5:
+            world.ask(str(number))
+        elif chance.random() < 0.5:
+            world.fail(retryable=False)
+            world.retry()
+        else:
+            world.leave()
+            world.rejoin()
+            chance.choice([world.retry, world.resume])()
+            assert world.row.kept_payload is None

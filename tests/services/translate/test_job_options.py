@@ -19,6 +19,7 @@ from tenure.v1._job_ranges import RANGES
 
 from sidecar.core.jobs import specification as s
 from sidecar.core.jobs.specification_checks import specification_problem
+from sidecar.core.kernel.levels import required_level
 from sidecar.files.job_fields import words_of
 from sidecar.files.job_files import Reader
 from sidecar.files.job_yaml import file_of
@@ -52,6 +53,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "labels": {"labels": {"team": "sales"}},
     "selector.key": {"selector": {"host": ["a"]}},
     "selector.values": {"selector": {"host": ["a", "b"]}},
+    "enabled": {"enabled": False},
     "expected_by": {"expected_by": "06:00"},
     "limits": {"limits": ["openai"]},
     "approval.otherwise": {"approval": {"otherwise": "approve"}},
@@ -133,3 +135,11 @@ def test_field_survives_job_file(path: str) -> None:
     (job,) = reader.read(file_of([job_pb2.JobDefinition(tenant="default", name="report", spec=shown)]).encode())
     assert not reader.problems
     assert spec_of(job.definition.spec, "spec") == spec_of(shown, "spec")
+
+
+@pytest.mark.parametrize(("enabled", "level"), [(None, 1), (True, 1), (False, 8)])
+def test_only_disabling_needs_its_feature_level(enabled: bool | None, level: int) -> None:
+    fetched = defaults()
+    assert not fetched.HasField("enabled"), "an older sidecar would reject the field"
+    fetched.MergeFrom(job_pb2.JobSpec(enabled=enabled))
+    assert required_level(spec_of(fetched, "spec", level=7)) == level

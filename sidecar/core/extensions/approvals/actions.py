@@ -7,6 +7,7 @@ Rules
     on (occurrences.py). It continues when all requests are decided, whatever the decisions are.
   * A change of the job leaves the requests alone, and a decision approves neither a revision nor a budget. If the
     occurrence ends, its requests are withdrawn.
+  * The occurrence keeps the payload of the run that asked, so that an edit of the job cannot lose an approved call.
   * Decisions are kept, without the arguments, for all later attempts. A retry by command forgets only the expired ones.
   * Only the first ``NOTIFIED_MAX`` open requests of an occurrence are notified. Each decision makes room for the next.
   * Requests and decisions count against ``job_bytes_max``. A decision can always be stored.
@@ -79,12 +80,12 @@ class Actions(JobListener):
     def open_requests(self, row: Occurrence) -> Mapping[str, ApprovalRequest]:
         return self._open.get(row_key(row), {})
 
-    def count_further_requests(self, tenants: Container[str], job: str) -> int:
+    def count_further_requests(self, tenants: Container[str], job: str, prefix: str) -> int:
         """Count the open requests beyond each occurrence's first one. Job "" means all jobs."""
         count = 0
         for key, requests in self._open.items():
             tenant, name, _, _ = key
-            has_further = len(requests) > 1 and tenant in tenants and job in ("", name)
+            has_further = len(requests) > 1 and tenant in tenants and job in ("", name) and name.startswith(prefix)
             if has_further and not self._occurrences.is_ending(self._occurrences.table[key]):
                 count += len(requests) - 1
         return count
@@ -110,7 +111,10 @@ class Actions(JobListener):
             return "an at-most-once job cannot continue after a decision; set its delivery to at_least_once and retry"
         if len(self._table.get(row_key(row), ())) + len(requests) > ACTIONS_MAX:
             return f"an occurrence may ask for at most {ACTIONS_MAX:,} actions; split the work, or ask for fewer"
-        if self._occurrences.free_bytes_for(row.tenant, sum(each.size for each in requests)) is not None:
+        size = sum(each.size for each in requests)
+        if self._occurrences.table[row_key(row)].kept_payload is None:
+            size += len(row.kept_payload or b"")
+        if self._occurrences.free_bytes_for(row.tenant, size) is not None:
             return "the arguments do not fit into job_bytes_max; raise that limit or the tenant's quota, and retry"
 
         self._store_requests(row, requests)

@@ -70,7 +70,7 @@ class ApprovalFacts(NamedTuple):
 
 def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimate: Cost) -> ApprovalFacts:
     """Gather the facts for an occurrence's approver, with warnings about changes that are easy to overlook."""
-    payload = job.spec.payload if row.payload is None else row.payload
+    payload = job.spec.payload if row.fixed_payload is None else row.fixed_payload
     changes = []
     unapproved = []
     approved = next((each for each in revisions if each.revision == job.approved_revision), None)
@@ -156,7 +156,7 @@ def _flatten(struct: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, ob
 def _format(name: str, value: object) -> str:
     """Format a field's value for an approver. A duration gets the largest unit that divides it."""
     if value is None:
-        return ""
+        return "true" if name == "enabled" else ""
     if isinstance(value, bytes):
         return format_payload(value)
     if isinstance(value, IntEnum):

@@ -18,6 +18,7 @@ from sidecar.core.kernel.field_bounds import (
     Detail,
     Error,
     Info,
+    JobName,
     Key,
     Name,
     Outcome,
@@ -262,5 +263,19 @@ class InterruptRun(Command, frozen=True, tag=56):
 
     tenant: Tenant
     run: Name
+    actor: Actor
+    reason: ReasonText
+
+
+class CancelOccurrence(Command, frozen=True, tag=66):
+    """Cancel one occurrence, whether it waits, runs or is held."""
+
+    LEVEL = Feature.CANCELLATIONS
+    REQUIRED = ("actor", "reason")
+
+    tenant: Tenant
+    job: JobName
+    due_ms: int
+    sequence: int
     actor: Actor
     reason: ReasonText

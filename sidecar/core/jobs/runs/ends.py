@@ -9,6 +9,7 @@ Rules
   * If the grace period ends without an acknowledgement, the work may still be running. The outcome is then unknown,
     unless the interrupt was a timeout and a retry follows. For an at-most-once occurrence, the job's policy for a lost
     holder decides whether the occurrence is held.
+  * Cancelling an occurrence ends it if it waits, and interrupts it if it runs. Only an operator can start it again.
   * If the holder's session ends, the holder is lost. The occurrence is retried if the job allows that and attempts
     remain. Otherwise the outcome is unknown, and the occurrence is held if the job's policy asks for that.
   * An attempt that timed out is not retried if the job's next occurrence is due and the overlap policy is SKIP. So a
@@ -52,12 +53,13 @@ from sidecar.core.coordination.records import Records, RecordState
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs import deferrals, reasons
-from sidecar.core.jobs.holds import Holds
+from sidecar.core.jobs.holds import Holds, occurrence_not_found
 from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrence_rows import (
     TIMELINE_TEXT_MAX,
+    WAITING,
     Occurrence,
     OccurrenceState,
     Origin,
@@ -70,6 +72,7 @@ from sidecar.core.jobs.runs.backoff import Backoff
 from sidecar.core.jobs.runs.commands import (
     AcknowledgeInterrupt,
     ActionRequest,
+    CancelOccurrence,
     CompleteRun,
     DelaySource,
     FailRun,
@@ -132,6 +135,7 @@ class RunEnds(JobListener):
             FailRun: self.fail,
             AcknowledgeInterrupt: self.acknowledge,
             InterruptRun: self.interrupt_by_operator,
+            CancelOccurrence: self.cancel,
         }
 
     def on_run_started(self, run: Run) -> None:
@@ -394,6 +398,10 @@ class RunEnds(JobListener):
         ended = self._occurrences.with_timeline_entry(
             row, "run_ended", run=run.run, session=run.session, cause=EndCause.ASKED.value
         )
+        if row.fixed_payload is None and self._context.has(Feature.KEPT_PAYLOADS):
+            # The job may have been edited during the run. After ``job_revisions_max`` edits, the old payload is gone.
+            specs = {each.revision: each.spec for each in self._jobs.revisions[run.tenant, run.job]}
+            ended = replace(ended, kept_payload=specs.get(run.job_revision, job.spec).payload)
         if why_not := start_checks(self._context).ask(ended, job, requests):
             reason = reasons.write(Why.NOT_ASKED, why_not)
             self._end_occurrence(run, row, OccurrenceState.FAILED, reason, error=command.error)
@@ -502,6 +510,27 @@ class RunEnds(JobListener):
         if run is None or run.tenant != command.tenant:
             return run_not_found(command.run)
         self.interrupt(run.run, Why.OPERATOR, actor=command.actor, reason=command.reason)
+        return Done(revision=self._context.revision)
+
+    def cancel(self, command: CancelOccurrence) -> Done | Rejected:
+        """Cancel one occurrence. A finished one is left unchanged."""
+        key = (command.tenant, command.job, command.due_ms, command.sequence)
+        self._occurrences.sweep_early(key)
+        row = self._occurrences.table.get(key)
+        if row is None:
+            return occurrence_not_found(command.job)
+        noted = self._occurrences.with_timeline_entry(row, "cancelled", actor=command.actor, reason=command.reason)
+        run = self._runs.table.get(row.run)
+        if row.state in WAITING:
+            self._occurrences.end(noted, OccurrenceState.CANCELLED, Why.CANCELLED)
+        elif row.held:
+            self._holds.cancel(noted, command.actor, command.reason)
+        elif run is not None and run.interrupt_cause == Why.TIMEOUT:
+            # The run is already stopping, but a retry would follow its timeout.
+            self._runs.put(replace(run, interrupt_cause=Why.CANCELLED.value, interrupt_reason=command.reason))
+            self._occurrences.put(noted)
+        elif run is not None:
+            self.interrupt(run.run, Why.CANCELLED, actor=command.actor, reason=command.reason)
         return Done(revision=self._context.revision)
 
     def interrupt(self, name: str, why: Why, *, actor: str = "", reason: str = "", switch: str = "") -> None:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from sidecar.core.coordination.commands import CompleteRecord, FailRecord, OwnerLoss
 from sidecar.core.coordination.records import Record, Records, RecordState
 from sidecar.core.coordination.sessions import Sessions
+from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.occurrence_rows import UNFINISHED
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.restored import Restoration
@@ -40,6 +41,7 @@ class LateOutcomes(Part):
         self._restoration = context.part(Restoration)
         self._occurrences = context.part(Occurrences)
         self._progress = context.part(Progress)
+        self._holds = context.part(Holds)
 
     def handlers(self) -> Handlers:
         return {CompleteRecord: self.report, FailRecord: self.report}
@@ -65,7 +67,12 @@ class LateOutcomes(Part):
         return result
 
     def _store(self, command: Report) -> Result:
-        return self._records.complete(command) if isinstance(command, CompleteRecord) else self._records.fail(command)
+        record = self._records.find(command.tenant, command.key)
+        result = self._records.complete(command) if isinstance(command, CompleteRecord) else self._records.fail(command)
+        # An effect can outlast the run that began it.
+        if record is not None and record.effect and not record.orphaned and not isinstance(result, Rejected):
+            self._holds.finish_cancellations(record.effect.occurrence, "", "its replica reported the outcome")
+        return result
 
     def _check_reporter(self, command: Report, record: Record) -> Rejected | None:
         """Return a rejection if this session may not report a late outcome for the record."""

@@ -105,7 +105,7 @@ GUARDED: Mapping[str, str] = {
             starting_deadline_ms overlap_policy buffer_max concurrent_max timeout_ms interrupt_grace_ms delivery
             on_holder_loss retry priority labels selector payload estimated_cost_micros mode canary history_count
             history_age_ms pause_after_failures remove_when_over expected_by expected_within_ms limits on_failure
-            on_missed on_recovery budget estimated_tokens approval max_cost_micros max_tokens
+            on_missed on_recovery budget estimated_tokens approval max_cost_micros max_tokens enabled
         Schedule: cron interval once_wall_ms manual once_after_ms zone dst_policy start_wall_ms end_wall_ms exclude
         IntervalSchedule: every_ms anchor_wall_ms
         RetryPolicy: attempts_max initial_ms multiplier_percent max_ms jitter_percent on_failure on_timeout
@@ -151,7 +151,7 @@ UNRESTRICTED: Mapping[str, str] = {
         GetStep: run_id key page_start
         GetSwitch: switch_id
         ListSwitches: include_ended
-        ListApprovals: job approval_id
+        ListApprovals: job approval_id job_prefix
         ApplyJobs: earlier_growth
         JobGrowth: job_count job_bytes
     """,
@@ -224,7 +224,7 @@ UNRESTRICTED: Mapping[str, str] = {
         RollbackJob: name to_revision
         BackfillJob: name from_wall_ms to_wall_ms repeat_forgotten repeat_at_most_once
         ResolveOccurrence: job due_wall_ms sequence attempt resolution result error
-        InterruptRun: run_id
+        InterruptRun: run_id job due_wall_ms sequence
         RetireElection: name
         SetTenantHooks: hooks
         TestHooks: job url

@@ -9,7 +9,7 @@ import pytest
 from chaos.sim.simulation import simulate
 from sidecar.core.commands import Request
 
-OTHER_PROFILES = ("restore", "effects", "jobs-limits", "jobs-deploys")
+OTHER_PROFILES = ("restore", "effects", "jobs-limits", "jobs-deploys", "jobs-cancels")
 
 
 @pytest.mark.sim

@@ -1157,6 +1157,7 @@ class JobSpec(_message.Message):
     enabled: _builtins.bool
     """If false, the job has no due times and is never late, and enabling it catches up on nothing. Triggers still run.
     Unset keeps the stored value, which is true for a new job. False requires feature level 8.
+    Responses leave it unset for an enabled job.
     """
     @_builtins.property
     def schedule(self) -> Global___Schedule: ...
@@ -1473,7 +1474,7 @@ class OccurrenceStep(_message.Message):
     wall_ms: _builtins.int
     what: _builtins.str
     """The kind of event, such as created, assigned, checkpointed, interrupted, acknowledged, run_ended, ended,
-    late_outcome or resolved.
+    late_outcome, cancelled or resolved.
     """
     attempt: _builtins.int
     run_id: _builtins.str
@@ -3010,7 +3011,7 @@ class GetOccurrenceResponse(_message.Message):
     explanation: _builtins.str
     """A sentence about the state, for people."""
     checkpoint: _builtins.bytes
-    """The occurrence's latest checkpoint, also between its runs. Empty for viewers."""
+    """The occurrence's latest checkpoint, also between its runs. A success drops it."""
     @_builtins.property
     def occurrence(self) -> Global___Occurrence:
         """The state is UNSPECIFIED if the occurrence is not in the history."""
@@ -4339,6 +4340,7 @@ class InterruptRunRequest(_message.Message):
     """Instead of `run_id`: the occurrence to cancel, whether it runs or waits. Its approval requests are withdrawn, and an
     effect that has started may finish within `interrupt_grace_ms`. With an effect in doubt, the occurrence is held, and
     ends cancelled once the doubt is settled. A finished occurrence is returned as it is. Requires feature level 8.
+    A hold for an unknown outcome, as after a restore, stays until an operator resolves it.
     """
     due_wall_ms: _builtins.int
     sequence: _builtins.int

@@ -1158,7 +1158,9 @@ class RunInterrupted(_message.Message):
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     cause: _builtins.str
-    """One of: killed, timeout, operator, overlap, job_deleted."""
+    """One of: killed, timeout, operator, overlap, job_deleted, cancelled. After `cancelled`, effects that have started
+    may finish within the grace period.
+    """
     reason: _builtins.str
     switch_id: _builtins.str
     grace_ms: _builtins.int

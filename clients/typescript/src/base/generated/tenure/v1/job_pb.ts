@@ -743,6 +743,7 @@ export type JobSpec = Message<"tenure.v1.JobSpec"> & {
   /**
    * If false, the job has no due times and is never late, and enabling it catches up on nothing. Triggers still run.
    * Unset keeps the stored value, which is true for a new job. False requires feature level 8.
+   * Responses leave it unset for an enabled job.
    *
    * @generated from field: optional bool enabled = 42;
    */
@@ -1033,7 +1034,7 @@ export type OccurrenceStep = Message<"tenure.v1.OccurrenceStep"> & {
 
   /**
    * The kind of event, such as created, assigned, checkpointed, interrupted, acknowledged, run_ended, ended,
-   * late_outcome or resolved.
+   * late_outcome, cancelled or resolved.
    *
    * @generated from field: string what = 2;
    */
@@ -2973,7 +2974,7 @@ export type GetOccurrenceResponse = Message<"tenure.v1.GetOccurrenceResponse"> &
   explanation: string;
 
   /**
-   * The occurrence's latest checkpoint, also between its runs. Empty for viewers.
+   * The occurrence's latest checkpoint, also between its runs. A success drops it.
    *
    * @generated from field: bytes checkpoint = 3;
    */
@@ -4561,6 +4562,7 @@ export type InterruptRunRequest = Message<"tenure.v1.InterruptRunRequest"> & {
    * Instead of `run_id`: the occurrence to cancel, whether it runs or waits. Its approval requests are withdrawn, and an
    * effect that has started may finish within `interrupt_grace_ms`. With an effect in doubt, the occurrence is held, and
    * ends cancelled once the doubt is settled. A finished occurrence is returned as it is. Requires feature level 8.
+   * A hold for an unknown outcome, as after a restore, stays until an operator resolves it.
    *
    * @generated from field: string job = 6;
    */

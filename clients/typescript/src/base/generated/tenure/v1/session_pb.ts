@@ -1275,7 +1275,8 @@ export type RunInterrupted = Message<"tenure.v1.RunInterrupted"> & {
   runId: string;
 
   /**
-   * One of: killed, timeout, operator, overlap, job_deleted.
+   * One of: killed, timeout, operator, overlap, job_deleted, cancelled. After `cancelled`, effects that have started
+   * may finish within the grace period.
    *
    * @generated from field: string cause = 2;
    */
