@@ -15,6 +15,7 @@ from __future__ import annotations
 from sidecar.core import commands as c
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.extensions.budgets.budgets import Budgets
+from sidecar.core.jobs.erasure import Erasure
 from sidecar.core.jobs.jobs import Growth, Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrences import Occurrences
@@ -52,6 +53,8 @@ def _check(context: Context, command: c.Command, by: Author, earlier: Growth) ->
             return jobs.check_apply(command, by, earlier, is_idle)
         case c.RollbackJob():
             return jobs.find_rollback_target(command)
+        case c.DeleteJob() if command.erases:
+            return context.part(Erasure).check((command.tenant, command.name))
         case c.DeleteJob():
             return jobs.check_delete(command, by)
         case c.BackfillJob():

@@ -60,6 +60,7 @@ from sidecar.core.commands import (
 from sidecar.core.coordination.election_health import ElectionHealth
 from sidecar.core.coordination.requests import fingerprint_of
 from sidecar.core.coordination.switches import Switch
+from sidecar.core.jobs.erasure import Erasure
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
@@ -69,10 +70,12 @@ from sidecar.core.jobs.runs.progress import Progress
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.identity import CLUSTER_ACTOR
 from sidecar.core.kernel.levels import Feature, FeatureLevel
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import (
     UNCACHED_REASONS,
+    ActionDecided,
     BeginOutcome,
     Done,
     JobDeleted,
@@ -92,8 +95,9 @@ from sidecar.core.legacy.level_3 import assume_forgotten
 from sidecar.core.legacy.level_4 import rank_resolved_calls, record_cap_causes
 from sidecar.core.legacy.level_5 import recheck_ready_jobs, recompute_zoned_jobs
 from sidecar.core.legacy.level_6 import recheck_failed_terms
+from sidecar.core.legacy.level_7 import blank_cached_arguments
 from sidecar.core.reads import Reads
-from sidecar.core.wiring import CLUSTER_ACTOR, PARTS, Wiring
+from sidecar.core.wiring import PARTS, Wiring
 
 __all__ = ["Captured", "Machine", "SnapshotError"]
 
@@ -134,7 +138,7 @@ class Machine(Reads):
             AttachSession: self._attach,
             DetachSession: self._detach,
             CloseSession: self._close,
-            DeleteJob: self._delete_job,
+            DeleteJob: lambda command: self._erase_job(command) if command.erases else self._delete_job(command),
             SetSwitch: self._set_switch,
             ClearSwitch: self._clear_switch,
         }
@@ -268,7 +272,15 @@ class Machine(Reads):
         if type(command) is BeginRecord and not key.origin:
             self._share_attempt(command, result)
         if self._should_cache(command, key, result):
-            self._requests.remember(key, fingerprint, _without_payload(result))
+            self._requests.remember(key, fingerprint, self._without_payload(result))
+        return result
+
+    def _without_payload(self, result: Result) -> Result:
+        """Return the form to cache. It omits what a record or the audit log stores."""
+        if isinstance(result, RecordBegun) and _has_payload(result):
+            return replace(result, result=b"", error="")
+        if type(result) is ActionDecided and self._context.has(Feature.ERASURE):
+            return replace(result, arguments="")
         return result
 
     def _share_attempt(self, command: BeginRecord, result: Result) -> None:
@@ -289,14 +301,13 @@ class Machine(Reads):
     def _run_as(self, request: Request, key: RequestKey | None) -> Result:
         """Call the command's handler on behalf of the request's author, if any, and audit the result."""
         command = request.command
-        by = request.by
-        self._context.by = by
+        self._context.by = request.by
         if type(command) is AcquireLease:
             # Only this handler needs the key: when a wait ends, it replaces the cached result.
             result = self._leases.acquire(command, None if key is None else _identity(key))
         else:
             result = self._handlers[type(command)](command)
-        if by is not None:
+        if (by := self._context.by) is not None:
             for part in self._auditors:
                 part.on_authored(by, command, result)
             self._context.by = None
@@ -458,6 +469,8 @@ class Machine(Reads):
             recheck_ready_jobs(context)  # Work that waits for a failing replica may now belong in another side queue.
         if before < Feature.EXPIRED_TERMS <= context.level:
             recheck_failed_terms(context)
+        if before < Feature.ERASURE <= context.level:
+            blank_cached_arguments(context)
         return self._done_result()
 
     def _attach(self, command: AttachSession) -> SessionAttached | Rejected:
@@ -497,6 +510,14 @@ class Machine(Reads):
         return JobDeleted(
             cancelled=cancelled, interrupted=interrupted, definitions_blocked=blocked, age_ms=age_ms, revision=revision
         )
+
+    def _erase_job(self, command: DeleteJob) -> JobDeleted | Done | Rejected:
+        key = (command.tenant, command.name)
+        erasure = self._context.part(Erasure)
+        result = erasure.check(key) or (self._delete_job(command) if key in self._jobs.table else self._done_result())
+        if not isinstance(result, Rejected):
+            erasure.start(key)
+        return result
 
     def _remove_finished_jobs(self) -> None:
         """Delete the self-removing jobs that will never be due again, once their last history row has been removed."""
@@ -605,10 +626,3 @@ def _identity(key: RequestKey) -> RequestKey:
 
 def _has_payload(begun: RecordBegun) -> bool:
     return begun.outcome is BeginOutcome.COMPLETED or begun.outcome is BeginOutcome.FAILED
-
-
-def _without_payload(result: Result) -> Result:
-    """Return the form to cache. It omits a record's result and error, which the record itself stores."""
-    if isinstance(result, RecordBegun) and _has_payload(result):
-        return replace(result, result=b"", error="")
-    return result

@@ -22,9 +22,8 @@ from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.identity import CLUSTER_ACTOR
 from sidecar.core.machine import Machine
-from sidecar.core.wiring import CLUSTER_ACTOR
 from sidecar.observability.fairness import take_fairly
 from sidecar.scheduling.expected import expected_ms
 from sidecar.server.outcome_metrics import OUTCOMES
@@ -96,7 +95,7 @@ class JobSample:
 
     def _add_waits(self, machine: Machine, job: Job, switch: Switch | None) -> None:
         # Work that waits behind a switch is late only if nobody has chosen that, as after ``pause_after_failures``.
-        if switch is None or (switch.job and switch.actor == CLUSTER_ACTOR and switch.role is not Role.AGENT):
+        if switch is None or switch.is_automatic:
             since_ms = machine.ready_since_wall_ms(job.tenant, job.name)
             self.waiting_since_timestamp_seconds = _earlier(self.waiting_since_timestamp_seconds, since_ms)
         if first := machine.first_approval(job.tenant, job.name):

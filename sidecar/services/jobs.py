@@ -13,6 +13,7 @@ from sidecar.core import commands
 from sidecar.core.commands import RequestKey
 from sidecar.core.jobs.jobs import BY_CODE, Growth, Job
 from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.jobs.sweeps import SLICE_MS
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.levels import Feature
@@ -23,7 +24,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import with_audit_log
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller
-from sidecar.services.calls.errors import ApiError, Problem, problem, rejection
+from sidecar.services.calls.errors import ApiError, Problem, outcome_unknown, problem, rejection
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import BuildResponse, Resource, respond_to_outcome
 from sidecar.services.calls.waiting import Running
@@ -183,11 +184,30 @@ class Jobs(Resource):
             name=check.job_name(request.name),
             **caller.attribution(request),
             blocks_definitions=request.block_definitions and may_block,
+            erases=request.erase,
         )
         if request.dry_run:
             self.dry_run(command, caller, answer, lambda: _build_delete_response(self._preview_delete(command)))
             return None
+        if command.erases:
+            answer = self._once_erased(command, caller.timeout_ms, answer)
         return self._change_with_retry(command, request, caller, answer, _build_delete_response)
+
+    def _once_erased(self, command: commands.DeleteJob, timeout_ms: int, answer: Answer) -> Answer:
+        """Wrap ``answer`` so that a success waits until the cluster has removed the job's last row."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + (timeout_ms - SLICE_MS) / 1000
+
+        def poll(response: Message | ApiError) -> None:
+            if isinstance(response, ApiError) or not self._machine.is_erasing(command.tenant, command.name):
+                answer(response)
+            elif loop.time() < deadline_s:
+                loop.call_later(SLICE_MS / 1000, poll, response)
+            else:
+                message = f"job {command.name} is deleted, and its erasure continues; call again to wait for the end"
+                answer(outcome_unknown(message, "erasing"))
+
+        return poll
 
     def _preview_delete(self, command: commands.DeleteJob) -> results.JobDeleted:
         cancelled, interrupted = self._machine.count_unfinished(command.tenant, command.name)

@@ -43,11 +43,11 @@ from sidecar.core.jobs.runs.rows import Worker
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.deadlines import Deadlines
 from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.identity import CLUSTER_ACTOR
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Sorted, SortedKeys
 from sidecar.core.kernel.results import Result
 from sidecar.core.machine import Machine
-from sidecar.core.wiring import CLUSTER_ACTOR
 
 NOT_COMPARED = {
     "Context._parts": "the parts are compared one by one",

@@ -68,7 +68,7 @@ from sidecar.core.kernel.deadlines import Deadlines
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.field_bounds import ERROR_BYTES_MAX, RETENTION_DEFAULT_MS, RETENTION_LONG_MS
 from sidecar.core.kernel.levels import Feature, Since
-from sidecar.core.kernel.ordering import SortedKeys, unindex
+from sidecar.core.kernel.ordering import Key, SortedKeys, unindex
 from sidecar.core.kernel.part import EndedSession, Part
 from sidecar.core.kernel.results import (
     BeginOutcome,
@@ -252,6 +252,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
 
 
 RecordKey = tuple[str, str]  # tenant, idempotency key
+JobGroup = tuple[str, str, bool]  # tenant, job, and whether the records are running or in doubt
 
 _KNOWN = {
     RecordState.IN_PROGRESS: BeginOutcome.IN_PROGRESS,
@@ -317,6 +318,7 @@ class Records(Part):
         self.retained: dict[ProgressKey, int] = {}
         self.occurrences: TriggerHistory | None = None  # the table of occurrences, once it is constructed
         self.trigger_keys: dict[tuple[str, str], dict[ProgressKey, RecordKey]] = {}  # by tenant and job
+        self._of_job: dict[JobGroup, SortedKeys] = {}
         self.followers: list[RecordFollower] = []
         self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
         for key, row in self.table.items():
@@ -692,6 +694,10 @@ class Records(Part):
         key = self.trigger_keys.get(occurrence[:2], {}).get(occurrence)
         return None if key is None else self.find(*key)
 
+    def first_of_job(self, job: Key, *, is_open: bool) -> Record | None:
+        """Return one of the job's records that is running or in doubt (``is_open``), or one that is neither."""
+        return next((self.table[key] for key in self._of_job.get((*job, is_open), ())), None)
+
     def _is_expired(self, record: Record) -> bool:
         has_expiry = record.expires_ms > 0
         return has_expiry and record.expires_ms <= self._context.now_ms and not self._is_retained(record)
@@ -877,6 +883,10 @@ class Records(Part):
 
     def _index(self, key: RecordKey, record: Record) -> None:
         self.space.add(_footprint(record), 1)
+        if group := _job_group(record):
+            if group not in self._of_job:
+                self._of_job[group] = SortedKeys()
+            self._of_job[group].add(key)
         if record.state is RecordState.IN_PROGRESS:
             self._running.setdefault(record.owner, {})[key] = None
         if record.expires_ms:
@@ -901,6 +911,10 @@ class Records(Part):
 
     def _unindex(self, key: RecordKey, record: Record) -> None:
         self.space.add(_footprint(record), -1)
+        if group := _job_group(record):
+            self._of_job[group].remove(key)
+            if not self._of_job[group]:
+                del self._of_job[group]
         self._order[record.state].remove(key)
         self.expiries.disarm(key)
         if record.triggered is not None:
@@ -926,6 +940,11 @@ def outcome_of(record: Record) -> BeginOutcome:
         # The work was done, but its result could not be stored. The caller receives the error that explains why.
         return BeginOutcome.FAILED
     return _KNOWN[record.state]
+
+
+def _job_group(record: Record) -> JobGroup | None:
+    occurrence = record.effect.occurrence if record.effect else record.triggered or record.rejected_for
+    return None if occurrence is None else (occurrence[0], occurrence[1], record.state in _AWAITING_OUTCOME)
 
 
 def _inherit(effect: Effect, earlier: Effect) -> Effect:

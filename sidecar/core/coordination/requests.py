@@ -22,7 +22,9 @@ Terms
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
+from collections.abc import Mapping
 from hashlib import blake2b
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -165,6 +167,15 @@ class Requests(Part):
             answer = self.unary.get((key.tenant, key.name))
             if answer is not None:
                 self.unary[(key.tenant, key.name)] = replace(answer, result=result)
+
+    def reword_switched_off(self, by_switch: Mapping[str, Rejected]) -> None:
+        """Replace the cached rejections by these switches, whose reasons have changed."""
+        tables: tuple[dict[Any, CachedResult], ...] = (self.unary, self.stream)
+        for table in tables:
+            for key, answer in table.items():
+                if type(answer.result) is Rejected and answer.result.reason is Reason.SWITCHED_OFF:
+                    switch = dict(answer.result.facts).get("switch_id", "")
+                    table[key] = replace(answer, result=by_switch.get(switch, answer.result))
 
     def forget(self, key: RequestKey | None) -> None:
         """Drop a request's cached result, so that a retry counts as a new request."""

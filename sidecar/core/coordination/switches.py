@@ -31,19 +31,20 @@ from __future__ import annotations
 from abc import abstractmethod
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Annotated, Protocol
 
 import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import ClearSwitch, SetSwitch, SwitchMode
+from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
-from sidecar.core.kernel.identity import Author, Role, describe_author
+from sidecar.core.kernel.identity import CLUSTER_ACTOR, Author, Role, describe_author
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key, unindex
 from sidecar.core.kernel.part import Part
@@ -108,6 +109,11 @@ class Switch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     def is_overridden(self, despite_pause: bool) -> bool:
         """Return whether a trigger may pass this switch. No trigger passes a drain or a kill."""
         return despite_pause and self.mode is SwitchMode.PAUSE
+
+    @property
+    def is_automatic(self) -> bool:
+        """True if the cluster has paused a job after its failures. The reason then quotes the last error."""
+        return bool(self.job) and self.actor == CLUSTER_ACTOR and self.role is not Role.AGENT
 
     @property
     def scope(self) -> str:
@@ -241,6 +247,21 @@ class Switches(Part):
         """Clear an active switch, and return its final row."""
         row = self.find_changeable(command.tenant, command.switch, self._context.by)
         return row if isinstance(row, Rejected) else self._end(row, "cleared", command.actor, command.reason)
+
+    def on_jobs_erased(self, jobs: Collection[Key]) -> None:
+        """Blank the errors in automatic pauses. Clear those and agents' switches, which would block a new job."""
+        blanked = {}
+        for row in [each for each in self.table.values() if (each.tenant, each.job) in jobs and not each.of_lease]:
+            if row.is_automatic and row.role is Role.NOBODY:  # An operator can state any actor.
+                self.table[row.switch] = blanked[row.tenant, row.switch] = replace(row, reason="")
+            elif row.role is not Role.AGENT:
+                continue
+            if not row.ended_ms:
+                self._end(self.table[row.switch], "cleared", CLUSTER_ACTOR, "its job was erased")
+        if blanked:
+            self._context.history.blank_reasons((Kind.SWITCH_SET,), blanked)
+            answers = {row.switch: switched_off(row, self._context.level) for row in blanked.values()}
+            self._context.part(Requests).reword_switched_off(answers)
 
     def make_way_for_restore(self) -> bool:
         """Prepare to pause the fleet after a restore from a backup, and return whether the pause is needed.

@@ -86,6 +86,7 @@ class DeleteJob(Command, frozen=True, tag=41):
     # If True, running or restarted agents cannot create the job again from a definition that the cluster has already
     # seen (see tombstones.py).
     blocks_definitions: Annotated[bool, Since(Feature.TOMBSTONES)] = False
+    erases: Annotated[bool, Since(Feature.ERASURE)] = False  # see erasure.py
 
 
 class RollbackJob(Command, frozen=True, tag=42):

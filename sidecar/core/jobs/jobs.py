@@ -264,6 +264,7 @@ class Jobs(Part):
             self.revisions[key] = (*self.revisions.get(key, ()), revision)
 
         # The remaining attributes are derived from the tables.
+        self.erasing: dict[Key, None] = {}  # the queue of erasure.py
         usages = context.part(Tenants).usage
         self._rows = usages["jobs"]
         self._bytes = usages["job_bytes"]
@@ -313,6 +314,9 @@ class Jobs(Part):
             job = self.table.get((definition.tenant, definition.name))
             if refusal := self._check_definition(definition, by):
                 return refusal
+            if (definition.tenant, definition.name) in self.erasing:
+                message = f"job {definition.name} is still being erased"
+                return reject(Reason.JOB_BEHIND, message, job=definition.name, retry_delay_ms=BEHIND_RETRY_DELAY_MS)
             if job is None:
                 continue
             if refusal := self._reject_if_behind(job, definition.spec):

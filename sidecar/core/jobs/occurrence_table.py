@@ -28,7 +28,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Collection, Container, Iterator
 from itertools import chain
 
 from msgspec.structs import replace
@@ -163,6 +163,9 @@ class OccurrenceTable(Part, ABC):
     def collect_state(self) -> Saved:
         sweeps = [sweep.saved(job) for job, of_job in self.sweeps.items() for sweep in of_job]
         return {OCCURRENCES: list(self.table.values()), SWEEPS: sweeps}
+
+    def on_jobs_erased(self, jobs: Collection[Key]) -> None:
+        self.trimmed.forget(jobs)
 
     # ---- deadlines and expiry ----------------------------------------------------------------------------------------
 
@@ -600,7 +603,7 @@ class OccurrenceTable(Part, ABC):
             if not queue:
                 unindex(self.budget_waiters, wait.budget, group)
 
-    def _remove(self, row: Occurrence) -> None:
+    def remove(self, row: Occurrence) -> None:
         """Delete a row, and release its steps and effects unless another row needs them."""
         key = (row.tenant, row.job, row.due_ms, row.sequence)
         index = self.by_job[row.tenant, row.job]
@@ -694,7 +697,7 @@ class OccurrenceTable(Part, ABC):
     def _trim_oldest(self, key: Key, positions: list[tuple[int, int, int]]) -> None:
         _, due_ms, sequence = positions[0]
         row = self.table[(*key, due_ms, sequence)]
-        self._remove(row)
+        self.remove(row)
         # A caller may still be waiting for the row's result (trimmed.py).
         self.trimmed.add(row, self._context.now_ms)
 
@@ -705,7 +708,7 @@ class OccurrenceTable(Part, ABC):
     def drop_oldest(self, key: Key) -> None:
         """Remove the job's history row that ended first."""
         _, due_ms, sequence = self.by_job[key].history[0]
-        self._remove(self.table[(*key, due_ms, sequence)])
+        self.remove(self.table[(*key, due_ms, sequence)])
 
     def _arm_expiry(self, index: JobIndex) -> None:
         """Schedule the expiry of the job's oldest history row, in the cluster's heap and in its tenant's."""

@@ -696,7 +696,7 @@ class Occurrences(OccurrenceTable):
         forgotten = Spans()
         before = self._last_missed_while_full(job) if reason == Why.TABLE_FULL else None
         if before is not None and before.due_ms < first_due_ms:
-            self._remove(before)
+            self.remove(before)
             first_due_ms = before.first_due_ms
             total = before.count + count
             forgotten = before.forgotten

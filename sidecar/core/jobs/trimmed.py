@@ -7,8 +7,10 @@ cache is not part of the state: no command reads it, and a node that loads a sna
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Collection
 
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, Origin, row_key
+from sidecar.core.kernel.ordering import Key
 
 AGE_MAX_MS = 60_000
 BYTES_MAX = 32 << 20
@@ -27,6 +29,10 @@ class Trimmed:
         while self._bytes > BYTES_MAX:
             _, oldest = self._rows.popitem(last=False)
             self._bytes -= _size_of(oldest)
+
+    def forget(self, jobs: Collection[Key]) -> None:
+        for key in [each for each in self._rows if each[:2] in jobs]:
+            self._bytes -= _size_of(self._rows.pop(key))
 
     def find(self, key: OccurrenceKey, now_ms: int) -> Occurrence | None:
         row = self._rows.get(key)

@@ -36,6 +36,7 @@ class Rank(IntEnum):
     SWEEP = 13
     LEASE_TRANSFER = 20
     ELECTION = 21
+    ERASURE = 22
 
 
 class _Kind(NamedTuple):

@@ -22,8 +22,9 @@ from operator import attrgetter
 
 import msgspec
 
-from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.snapshot import Saved, Stored, Table, Value
 
 # Events are deleted from the recent list only once this many have accumulated, because deleting from the front of a
@@ -146,6 +147,13 @@ class EventHistory:
         self.trim(events_max, keeps_older)
         if event.tenant in self._older:
             self._enforce_quota(event.tenant, events_max)
+
+    def blank_reasons(self, kinds: Collection[Kind], subjects: Collection[Key]) -> None:
+        """Remove the reason from the events of these kinds about these (tenant, subject) pairs."""
+        for events in (self._recent, *self._older.values()):
+            for at, event in enumerate(list(events)):
+                if event.reason and event.kind in kinds and (event.tenant, event.subject) in subjects:
+                    events[at] = msgspec.structs.replace(event, reason="")
 
     def trim(self, events_max: int, keeps_older: bool) -> None:
         """Move the events beyond the last ``events_max`` to their tenants' older events, and enforce their limits.

@@ -6,6 +6,9 @@ from enum import IntEnum, unique
 
 import msgspec
 
+# The actor that is recorded for changes that the cluster makes on its own.
+CLUSTER_ACTOR = "tenure"
+
 
 @unique
 class Role(IntEnum):

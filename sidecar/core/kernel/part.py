@@ -6,12 +6,13 @@ session ends. ``wiring.PARTS`` lists all parts in order. CONTRIBUTING shows how 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.identity import Author
+from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.results import Result
 from sidecar.core.kernel.snapshot import Saved
 
@@ -62,6 +63,9 @@ class Part:
 
     def on_authored(self, by: Author, command: Command, result: Result) -> None:
         """Observe a command that names its author, whether it was applied or rejected."""
+
+    def on_jobs_erased(self, jobs: Collection[Key]) -> None:
+        """Remove or blank the texts that the part has copied from these jobs (jobs/erasure.py)."""
 
     def next_deadline_ms(self) -> int | None:
         """Return the cluster time at which the part needs an apply, apart from its deadlines in the agenda."""

@@ -89,6 +89,7 @@ class Reason(IntEnum):
     ELECTION_NOT_FOUND = 99
     ELECTION_IN_USE = 100
     CHECKPOINT_SUPERSEDED = 101
+    JOB_IN_DOUBT = 102
 
 
 # Rejections with these reasons are not cached, so a retry with the same request key runs the command again. They mean

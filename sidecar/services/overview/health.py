@@ -19,9 +19,7 @@ from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
 from sidecar.core.jobs.reasons import WaitCause, Waiting
-from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
-from sidecar.core.wiring import CLUSTER_ACTOR
 from sidecar.scheduling.ahead import waits_for_clock
 from sidecar.scheduling.expected import expected_ms
 from sidecar.services.translate.caveats import FAILED_TRIGGER_HOURS
@@ -168,8 +166,7 @@ class HealthCheck:
         if switch is None:
             return None
         # The role is checked too, because an agent can state any actor name.
-        is_automatic = switch.job and switch.actor == CLUSTER_ACTOR and switch.role is not Role.AGENT
-        if waiting is None or not is_automatic:
+        if waiting is None or not switch.is_automatic:
             return JobHealth(job, JobCondition.JOB_CONDITION_STOPPED)
         return JobHealth(job, _LATE, JobCause.JOB_CAUSE_AUTOMATIC_PAUSE, waiting, switch.set_wall_ms)
 

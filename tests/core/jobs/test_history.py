@@ -63,6 +63,7 @@ RELEASES = {
 # Reasons that occur in no recorded log.
 UNRECORDED = {
     Reason.RUN_ACTIVE,
+    Reason.JOB_IN_DOUBT,
     Reason.EFFECT_CLAIMED,
     Reason.CHECKPOINT_SUPERSEDED,
     Reason.ELECTION_IN_USE,

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from enum import IntEnum, unique
 from itertools import islice
 from typing import Annotated, Any
@@ -24,13 +24,13 @@ import msgspec
 
 from sidecar.core.coordination.commands import ClearSwitch, SetSwitch
 from sidecar.core.extensions.access.commands import AuditOperation
-from sidecar.core.jobs.commands import ApplyJobs
+from sidecar.core.jobs.commands import ApplyJobs, DeleteJob
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import format_change
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.levels import Feature, Since
-from sidecar.core.kernel.ordering import Sorted
+from sidecar.core.kernel.ordering import Key, Sorted
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import (
     ActionDecided,
@@ -124,7 +124,9 @@ def jobs_by_tenant(command: Command) -> dict[str, list[str]]:
     return names
 
 
-def detail_of(result: object) -> str:
+def detail_of(command: Command, result: object) -> str:
+    if isinstance(command, DeleteJob) and command.erases:
+        return "with erasure"
     if isinstance(result, TokenRevoked) and result.descendants:
         return f"descendants revoked: {len(result.descendants)}"
     if isinstance(result, ActionDecided | StepsDropped):
@@ -181,6 +183,13 @@ class Audit(Part):
         tenant = getattr(command, "tenant", "")
         return {tenant: [by.object]}
 
+    def on_jobs_erased(self, jobs: Collection[Key]) -> None:
+        for tenant in dict.fromkeys(tenant for tenant, _ in jobs):
+            for number in self._partitions.get((tenant, Section.PEOPLE), ()):
+                row = self.table[number]
+                if row.arguments and (tenant, row.objects[0]) in jobs:
+                    self.table[number] = msgspec.structs.replace(row, arguments="")
+
     def used(self, partition: Partition) -> int:
         return self._used.get(partition, 0)
 
@@ -205,7 +214,7 @@ class Audit(Part):
             note=command.actor,
             reason=command.reason,
             refusal=refusal,
-            detail=detail_of(result),
+            detail=detail_of(command, result),
             section=_section_of(command, result) if self._context.has(Feature.TENANT_ISOLATION) else Section.AGENTS,
             job_age_ms=result.age_ms if isinstance(result, JobDeleted) else 0,
             arguments=result.arguments if isinstance(result, ActionDecided) else "",

@@ -184,6 +184,9 @@ class Actions(JobListener):
         if was_notified:
             self._advance_notifications(row, approval)
         self._continue_if_decided(row)
+        if self._context.by is not None and self._context.has(Feature.ERASURE):
+            # An erasure finds the audit row by its job, which a proposing node that was behind could not name.
+            self._context.by = replace(self._context.by, object=row.job)
         arguments = _shorten(action.arguments, AUDITED_BYTES_MAX)
         return ActionDecided(summary=f"{word} {approval}: {action.function}", arguments=arguments, revision=revision)
 

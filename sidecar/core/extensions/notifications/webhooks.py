@@ -32,6 +32,7 @@ Terms
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from itertools import islice
 from typing import Annotated
 
@@ -468,6 +469,13 @@ class Notifications(JobListener):
         self._stop_repeats(key, of_review=False)
         # The "needs review" alert stays open, because held occurrences outlast their job.
         self._resolve(self.alerts.close(*key, budget="", has_ended=lambda alert: not alert.is_review))
+
+    def on_jobs_erased(self, jobs: Collection[Key]) -> None:
+        """Drop the jobs' notifications. The end of a pager's alert quotes nothing, and must still be delivered."""
+        for row in [each for each in self.notifications.values() if (each.tenant, each.job) in jobs and not each.ends]:
+            self._remove(row)
+        for key in jobs:
+            self._resolve(self.alerts.close(*key, budget="", has_ended=lambda _: True))
 
     # ---- chats and pagers ----------------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ Rules
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import takewhile
 
 import msgspec
@@ -23,7 +23,7 @@ from sidecar.core.jobs.runs.commands import Call, CallState, Notice
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.ordering import unindex
+from sidecar.core.kernel.ordering import Key, unindex
 from sidecar.core.kernel.snapshot import Saved, Table
 
 SHOWN_MS = 24 * 3_600_000
@@ -144,6 +144,11 @@ class DoubtfulSuccesses(JobListener):
 
     def on_occurrence_removed(self, key: OccurrenceKey) -> None:
         self._marks.pop(key, None)
+
+    def on_jobs_erased(self, jobs: Collection[Key]) -> None:
+        for tenant, job in jobs:
+            if job in self._by_tenant.get(tenant, ()):
+                unindex(self._by_tenant, tenant, job)
 
     def _list_expired(self, tenant: str, now_ms: int) -> list[str]:
         jobs = self._by_tenant.get(tenant)

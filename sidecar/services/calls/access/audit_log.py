@@ -34,7 +34,7 @@ def with_audit_log(by: Author | None, command: Command, done: Callable[[Outcome]
         tenant = getattr(command, "tenant", "")
         # A command that applies jobs can span several tenants.
         tenants = ",".join(jobs_by_tenant(command)) or tenant
-        write_audit_line(by, tenants, _describe_outcome(outcome), actor, reason, detail_of(outcome))
+        write_audit_line(by, tenants, _describe_outcome(outcome), actor, reason, detail_of(command, outcome))
         done(outcome)
 
     return log_outcome

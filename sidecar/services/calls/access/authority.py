@@ -27,6 +27,7 @@ _WIDE_SCOPES = (SWITCH_SCOPE_TENANT, SWITCH_SCOPE_FLEET)
 NEEDS_OPERATOR: Mapping[str, Rule] = {
     "CheckAccess: role": Rule("to check another role's access", lambda request, _: request.role),
     "SetSwitch: scope": Rule("for more than one job", lambda request, _: request.scope in _WIDE_SCOPES),
+    "DeleteJob: erase": Rule("to erase a job", lambda request, _: request.erase),
     "HoldLimit: for_ms": Rule("to end a hold", lambda request, _: not request.for_ms),
     "SettleRun: exact": Rule("to set a run's exact cost", lambda request, _: request.HasField("exact")),
     "SettleRun: session_id": _FOR_ANOTHER_SESSION,

@@ -127,6 +127,7 @@ async def check_rejected(agents, reason, method, **fields):
 STATIC = {
     "CheckAccess: role": {"role": Role.ADMIN.value},
     "SetSwitch: scope": {"scope": switch_pb2.SWITCH_SCOPE_TENANT, "mode": PAUSE, "dry_run": True},
+    "DeleteJob: erase": {"name": "gone", "erase": True},
     "HoldLimit: for_ms": {"name": "model", "for_ms": 0},
     "SettleRun: exact": {"exact": {"tokens": 0}, "session_id": "s1-a", "run_id": "r1"},
     "SettleRun: session_id": {"run_id": "r1"},

@@ -1,0 +1,247 @@
+"""Erasure. Every field of content carries a marker, which must then be nowhere in the state."""
+
+import pytest
+from msgspec.structs import replace
+
+from chaos.sim import thresholds
+from sidecar.core import commands as c
+from sidecar.core.jobs import sweeps
+from sidecar.core.jobs.runs.commands import Call, CallState, HolderCommand, Notice
+from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy, Decision, Overlap
+from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.results import Reason, Rejected
+from tests.core.job_world import WHO, World
+from tests.core.restart_walks import Walk
+
+MARK = "MARKER"
+DATA = MARK.encode()
+OPERATOR = Author("ops", Role.OPERATOR, "unix:admin", "DeleteJob", "j")
+AGENT = Author("bot", Role.AGENT, "unix:agent", "SetSwitch", "j")
+PAGER = "https://events.pagerduty.com/v2/enqueue#routing_key=k"
+
+
+def marked_tables(machine, mark=MARK):
+    saved = machine.collect_state().items()
+    return [slot for slot, rows in saved if mark in repr(list(rows) if hasattr(rows, "__iter__") else rows)]
+
+
+class Marked(World):
+    def __init__(self, level=8, **spec):
+        policy = ApprovalPolicy(required=ApprovalCondition.OVER_BUDGET, notify="https://hooks.example/a")
+        content = {"payload": DATA, "description": MARK, "labels": (("a", MARK),), "approval": policy}
+        super().__init__(level=level, on_failure=PAGER, on_recovery="https://hooks.example/b", **content | spec)
+        job = self.machine.job("t", "j")
+        at = {"revision": job.revision, "settled_ms": job.settled_ms, "through_ms": job.settled_ms}
+        self.do(c.SettleDue(settlements=(c.Settlement(tenant="t", name="j", next_due_ms=0, **at),)))
+
+    def do(self, command, by=None, key=None):
+        result = super().do(command, by, key or c.RequestKey(tenant="t", origin="", name=f"call-{self.now_ms}"))
+        assert getattr(result, "reason", None) is not Reason.INVALID_COMMAND, result
+        return result
+
+    def work(self):
+        self.trigger(payload=DATA, key=f"key-{self.now_ms}")
+        self.do(c.SaveStep(**self.holder, key="draft", detail=MARK, result=DATA))
+        self.do(c.SaveStep(**self.holder, key="page", journal_page=1, result=DATA))
+        self.do(c.CheckpointRun(**self.holder, state=DATA))
+        texts = dict.fromkeys(("detail", "error", "arguments", "traceback"), MARK)
+        call = Call(number=1, kind=1, state=CallState.DONE, notice=Notice.OTHER_ARGUMENTS, **texts)
+        self.do(c.ReportCalls(**self.holder, calls=(call,)))
+        about = {"tenant": "t", "key": self.key("send"), "session": self.session}
+        self.do(c.BeginRecord(**about, owner_loss=c.OwnerLoss.UNKNOWN, detail=MARK))
+        self.do(c.CompleteRecord(**about, attempt=1, result=DATA))
+
+    def succeed(self):
+        self.do(c.CompleteRun(**self.holder, result=DATA))
+
+    def give_up(self):
+        self.do(c.FailRun(**self.holder, error=MARK, retryable=False))
+
+    def defer(self):
+        self.do(c.FailRun(**self.holder, error=MARK, retryable=True, not_now=True, retry_after_ms=60_000))
+
+    def await_retry(self):
+        self.do(c.FailRun(**self.holder, error=MARK, retryable=True))
+
+    def ask(self):
+        self.fail(actions=(c.ActionRequest("pay", "pay", MARK, self.key("pay"), job_scope=True),))
+
+    def approve(self, decision=Decision.APPROVE, about="j"):
+        self.ask()
+        command = c.DecideApproval(tenant="t", approval=self.row.question.approval, decision=decision, **WHO)
+        self.do(command, replace(OPERATOR, call="DecideApproval", object=about))
+        self.succeed()
+
+    def reject_on_lagging_node(self):
+        self.approve(Decision.REJECT, about="a1")
+
+    def interrupt(self):
+        self.do(c.InterruptRun(tenant="t", run=self.row.run, **WHO))
+        self.do(c.AcknowledgeInterrupt(**self.holder, detail=MARK))
+
+    def erase(self):
+        return self.do(c.DeleteJob(tenant="t", name="j", erases=True, **WHO), OPERATOR)
+
+    def finish_erasure(self):
+        while self.machine.is_erasing("t", "j"):
+            self.wait(self.machine.next_deadline_ms() - self.now_ms)
+
+    def assert_erases(self):
+        assert marked_tables(self.machine)
+        assert not isinstance(self.erase(), Rejected)
+        self.finish_erasure()
+        assert marked_tables(self.machine) == []
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize(
+    "end", ["succeed", "give_up", "defer", "await_retry", "ask", "approve", "reject_on_lagging_node", "interrupt"]
+)
+def test_no_content_survives(end, is_deleted):
+    world = Marked()
+    world.work()
+    getattr(world, end)()
+    if is_deleted:
+        world.delete()
+    audited = len(list(world.machine.audit_entries(0)))
+    world.assert_erases()
+    newest, *older = world.machine.audit_entries(0)
+    assert (newest.call, newest.detail, len(older)) == ("DeleteJob", "with erasure", audited)
+    counts = world.machine.counts()
+    assert [counts[kind] for kind in ("records", "record_bytes", "occurrences", "job_bytes")] == [0, 0, 0, 0]
+
+
+def test_content_from_before_upgrade_is_erased():
+    world = Marked(level=7)
+    world.work()
+    world.approve()
+    world.upgrade(8)
+    world.assert_erases()
+
+
+def test_records_that_outlived_their_occurrence_are_erased():
+    world = Marked(history_count=1)
+    keys = []
+    for _ in range(3):
+        world.work()
+        keys.append(("t", "j", world.created.due_ms, world.created.sequence))
+        world.succeed()
+    world.assert_erases()
+    assert not any(world.machine._occurrences.trimmed.find(key, world.now_ms) for key in keys)
+
+
+def test_automatic_pause_goes_and_pager_alert_ends():
+    world = Marked(pause_after_failures=1)
+    world.work()
+    world.give_up()
+    world.trigger()
+    world.assert_erases()
+    assert world.machine.switches(None, False, "", 10) == []
+    assert [(row.target, row.ends) for row in world.machine.notifications.values()] == [(PAGER, "failed")]
+
+
+@pytest.mark.parametrize(("by", "left"), [(AGENT, 0), (OPERATOR, 1)])
+def test_only_operators_switch_stays(by, left):
+    world = Marked()
+    world.do(c.SetSwitch(mode=c.SwitchMode.KILL, tenant="t", job="j", actor="tenure", reason="why"), by)
+    world.assert_erases()
+    assert len(world.machine.switches(None, False, "", 10)) == left
+
+
+def test_record_that_only_looks_like_an_effect_stays():
+    world = Marked()
+    world.work()
+    world.succeed()
+    key = world.key("own")
+    world.effect("own")
+    world.assert_erases()
+    assert world.machine.record("t", key) is not None
+
+
+def test_run_or_doubt_rejects_and_deletes_nothing():
+    world = Marked()
+    world.work()
+    assert world.erase().reason is Reason.RUN_ACTIVE
+    world.effect("pay", in_doubt=True, error=MARK)
+    world.give_up()
+    assert world.erase().reason is Reason.JOB_IN_DOUBT
+    assert world.machine.job("t", "j") is not None
+    world.delete()
+    assert world.erase().reason is Reason.JOB_IN_DOUBT
+    world.settle("pay", c.Resolution.COMPLETED, result=DATA)
+    world.assert_erases()
+
+
+def test_held_occurrence_rejects():
+    world = Marked()
+    world.trigger()
+    world.restore()
+    assert world.erase().reason is Reason.JOB_IN_DOUBT
+
+
+def test_large_job_goes_in_slices_and_keeps_its_name(monkeypatch):
+    monkeypatch.setattr(sweeps, "ROWS_PER_SLICE", 3)
+    world = Marked(overlap=Overlap.BUFFER_ALL)
+    world.leave()
+    for number in range(10):
+        world.trigger(payload=DATA, key=f"key-{number}")
+    world.erase()
+    sizes = [20]
+    while world.machine.is_erasing("t", "j"):
+        if sizes[-1] == 20:
+            assert world.define().reason is Reason.JOB_BEHIND
+        world.wait(sweeps.SLICE_MS - 1)
+        sizes.append(sum(world.machine.counts()[kind] for kind in ("records", "occurrences")))
+        assert sizes[-2] - sizes[-1] <= 3
+    assert (sizes[-1], marked_tables(world.machine)) == (0, [])
+    assert not isinstance(world.define(), Rejected)
+
+
+class ErasingWalk(Walk):
+    """Marks all content with its job, and erases jobs at random moments."""
+
+    erased = 0
+
+    def do(self, command):
+        if isinstance(command, HolderCommand | c.TriggerJob):
+            job = command.name if isinstance(command, c.TriggerJob) else self.machine.run(command.run).job
+            mark = f"{MARK}-{command.tenant}-{job}"
+            content = {"error": mark, "result": mark.encode(), "payload": mark.encode()}
+            if getattr(command, "not_now", False):
+                del content["error"]  # A shared limit quotes it until its backoff ends.
+            command = replace(command, **{name: value for name, value in content.items() if hasattr(command, name)})
+        return super().do(command)
+
+    def claim(self, tenant, name):
+        if self.machine.level < 8:
+            return
+        self.become_due(tenant, name)
+        self.do(c.DeleteJob(tenant=tenant, name=name, **WHO))
+        for _ in self.machine.runs(tenant, name, 0, 10):
+            self.end_run(tenant, name)
+        others = self.effects_beside(tenant, name)
+        if isinstance(self.do(c.DeleteJob(tenant=tenant, name=name, erases=True, **WHO)), Rejected):
+            return
+        while self.machine.is_erasing(tenant, name):
+            self.twins.restart()
+            self.now_ms += sweeps.SLICE_MS
+            self.do(c.Tick())
+        assert marked_tables(self.machine, f"{MARK}-{tenant}-{name}") == []
+        assert self.effects_beside(tenant, name) == others
+        self.erased += 1
+        self.define(tenant, name)
+
+    def effects_beside(self, *job):
+        rows = self.machine._records.table.values()
+        return [row for row in rows if row.effect is None or row.effect.occurrence[:2] != job]
+
+
+@pytest.mark.slow
+def test_random_histories_lose_only_the_erased_job():
+    erased = 0
+    for seed in range(20):
+        with thresholds.applied(thresholds.draw(seed)):
+            walk = ErasingWalk(seed)
+            walk.run(7 + seed % 2)
+        erased += walk.erased
+    assert erased >= 20
