@@ -38,6 +38,7 @@ sys.meta_path.append(AliasFinder())
 # The public names by their modules, as in _exports.py. A name loads only its own module.
 _NAMES = {
     "_api.jobs.approvals": "ApprovalRequest",
+    "_api.jobs.budgets": "BudgetInfo",
     "_base.amounts": "Cost",
     "_session.records.doubts": "EffectInDoubt",
     "agent": "Agent IdempotentOptions LeaseOptions",

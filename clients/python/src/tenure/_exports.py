@@ -1,6 +1,7 @@
 """All public names of the package, for type checkers and the reference. ``tenure`` loads them one by one."""
 
 from tenure._api.jobs.approvals import ApprovalRequest
+from tenure._api.jobs.budgets import BudgetInfo
 from tenure._session.records.doubts import EffectInDoubt
 from tenure.agent import Agent, IdempotentOptions, LeaseOptions
 from tenure.budgets import Reservation
@@ -77,6 +78,7 @@ __all__ = [
     "Attempt",
     "AttemptStale",
     "BeginResult",
+    "BudgetInfo",
     "CanaryOptions",
     "Client",
     "ClientClosed",

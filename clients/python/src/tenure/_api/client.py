@@ -8,6 +8,7 @@ import os
 import socket
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, Literal, ParamSpec, TypedDict, TypeVar, Unpack, overload
@@ -119,6 +120,8 @@ class ConnectOptions(TypedDict, total=False):
     """
     credentials: grpc.ChannelCredentials | None
     """TLS credentials for a sidecar on another machine."""
+    token: str | None
+    """The access token of this client alone. Defaults to the environment variable TENURE_TOKEN."""
     insecure: bool
     """Allow an unencrypted connection to another machine. Defaults to False."""
     session: bool
@@ -149,7 +152,8 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions, *
     strict = options.get("strict", False)
     if not isinstance(strict, bool):
         raise errors.InvalidArgument(f"strict must be True or False, not {strict!r}", facts={"field": "strict"})
-    where = addresses.parse_addresses(address)
+    token = _access_token(options.get("token"))
+    where = tuple(replace(each, token=token) for each in addresses.parse_addresses(address))
     credentials = options.get("credentials")
     addresses.require_protected(where, credentials, options.get("insecure", False))
     ttl_ms = options.get("ttl_ms", TTL_DEFAULT_MS)
@@ -185,6 +189,15 @@ def _agent_info(options: ConnectOptions) -> session_pb2.AgentInfo:
         host=host if host is not None else socket.gethostname(),
         labels=labels,
     )
+
+
+def _access_token(given: object) -> str | None:
+    """Validate a token without showing it. One that is read from a file may end with a line break."""
+    if given is None:
+        return None
+    if not isinstance(given, str) or not given.isascii() or not given.strip().isprintable():
+        raise errors.InvalidArgument("token must be one line of ASCII text", facts={"field": "token"})
+    return given.strip()
 
 
 def _timeout(given: Seconds | None, name: str) -> float:
@@ -566,7 +579,10 @@ class Client(JobCalls):
         await self._ask(dedup_pb2_grpc.DedupServiceStub, request, timeout, read_only=False)
 
     async def list_approvals(self, job: str | None = None, *, timeout: Seconds | None = None) -> list[ApprovalRequest]:
-        """Return the open approval requests of the tenant or of one job, earliest deadline first."""
+        """Return the open approval requests of the tenant or of one job, earliest deadline first.
+
+        A ``job`` that contains ``*`` is a shell-style pattern.
+        """
         name = "" if job is None else job_name(job, self.tenant)
         return await list_approvals(self._connection, self.tenant, name, self._state.timeout(timeout))
 

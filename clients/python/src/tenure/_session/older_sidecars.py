@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Any
 
 import grpc.aio
 from google.protobuf.message import Message
 
 from tenure._base import errors
-from tenure.v1 import job_pb2, job_pb2_grpc, session_pb2
+from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2, job_pb2_grpc, session_pb2
 
 __all__ = [
     "Feature",
+    "call_at_level_8",
     "drop_new_fields",
     "effects_not_enabled",
     "metadata_not_changed",
+    "needs_level_8",
     "retry_if_supported",
     "scope_not_enabled",
 ]
@@ -79,6 +82,25 @@ async def retry_if_supported(
             raise
         message = "this sidecar is too old to retry an occurrence: upgrade the cluster"
         raise errors.Definite(message, reason="OCCURRENCE_NOT_RETRYABLE", facts={"cause": "feature_level"}) from None
+
+
+async def call_at_level_8(channel: grpc.aio.Channel, request: Any, what: str, timeout: float) -> Any:
+    """Send a request of JobService that has a field of 0.8.0. Raise Definite if the sidecar is older."""
+    method = getattr(job_pb2_grpc.JobServiceStub(channel), type(request).__name__.removesuffix("Request"))
+    try:
+        # A sidecar of 0.1.0 would ignore the field. It has no budgets, so it fails this cheap read.
+        probe = budget_pb2.ListBudgetsRequest(tenant=request.tenant, name="any")
+        await budget_pb2_grpc.BudgetServiceStub(channel).ListBudgets(probe, timeout=timeout)
+        return await method(request, timeout=timeout)
+    except grpc.aio.AioRpcError as error:
+        if errors.from_rpc_error(error, error.trailing_metadata()).reason in ("UNIMPLEMENTED", "UNKNOWN_FIELD"):
+            raise needs_level_8(what) from None
+        raise
+
+
+def needs_level_8(what: str) -> errors.Definite:
+    message = f"nothing was done, because {what} needs feature level 8 (release 0.8.0). Upgrade all sidecars"
+    return errors.Definite(message, reason="NOT_ENABLED_YET")
 
 
 def effects_not_enabled(name: str) -> errors.Definite:

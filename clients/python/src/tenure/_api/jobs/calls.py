@@ -1,4 +1,4 @@
-"""The methods of `Client` for jobs and switches."""
+"""The methods of `Client` for jobs, budgets and switches."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import getpass
 import logging
 import sys
+import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import suppress
@@ -16,7 +17,9 @@ from google.protobuf.message import Message
 
 from tenure._api import wiring
 from tenure._api.client_state import ClientState
+from tenure._api.jobs.budgets import BudgetInfo, budget_info, find_budget, parse_cap, put_cap
 from tenure._api.jobs.checks import reword_rejection
+from tenure._api.jobs.edits import edit_spec, job_options
 from tenure._api.jobs.listing import (
     PAGE_SIZE_MAX,
     OccurrenceFilter,
@@ -41,15 +44,15 @@ from tenure._api.jobs.options import (
 from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
 from tenure._base import errors
 from tenure._base.job_values.encoding import encode_job_value
-from tenure._base.names import job_name
+from tenure._base.names import job_name, normalize_name
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary
-from tenure._session.older_sidecars import retry_if_supported
+from tenure._session.older_sidecars import Feature, call_at_level_8, needs_level_8, retry_if_supported
 from tenure._session.serving.serving import DefaultTimeout
 from tenure.durations import LONGEST, Seconds, milliseconds, seconds
 from tenure.switches import Guard, SwitchInfo, SwitchMode, SwitchState, switch_info
-from tenure.v1 import job_pb2, job_pb2_grpc, switch_pb2, switch_pb2_grpc
+from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2, job_pb2_grpc, switch_pb2, switch_pb2_grpc
 
 __all__ = ["JobCalls", "JobDecorator", "handler_spec", "resolve_actor"]
 
@@ -64,6 +67,7 @@ FINISH_TIMEOUT = DefaultTimeout(20)
 TRIGGER_REASON = "triggered by a program"
 RETRY_REASON = "retried by a program"
 DELETE_REASON = "deleted by a program"
+CHANGE_REASON = "changed by a program"
 SWITCH_EXPIRY_MAX_MS = 31 * 86_400_000
 # The states of a triggered occurrence that will not run.
 NOT_RUN_STATES = ("skipped", "missed")
@@ -311,6 +315,39 @@ class JobCalls:
         revision: int = response.jobs[0].revision
         return revision
 
+    async def edit_job(
+        self,
+        name: str,
+        *,
+        expected_revision: int | None = None,
+        reason: str = CHANGE_REASON,
+        actor: str | None = None,
+        timeout: Seconds | None = None,
+        **changes: Unpack[JobOptions],
+    ) -> int:
+        """Change some options of a job, keep the others, and return its revision. None resets an option.
+
+        Concurrent edits of different options all apply. With ``expected_revision``, raises JobConflict unless the job
+        has that revision. Raises NotFound if there is no such job, and InvalidArgument if a job that runs once is moved
+        or enabled too late to run. An occurrence that has asked for the approval of a call keeps its payload.
+        """
+        deadline = time.monotonic() + self._state.timeout(timeout)
+        while True:
+            job = await self._fetch_job(name, timeout)
+            if expected_revision not in (None, job.revision):
+                message = f"job {job.name!r} has revision {job.revision}, not {expected_revision}: read it again"
+                raise errors.JobConflict(message, reason="JOB_REVISION_MISMATCH", facts={"job": job.name})
+            try:
+                with ShortTraceback():
+                    spec = edit_spec(job.spec, changes)
+                    response = await self._apply(
+                        job.name, spec, changes, job.revision, source=job.source, reason=reason, actor=actor, timeout=timeout
+                    )
+                return int(response.jobs[0].revision)
+            except errors.JobConflict:
+                if time.monotonic() >= deadline:
+                    raise
+
     async def _define(self, name: str, spec: job_pb2.JobSpec, replace: bool, options: JobOptions) -> None:
         """Define a job from code. Conflicts, limits and missing permissions are only logged, not raised."""
         try:
@@ -338,17 +375,20 @@ class JobCalls:
         expected_revision: int | None,
         *,
         from_code: bool = False,
+        source: str = "",
+        reason: str = "",
         actor: str | None = None,
         timeout: Seconds | None = None,
     ) -> Any:
         """Send one job definition and return the response. Reword a rejection, and log the sidecar's warnings."""
         self._state.need_session()
+        tenant = self._connection.options.tenant
         definition = job_pb2.JobDefinition(
-            tenant=self._connection.options.tenant, name=name, spec=spec, expected_revision=expected_revision
+            tenant=tenant, name=name, spec=spec, expected_revision=expected_revision, source=source
         )
-        request = job_pb2.ApplyJobsRequest(jobs=[definition], actor=resolve_actor(actor), from_code=from_code)
+        request = job_pb2.ApplyJobsRequest(jobs=[definition], actor=resolve_actor(actor), reason=reason, from_code=from_code)
         try:
-            response = await self._connection.call(APPLY_JOBS, lambda: request, timeout=self._state.timeout(timeout))
+            response = await self._send_definition(request, self._state.timeout(timeout))
         except errors.InvalidArgument as error:
             raise reword_rejection(error, name, spec, options) from None
         for warning in response.jobs[0].warnings:
@@ -357,17 +397,37 @@ class JobCalls:
             log_warning_once(self._connection.options.tenant, name, warning)
         return response
 
+    async def _send_definition(self, request: job_pb2.ApplyJobsRequest, timeout: float) -> Any:
+        """Send the request. An older sidecar lacks ``enabled``, and all its jobs are enabled."""
+        spec = request.jobs[0].spec
+        disables = spec.HasField("enabled") and not spec.enabled
+        # A sidecar that states no feature level may be of 0.1.0, which ignores unknown fields.
+        if not disables or self._connection.switches.has(Feature.DETAILED_REPORTS):
+            try:
+                return await self._connection.call(APPLY_JOBS, lambda: request, timeout=timeout)
+            except errors.InvalidArgument as error:
+                if error.reason != "UNKNOWN_FIELD" or not spec.HasField("enabled"):
+                    raise
+        if disables:
+            raise needs_level_8("enabled=False")
+        spec.ClearField("enabled")
+        return await self._connection.call(APPLY_JOBS, lambda: request, timeout=timeout)
+
     def _is_about_own_missing_job(self, warning: str) -> bool:
         """Return whether a warning reads "there is no job NAME yet", for a job that this program defines."""
         missing = MISSING_JOB.search(warning)
         return missing is not None and self._state.worker.defines(missing[1])
 
     async def get_job(self, name: str, *, timeout: Seconds | None = None) -> JobInfo:
-        """Return the current state of a job, with a linearizable read. Raises NotFound if there is no such job."""
+        """Return a job's state and options, with a linearizable read. Raises NotFound if there is no such job."""
+        job = await self._fetch_job(name, timeout)
+        return job_info(job, job_options(job.spec))
+
+    async def _fetch_job(self, name: str, timeout: Seconds | None) -> Any:
         self._state.need_session()
         request = job_pb2.GetJobRequest(name=job_name(name, self._connection.options.tenant))
         response = await self._connection.call(GET_JOB, lambda: request, timeout=self._state.timeout(timeout))
-        return job_info(response.job)
+        return response.job
 
     async def list_jobs(
         self, pattern: str = "*", *, page_size: int = 100, timeout: Seconds | None = None
@@ -454,6 +514,38 @@ class JobCalls:
         request = select_occurrence(occurrence, key, self._connection.options.tenant)
         return read_result(await wait_for_outcome(self._connection, request, seconds(timeout, "timeout")))
 
+    async def get_occurrence(self, occurrence: OccurrenceInfo | str, *, timeout: Seconds | None = None) -> OccurrenceInfo:
+        """Return the current state of an occurrence, or of the one with this ``ref``, with its checkpoint and result.
+
+        Raises NotFound if it is not in the history.
+        """
+        request = select_occurrence(occurrence, None, self._connection.options.tenant)
+        response = await self._ask(job_pb2_grpc.JobServiceStub, request, timeout)
+        if not response.occurrence.state:
+            message = f"job {request.job!r} has no such occurrence in its history"
+            raise errors.NotFound(message, reason="OCCURRENCE_NOT_FOUND")
+        return occurrence_info(response.occurrence, checkpoint=response.checkpoint)
+
+    async def cancel_occurrence(
+        self,
+        occurrence: OccurrenceInfo | str,
+        *,
+        reason: str = CHANGE_REASON,
+        actor: str | None = None,
+        timeout: Seconds | None = None,
+    ) -> OccurrenceInfo:
+        """Cancel an occurrence, or the one with this ``ref``, and return it. This needs the operator role.
+
+        A waiting occurrence ends at once, and its approval requests are withdrawn. A running one stays "running" until
+        its handler has stopped: a begun effect may finish within the job's ``interrupt_grace``. With an effect in
+        doubt, it is held, and ends cancelled once that is settled. A finished occurrence is returned as it is.
+        """
+        which = select_occurrence(occurrence, None, self._connection.options.tenant)
+        request = job_pb2.InterruptRunRequest(
+            job=which.job, due_wall_ms=which.due_wall_ms, sequence=which.sequence, **self._attribute(actor, reason)
+        )
+        return occurrence_info((await self._ask_at_level_8(request, "cancel_occurrence", timeout)).occurrence)
+
     async def retry_job(
         self,
         job: str | OccurrenceInfo,
@@ -514,6 +606,7 @@ class JobCalls:
         self,
         name: str,
         *,
+        erase: bool = False,
         reason: str = DELETE_REASON,
         actor: str | None = None,
         timeout: Seconds | None = None,
@@ -521,16 +614,17 @@ class JobCalls:
         """Delete a job. Raises NotFound if there is no such job.
 
         Pending occurrences are cancelled and runs are interrupted. The history is kept until it expires.
+
+        ``erase`` needs the operator role, and also accepts a deleted job. It removes the history, steps, effect records
+        and trigger keys, and blanks audited arguments. Spending stays, and so may names, keys, actors and reasons. It
+        raises Definite while a run is active or an effect is in doubt.
         """
-        tenant = self._connection.options.tenant
-        request = job_pb2.DeleteJobRequest(
-            tenant=tenant,
-            name=job_name(name, tenant),
-            actor=resolve_actor(actor),
-            reason=reason,
-            request_id=uuid.uuid4().hex,
-        )
-        await self._ask(job_pb2_grpc.JobServiceStub, request, timeout, read_only=False)
+        own = job_name(name, self._connection.options.tenant)
+        request = job_pb2.DeleteJobRequest(name=own, erase=erase, **self._attribute(actor, reason))
+        if erase:
+            await self._ask_at_level_8(request, "erase=True", timeout)
+        else:
+            await self._ask(job_pb2_grpc.JobServiceStub, request, timeout, read_only=False)
 
     async def preview_job(
         self, name: str, *, count: int = 10, after: datetime | None = None, timeout: Seconds | None = None
@@ -588,7 +682,60 @@ class JobCalls:
         response = await self._ask(job_pb2_grpc.JobServiceStub, request, timeout)
         return tuple(map(occurrence_info, response.occurrences)), response.explanation
 
+    # ---- budgets -------------------------------------------------------------------------------------------------
+
+    async def set_budget(
+        self,
+        name: str,
+        *,
+        usd: str | None = None,
+        tokens: str | None = None,
+        reason: str = CHANGE_REASON,
+        actor: str | None = None,
+        timeout: Seconds | None = None,
+    ) -> None:
+        """Create a budget or change its caps, such as ``usd="5/month"``. This needs the operator role.
+
+        A cap replaces the one with its unit and window, or else the first one of its unit. Spending and all other
+        settings are kept. Of two changes at the same moment, one can overwrite the other.
+        """
+        caps = [parse_cap(unit, text) for unit, text in (("usd", usd), ("tokens", tokens)) if text is not None]
+        if not caps:
+            message = "a budget needs a cap: pass usd or tokens, such as usd='5/month'"
+            raise errors.InvalidArgument(message, reason="FIELD_REQUIRED", facts={"field": "usd"})
+        name = normalize_name(name)
+        budget = await find_budget(self._connection, name, self._state.timeout(timeout)) or budget_pb2.Budget()
+        for cap in caps:
+            put_cap(budget.spec, cap)
+        request = budget_pb2.SetBudgetRequest(name=name, spec=budget.spec, source=budget.source, **self._attribute(actor, reason))
+        await self._ask(budget_pb2_grpc.BudgetServiceStub, request, timeout, read_only=False)
+
+    async def get_budget(self, name: str, *, timeout: Seconds | None = None) -> BudgetInfo:
+        """Return the cap and the spending of one of this tenant's budgets. Raises NotFound."""
+        budget = await find_budget(self._connection, normalize_name(name), self._state.timeout(timeout))
+        if budget is None:
+            raise errors.NotFound(f"there is no budget {name!r}. Create it with set_budget", reason="BUDGET_NOT_FOUND")
+        return budget_info(budget)
+
+    async def delete_budget(
+        self, name: str, *, reason: str = CHANGE_REASON, actor: str | None = None, timeout: Seconds | None = None
+    ) -> None:
+        """Delete a budget. This needs the operator role. Raises NotFound, or Definite while a job names the budget."""
+        request = budget_pb2.SetBudgetRequest(name=normalize_name(name), **self._attribute(actor, reason))
+        await self._ask(budget_pb2_grpc.BudgetServiceStub, request, timeout, read_only=False)
+
     # ---- helpers -------------------------------------------------------------------------------------------------
+
+    def _attribute(self, actor: str | None, reason: str) -> dict[str, Any]:
+        """Return the fields that every audited request has."""
+        tenant = self._connection.options.tenant
+        return {"tenant": tenant, "actor": resolve_actor(actor), "reason": reason, "request_id": uuid.uuid4().hex}
+
+    async def _ask_at_level_8(self, request: Message, what: str, timeout: Seconds | None) -> Any:
+        timeout_s = self._state.timeout(timeout)
+        return await self._connection.unary(
+            lambda channel: call_at_level_8(channel, request, what, timeout_s), timeout=timeout_s, read_only=False
+        )
 
     async def _ask(self, stub: Stub, request: Message, timeout: Seconds | None, *, read_only: bool = True) -> Any:
         return await call_unary(self._connection, stub, request, self._state.timeout(timeout), read_only=read_only)

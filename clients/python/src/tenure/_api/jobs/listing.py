@@ -25,6 +25,8 @@ __all__ = [
     "find_occurrence_to_retry",
     "iterate_jobs",
     "iterate_occurrences",
+    "literal_prefix",
+    "matches",
     "parse_since",
     "parse_states",
 ]
@@ -46,7 +48,7 @@ class OccurrenceFilter:
     def accepts(self, occurrence: OccurrenceInfo) -> bool:
         if self.states and occurrence.state not in self.states:
             return False
-        return _matches(occurrence.job, self.job) and occurrence.ended_wall_ms >= self.since_ms
+        return matches(occurrence.job, self.job) and occurrence.ended_wall_ms >= self.since_ms
 
 
 def parse_states(state: str | Collection[str] | None) -> tuple[str, ...]:
@@ -67,11 +69,11 @@ def parse_since(since: datetime | Seconds | None) -> int:
     return max(wall_ms("since", since), 0)
 
 
-def _matches(name: str, pattern: str) -> bool:
+def matches(name: str, pattern: str) -> bool:
     return name == pattern or fnmatchcase(name, pattern)
 
 
-def _literal_prefix(pattern: str) -> str:
+def literal_prefix(pattern: str) -> str:
     return re.split(r"[*?\[]", pattern, maxsplit=1)[0]
 
 
@@ -79,11 +81,11 @@ async def iterate_jobs(
     connection: Connection, pattern: str, page_size: int, timeout: float
 ) -> AsyncIterator[job_pb2.Job]:
     tenant = connection.options.tenant
-    prefix = _literal_prefix(pattern)
+    prefix = literal_prefix(pattern)
     request = job_pb2.ListJobsRequest(tenant=tenant, prefix=prefix, page_size=page_size)
     async for page in iterate_pages(connection, job_pb2_grpc.JobServiceStub, request, timeout):
         for job in page.jobs:
-            if _matches(job.name, pattern):
+            if matches(job.name, pattern):
                 yield job
 
 
@@ -98,7 +100,7 @@ async def iterate_occurrences(
         ended_since_wall_ms=wanted.since_ms,
     )
     if "*" in wanted.job:
-        request.job_prefix = _literal_prefix(wanted.job)
+        request.job_prefix = literal_prefix(wanted.job)
     else:
         request.job = wanted.job
     # The request can name only one state. Several are filtered below.

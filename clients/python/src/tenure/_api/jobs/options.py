@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import difflib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -78,6 +79,11 @@ class JobOptions(TypedDict, total=False):
 
     Use a five-field cron expression, a macro such as ``"@hourly"``, an interval (``"every 10m"`` or a timedelta), or a
     datetime to run once.
+    """
+    enabled: bool
+    """With False, the job has no due times, and enabling it catches up on nothing. Triggers still run.
+
+    Omitting it keeps the stored value, which is True for a new job.
     """
     anchor: datetime
     """The time from which an interval counts, forwards and backwards. Defaults to the start of 1970.
@@ -464,6 +470,8 @@ class OccurrenceInfo:
     """The step results that were evicted or never stored, if any. A retry runs those steps again."""
     repeated: bool = False
     """True if `trigger_job` started nothing, because an earlier call with the same key created this occurrence."""
+    checkpoint: bytes = b""
+    """The latest checkpoint, also between runs. Only `get_occurrence` sets it, with sidecars from 0.8.0 on."""
 
     @property
     def ref(self) -> str:
@@ -492,9 +500,11 @@ class JobInfo:
     warnings: tuple[str, ...]
     cost: Cost = NOTHING
     """The total cost of all runs."""
+    options: JobOptions | None = dataclasses.field(default=None, compare=False, repr=False)
+    """The definition, which `apply_job` accepts. Durations are seconds, and the payload is bytes. None in lists."""
 
 
-def occurrence_info(message: job_pb2.Occurrence, *, repeated: bool = False) -> OccurrenceInfo:
+def occurrence_info(message: job_pb2.Occurrence, *, repeated: bool = False, checkpoint: bytes = b"") -> OccurrenceInfo:
     return OccurrenceInfo(
         job=message.job,
         due_wall_ms=message.due_wall_ms,
@@ -516,10 +526,11 @@ def occurrence_info(message: job_pb2.Occurrence, *, repeated: bool = False) -> O
         retries=message.retries,
         lost_steps=message.lost_steps,
         repeated=repeated,
+        checkpoint=checkpoint,
     )
 
 
-def job_info(message: job_pb2.Job) -> JobInfo:
+def job_info(message: job_pb2.Job, options: JobOptions | None = None) -> JobInfo:
     return JobInfo(
         tenant=message.tenant,
         name=message.name,
@@ -537,6 +548,7 @@ def job_info(message: job_pb2.Job) -> JobInfo:
         recent=tuple(map(occurrence_info, message.recent)),
         warnings=tuple(message.warnings),
         cost=Cost(message.cost.total.usd_micros, message.cost.total.tokens),
+        options=options,
     )
 
 

@@ -50,7 +50,7 @@ def select_occurrence(occurrence: OccurrenceInfo | str, key: str | None, tenant:
         return job_pb2.GetOccurrenceRequest(tenant=tenant, job=job_name(occurrence, tenant), key=check_key(key))
     ref = re.fullmatch(r"(.+)@(\d{1,18})\.(\d{1,18})", str(occurrence))
     if ref is None:
-        message = f"{occurrence!r} is not the ref of an occurrence. With the name of a job, also pass key"
+        message = f"{occurrence!r} is not the ref of an occurrence. To wait by the name of a job, also pass key"
         raise errors.InvalidArgument(message, facts={"field": "occurrence"})
     job, due_wall_ms, sequence = ref.groups()
     return job_pb2.GetOccurrenceRequest(tenant=tenant, job=job, due_wall_ms=int(due_wall_ms), sequence=int(sequence))

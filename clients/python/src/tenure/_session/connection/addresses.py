@@ -80,6 +80,8 @@ class Address:
     target: str
     # The IP address that `probe` resolved the host name to, as a gRPC target. It saves gRPC a second DNS lookup.
     found_at: str = field(default="", compare=False)
+    # The access token to present there. None means TOKEN_VARIABLE.
+    token: str | None = field(default=None, compare=False, repr=False)
 
     @property
     def path(self) -> str | None:
@@ -166,7 +168,7 @@ def open_channel(address: Address, credentials: grpc.ChannelCredentials | None) 
     elif found_at:
         # gRPC dials the IP address that the probe has found, but requests must still name the host.
         options.append(("grpc.default_authority", address.target))
-    if token := os.environ.get(TOKEN_VARIABLE, ""):
+    if token := (os.environ.get(TOKEN_VARIABLE) if address.token is None else address.token):
         credentials = _add_access_token(credentials, address, token)
     if credentials is None:
         return grpc.aio.insecure_channel(found_at or target, options=options)

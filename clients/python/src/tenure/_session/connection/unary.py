@@ -8,9 +8,10 @@ from typing import Any
 import grpc.aio
 from google.protobuf.message import Message
 
+from tenure._base import errors
 from tenure._session.connection.connection import Connection
 
-__all__ = ["call_unary", "iterate_pages"]
+__all__ = ["call_unary", "iterate_pages", "read_filtered_pages"]
 
 Stub = Callable[[grpc.aio.Channel], object]
 
@@ -34,3 +35,14 @@ async def iterate_pages(connection: Connection, stub: Stub, request: Any, timeou
         if not page.next_page_token:
             return
         request.page_token = page.next_page_token
+
+
+async def read_filtered_pages(connection: Connection, stub: Stub, request: Any, field: str, timeout: float) -> list[Any]:
+    """Return all pages. The caller must apply the filter ``field`` again, because an older sidecar lacks it."""
+    try:
+        return [page async for page in iterate_pages(connection, stub, request, timeout)]
+    except errors.InvalidArgument as error:
+        if error.reason != "UNKNOWN_FIELD":
+            raise
+    request.ClearField(field)
+    return [page async for page in iterate_pages(connection, stub, request, timeout)]

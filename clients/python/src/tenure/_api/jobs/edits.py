@@ -1,0 +1,115 @@
+"""Reads a stored job back into options, and changes some of them. See `Client.edit_job`."""
+
+from __future__ import annotations
+
+import copy
+import time
+from datetime import UTC, datetime, timedelta
+from typing import Any, cast
+
+from tenure._api.jobs.checks import HOUR_MS
+from tenure._api.jobs.messages import format_duration, option_of
+from tenure._api.jobs.options import JobOptions, job_spec
+from tenure._base import errors
+from tenure.v1 import job_pb2
+
+__all__ = ["edit_spec", "job_options"]
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def job_options(spec: job_pb2.JobSpec) -> JobOptions:
+    """Return the options from which `job_spec` builds this definition."""
+    return cast(JobOptions, {"schedule": None, "enabled": True, **_read(spec)})
+
+
+def _read(message: Any, prefix: str = "") -> dict[str, Any]:
+    options: dict[str, Any] = {}
+    for field, value in message.ListFields():
+        path = prefix + field.name
+        if field.name in ("schedule", "interval", "manual", "retry"):
+            options |= _read(value, f"{path}.")
+        else:
+            options[option_of(path)] = _read_value(field, value)
+    return options
+
+
+def _read_value(field: Any, value: Any) -> object:
+    if field.name == "selector":
+        return {term.key: list(term.values) for term in value}
+    if field.message_type is not None:
+        return dict(value) if field.name == "labels" else _read(value)
+    if field.enum_type is not None:
+        choices = field.enum_type.values_by_number
+        prefix = choices[0].name.removesuffix("UNSPECIFIED")
+        return choices[value].name.removeprefix(prefix).lower() if value in choices else None
+    if field.name.endswith("_wall_ms"):
+        return _EPOCH + timedelta(milliseconds=value)
+    if field.name.endswith("_ms"):
+        return f"every {format_duration(value)}" if field.name == "every_ms" else value / 1000
+    return value if isinstance(value, int | str | bytes) else list(value)
+
+
+def edit_spec(stored: job_pb2.JobSpec, changes: JobOptions) -> job_pb2.JobSpec:
+    """Return the changed definition. It keeps the fields that only a newer client knows."""
+    options = job_options(stored)
+    outdated = _list_outdated(options, changes)
+    merged = {name: value for name, value in options.items() if name not in outdated} | changes
+    if merged["enabled"] is None:  # An unset field would keep the job disabled.
+        merged["enabled"] = True
+    before = job_spec(options)
+    after = job_spec(cast(JobOptions, merged))
+    if after.schedule.HasField("interval") and "anchor" not in changes:
+        after.schedule.interval.anchor_wall_ms = stored.schedule.interval.anchor_wall_ms
+    _check_reminder(before, after)
+
+    edited: Any = copy.deepcopy(stored)
+    old, new = ({field.name: value for field, value in each.ListFields()} for each in (before, after))
+    for name in old | new:
+        if old.get(name) != new.get(name):
+            edited.ClearField(name)
+            edited.MergeFrom(type(edited)(**{name: new.get(name)}))
+    return cast(job_pb2.JobSpec, edited)
+
+
+def _list_outdated(options: Any, changes: JobOptions) -> set[str]:
+    """Return the stored options that only followed from one that changes."""
+    is_at_most_once = options.get("delivery") == "at_most_once"
+    defaults = {
+        "attempts_max": 1 if is_at_most_once else 3,
+        "on_holder_loss": "hold_for_person" if is_at_most_once else "retry",
+        "starting_deadline": max(HOUR_MS / 1000, options.get("catch_up_window", 0)),
+    }
+    followers = {
+        "after": ("schedule", "anchor"),
+        "schedule": ("after", "anchor"),
+        "overlap_policy": ("concurrent_max",),
+        "misfire_policy": ("catch_up_max",),
+        "delivery": ("attempts_max", "on_holder_loss"),
+        "catch_up_window": ("starting_deadline",),
+    }
+    found = (each for name, value in changes.items() if value != options.get(name) for each in followers.get(name, ()))
+    return {name for name in found if name not in defaults or options.get(name) == defaults[name]}
+
+
+def _check_reminder(before: job_pb2.JobSpec, after: job_pb2.JobSpec) -> None:
+    """Reject an edit that moves or enables a job that runs once, if its due time cannot come."""
+    schedule = after.schedule
+    if not schedule.HasField("once_wall_ms"):
+        return
+    due_ms = schedule.once_wall_ms
+    now_ms = time.time() * 1000
+    earliest_ms = 0.0
+    if after.enabled and not before.enabled:
+        earliest_ms = now_ms
+    elif due_ms != before.schedule.once_wall_ms:
+        window_ms = after.catch_up_window_ms if after.HasField("catch_up_window_ms") else HOUR_MS
+        catches_up = after.enabled and after.misfire_policy != job_pb2.MISFIRE_POLICY_SKIP
+        earliest_ms = now_ms - (min(window_ms, after.starting_deadline_ms or window_ms) if catches_up else 0)
+    elif schedule == before.schedule:
+        return
+    if due_ms < max(earliest_ms, schedule.start_wall_ms) or 0 < schedule.end_wall_ms <= due_ms:
+        why = "has passed" if due_ms < earliest_ms else "is outside its start and end"
+        due = (_EPOCH + timedelta(milliseconds=due_ms)).isoformat(timespec="seconds")
+        message = f"the job would never run, because its only due time, {due}, {why}. Pass another schedule"
+        raise errors.InvalidArgument(message, reason="FIELD_INVALID", facts={"field": "schedule"})
