@@ -303,7 +303,7 @@ NAMES_THE_REAL_ONE = r"tenure\.testing\.sidecar\(\)"
 
 async def test_unsupported_call_recommends_real_sidecar(tenure_cluster: testing.Cluster) -> None:
     async with tenure.connect() as client, tenure.connect(tenant="acme") as foreign, client.lease("report"):
-        await client.apply_job("report", budget="models", **JOB)
+        await client.apply_job("report", limits=["models"], **JOB)
         for call in (
             client.preview_job("report"),
             client.explain("report"),

@@ -45,7 +45,7 @@ START_TIMEOUT = timedelta(seconds=30)
 CANCEL_TIMEOUT = timedelta(seconds=5)
 HEARTBEAT_MAX_S = 1.0
 # Interrupt causes that cancel the workflow. After any other cause, the next attempt can wait for the same workflow.
-UNWANTED = (causes.KILLED, causes.OPERATOR, causes.OVERLAP, causes.JOB_DELETED)
+UNWANTED = (causes.KILLED, causes.OPERATOR, causes.CANCELLED, causes.OVERLAP, causes.JOB_DELETED)
 # The memo field that records which backfill or manual retry started a workflow, as "<sequence>.<manual retries>".
 STARTED_BY = "tenure_started_by"
 

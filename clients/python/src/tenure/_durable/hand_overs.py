@@ -30,6 +30,7 @@ from tenure._durable.journal.entries import Outcome, StoppedCall
 from tenure._durable.passages import Passage
 from tenure._durable.path import POLL_S
 from tenure._durable.state import RunState
+from tenure._session.connection import causes
 from tenure._session.older_sidecars import Feature
 from tenure._session.records.attempts import current_owner
 
@@ -67,7 +68,8 @@ async def wait_for_cancellation(run: RunState, driver: Driver, call: Call) -> No
     if stopping.is_inside_effect(call) or _blocks_event_loop(driver):
         return  # Waiting would keep the begun effects from finishing.
     # The wait ends when the worker really cancels the handler (_jobs/begun_effects.py).
-    while stopping.spares_effects and run.facts.has_path and not run.valid and not run.active.ended:
+    may_be_spared = run.facts.has_path or run.active.interrupt_cause == causes.CANCELLED
+    while stopping.spares_effects and may_be_spared and not run.valid and not run.active.ended:
         await driver.wait(Future(), POLL_S)
 
 

@@ -6,8 +6,9 @@ Rules
   * At the default deadline of a shutdown, such a run stays valid, so that the calls inside its effects can finish.
   * A run that loses its session is invalid at once. Its effects report their outcomes in the next session.
   * An effect that another attempt may try without a person is not spared then, because the two tries would overlap.
-  * A kill, an interrupt, the run's timeout, a second signal and an explicit ``finish_timeout`` spare nothing.
-  * Handlers that have only the older forms of effects are cancelled at once.
+  * A cancelled occurrence has no next attempt, so effects of every kind may finish within the interrupt's grace.
+  * A kill, another interrupt, the run's timeout, a second signal and an explicit ``finish_timeout`` spare nothing.
+  * Otherwise, handlers that have only the older forms of effects are cancelled at once.
 """
 
 from __future__ import annotations
@@ -27,17 +28,25 @@ log = logging.getLogger("tenure")
 POLL_S = 0.02
 # After its last effect, an overdue handler has this many seconds to return, or to come to its next call.
 AFTER_EFFECTS_S = 2.0
-SPARING_CAUSES = (None, causes.STOPPED, causes.SESSION_IN_DANGER, causes.EXPIRED, causes.SESSION_ENDED)
+# The seconds of a cancelled occurrence's grace that are kept for its reports, but at most half of it.
+REPORTS_S = 1.0
+SPARING_CAUSES = (
+    None,
+    causes.CANCELLED,
+    causes.STOPPED,
+    causes.SESSION_IN_DANGER,
+    causes.EXPIRED,
+    causes.SESSION_ENDED,
+)
 
 
 def is_spared(run: ActiveRun) -> bool:
     """Return whether the cancellation of the run's handler must wait for its begun effects."""
     stopping = run.stopping
-    has_effects_to_spare = stopping.spares_effects and bool(stopping.effects) and run.durable.has_path
-    if not has_effects_to_spare:
+    if not stopping.spares_effects or not stopping.effects:
         return False
     may_be_retried_elsewhere = run.cancelled and stopping.effects.issubset(stopping.repeatable.copy())
-    if may_be_retried_elsewhere:
+    if run.interrupt_cause != causes.CANCELLED and (may_be_retried_elsewhere or not run.durable.has_path):
         return False
     # A lost run gets no interrupt, but the next session knows the switches.
     is_killed = isinstance(run.connection.switches.forbids_continuing(run.job), errors.SwitchedOff)
@@ -46,12 +55,16 @@ def is_spared(run: ActiveRun) -> bool:
 
 async def wait_for_effects(run: ActiveRun) -> None:
     """Wait until the handler of a run that is no longer valid may be cancelled."""
-    if is_spared(run):
+    if is_spared(run) and run.interrupt_cause != causes.CANCELLED:
         # Repeatable effects are cancelled at once, or they would overlap with the next attempt's tries.
         for task in set(run.stopping.repeatable.copy().values()):
             with suppress(RuntimeError):  # Its event loop is closed.
                 task.get_loop().call_soon_threadsafe(task.cancel)
-    await _wait_while_spared(run)
+    reserved_s = min(REPORTS_S, run.remaining() / 2)
+    while is_spared(run):
+        if run.interrupt_cause == causes.CANCELLED and run.remaining() <= reserved_s:
+            return
+        await asyncio.sleep(POLL_S)
 
 
 async def cancel_when_overdue(run: ActiveRun, over: asyncio.Event) -> None:

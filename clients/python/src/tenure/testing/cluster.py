@@ -136,6 +136,9 @@ def present() -> Cluster | None:
 def cluster() -> Iterator[Cluster]:
     """Run a fake cluster for the duration of ``with tenure.testing.cluster() as cluster:``.
 
+    It checks no roles. A triggered run's approval requests wait for `decide_approval` if its job has ``protected``,
+    ``budget`` or ``approval``, or once the test has called `list_approvals`. Otherwise they are approved at once.
+
     When the block ends, all clients that used the cluster are closed.
     """
     global _present

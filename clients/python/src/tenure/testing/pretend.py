@@ -4,7 +4,7 @@ It behaves like a real sidecar, except that sessions never time out. It rejects 
 error that points to `tenure.testing.sidecar`.
 
 The fake is a chain of subclasses in the ``_fake`` package. Each adds one kind of resource, in this order: sessions,
-switches, leases, records, runs and jobs. This module adds shared limits.
+switches, leases, records, runs, jobs, budgets and approvals. This module adds shared limits.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from tenure._base.forwarding import forward_old_names
+from tenure.testing._fake.approvals import FakeApprovals
 from tenure.testing._fake.checks import Code, Rejected, check_lease_name, refusal
-from tenure.testing._fake.jobs import FakeJobs
 from tenure.testing._fake.leases import Held
 from tenure.testing._fake.sessions import until
 from tenure.v1 import limit_pb2
@@ -22,7 +22,7 @@ from tenure.v1 import limit_pb2
 __all__ = ["Held", "PretendSidecar", "refusal", "until"]
 
 
-class PretendSidecar(FakeJobs):
+class PretendSidecar(FakeApprovals):
     """The complete fake sidecar. Its shared limits are unlimited, so a request waits only while a limit is on hold."""
 
     def __init__(self, path: Path) -> None:

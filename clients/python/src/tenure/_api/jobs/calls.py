@@ -341,7 +341,14 @@ class JobCalls:
                 with ShortTraceback():
                     spec = edit_spec(job.spec, changes)
                     response = await self._apply(
-                        job.name, spec, changes, job.revision, source=job.source, reason=reason, actor=actor, timeout=timeout
+                        job.name,
+                        spec,
+                        changes,
+                        job.revision,
+                        source=job.source,
+                        reason=reason,
+                        actor=actor,
+                        timeout=timeout,
                     )
                 return int(response.jobs[0].revision)
             except errors.JobConflict:
@@ -386,7 +393,9 @@ class JobCalls:
         definition = job_pb2.JobDefinition(
             tenant=tenant, name=name, spec=spec, expected_revision=expected_revision, source=source
         )
-        request = job_pb2.ApplyJobsRequest(jobs=[definition], actor=resolve_actor(actor), reason=reason, from_code=from_code)
+        request = job_pb2.ApplyJobsRequest(
+            jobs=[definition], actor=resolve_actor(actor), reason=reason, from_code=from_code
+        )
         try:
             response = await self._send_definition(request, self._state.timeout(timeout))
         except errors.InvalidArgument as error:
@@ -514,7 +523,9 @@ class JobCalls:
         request = select_occurrence(occurrence, key, self._connection.options.tenant)
         return read_result(await wait_for_outcome(self._connection, request, seconds(timeout, "timeout")))
 
-    async def get_occurrence(self, occurrence: OccurrenceInfo | str, *, timeout: Seconds | None = None) -> OccurrenceInfo:
+    async def get_occurrence(
+        self, occurrence: OccurrenceInfo | str, *, timeout: Seconds | None = None
+    ) -> OccurrenceInfo:
         """Return the current state of an occurrence, or of the one with this ``ref``, with its checkpoint and result.
 
         Raises NotFound if it is not in the history.
@@ -707,7 +718,9 @@ class JobCalls:
         budget = await find_budget(self._connection, name, self._state.timeout(timeout)) or budget_pb2.Budget()
         for cap in caps:
             put_cap(budget.spec, cap)
-        request = budget_pb2.SetBudgetRequest(name=name, spec=budget.spec, source=budget.source, **self._attribute(actor, reason))
+        request = budget_pb2.SetBudgetRequest(
+            name=name, spec=budget.spec, source=budget.source, **self._attribute(actor, reason)
+        )
         await self._ask(budget_pb2_grpc.BudgetServiceStub, request, timeout, read_only=False)
 
     async def get_budget(self, name: str, *, timeout: Seconds | None = None) -> BudgetInfo:

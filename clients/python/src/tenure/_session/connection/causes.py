@@ -20,6 +20,7 @@ STALLED = "stalled"
 # The cluster interrupts a run.
 TIMEOUT = "timeout"
 OPERATOR = "operator"
+CANCELLED = "cancelled"
 OVERLAP = "overlap"
 JOB_DELETED = "job_deleted"
 # The worker cancels a run.

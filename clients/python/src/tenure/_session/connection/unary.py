@@ -37,7 +37,9 @@ async def iterate_pages(connection: Connection, stub: Stub, request: Any, timeou
         request.page_token = page.next_page_token
 
 
-async def read_filtered_pages(connection: Connection, stub: Stub, request: Any, field: str, timeout: float) -> list[Any]:
+async def read_filtered_pages(
+    connection: Connection, stub: Stub, request: Any, field: str, timeout: float
+) -> list[Any]:
     """Return all pages. The caller must apply the filter ``field`` again, because an older sidecar lacks it."""
     try:
         return [page async for page in iterate_pages(connection, stub, request, timeout)]

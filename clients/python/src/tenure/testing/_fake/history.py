@@ -54,6 +54,9 @@ class History:
     deadline: float = float("inf")  # of the latest run, on `tenure.clock`
     approve: Callable[[str, Any], object] = lambda _function, _arguments: True
     requests: list[tuple[str, Any]] = field(default_factory=list)  # the function and arguments of each approval request
+    has_approver: bool = False  # True if requests stay open, and `approve` is not asked
+    open_requests: dict[str, job_pb2.ActionRequest] = field(default_factory=dict)  # by approval id
+    decide_by_ms: int = 0
 
     @property
     def outcome(self) -> Outcome:
@@ -100,20 +103,24 @@ class History:
 
         # The job's other occurrences need these facts for their effects with job scope.
         standing = self.store.scope.occurrences[key]
+        standing.open_requests = self.open_requests.values()
         standing.is_open = outcome.state == RETRYING or outcome.held
         standing.can_continue = outcome.state != SUCCEEDED or last.not_done > 0
         return last
 
     def _decide_requests(self, report: job_pb2.FailRunRequest) -> None:
-        """Answer each approval request at once with the test's ``approve``. The next run gets the decisions."""
+        """Open each approval request, or answer it with the test's ``approve``. The next run gets the decisions."""
         for action in report.actions:
             arguments = json.loads(action.arguments)
             self.requests.append((action.function, arguments))
+            if action.job_scope:
+                self.store.scope.requested.add(action.effect)
+            if self.has_approver:
+                self.open_requests[f"a{self.run.token}-{len(self.requests)}"] = action
+                continue
             approved = bool(self.approve(action.function, arguments))
             actor = "" if approved else "test"
             self.run.decisions.add(key=action.key, approved=approved, actor=actor, effect=action.effect)
-            if action.job_scope:
-                self.store.scope.requested.add(action.effect)
 
     def _count_not_done(self) -> int:
         """Count the effects that have failed, or were approved and never begun, unless another occurrence has them."""
@@ -129,6 +136,8 @@ class History:
         """Give an occurrence that has ended all its attempts again, as ``job retry`` does."""
         if self.attempts and self.outcome.state == SUCCEEDED:
             self.run.succeeded_token = self.run.token
+        for expired in [each for each in self.run.decisions if not each.approved and not each.actor]:
+            self.run.decisions.remove(expired)
         self.run.retries += 1
         self.attempts = []
 

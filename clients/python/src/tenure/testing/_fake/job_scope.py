@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from tenure.testing._fake.checks import Rejected, conflict
@@ -29,6 +29,7 @@ class Standing:
     run: job_pb2.Run
     is_open: bool = True  # unfinished or held
     can_continue: bool = True  # also true if an operator can retry it
+    open_requests: Collection[job_pb2.ActionRequest] = ()
 
 
 class JobScope:
@@ -51,6 +52,8 @@ class JobScope:
         if has_own_decision:
             return None
         for other, other_key in self._list_others(run, key):
+            if any(each.effect == other_key for each in other.open_requests):
+                return _claimed("approval")
             decision = next((each for each in reversed(other.run.decisions) if each.effect == other_key), None)
             if decision is None:
                 continue

@@ -7,6 +7,7 @@ Schedules are validated but never fire.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import logging
 from contextlib import suppress
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tenure._session.connection import causes
 from tenure.testing._fake.checks import (
     check_job_name,
     check_key,
@@ -24,11 +26,11 @@ from tenure.testing._fake.checks import (
     unsupported_error,
 )
 from tenure.testing._fake.history import History, first_run
-from tenure.testing._fake.lifecycle import CANCELLED, FAILED, OVER_CAP, RETRYING, SUCCEEDED, Outcome, Report
+from tenure.testing._fake.lifecycle import CANCELLED, FAILED, OVER_CAP, RETRYING, SUCCEEDED, Attempt, Outcome, Report
 from tenure.testing._fake.options import check_can_trigger
 from tenure.testing._fake.runs import FakeRuns
 from tenure.testing._fake.sessions import Session, until
-from tenure.testing._fake.specs import check_spec, shortest_gap_ms
+from tenure.testing._fake.specs import check_spec, shortest_gap_ms, with_defaults
 from tenure.testing._fake.switches import KILL
 from tenure.v1 import dedup_pb2, job_pb2
 
@@ -39,12 +41,14 @@ PENDING = job_pb2.OCCURRENCE_STATE_PENDING
 RUNNING = job_pb2.OCCURRENCE_STATE_RUNNING
 _QUEUED = (PENDING, RETRYING)
 _UNFINISHED = (*_QUEUED, RUNNING)
+_START_ORDER = {RUNNING: 0, RETRYING: 1}
 
 
 @dataclass(eq=False)
 class _Triggered:
     occurrence: job_pb2.Occurrence
     history: History
+    has_own_payload: bool
     backing_off: bool = False
 
 
@@ -60,6 +64,7 @@ class FakeJobs(FakeRuns):
         self._applied_at: dict[str, tuple[int, int]] = {}  # `wall_ms` and `advanced_ms` when each job last changed
         self._from_code: set[str] = set()
         self._triggered: list[_Triggered] = []
+        self._sequences = itertools.count(1)
         self._keys: dict[tuple[str, str, str], tuple[bytes | None, job_pb2.Occurrence]] = {}  # by tenant, job and key
 
     # ---- definitions -------------------------------------------------------------------------------------------
@@ -81,20 +86,32 @@ class FakeJobs(FakeRuns):
         check_job_name(name, "jobs[0].name")
         check_spec(wanted.spec, "jobs[0].spec")
         self._claim(session.tenant, "job", name)
+        self._resolve_spec(wanted.spec, known)
+        is_changed = known is None or with_defaults(known) != with_defaults(wanted.spec)
         revision = 0 if known is None else self._revisions.get(name, 1)
         # Code may replace a definition from code, whatever its revision, but not one that `apply_job` has set.
         if wanted.HasField("expected_revision") and wanted.expected_revision != revision:
             if not request.from_code:
                 raise conflict("JOB_REVISION_MISMATCH", f"job {name} has revision {revision}", job=name)
-            if known != wanted.spec and name not in self._from_code:
+            if is_changed and name not in self._from_code:
                 raise conflict("JOB_REVISION_MISMATCH", f"job {name} was changed by apply_job", job=name)
 
         change = job_pb2.JOB_CHANGE_UNCHANGED
-        if known != wanted.spec:
+        if is_changed:
             change = job_pb2.JOB_CHANGE_CREATED if known is None else job_pb2.JOB_CHANGE_CHANGED
             revision += 1
             self._store_job(name, wanted.spec, revision, is_from_code=request.from_code)
+            self._dispatch()
         return job_pb2.ApplyJobsResponse(jobs=[job_pb2.AppliedJob(name=name, change=change, revision=revision)])
+
+    def _resolve_spec(self, spec: job_pb2.JobSpec, known: job_pb2.JobSpec | None) -> None:
+        """Give a definition its stored form, which has an absolute time, and ``enabled`` only if that is false."""
+        if spec.enabled:
+            spec.ClearField("enabled")
+        elif known is not None and _is_disabled(known):
+            spec.enabled = False
+        if spec.schedule.HasField("once_after_ms"):
+            spec.schedule.once_wall_ms = self.wall_ms() + spec.schedule.once_after_ms
 
     def _store_job(self, name: str, spec: job_pb2.JobSpec, revision: int, *, is_from_code: bool) -> None:
         self._revisions[name] = revision
@@ -118,7 +135,7 @@ class FakeJobs(FakeRuns):
             tenant=tenant,
             name=name,
             revision=self._revisions.get(name, 1),
-            spec=spec,
+            spec=with_defaults(spec),
             switch_id="" if switch is None else switch.switch_id,
             pending=sum(state in _QUEUED for state in states),
             running=sum(run.job == name for run in self.runs.values()),
@@ -136,12 +153,27 @@ class FakeJobs(FakeRuns):
     async def _call_delete_job(self, request: job_pb2.DeleteJobRequest, context: Any) -> Any:
         check_job_name(request.name)
         check_reason(request)
-        if self.jobs.pop(request.name, None) is None:
+        if request.erase:
+            self._claim(request.tenant, "job", request.name)
+            self._erase(request.name)
+        if self.jobs.pop(request.name, None) is None and not request.erase:
             raise not_found("JOB_NOT_FOUND", f"there is no job {request.name}")
         self._cancel_queued(request.name, "job_deleted")
         for run in [run for run in self.runs.values() if run.job == request.name]:
             self.interrupt(run, "job_deleted")
         return job_pb2.DeleteJobResponse()
+
+    def _erase(self, job: str) -> None:
+        occurrences = self._occurrences(job)
+        if any(run.job == job for run in self.runs.values()):
+            raise conflict("RUN_ACTIVE", f"job {job} has an active run: cancel it, and erase when it has stopped")
+        if any(each.held or self.effects_in_doubt(each.idempotency_key) for each in occurrences):
+            raise conflict("JOB_IN_DOUBT", f"job {job} has a held occurrence or an effect in doubt: settle it first")
+        self._cancel_queued(job, "job_deleted")
+        for each in occurrences:
+            self.store.erase(each.idempotency_key)
+        self._triggered = [each for each in self._triggered if each.occurrence.job != job]
+        self._keys = {key: known for key, known in self._keys.items() if known[1].job != job}
 
     def check_advance(self, milliseconds: int) -> None:
         """Reject a clock advance that could skip a scheduled run, because schedules never fire in the fake.
@@ -153,7 +185,7 @@ class FakeJobs(FakeRuns):
             applied_wall_ms, advanced_before_ms = self._applied_at.get(name, (0, 0))
             due_in_ms = _first_due_in_ms(spec.schedule, applied_wall_ms)
             advanced_since_ms = self.advanced_ms + milliseconds - advanced_before_ms
-            if due_in_ms is not None and advanced_since_ms >= due_in_ms:
+            if due_in_ms is not None and advanced_since_ms >= due_in_ms and not _is_disabled(spec):
                 raise unsupported_error(f"schedules, and advance() may pass a due time of job {name!r}")
 
     # ---- workers -----------------------------------------------------------------------------------------------
@@ -185,7 +217,8 @@ class FakeJobs(FakeRuns):
         return [each.occurrence for each in reversed(self._triggered) if job in ("", each.occurrence.job)]
 
     def _describe_occurrence(self, occurrence: job_pb2.Occurrence) -> job_pb2.Occurrence:
-        """Update the fields that report whether the occurrence can be retried, and return it."""
+        """Update the fields that report what the occurrence waits for and whether it can be retried, and return it."""
+        occurrence.approval_id = next(iter(self._history_of(occurrence).open_requests), "")
         unsuccessful = occurrence.state not in _UNFINISHED and not self._is_plain_success(occurrence)
         obstacle = self._find_retry_obstacle(occurrence) if unsuccessful else None
         occurrence.can_retry = unsuccessful and obstacle is None
@@ -200,8 +233,10 @@ class FakeJobs(FakeRuns):
 
     def _is_plain_success(self, occurrence: job_pb2.Occurrence) -> bool:
         """Return whether the occurrence has succeeded with all its effects done, which leaves nothing to retry."""
-        history = self._triggered[occurrence.sequence - 1].history  # Sequence numbers count the triggers from 1.
-        return occurrence.state == SUCCEEDED and not history.attempts[-1].not_done
+        return occurrence.state == SUCCEEDED and not self._history_of(occurrence).attempts[-1].not_done
+
+    def _history_of(self, occurrence: job_pb2.Occurrence) -> History:
+        return next(each.history for each in self._triggered if each.occurrence is occurrence)
 
     def _find_retry_obstacle(self, occurrence: job_pb2.Occurrence) -> Exception | None:
         """Return the error with which a retry would be rejected, or None."""
@@ -240,6 +275,26 @@ class FakeJobs(FakeRuns):
             occurrence.retries = triggered.history.run.retries
             self._dispatch()
         return job_pb2.RetryOccurrenceResponse(occurrence=self._describe_occurrence(occurrence))
+
+    async def _call_interrupt_run(self, request: job_pb2.InterruptRunRequest, context: Any) -> Any:
+        if request.run_id:
+            raise unsupported_error("InterruptRun with a run's id")
+        check_reason(request)
+        triggered = self._require_triggered(request.job, request.due_wall_ms, request.sequence)
+        self._claim(request.tenant, "job", request.job)
+        occurrence = triggered.occurrence
+        history = triggered.history
+        if occurrence.state == RUNNING and not history.run.interrupted:
+            self.interrupt(history.run, causes.CANCELLED, with_defaults(history.spec).interrupt_grace_ms)
+        # Any other hold stays, because work may have happened without a record.
+        elif occurrence.state in _QUEUED or (occurrence.held and occurrence.reason.startswith("effect")):
+            outcome = Outcome(CANCELLED, causes.CANCELLED)
+            if self.effects_in_doubt(occurrence.idempotency_key):
+                history.attempts[-1] = Attempt(job_pb2.AcknowledgeInterruptRequest(), causes.CANCELLED, in_doubt=True)
+                outcome = history.outcome
+            self._apply_outcome(triggered, outcome)
+            self._dispatch()
+        return job_pb2.InterruptRunResponse(occurrence=self._describe_occurrence(occurrence))
 
     def _require_triggered(self, job: str, due_wall_ms: int, sequence: int) -> _Triggered:
         for each in self._triggered:
@@ -282,7 +337,11 @@ class FakeJobs(FakeRuns):
         explanation = found.error or found.reason or "it has not ended"
         if found.result_type == job_pb2.RESULT_TYPE_NOT_KEPT:
             explanation = f"succeeded: its result was not kept ({found.reason.removeprefix('result_not_kept: ')})"
-        return job_pb2.GetOccurrenceResponse(occurrence=found, explanation=explanation)
+        checkpoint = b""
+        if found in self._occurrences(request.job):
+            self._describe_occurrence(found)
+            checkpoint = b"" if self._is_plain_success(found) else self._history_of(found).run.checkpoint
+        return job_pb2.GetOccurrenceResponse(occurrence=found, explanation=explanation, checkpoint=checkpoint)
 
     def _trigger(self, tenant: str, request: Any) -> job_pb2.Occurrence:
         """Create an occurrence and return it. Without a payload, it is skipped if another one is unfinished."""
@@ -296,14 +355,15 @@ class FakeJobs(FakeRuns):
                 raise unsupported_error("despite_pause")
             raise self._switched_off_error(switch)
 
-        run = first_run(name, spec, self.wall_ms(), sequence=len(self._triggered) + 1)
+        run = first_run(name, spec, self.wall_ms(), sequence=next(self._sequences))
         run.tenant = tenant
         shared = ("tenant", "job", "due_wall_ms", "sequence", "origin", "idempotency_key")
         occurrence = job_pb2.Occurrence(state=PENDING, **{key: getattr(run, key) for key in shared})
-        triggered = _Triggered(occurrence, History(self.store, spec, run))
-        if request.HasField("payload"):
+        triggered = _Triggered(occurrence, History(self.store, spec, run), request.HasField("payload"))
+        active = (each for each in self._occurrences(name) if each.state in _UNFINISHED)
+        if triggered.has_own_payload:
             run.payload = request.payload
-        elif any(each.state in _UNFINISHED for each in self._occurrences(name)):
+        elif any(not self._history_of(each).open_requests for each in active):
             if spec.overlap_policy > job_pb2.OVERLAP_POLICY_SKIP:
                 raise unsupported_error("overlap policies other than skip")
             self._apply_outcome(triggered, Outcome(job_pb2.OCCURRENCE_STATE_SKIPPED, "overlap"))
@@ -315,29 +375,37 @@ class FakeJobs(FakeRuns):
         """Start every queued occurrence that can start."""
         unfinished: dict[str, int] = {}  # the number of each job's unfinished occurrences that the loop has seen
         # Occurrences that have started come first, because they keep their slots between attempts.
-        for each in sorted(self._triggered, key=lambda each: each.occurrence.state == PENDING):
+        for each in sorted(self._triggered, key=lambda each: _START_ORDER.get(each.occurrence.state, 2)):
             occurrence = each.occurrence
             job = each.occurrence.job
             history = each.history
-            if occurrence.state not in _UNFINISHED:
+            if occurrence.state not in _UNFINISHED or history.open_requests:
                 continue
             unfinished[job] = unfinished.get(job, 0) + 1
             is_ready = occurrence.state in _QUEUED and not each.backing_off
             if not is_ready or self._strongest_switch(job) is not None:
                 continue
             free_workers = [session_id for session_id, slots in self._workers(job).items() if slots]
+            history.spec = self.jobs.get(job, history.spec)
             concurrent_max = history.spec.concurrent_max or 1
             if not free_workers or unfinished[job] > concurrent_max:
                 continue
-            history.cap.start_attempt(self.jobs.get(job, history.spec))
+            history.cap.start_attempt(history.spec)
             if history.cap.error:  # Earlier attempts have used up the job's cap.
                 self._apply_outcome(each, Outcome(FAILED, OVER_CAP, error=history.cap.error))
                 unfinished[job] -= 1
-            else:
+            elif self._reserve_funds(history):
                 self._start_occurrence(each, session_id=free_workers[0])
 
+    def _reserve_funds(self, history: History) -> bool:
+        """Reserve the next run's estimated cost, or return False if its budget lacks that much."""
+        raise NotImplementedError
+
     def _start_occurrence(self, triggered: _Triggered, session_id: str) -> None:
-        run = self.start_run(session_id, triggered.history)
+        history = triggered.history
+        if not triggered.has_own_payload and not any(each.waits for each in history.attempts):
+            history.run.payload = history.spec.payload
+        run = self.start_run(session_id, history)
         occurrence = triggered.occurrence
         occurrence.state = RUNNING
         occurrence.reason = ""
@@ -351,6 +419,9 @@ class FakeJobs(FakeRuns):
             if each.occurrence.run_id == run.run_id:
                 each.occurrence.error = getattr(report, "error", "")
                 each.occurrence.result = getattr(report, "result", b"")
+                if report is not None:
+                    each.occurrence.cost.usd_micros += report.spent.usd_micros
+                    each.occurrence.cost.tokens += report.spent.tokens
                 if isinstance(report, job_pb2.CompleteRunRequest) and each.history.outcome.state == SUCCEEDED:
                     each.occurrence.result_type = (
                         job_pb2.RESULT_TYPE_NOT_KEPT if report.not_kept else report.result_type
@@ -367,6 +438,10 @@ class FakeJobs(FakeRuns):
         occurrence.ended_wall_ms = 0 if outcome.state in _UNFINISHED else self.wall_ms()
         if outcome.state == RETRYING:
             self._retry(each, outcome.delay_ms)
+        elif outcome.state != PENDING:
+            each.history.open_requests.clear()
+            if standing := self.store.scope.occurrences.get(occurrence.idempotency_key):
+                standing.is_open = outcome.held
 
     def _retry(self, each: _Triggered, wait_ms: float) -> None:
         def ready() -> None:
@@ -406,8 +481,6 @@ class FakeJobs(FakeRuns):
 
 def _first_due_in_ms(schedule: job_pb2.Schedule, applied_wall_ms: int) -> int | None:
     """Return the time from a job's definition to its only due time, or its shortest gap. None means never due."""
-    if schedule.HasField("once_after_ms"):
-        return schedule.once_after_ms
     if schedule.HasField("once_wall_ms"):
         return schedule.once_wall_ms - applied_wall_ms
     return shortest_gap_ms(schedule)
@@ -431,5 +504,9 @@ def _comparable(payload: bytes | None) -> object:
     return payload
 
 
+def _is_disabled(spec: job_pb2.JobSpec) -> bool:
+    return spec.HasField("enabled") and not spec.enabled
+
+
 def _is_scheduled(spec: job_pb2.JobSpec) -> bool:
-    return spec.schedule.WhichOneof("kind") not in (None, "manual")
+    return spec.schedule.WhichOneof("kind") not in (None, "manual") and not _is_disabled(spec)

@@ -117,7 +117,7 @@ def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
     if last.waits and _is_at_most_once(spec):
         return Outcome(FAILED, f"approval_not_requested: {_CANNOT_ASK}")
     if last.waits:
-        return Outcome(RETRYING)  # The doubles decide each request at once.
+        return Outcome(RETRYING)  # It continues once its requests are decided.
     if last.only_replayed:
         return Outcome(RETRYING)
     if isinstance(last.report, job_pb2.CompleteRunRequest):

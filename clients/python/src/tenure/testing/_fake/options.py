@@ -11,7 +11,7 @@ from tenure.v1 import job_pb2
 # The doubles apply these, or reject the case in which they would matter.
 _MODELLED = frozenset({
     "schedule", "payload", "timeout_ms", "delivery", "on_holder_loss", "retry", "max_cost_micros", "max_tokens",
-    "overlap_policy", "concurrent_max", "starting_deadline_ms", "mode",
+    "overlap_policy", "concurrent_max", "starting_deadline_ms", "mode", "budget", "enabled",
 })  # fmt: skip
 # These are about due times, bookkeeping and people, and change nothing for one occurrence in a test.
 _IRRELEVANT = frozenset({
@@ -22,12 +22,13 @@ _IRRELEVANT = frozenset({
 })  # fmt: skip
 # These decide whether and where an occurrence starts. They matter to a trigger, and not to a run that has started.
 _ABOUT_STARTS = frozenset({
-    "selector", "canary", "limits", "budget", "approval", "pause_after_failures", "on_failure", "on_recovery",
+    "selector", "canary", "limits", "approval", "pause_after_failures", "on_failure", "on_recovery",
 })  # fmt: skip
 
 
 def check_can_trigger(spec: job_pb2.JobSpec) -> None:
-    if options := _list_unsupported(spec, _MODELLED | _IRRELEVANT):
+    only_sets_deadline = spec.approval.required == job_pb2.APPROVAL_REQUIRED_OVER_BUDGET and not spec.approval.notify
+    if options := _list_unsupported(spec, _MODELLED | _IRRELEVANT | ({"approval"} if only_sets_deadline else set())):
         raise unsupported_error(f"triggering a job with {', '.join(options)}")
 
 

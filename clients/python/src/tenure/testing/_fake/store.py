@@ -259,6 +259,12 @@ class Store:
             self._require_effects_after(occurrence, min(revisions))
         self.steps.pop(occurrence, None)
 
+    def erase(self, occurrence: str) -> None:
+        self.evict_steps(occurrence)
+        self.scope.occurrences.pop(occurrence, None)
+        for record in self.effects(occurrence):
+            del self.records[record.key]
+
     def drop_steps(self, occurrence: str, first_key: str) -> None:
         """Remove a step and those that were saved after it, as ``job retry --from-step`` does."""
         first = self._step_revisions[occurrence, first_key]
