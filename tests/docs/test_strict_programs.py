@@ -11,20 +11,21 @@ from tests.docs.test_pages import PAGES, ROOT, has_blocks
 
 CREATES_AGENT = re.compile(r"(tenure\.|new )Agent\(")
 HAS_EFFECTS = re.compile(r"tenure\.effect|\beffect\(|\.idempotent\(|tenure\.frameworks|tenure/ai")
+TASK_WORKER = (ROOT / "examples/tasks/worker.py").read_text().replace("sleep(THINKING_S)", "sleep(0)")
 # Each handler's source, its payload, and the start of the lines that its effect prints.
 PROGRAMS = {
     "parcels": (block("../README.md", "def parcels"), None, "emailed"),
     "report": (block("../clients/python/README.md", "def report"), None, "email"),
     "remind": (block("guide/steps-and-effects.md", "something broke"), None, "send"),
     "refunds": (block("guide/approvals.md", "def refunds").replace("# call the bank here", "and print(1)"), None, "1"),
-    "digest": ((ROOT / "examples/customer_agent.py").read_text(), {"customer": "ann"}, "email"),
+    "task": (TASK_WORKER, {"customer": "ann", "prompt": "news", "email": True}, "email"),
 }
 
 
 def test_every_program_with_effects_is_strict():
     pages = [name for name in PAGES if has_blocks(name) and not name.startswith("chaos/")]
     sources = {f"{name}:{part.line}": part.text for name in pages for part in parts(ROOT / name)}
-    examples = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/typescript/*.ts")]
+    examples = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/tasks/*.py"), *ROOT.glob("examples/typescript/*.ts")]
     sources |= {path.name: path.read_text() for path in examples}
     acting = {name: text for name, text in sources.items() if CREATES_AGENT.search(text) and HAS_EFFECTS.search(text)}
     assert {"support_agent.py", "support.ts"} < acting.keys()
