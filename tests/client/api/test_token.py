@@ -23,7 +23,7 @@ async def test_token_belongs_to_one_client_and_is_not_shown(monkeypatch, caplog)
                     name=role.lower(), tenant="default", role=f"ACCESS_ROLE_{role}", actor="ann", reason="test",
                     sha256=hashlib.sha256(token.encode()).digest(), expires_after_ms=3_600_000, request_id=role,
                 )  # fmt: skip
-                await access_pb2_grpc.AccessServiceStub(channel).CreateToken(request)
+                await access_pb2_grpc.AccessServiceStub(channel).CreateToken(request, timeout=30)
         monkeypatch.setenv("TENURE_TOKEN", tokens["AGENT"])
         as_operator = tenure.connect(node.address, token=tokens["OPERATOR"] + "\n")
         async with as_operator as backend, tenure.connect(node.address) as worker:
