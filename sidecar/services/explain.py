@@ -219,6 +219,8 @@ class Explainer:
         return Wording.of(outcome, _explain_missing_result(row, reason), error, hold)
 
     def _describe_hold(self, row: Occurrence) -> Wording | str:
+        if row.cancelled_for == Why.CANCELLED:
+            return Wording("it ends as cancelled once each of its effects has an outcome", brief="")
         if row.reason == Why.IN_DOUBT:
             return Wording("it waits until every doubt is settled", brief="")
         if self._machine.may_have_started(row):

@@ -165,6 +165,15 @@ async def test_rollback_works_by_keyboard_alone(browser: Browser, server: Dashbo
     assert (await get_job(cluster.stubs(), "broken")).spec.description == "old"
 
 
+async def test_disabled_job_has_no_due_time(browser: Browser, server: DashboardServer, cluster: Cluster) -> None:
+    await apply(cluster.stubs(), definition("resting", schedule={"cron": "@daily"}, enabled=False))
+    page = await open_dashboard(browser, server, TOKEN)
+    await expect(page.get_by_role("row").filter(has_text="resting")).to_contain_text("disabled")
+    await page.get_by_role("row").get_by_role("link", name="resting").click()
+    await expect(page.get_by_role("heading", level=1)).to_have_text("resting")
+    await expect(page.get_by_text("disabled", exact=True)).to_be_visible()
+
+
 async def test_dashboard_reports_when_updates_stop(browser: Browser, server: DashboardServer) -> None:
     page = await open_dashboard(browser, server)
     await expect(page.locator("#live")).to_have_text("Live")

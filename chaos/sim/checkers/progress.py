@@ -10,13 +10,23 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from sidecar.core.commands import BeginRecord, CompleteRecord, FailRecord, ResolveRecord, SaveStep, SwitchMode
+from sidecar.core.commands import (
+    BeginRecord,
+    CompleteRecord,
+    FailRecord,
+    ResolveRecord,
+    SaveStep,
+    SetLimits,
+    SwitchMode,
+)
 from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import Done, RecordBegun, Result
 from sidecar.core.machine import Machine
+from sidecar.dev.effects import OPEN
 
 IN_DOUBT = "effect_in_doubt"
+_SMALL_STORE_BYTES = 10_000  # Simulated workers can fill only a step store that an administrator has made this small.
 
 OccurrenceKey = tuple[str, str, int, int]
 
@@ -55,6 +65,7 @@ class ProgressChecker:
         self._doubts: dict[str, None] = {}
         self._decorated: dict[str, bool] = {}  # by effect key
         self.follows_paths: dict[str, bool] = {}  # by session
+        self._is_store_small = False
 
     def in_doubt(self, key: OccurrenceKey) -> bool:
         """Return whether this occurrence has started an effect whose outcome is unknown."""
@@ -86,6 +97,13 @@ class ProgressChecker:
     def on_apply(self, host: str, command: object, result: Result, events: Sequence[Event]) -> None:
         """Check an applied request. Call this after its events have been processed."""
         jobs = self._jobs
+        if isinstance(command, SetLimits):
+            self._is_store_small = command.limits.step_bytes_max <= _SMALL_STORE_BYTES
+        elif isinstance(command, SaveStep) and self._is_store_small:
+            # A full store may evict the steps of ended and held occurrences, but never those of unfinished ones.
+            for row in jobs.occurrences.values():
+                if row.state not in OPEN:
+                    row.progress.steps.clear()
         if isinstance(command, BeginRecord) and isinstance(result, RecordBegun) and command.detail in jobs.live_runs:
             self._on_effect_begun(host, command, events)
         elif isinstance(command, SaveStep) and isinstance(result, Done):

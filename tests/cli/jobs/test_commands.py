@@ -83,6 +83,19 @@ def apply(run: Run, name: str, more: str = "", schedule: str = "manual") -> Done
     return run("job", "apply", "-f", "-", given=text)
 
 
+def test_disabled_job_is_shown_exported_and_kept_disabled(run: Run) -> None:
+    daily = "{cron: 0 9 * * *}"
+    ok(apply(run, "resting", "", daily))
+    assert "+enabled: false" in ok(apply(run, "resting", "enabled: false", daily))
+    assert ok(apply(run, "resting", "", daily)).endswith("1 unchanged\n")
+    assert "disabled" in ok(run("job", "ls", "resting"))
+    assert "The job is disabled" in ok(run("explain", "resting"))
+    assert "is not due, because the job is disabled" in ok(run("explain", "resting", "2099-01-01T09:00:00Z"))
+    assert "enabled: false" in ok(run("job", "show", "resting", "-o", "yaml"))
+    assert "-enabled: false" in ok(apply(run, "resting", "enabled: true", daily))
+    ok(run("job", "delete", "resting", "--reason", "test"))
+
+
 def test_jobs_are_applied_shown_changed_and_rolled_back(run: Run, tmp_path: Path) -> None:
     name = "acme/report"
     daily = "{cron: 0 9 * * *, zone: Europe/Berlin}"

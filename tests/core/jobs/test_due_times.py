@@ -109,7 +109,7 @@ def test_rollback_enables_without_catching_up():
     world = Scheduled()
     world.edit(enabled=False)
     world.wait(120_000)
-    world.do(c.RollbackJob(tenant="t", name="j", **WHO))
+    world.do(c.RollbackJob(tenant="t", name="j", to_revision=1, **WHO))
     assert (world.due, world.job.next_due_ms) == ([], EPOCH_MS + 180_000)
 
 
