@@ -19,9 +19,12 @@ export type { OnceOptions, StepOptions } from "./durable/forms/older-forms.js";
 export type { LeaderOptions } from "./election/leader-options.js";
 export type { Reservation, ReserveOptions } from "./jobs/account.js";
 export type { ApprovalRequest, DecideOptions } from "./jobs/client/approvals.js";
+export type { BudgetInfo, BudgetOptions } from "./jobs/client/budgets.js";
 export type {
   ApplyOptions,
   ChangeOptions,
+  DeleteOptions,
+  EditOptions,
   RetryOptions as RetryJobOptions,
   TriggerOptions,
 } from "./jobs/client/calls.js";

@@ -7,6 +7,7 @@ import { type Logger, neverThrowing, standardError } from "../base/log.js";
 import type { LeaderOptions } from "../election/leader-options.js";
 import type { Leader } from "../election/leaders.js";
 import type * as approvals from "../jobs/client/approvals.js";
+import type * as budgets from "../jobs/client/budgets.js";
 import type * as calls from "../jobs/client/calls.js";
 import type * as listing from "../jobs/client/listing.js";
 import type { ResultOptions } from "../jobs/client/results.js";
@@ -310,6 +311,19 @@ export class Agent implements AsyncDisposable {
     return jobs().applyJob(this.#connection, name, options, this.#log);
   }
 
+  /** Returns a job's state and options. Rejects with `NotFound`. */
+  getJob(name: string, options?: { signal?: AbortSignal }): Promise<Required<listing.JobInfo>> {
+    return jobs().getJob(this.#connection, name, options);
+  }
+
+  /**
+   * Changes some options of a job, keeps the others, and returns its revision. Concurrent edits of different options
+   * all apply. Rejects with `InvalidArgument` if a job that runs once is moved or enabled too late to run.
+   */
+  editJob(name: string, changes: calls.EditOptions): Promise<number> {
+    return jobs().editJob(this.#connection, this.#log, name, changes);
+  }
+
   /** Makes a job due now. Its run belongs to the trace of the active span. */
   triggerJob(name: string, options?: calls.TriggerOptions): Promise<listing.Occurrence> {
     return jobs().triggerJob(this.#connection, this.#log, name, options, jobs().currentTraceparent());
@@ -325,13 +339,34 @@ export class Agent implements AsyncDisposable {
     return jobs().waitForResult(this.#connection, occurrence, options) as Promise<T>;
   }
 
+  /** Returns the state and the checkpoint of an occurrence, or of the one with this `ref`. Rejects with `NotFound`. */
+  getOccurrence(
+    occurrence: listing.Occurrence | string,
+    options?: { signal?: AbortSignal },
+  ): Promise<listing.Occurrence> {
+    return jobs().getOccurrence(this.#connection, occurrence, options);
+  }
+
+  /**
+   * Cancels an occurrence, or the one with this `ref`, and returns it. It needs the operator role.
+   *
+   * A running one stays "running" until its handler stops, and a started effect may finish within `interruptGrace`.
+   * With an effect in doubt, it is held, and ends cancelled once that is settled. A finished one is returned as it is.
+   */
+  cancelOccurrence(
+    occurrence: listing.Occurrence | string,
+    options?: calls.ChangeOptions,
+  ): Promise<listing.Occurrence> {
+    return jobs().cancelOccurrence(this.#connection, occurrence, options);
+  }
+
   /** Continues an unsuccessful occurrence with its payload, checkpoint, steps and effects. A name means the latest. */
   retryJob(job: string | listing.Occurrence, options?: calls.RetryOptions): Promise<listing.Occurrence> {
     return jobs().retryJob(this.#connection, job, options);
   }
 
-  /** Deletes a job, cancels its pending occurrences and interrupts its runs. Its history is kept until it expires. */
-  deleteJob(name: string, options?: calls.ChangeOptions): Promise<void> {
+  /** Deletes a job, cancels its pending occurrences and interrupts its runs. Without `erase`, its history is kept. */
+  deleteJob(name: string, options?: calls.DeleteOptions): Promise<void> {
     return jobs().deleteJob(this.#connection, name, options);
   }
 
@@ -345,7 +380,7 @@ export class Agent implements AsyncDisposable {
     return jobs().occurrences(this.#connection, job, filter);
   }
 
-  /** Returns the open approval requests of the tenant or of one job, earliest deadline first. */
+  /** Returns the open approval requests of the tenant, a job or a pattern, earliest deadline first. */
   listApprovals(job?: string, options?: { signal?: AbortSignal }): Promise<approvals.ApprovalRequest[]> {
     return jobs().listApprovals(this.#connection, this.#log, job, options);
   }
@@ -353,6 +388,24 @@ export class Agent implements AsyncDisposable {
   /** Decides a request, or the one with this ID. It needs the operator role. Rejects with `NotFound` unless it is open. */
   decideApproval(request: approvals.ApprovalRequest | string, options: approvals.DecideOptions): Promise<void> {
     return jobs().decideApproval(this.#connection, request, options);
+  }
+
+  /**
+   * Creates a budget or changes its caps, and keeps its spending and other settings. It needs the operator role.
+   * Of two changes at the same moment, one can overwrite the other.
+   */
+  setBudget(name: string, options: budgets.BudgetOptions): Promise<void> {
+    return jobs().setBudget(this.#connection, name, options);
+  }
+
+  /** Returns the cap and the spending of one of the tenant's budgets. Rejects with `NotFound`. */
+  getBudget(name: string, options?: { signal?: AbortSignal }): Promise<budgets.BudgetInfo> {
+    return jobs().getBudget(this.#connection, name, options);
+  }
+
+  /** Deletes a budget. It needs the operator role. Rejects with `NotFound`, or BUDGET_IN_USE while a job names it. */
+  deleteBudget(name: string, options?: calls.ChangeOptions): Promise<void> {
+    return jobs().deleteBudget(this.#connection, name, options);
   }
 
   /** Releases everything, but leaves the agent usable: a server can keep older copies of a module for other routes. */

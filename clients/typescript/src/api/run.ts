@@ -37,8 +37,8 @@ export class Run<Payload = unknown> {
   /** The same in all attempts at this occurrence, and unique otherwise. It is safe in headers and file names. */
   readonly idempotencyKey: string;
   /**
-   * Aborts with `RunEnded` after a kill, a timeout, a shutdown or a lost session. Pass it to every slow call.
-   * In the last two cases, it first lets a running effect finish.
+   * Aborts with `RunEnded` after a kill, a timeout, `cancelOccurrence`, a shutdown or a lost session. Pass it to every
+   * slow call. In the last three cases, it first lets a running effect finish.
    */
   readonly signal: AbortSignal;
   readonly #attempt: Attempt;

@@ -25,3 +25,9 @@ export function toMs(value: Duration, field: string): number {
   const message = `${field} must be a number of milliseconds or text such as "20s" or "1h30m", not ${String(value)}`;
   throw invalid(field, message);
 }
+
+/** Writes whole milliseconds in the largest unit that divides them. */
+export function formatDuration(ms: number): string {
+  const [unit, size] = Object.entries(UNITS_MS).findLast(([, each]) => ms % each === 0) ?? ["ms", 1];
+  return `${ms / size}${unit}`;
+}

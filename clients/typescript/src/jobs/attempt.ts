@@ -35,7 +35,10 @@ const CONFIRM_RETRY_MS = 100;
 const CONFIRMATIONS_MAX = 3;
 /** The time that an overdue handler has after its last effect, to return or to come to its next call. */
 const AFTER_EFFECTS_MS = 2_000;
+/** The end of the grace period, in which a cancelled run stops its effects and reports. It is at most half. */
+const ACKNOWLEDGE_MS = 1_000;
 const SESSION_ENDED = "session_ended";
+export const CANCELLED = "cancelled";
 
 export class Attempt implements RunContext {
   readonly receivedAt = now();
@@ -67,7 +70,7 @@ export class Attempt implements RunContext {
   readonly #stopCalls = new AbortController();
   readonly signal: AbortSignal = this.#stopCalls.signal;
   readonly #stopHandler = new AbortController();
-  /** The handler's signal. After the loss of the session, it lets the open effects find out their outcomes first. */
+  /** The handler's signal. After a lost session or a cancelled occurrence, it lets the open effects finish first. */
   readonly cancellation: AbortSignal = this.#stopHandler.signal;
   #deadline: number;
   #timer: NodeJS.Timeout | undefined;
@@ -176,14 +179,18 @@ export class Attempt implements RunContext {
     if (local === undefined) void this.#refresh();
     this.abort(cause, reason);
     this.cause = cause; // The sidecar's cause replaces that of an earlier, local abort.
-    this.#setTimer(latest, () => this.warnIfStuck());
+    this.#setTimer(this.#deadline - Math.min(ACKNOWLEDGE_MS, Number(graceMs) / 2), () => {
+      this.abort("timeout"); // This stops the effects that a cancelled run has waited for.
+      this.#setTimer(latest, () => this.warnIfStuck());
+    });
     this.onChange();
   }
 
   /** Stops new calls, and aborts the handler's signal unless open effects may finish first. The first cause stays. */
   abort(cause: string, reason = ""): void {
     if (!this.#hasHandlerEnded && this.cause === undefined) this.#invalidate(cause, reason);
-    const waitsForEffects = cause === SESSION_ENDED && this.effects.mayOutliveSession;
+    const waitsForEffects =
+      cause === CANCELLED ? this.effects.size > 0 : cause === SESSION_ENDED && this.effects.mayOutliveSession;
     if (this.signal.aborted && !waitsForEffects) this.#stopHandler.abort(this.signal.reason);
   }
 

@@ -15,7 +15,7 @@ import type { OperationRequest, Session, SessionEvent } from "../session/connect
 import { supports } from "../session/older-sidecars.js";
 import { FLUSH_MS, type Replica, type RunTaker, TIMER_MAX_MS } from "../session/replica.js";
 import { appliesTo, kills } from "../session/switches.js";
-import { Attempt } from "./attempt.js";
+import { Attempt, CANCELLED } from "./attempt.js";
 import { deployJobs } from "./definitions/definitions.js";
 import type { JobOptions } from "./definitions/options.js";
 import type { Extensions } from "./execution.js";
@@ -168,10 +168,10 @@ export class Worker implements RunTaker {
     if (event.case === "switches") {
       this.#onSwitches(event.value);
     } else if (event.case === "attached") {
-      if (event.value.switches) this.#onSwitches(event.value.switches);
       const listed = new Set(event.value.runs.map((run) => run.runId));
       for (const [id, attempt] of this.#byId) if (!listed.has(id)) attempt.lose("lost");
       for (const run of event.value.runs) this.#onRun(session, run);
+      if (event.value.switches) this.#onSwitches(event.value.switches);
     } else if (event.case === "runAssigned" && event.value.run) {
       this.#onRun(session, event.value.run);
     } else if (event.case === "runInterrupted") {
@@ -187,9 +187,9 @@ export class Worker implements RunTaker {
 
   #onSwitches(message: SwitchesChanged): void {
     this.#followsPaths = supports(message, "paths");
-    // The cluster cannot interrupt a lost run, whose effect may still be running.
-    const lost = [...this.runs].filter((each) => each.lost);
-    for (const attempt of lost) {
+    // The cluster cannot interrupt a lost or cancelled run, whose effect may still be running.
+    const finishing = [...this.runs].filter((each) => each.lost || each.cause === CANCELLED);
+    for (const attempt of finishing) {
       const isKilled = message.switches.some((each) => kills(each) && appliesTo(each, attempt.message.job));
       if (isKilled) attempt.abort("killed");
     }

@@ -60,3 +60,8 @@ export function notEnabled(subject: string, level: number, feature: keyof typeof
   const message = `${problem}. \`tenure cluster upgrade\` shows how to finish the upgrade`;
   return new TenureError(message, { reason: "NOT_ENABLED_YET" });
 }
+
+export function needsLevel8(subject: string): TenureError {
+  const message = `nothing was done, because ${subject} needs feature level 8 (release 0.8.0). Upgrade all sidecars`;
+  return new TenureError(message, { reason: "NOT_ENABLED_YET" });
+}

@@ -27,6 +27,7 @@ export class History {
   startedAt = 0;
   outcome?: Outcome;
   readonly cap: RunCap;
+  readonly cancellation = new AbortController();
   /** The sum of the delays that deferrals have asked for. */
   deferredMs = 0n;
   #restartsInARow = 0;

@@ -14,8 +14,8 @@ import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument, NotFound } from "../../base/errors.js";
 import { JobSpecSchema, OccurrenceState, ResultType } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, silent } from "../../base/log.js";
-import { triggerJob } from "../../jobs/client/calls.js";
-import { waitForResult } from "../../jobs/client/results.js";
+import { cancelOccurrence, triggerJob } from "../../jobs/client/calls.js";
+import { getOccurrence, waitForResult } from "../../jobs/client/results.js";
 import { toJobSpec } from "../../jobs/definitions/definitions.js";
 import { checkSchema, type Schema } from "../../jobs/schema.js";
 import type { Job } from "../../jobs/worker.js";
@@ -198,7 +198,8 @@ function checkCrashesHappened({ counts }: MemoryCluster, crashes: Crashes, resul
 }
 
 /**
- * Makes the agent's `triggerJob` and `waitForResult` work without a cluster, until the result is disposed.
+ * Makes the agent's `triggerJob`, `waitForResult`, `getOccurrence` and `cancelOccurrence` work without a cluster, until
+ * the result is disposed.
  *
  * Each trigger that is not a repeat runs the handler of its job at once, as `runHandler` does, with the job's
  * `attemptsMax`. The occurrences of a job share its effects with `scope: "job"`.
@@ -218,7 +219,8 @@ export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>)
     triggered.push(history);
     const attemptsMax = history.spec.retry?.attemptsMax ?? ATTEMPTS_DEFAULT;
     const attempts = Math.max(attemptsMax, ATTEMPTS_DEFAULT); // This also ends a handler that always defers.
-    return runAttempts(handler, history, { attempts }, attemptsMax).then(({ state, result, notKept, error }) => ({
+    const running = runAttempts(handler, history, { attempts }, attemptsMax);
+    const ended = running.then(({ state, result, notKept, error }) => ({
       state: OUTCOMES[state] ?? OccurrenceState.FAILED,
       held: state === "held",
       result: encodeValue(result),
@@ -226,12 +228,16 @@ export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>)
       reason: notKept && `result_not_kept: ${notKept}`,
       error,
     }));
+    return { history, ended };
   });
   agent.triggerJob = (name, options) => triggerJob(connection, silent, name, options);
   agent.waitForResult = (occurrence, options) => waitForResult(connection, occurrence, options) as Promise<never>;
+  agent.getOccurrence = (occurrence, options) => getOccurrence(connection, occurrence, options);
+  agent.cancelOccurrence = (occurrence, options) => cancelOccurrence(connection, occurrence, options);
   return {
     [Symbol.dispose]() {
-      for (const method of ["triggerJob", "waitForResult"]) Reflect.deleteProperty(agent, method);
+      const methods = ["triggerJob", "waitForResult", "getOccurrence", "cancelOccurrence"];
+      for (const method of methods) Reflect.deleteProperty(agent, method);
     },
   };
 }

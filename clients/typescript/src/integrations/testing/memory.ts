@@ -2,16 +2,19 @@
 
 import { setImmediate as nextIteration } from "node:timers/promises";
 import { create } from "@bufbuild/protobuf";
+import { now } from "../../base/clock.js";
 import { InvalidArgument, SessionLost } from "../../base/errors.js";
 import { DedupService, type Record as RecordMessage, RecordState } from "../../base/generated/tenure/v1/dedup_pb.js";
-import type { Run as RunMessage } from "../../base/generated/tenure/v1/job_pb.js";
+import { FailRunRequestSchema, type Run as RunMessage } from "../../base/generated/tenure/v1/job_pb.js";
 import { LimitService } from "../../base/generated/tenure/v1/limit_pb.js";
 import {
   type Operation,
   OperationResultSchema,
   OperationSchema,
   RunAssignedSchema,
+  RunInterruptedSchema,
 } from "../../base/generated/tenure/v1/session_pb.js";
+import { CANCELLED } from "../../jobs/attempt.js";
 import type { Connection, OperationName, Session, SessionEvent } from "../../session/connection/types.js";
 import type { History } from "./history.js";
 import type { End } from "./lifecycle.js";
@@ -29,6 +32,7 @@ export interface Crashes {
 
 const CRASH = Symbol("crash");
 const QUIET_MS = 250;
+const GRACE_MS = 10_000n;
 
 export class MemoryCluster {
   readonly counts = { crashAfter: 0, crashInStep: 0, crashInEffect: 0 };
@@ -56,6 +60,13 @@ export class MemoryCluster {
     };
     this.crash = crash;
     const close = async (): Promise<void> => ended.abort(new SessionLost("the test's session has ended"));
+    const interrupt = (): void => {
+      const graceMs = history.spec.interruptGraceMs ?? GRACE_MS;
+      const deadlineMs = BigInt(Math.ceil(now() - startedAt)) + graceMs;
+      const value = create(RunInterruptedSchema, { runId: run.runId, cause: CANCELLED, graceMs, deadlineMs });
+      for (const listener of listeners) listener({ case: "runInterrupted", value });
+    };
+    history.cancellation.signal.onabort = interrupt;
 
     const call = async (name: OperationName, value: unknown): Promise<unknown> => {
       const { body } = create(OperationSchema, { body: { case: name, value } as Body });
@@ -63,12 +74,14 @@ export class MemoryCluster {
         const assigned = { case: "runAssigned", value: create(RunAssignedSchema, { run }) } as const;
         // A worker announces 0 slots when it stops.
         if (body.value.slots) for (const listener of listeners) listener(assigned);
+        if (history.cancellation.signal.aborted) interrupt();
         return {};
       }
       await nextIteration(); // A caller that polls must not starve the work that it waits for.
       if (crashed) return new Promise(() => {});
       const answer = this.#answer(body, run);
       if (body.case === "completeRun" || body.case === "failRun") onEnd(body);
+      if (body.case === "acknowledgeInterrupt") onEnd({ case: "failRun", value: create(FailRunRequestSchema) });
       if (answer !== CRASH) {
         return create(OperationResultSchema, { outcome: { case: name, value: answer } as never }).outcome.value;
       }
@@ -137,6 +150,7 @@ export class MemoryCluster {
         return cap.extend(body.value);
       case "getJob":
       case "reportCalls":
+      case "acknowledgeInterrupt":
       case "completeRun":
       case "failRun":
         return {};

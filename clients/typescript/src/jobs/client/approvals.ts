@@ -6,8 +6,10 @@ import { type Approval, ApprovalCause, ApprovalService } from "../../base/genera
 import { Decision } from "../../base/generated/tenure/v1/job_pb.js";
 import type { Logger } from "../../base/log.js";
 import type { Connection } from "../../session/connection/types.js";
+import { sendWithFallback } from "../../session/older-sidecars.js";
 import { defaultActor } from "../definitions/definitions.js";
 import { CHANGE_OPTIONS, type ChangeOptions } from "./calls.js";
+import { matches } from "./listing.js";
 import { pages } from "./pages.js";
 
 /** A request that waits for a decision. */
@@ -33,7 +35,7 @@ export interface DecideOptions extends ChangeOptions {
 export async function listApprovals(
   connection: Connection,
   log: Logger,
-  job?: string,
+  job = "*",
   options: { signal?: AbortSignal } = {},
 ): Promise<ApprovalRequest[]> {
   checkOptions(options, "listApprovals", { signal: "signal" });
@@ -50,8 +52,11 @@ export async function listApprovals(
     return all.flatMap((page) => page.approvals);
   };
 
+  const own = jobName(job, tenant);
+  const listed = own.includes("*") ? sendWithFallback(list, {}, { jobPrefix: own.split("*")[0] }) : list({ job: own });
   const found: Approval[] = [];
-  for (const each of await list({ job: job === undefined ? "" : jobName(job, tenant) })) {
+  for (const each of await listed) {
+    if (!matches(each.job, own)) continue;
     try {
       // A list shortens large requests. An approver needs the exact arguments, so those are fetched one by one.
       const complete = each.shortened ? await list({ approvalId: each.approvalId }) : [each];

@@ -1,15 +1,20 @@
-/** Applying, triggering, retrying and deleting jobs. */
+/** Applying, editing, triggering and deleting jobs, and retrying and cancelling their occurrences. */
 
 import { checkOptions, entries, jobName, text, time, whole } from "../../base/arguments.js";
+import { now } from "../../base/clock.js";
 import { encodeJobValue } from "../../base/codec/values.js";
-import { InvalidArgument, NotFound, Skipped } from "../../base/errors.js";
+import { InvalidArgument, NotFound, Skipped, TenureError } from "../../base/errors.js";
+import { BudgetService } from "../../base/generated/tenure/v1/budget_pb.js";
 import { JobService, type Occurrence as OccurrenceMessage } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, standardError } from "../../base/log.js";
 import type { Connection } from "../../session/connection/types.js";
+import { needsLevel8 } from "../../session/older-sidecars.js";
 import { applyDefinition, defaultActor } from "../definitions/definitions.js";
+import { editSpec } from "../definitions/edits.js";
 import type { AppliedOptions } from "../definitions/options.js";
 import { buildSpec } from "../definitions/spec.js";
-import { type Occurrence, occurrences, toOccurrence } from "./listing.js";
+import { fetchJob, type Occurrence, occurrences, toOccurrence } from "./listing.js";
+import { select } from "./results.js";
 
 export interface ChangeOptions {
   /** The name in the audit log. Defaults to the user of the process. */
@@ -21,6 +26,21 @@ export interface ChangeOptions {
 export interface ApplyOptions extends AppliedOptions, Omit<ChangeOptions, "reason"> {
   /** Fails with the reason JOB_REVISION_MISMATCH unless the job has this revision. 0 requires that it does not exist. */
   expectedRevision?: number;
+}
+
+/** The options of `agent.editJob`, which are those of `applyJob`. Null resets one, and undefined keeps it. */
+export type EditOptions = { [Name in keyof AppliedOptions]?: AppliedOptions[Name] | null } & Pick<
+  ApplyOptions,
+  "expectedRevision"
+> &
+  ChangeOptions;
+
+export interface DeleteOptions extends ChangeOptions {
+  /**
+   * Also removes the history, steps, effect records and trigger keys, even of a deleted job, and blanks audited
+   * arguments. It needs the operator role. With the reason RUN_ACTIVE or JOB_IN_DOUBT, nothing has changed.
+   */
+  erase?: boolean;
 }
 
 export interface TriggerOptions extends ChangeOptions {
@@ -51,7 +71,7 @@ export interface RetryOptions extends ChangeOptions {
 
 export const CHANGE_OPTIONS = { actor: "string", reason: "string", signal: "signal" } as const;
 
-function audit(options: ChangeOptions, verb: string): { actor: string; reason: string } {
+export function audit(options: ChangeOptions, verb: string): { actor: string; reason: string } {
   return { actor: options.actor ?? defaultActor(), reason: options.reason ?? `${verb} by a program` };
 }
 
@@ -77,6 +97,34 @@ export async function applyJob(
   const session = await connection.session({ signal });
   const applied = await applyDefinition(session, log, job, origin, { signal });
   return Number(applied.revision);
+}
+
+/** Applies changes to the stored definition under its revision, and starts again after somebody else's change. */
+export async function editJob(
+  connection: Connection,
+  log: Logger,
+  name: string,
+  options: EditOptions,
+): Promise<number> {
+  entries(options, "the options of editJob"); // Throws unless they are an object.
+  const { expectedRevision, actor, reason, signal, ...changes } = options;
+  checkOptions({ actor, reason, signal }, "editJob", CHANGE_OPTIONS);
+  const deadline = now() + (connection.settings?.timeoutMs ?? 0);
+  for (;;) {
+    const { tenant, name: own, revision, spec } = await fetchJob(connection, name, signal);
+    if (expectedRevision != null && whole(expectedRevision, "expectedRevision") !== Number(revision)) {
+      const message = `job ${JSON.stringify(own)} has revision ${revision}, not ${expectedRevision}: read it again`;
+      throw new TenureError(message, { reason: "JOB_REVISION_MISMATCH", facts: { job: own } });
+    }
+    const job = { tenant, name: own, spec: editSpec(spec, changes), expectedRevision: revision };
+    try {
+      const session = await connection.session({ signal });
+      return Number((await applyDefinition(session, log, job, audit(options, "changed"), { signal })).revision);
+    } catch (error) {
+      const isConflict = error instanceof TenureError && error.reason === "JOB_REVISION_MISMATCH";
+      if (!isConflict || now() >= deadline) throw error;
+    }
+  }
 }
 
 /** Triggers a job, and returns the new occurrence without waiting for it. Its idempotency keys are new. */
@@ -163,9 +211,35 @@ export async function retryJob(
   return toOccurrence(response.occurrence as OccurrenceMessage);
 }
 
-/** Deletes a job, cancels its pending occurrences and interrupts its runs. The history stays until it expires. */
-export async function deleteJob(connection: Connection, name: string, options: ChangeOptions = {}): Promise<void> {
-  checkOptions(options, "deleteJob", CHANGE_OPTIONS);
-  const request = { name: jobName(name, connection.tenant), ...audit(options, "deleted") };
-  await connection.unary(JobService.method.deleteJob, request, { signal: options.signal });
+/** Sends a request that has a field of release 0.8.0, unless the sidecar is older. */
+async function sendAtLevel8<T>(connection: Connection, subject: string, send: () => Promise<T>, signal?: AbortSignal) {
+  try {
+    // A sidecar of 0.1.0 would ignore the field. It has no budgets, so it fails this cheap read.
+    await connection.unary(BudgetService.method.listBudgets, { name: "any" }, { signal });
+    return await send();
+  } catch (error) {
+    const isOlder = error instanceof TenureError && ["UNIMPLEMENTED", "UNKNOWN_FIELD"].includes(error.reason);
+    throw isOlder ? needsLevel8(subject) : error;
+  }
+}
+
+export async function cancelOccurrence(
+  connection: Connection,
+  occurrence: Occurrence | string,
+  options: ChangeOptions = {},
+): Promise<Occurrence> {
+  checkOptions(options, "cancelOccurrence", CHANGE_OPTIONS);
+  const request = { ...select(occurrence, undefined, connection.tenant), ...audit(options, "changed") };
+  const send = () => connection.unary(JobService.method.interruptRun, request, { signal: options.signal });
+  const response = await sendAtLevel8(connection, "cancelOccurrence", send, options.signal);
+  return toOccurrence(response.occurrence as OccurrenceMessage);
+}
+
+/** Deletes a job, cancels its pending occurrences and interrupts its runs. */
+export async function deleteJob(connection: Connection, name: string, options: DeleteOptions = {}): Promise<void> {
+  checkOptions(options, "deleteJob", { erase: "boolean", ...CHANGE_OPTIONS });
+  const { erase, signal } = options;
+  const request = { name: jobName(name, connection.tenant), erase, ...audit(options, "deleted") };
+  const send = () => connection.unary(JobService.method.deleteJob, request, { signal });
+  await (erase ? sendAtLevel8(connection, "erase: true", send, signal) : send());
 }

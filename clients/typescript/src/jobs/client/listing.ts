@@ -4,6 +4,8 @@ import { checkOptions, jobName, time, wrongValue } from "../../base/arguments.js
 import { type Duration, toMs } from "../../base/durations.js";
 import * as pb from "../../base/generated/tenure/v1/job_pb.js";
 import type { Connection } from "../../session/connection/types.js";
+import { readOptions } from "../definitions/edits.js";
+import type { AppliedOptions } from "../definitions/options.js";
 import { pages } from "./pages.js";
 
 /**
@@ -42,6 +44,8 @@ export interface Occurrence {
   readonly lostSteps: string;
   /** True if `triggerJob` started nothing, because an earlier call with the same key created this occurrence. */
   readonly repeated: boolean;
+  /** The latest state of `run.checkpoint`. Only `getOccurrence` sets it, and only with a sidecar of 0.8.0 or later. */
+  readonly checkpoint?: unknown;
 }
 
 /** The current state of a job. */
@@ -59,6 +63,8 @@ export interface JobInfo {
   readonly freeSlots: number;
   readonly warnings: readonly string[];
   readonly cost: { usd: number; tokens: number };
+  /** The definition, with its defaults, and with durations in milliseconds. Only `getJob` sets it. */
+  readonly options?: AppliedOptions;
 }
 
 /** The options of `agent.occurrences`. */
@@ -135,7 +141,7 @@ function toJobInfo(message: pb.Job): JobInfo {
 }
 
 /** Returns whether `name` matches `pattern`, in which `*` stands for any text. */
-function matches(name: string, pattern: string): boolean {
+export function matches(name: string, pattern: string): boolean {
   const [first = "", ...parts] = pattern.split("*");
   const last = parts.pop();
   const hasWildcard = last !== undefined;
@@ -148,6 +154,18 @@ function matches(name: string, pattern: string): boolean {
     position = found + part.length;
   }
   return name.slice(position).endsWith(last);
+}
+
+export async function fetchJob(connection: Connection, name: string, signal?: AbortSignal) {
+  const request = { name: jobName(name, connection.tenant) };
+  const { job } = await connection.unary(pb.JobService.method.getJob, request, { signal });
+  return job as pb.Job & { spec: pb.JobSpec };
+}
+
+export async function getJob(connection: Connection, name: string, options: { signal?: AbortSignal } = {}) {
+  checkOptions(options, "getJob", { signal: "signal" });
+  const job = await fetchJob(connection, name, options.signal);
+  return { ...toJobInfo(job), options: readOptions(job.spec) };
 }
 
 /** Yields the jobs that match a pattern such as "digest-*", sorted by name. */

@@ -1,11 +1,12 @@
-/** Waits for the outcome of an occurrence, and turns it into the handler's result or an error. */
+/** Reads an occurrence, or waits for its outcome and turns that into the handler's result or an error. */
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { checkOptions, invalid, jobName } from "../../base/arguments.js";
 import { now } from "../../base/clock.js";
-import { decodeResult } from "../../base/codec/values.js";
+import { decodeResult, decodeValue } from "../../base/codec/values.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import {
+  NotFound,
   OccurrenceCancelled,
   OccurrenceFailed,
   OccurrenceUnknown,
@@ -48,15 +49,28 @@ const ERRORS: Record<string, typeof TenureError> = {
 };
 
 /** Returns the fields of a request that name the occurrence: its job with a trigger's key, or the parts of its ref. */
-function select(occurrence: Occurrence | string, key: string | undefined, tenant: string) {
+export function select(occurrence: Occurrence | string, key: string | undefined, tenant: string) {
   if (typeof occurrence === "string" && key !== undefined) return { job: jobName(occurrence, tenant), key };
   const ref = typeof occurrence === "string" ? occurrence : occurrence?.ref;
   const [, job, due, sequence] = /^(.+)@(\d{1,18})\.(\d{1,18})$/.exec(ref) ?? [];
   if (job && due && sequence) return { job, dueWallMs: BigInt(due), sequence: BigInt(sequence) };
   throw invalid(
     "occurrence",
-    `${JSON.stringify(ref)} is not the ref of an occurrence. With the name of a job, also pass key`,
+    `${JSON.stringify(ref)} is not the ref of an occurrence. To wait with the name of a job, also pass key`,
   );
+}
+
+export async function getOccurrence(
+  connection: Connection,
+  occurrence: Occurrence | string,
+  options: { signal?: AbortSignal } = {},
+): Promise<Occurrence> {
+  checkOptions(options, "getOccurrence", { signal: "signal" });
+  const request = select(occurrence, undefined, connection.tenant);
+  const found = await connection.unary(JobService.method.getOccurrence, request, options);
+  if (found.occurrence?.state) return { ...toOccurrence(found.occurrence), checkpoint: decodeValue(found.checkpoint) };
+  const message = `job ${JSON.stringify(request.job)} has no such occurrence in its history`;
+  throw new NotFound(message, { reason: "OCCURRENCE_NOT_FOUND" });
 }
 
 export async function waitForResult(

@@ -1,12 +1,13 @@
 /** Jobs that are defined in code. Among the agents that serve a job, the newest definition applies. */
 
 import { userInfo } from "node:os";
-import type { MessageInitShape } from "@bufbuild/protobuf";
 import { entries, flag, jobName } from "../../base/arguments.js";
 import { InvalidArgument, LimitReached, PermissionDenied, TenureError } from "../../base/errors.js";
-import type { AppliedJob, JobDefinitionSchema, JobSpec } from "../../base/generated/tenure/v1/job_pb.js";
+import type { AppliedJob, JobSpec } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, warnOnce } from "../../base/log.js";
 import type { CallOptions, Connection, Session } from "../../session/connection/types.js";
+import { isUnknownField, needsLevel8 } from "../../session/older-sidecars.js";
+import { featureLevelOf } from "../../session/switches.js";
 import type { AppliedOptions, JobOptions } from "./options.js";
 import { buildSpec, inOptionTerms, rewordWarning } from "./spec.js";
 
@@ -44,13 +45,21 @@ export function defaultActor(): string {
 export async function applyDefinition(
   session: Session,
   log: Logger,
-  job: MessageInitShape<typeof JobDefinitionSchema>,
-  origin: { actor: string; fromCode?: boolean },
+  job: { tenant: string; name: string; spec: JobSpec; expectedRevision?: bigint },
+  origin: { actor: string; reason?: string; fromCode?: boolean },
   options?: CallOptions,
   others: readonly Definition[] = [],
 ): Promise<AppliedJob> {
+  const { enabled } = job.spec;
+  // A sidecar that states no feature level may be of 0.1.0, which ignores unknown fields.
+  if (enabled === false && !featureLevelOf(session)) throw needsLevel8("enabled: false");
+  const send = (spec: JobSpec) => session.call("applyJobs", { jobs: [{ ...job, spec }], ...origin }, options);
   try {
-    const response = await session.call("applyJobs", { jobs: [job], ...origin }, options);
+    const response = await send(job.spec).catch((error) => {
+      if (!isUnknownField(error) || enabled === undefined) throw error;
+      if (!enabled) throw needsLevel8("enabled: false");
+      return send({ ...job.spec, enabled: undefined }); // All jobs of an older sidecar are enabled.
+    });
     const applied = response.jobs[0] as AppliedJob;
     for (const warning of applied.warnings) {
       if (others.some(({ name }) => warning.endsWith(`: there is no job ${name} yet`))) continue;

@@ -118,6 +118,8 @@ export interface SpecOptions {
   onRecovery?: string;
   /** Removes the job once it has no due times and its history has expired. */
   removeWhenOver?: boolean;
+  /** If false, the job has no due times, but triggers still run. Omitting it keeps the stored value. */
+  enabled?: boolean;
 }
 
 /** The options of `agent.job`. */

@@ -99,7 +99,7 @@ function conversion(field: DescField, path: string): Convert {
 }
 
 /** Returns the option for a field, such as "retryMax" for "retry.max_ms". */
-function nameOf(path: string): string {
+export function nameOf(path: string): string {
   const words = path.replace(/^schedule\.|(_wall)?_ms$|_micros$/g, "").replace("retry.", "retry_");
   return RENAMED[path] ?? words.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
 }
@@ -169,7 +169,7 @@ export function buildSpec(options: AppliedOptions): JobSpec {
   return fromJson(JobSpecSchema, message);
 }
 
-const OPTION_OF_FIELD = new Map([
+export const OPTION_OF_FIELD = new Map([
   ...OPTIONS.map(({ path, name }) => [path, name] as const),
   ...["cron", "interval.every_ms", "once_wall_ms"].map((kind) => [`schedule.${kind}`, "schedule"] as const),
   ["schedule.dst", "dstPolicy"],

@@ -74,7 +74,7 @@ export interface Connection {
   /** Warns once if the agent does not pass `strict`. The test helper never warns. */
   adviseStrict?(): void;
   /** Unset in the test helper, whose session never expires. */
-  readonly settings?: { readonly ttlMs: number };
+  readonly settings?: { readonly ttlMs: number; readonly timeoutMs?: number };
   /** Shortens the waits for other calls: for their replays, and for hung ones. Only the test helper sets it. */
   readonly quietMs?: number;
   /** The outcomes that wait for a session, or for the cluster's answer. */
