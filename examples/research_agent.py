@@ -35,7 +35,7 @@ class Researcher:
         """Ask the model the question in the payload, and email the answer."""
         with patient:  # a 429 defers the run without using up an attempt
             text = await self.answer(run, run.payload.decode())
-        return await self.send(run, "lab@example.org", text)
+        return await self.send(run, "lab", text)
 
     async def explore(self, run: tenure.Run) -> None:
         """Call the model in an endless loop, like a runaway agent. Only the budget stops it."""
@@ -60,14 +60,15 @@ class Researcher:
         async with self.http.post(f"{self.url}/chat/completions", json=body, raise_for_status=True) as answer:
             return await answer.json()
 
-    async def find(self, run: tenure.Run, to: str, text: str) -> str | None:
+    async def find(self, run: tenure.Run, team: str, text: str) -> str | None:
         """Check whether an interrupted attempt sent the email. Return its text from the outbox, or None."""
         sent = map(json.loads, self.outbox.read_text().splitlines() if self.outbox.exists() else ())
         return next((each["text"] for each in sent if each["due_ms"] == run.due_wall_ms), None)
 
-    @tenure.effect(key="to", one_write=True, in_doubt=find)
-    async def send(self, run: tenure.Run, to: str, text: str) -> str:
+    @tenure.effect(key="team", one_write=True, in_doubt=find)
+    async def send(self, run: tenure.Run, team: str, text: str) -> str:
         """Simulate an email server that cannot detect duplicates."""
+        to = f"{team}@example.org"
         mail = {"job": run.job, "due_ms": run.due_wall_ms, "token": run.token, "to": to, "text": text}
         with self.outbox.open("a") as outbox:
             outbox.write(json.dumps(mail) + "\n")

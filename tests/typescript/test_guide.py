@@ -1,7 +1,9 @@
-"""The blocks of docs/guide/typescript.md run as one program, against a sidecar with default settings."""
+"""The TypeScript blocks of the guides run as programs, against real sidecars."""
 
+import asyncio
 import os
 import re
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,10 +11,14 @@ from pathlib import Path
 import pytest
 from tenure import connect_sync
 
+from chaos.sim import releases
 from tests.docs import tool_loops
-from tests.docs.page import block
+from tests.docs.page import Part, block
+from tests.docs.reader import ROOT, Reader
 from tests.support import sidecars
 from tests.support.waiting import wait_until
+from tests.upgrade.cluster import cluster
+from tests.upgrade.test_mixed_clients import start
 
 pytestmark = pytest.mark.process
 
@@ -41,13 +47,12 @@ CHECKS = """
 let invoices = 0;
 agent.job("invoice", async () => ({ number: ++invoices }));
 agent.job("billing", async () => (await billing.generate({ prompt: "Refund order 7" })).text);
-agent.job("digest-*", async (run) => run.payload.customer);
+const job = { owner: "team-a", runbookUrl: "https://wiki.example" };
 for (const name of ["invoice", "billing", "support"]) await agent.applyJob(name, job);
 const result = async (name, payload) => agent.waitForResult(await agent.triggerJob(name, { key: "1", payload }));
 const post = (order) => POST(new Request("http://shop.example", { method: "POST", body: JSON.stringify({ order }) }));
 
 async function check() {
-  assert.equal(await result("digest-ann"), "ann");
   assert.deepEqual([await result("support", "Refund order 7"), await result("billing")], ["refunded", "refunded"]);
   await result("digest", { customers: ["ann", "bob"] });
   assert.deepEqual(done, ["charge 7", "bigint", "refund 7", "refund 7"]);
@@ -85,12 +90,11 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_guide_program_survives_a_busy_day(project: Path) -> None:
-    definition, _, start = block("guide/typescript.md", 'new Agent("digests"').rpartition("\n")
+    definition, _, serve = block("guide/typescript.md", 'new Agent("digests"').rpartition("\n")
     loop = block("guide/typescript.md", "durable(generateText")
-    customers = block("guide/typescript.md", "agent.applyJob")
     route = block("guide/typescript.md", "function POST")
     calls = [block("guide/typescript.md", "agent.idempotent"), block("guide/typescript.md", "await using")]
-    (project / "guide.mts").write_text("\n".join([FAKES, definition, loop, customers, route, *calls, CHECKS, start]))
+    (project / "guide.mts").write_text("\n".join([FAKES, definition, loop, route, *calls, CHECKS, serve]))
     subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "guide.mts"], cwd=project, check=True)
     with sidecars.running_sync() as sidecar:
         environment = os.environ | {"TENURE_ADDRESS": sidecar.address}
@@ -130,7 +134,7 @@ async function handler(run) {
   const image = await draw("a cat");
   if (run.attempt === 1) throw new Error("once more");
   await Promise.all([images[0], images[0], randomBytes(9)].map(store)); // as other replicas may
-  await send({ to: "ann", image });
+  await send({ userId: "u7", image });
 }
 const { state } = await runHandler(handler, { attempts: 2 });
 assert.deepEqual([state, images.length, sent], ["succeeded", 1, images]);
@@ -214,3 +218,101 @@ def loops(project: Path) -> Path:
 async def test_hand_written_loop_writes_what_the_model_wants(address: str, loops: Path, name: str) -> None:
     case = tool_loops.CASES[name]
     await tool_loops.check(case, address, ["node", loops / ("catching.mjs" if case.catches_all else "taught.mjs")])
+
+
+CUSTOMER = """
+import assert from "node:assert/strict";
+import { setTimeout } from "node:timers/promises";
+import * as tasks from "./tasks.mjs";
+
+async function all(items) {
+  const found = [];
+  for await (const each of items) found.push(each);
+  return found;
+}
+async function ask(customer, key) {
+  const { ref } = await tasks.runNow(customer, "t1", key);
+  while (!(await tasks.approvals(customer)).length) await setTimeout(50);
+  return { ref, id: (await tasks.approvals(customer))[0].id };
+}
+async function finish({ ref, id }, approve) {
+  await tasks.decide("ann", id, approve);
+  await tasks.agent.waitForResult(ref);
+  return tasks.result("ann", ref);
+}
+
+const task = { schedule: "0 7 29 2 *", zone: "Asia/Tokyo", payload: { prompt: "tea", to: "a@example.org" } };
+for (const customer of ["ann", "ann-lee"]) await tasks.signUp(customer).then(() => tasks.create(customer, "t1", task));
+const first = await ask("ann", "1");
+const { state, checkpoint, approvalId } = await tasks.progress("ann", first.ref);
+assert.deepEqual([state, checkpoint, approvalId], ["retrying", "drafted", first.id]);
+await assert.rejects(tasks.decide("ann-lee", first.id, true), { name: "NotFound" });
+await assert.rejects(tasks.cancel("ann-lee", first.ref), { name: "NotFound" });
+await assert.rejects(tasks.approvals("*"), { name: "NotFound" });
+await assert.rejects(tasks.edit("ann", "t1", { schedule: "soon" }), { name: "InvalidArgument" });
+
+const changes = { payload: { ...task.payload, prompt: "rice" }, enabled: false };
+await tasks.edit("ann", "t1", { ...changes, budget: null });
+assert.deepEqual(await all(tasks.list("ann")), [{ id: "t1", ...task, ...changes, nextDue: undefined }]);
+assert.deepEqual(await finish(first, true), { text: "Notes on tea", sent: true });
+assert.deepEqual(await finish(await ask("ann", "2"), false), { text: "Notes on rice", sent: false });
+assert.equal((await tasks.cancel("ann", (await ask("ann", "3")).ref)).state, "cancelled");
+assert.equal((await tasks.spending("ann")).spent.usd, 0.03);
+
+await tasks.create("ann", "t2", { ...task, schedule: new Date() });
+await tasks.runNow("ann", "t1", "4");
+await tasks.deleteAccount("ann");
+assert.deepEqual([await all(tasks.list("ann")), await all(tasks.agent.occurrences("task:ann:*"))], [[], []]);
+await ask("ann-lee", "1");
+await tasks.agent.close();
+"""
+
+
+async def test_customer_manages_only_their_own_tasks(project: Path) -> None:
+    (project / "worker.mts").write_text(block("guide/customer-tasks.md", 'new Agent("worker"'))
+    (project / "tasks.mts").write_text(block("guide/customer-tasks.md", 'new Agent("backend"'))
+    (project / "customer.mjs").write_text(CUSTOMER)
+    node = shutil.which("node")
+    steps = [
+        ("with", "tenure"),
+        ("do", f"{node} {TSC[0]} --noCheck --module node16 --target es2022 worker.mts tasks.mts"),
+        ("start", f"tenure dev --plain -- {node} worker.mjs"),
+        ("says", "(?s)(serving .task.*){3}"),
+        ("terminal", "backend"),
+        ("sh", block("guide/customer-tasks.md", "auth token create")),
+        ("do", f"{node} customer.mjs"),
+    ]
+    await Reader(ROOT / "docs/guide/customer-tasks.md", project).work_through(Part(*step, 0) for step in steps)
+
+
+OLDER_SIDECAR = """
+import assert from "node:assert/strict";
+import { Agent } from "tenure";
+
+const agent = new Agent("backend", { address: process.argv[2], timeout: "60s" });
+await agent.applyJob("task", { owner: "a", runbookUrl: "https://wiki.example", payload: "tea", enabled: true });
+await agent.editJob("task", { zone: "Asia/Tokyo", enabled: true });
+const occurrence = await agent.triggerJob("task");
+const rejected = { reason: "NOT_ENABLED_YET" };
+await assert.rejects(agent.editJob("task", { enabled: false }), rejected);
+await assert.rejects(agent.cancelOccurrence(occurrence), rejected);
+await assert.rejects(agent.deleteJob("task", { erase: true }), rejected);
+const { pending, options } = await agent.getJob("task");
+assert.deepEqual([pending, options.zone, options.payload, options.enabled], [1, "Asia/Tokyo", "tea", true]);
+if (process.argv[3] !== "0.1.0") {
+  for (const usd of [1, 2]) await agent.setBudget(`plan-${usd}`, { usd: `${usd}/month` });
+  assert.equal((await agent.getBudget("plan-2")).cap.usd, 2);
+  assert.deepEqual(await agent.listApprovals("task*"), []);
+  assert.equal((await agent.getOccurrence(occurrence)).state, "pending");
+}
+await agent.close();
+"""
+
+
+@pytest.mark.parametrize("release", ["0.1.0", "0.7.0"])
+async def test_older_sidecar_rejects_only_what_it_lacks(project: Path, tmp_path: Path, release: str) -> None:
+    (project / "older.mjs").write_text(OLDER_SIDECAR)
+    async with cluster(tmp_path, ["n1"]) as nodes:
+        await start(nodes, releases.get(release))
+        command = ["node", "older.mjs", nodes.address("n1"), release]
+        await asyncio.to_thread(subprocess.run, command, cwd=project, check=True, timeout=200)

@@ -7,8 +7,8 @@ Run a job on a schedule::
     @tenure.step  # a later attempt reuses the result
     async def write(topic: str) -> str: ...
 
-    @tenure.effect(key="to", one_write=True)  # a later attempt does not send it again
-    async def send(to: str, text: str) -> None: ...
+    @tenure.effect(key="user_id", one_write=True)  # a later attempt does not send it again
+    async def send(user_id: str, text: str) -> None: ...
 
     @agent.job("report", owner="team-a", runbook_url="https://wiki.example/report", schedule="0 6 * * *")
     async def report(run: tenure.Run) -> None:
