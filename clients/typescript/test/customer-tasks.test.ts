@@ -234,7 +234,7 @@ test("a kill stops the effect of a cancelled run", async (t) => {
   const { occurrence, reaches } = await launch(t, "sidecar", handler, { interruptGrace: "5m" });
   await started();
   await backend.cancelOccurrence(occurrence);
-  await sidecar.cli("kill", occurrence.job, "--reason", "tests");
+  await sidecar.cli("kill", occurrence.job, "--no-wait", "--reason", "tests");
   await reaches("unknown");
 });
 
