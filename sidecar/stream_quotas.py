@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection
 
-from sidecar.core.coordination.tenants import fits_reserve
+from sidecar.core.coordination.tenants import WATCHES, fits_reserve
 
 
 class StreamsFullError(Exception):
@@ -51,10 +51,13 @@ class StreamQuota:
             quota = self._quota_of(tenant, self.kind)
             if quota is not None and used >= quota:
                 message = f"tenant {tenant} uses {used} of its quota of {quota} {self.kind} at this node"
-                raise StreamsFullError(f"{message}. Close some, or ask an operator to raise the quota", quota)
+                raise StreamsFullError(
+                    f"{message}. Close some, or raise the quota: see `tenure tenant share --help`", quota
+                )
         if self.total >= self.limit and not fits_reserve(self.limit, self.total + 1, used + 1):
             message = f"this node has reached its limit of {self.limit} {self.kind}, and your tenant uses {used}"
-            raise StreamsFullError(f"{message}. Close some, or use another node", self.limit)
+            setting = "watchers_max" if self.kind == WATCHES else "rpcs_max"
+            raise StreamsFullError(f"{message}. Close some, use another node, or raise {setting}", self.limit)
         self._used[owner] = used + 1
         self.total += 1
 

@@ -274,7 +274,7 @@ async def raise_(
         )  # fmt: skip
         response = await calls.send(target, request, channel)
         if budget.raised_until_wall_ms:  # the earlier raise may have been larger
-            await warn_of_unconfirmed_runs(target, channel)
+            await warn_of_unconfirmed_runs(target, channel, budget.name)
     if by.usd_micros or by.tokens:
         message = f"budget {name} is raised by {format_cost(by)} for {rounded_duration(request.for_ms)}"
     else:
@@ -408,7 +408,7 @@ async def rollback(
             response = await DryRuns(target, channel).send(build_request(change.after, actor, reason))
         else:
             response = await calls.send(target, build_request(change.after, actor, reason), channel)
-            await warn_of_unconfirmed_runs(target, channel)
+            await warn_of_unconfirmed_runs(target, channel, budget.name)
     # A dry run has no response if the sidecar is too old for it.
     change.after.warnings.extend(response.warnings if response else ())
     calls.print_result(target, change.after, *change.lines(dry_run=dry_run))
@@ -426,7 +426,7 @@ async def delete(target: Target, name: Name, reason: Reason, actor: Actor, fleet
 
 async def _find(target: Target, channel: Channel, typed: str, *, fleet: bool) -> budget_pb2.Budget:
     tenant, name = ("", typed) if fleet else job_helpers.split_name(target, typed)
-    found = await fetch_budgets(target, channel, tenant)
+    found = await fetch_budgets(target, channel, tenant, name)
     if (tenant, name) not in found:
         todo = (
             "the fleet has a budget of this name: add --fleet"

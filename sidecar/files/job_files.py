@@ -355,7 +355,7 @@ class Reader:
             self._report.add(error.line, f"{key}: {error}")
             return
         if len(payload) > PAYLOAD_BYTES_MAX:
-            text = f"{key} has {len(payload)} bytes or more; allowed: at most {PAYLOAD_BYTES_MAX}"
+            text = f"{key} has {len(payload)} bytes or more; allowed: at most {PAYLOAD_BYTES_MAX} (a fixed limit)"
             self._report.add(entry.line, text)
         job.definition.spec.payload = payload
 

@@ -72,7 +72,7 @@ class _Parser:
         first = self.peek()
         self._nodes += 1
         if self._nodes > NODES_MAX:
-            raise YamlError(self._line, f"the file has more than {NODES_MAX} keys and values; split it")
+            raise YamlError(self._line, f"the file has more than {NODES_MAX} keys and values (a fixed limit); split it")
         if first == '"':
             return self._string()
         if first in ("{", "["):

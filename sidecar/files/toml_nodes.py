@@ -90,7 +90,7 @@ def _check_size(text: str) -> None:
         else:
             nodes += 1
         if nodes > NODES_MAX:
-            raise YamlError(line, f"the file has more than {NODES_MAX} keys and values; split it")
+            raise YamlError(line, f"the file has more than {NODES_MAX} keys and values (a fixed limit); split it")
         if max(depth, dots) > DEPTH_MAX:
             raise YamlError(line, f"nested deeper than {DEPTH_MAX} levels")
 

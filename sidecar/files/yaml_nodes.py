@@ -90,7 +90,7 @@ def as_list(node: Node) -> list[Node]:
 def decode(content: bytes) -> str:
     """Return the text of a file. Raise YamlError if it is too large or not text."""
     if len(content) > BYTES_MAX:
-        raise YamlError(1, f"the file has {len(content)} bytes; allowed: at most {BYTES_MAX}; split it")
+        raise YamlError(1, f"the file has {len(content)} bytes; allowed: at most {BYTES_MAX} (a fixed limit); split it")
     try:
         return decoding.decode(content)
     except decoding.EncodingError as error:
@@ -159,7 +159,7 @@ class _Composer:
         line = event.start_mark.line + 1
         self._nodes += 1
         if self._nodes > NODES_MAX:
-            raise YamlError(line, f"the file has more than {NODES_MAX} keys and values; split it")
+            raise YamlError(line, f"the file has more than {NODES_MAX} keys and values (a fixed limit); split it")
         if isinstance(event, yaml.AliasEvent):
             self._add(self._resolve_alias(event.anchor, line), line)
             return

@@ -58,7 +58,9 @@ def read(file: str, zone: str | None) -> dict[str, list[int]]:
     label = label_of(file)
     content = content_of(file)
     if len(content) > BYTES_MAX:
-        raise FileError(f"{label} has more than {BYTES_MAX:,} bytes", todo="export fewer days or fewer jobs")
+        raise FileError(
+            f"{label} has more than {BYTES_MAX:,} bytes (a fixed limit)", todo="export fewer days or fewer jobs"
+        )
     try:
         lines = decoding.decode(content).splitlines()
     except decoding.EncodingError as error:

@@ -26,6 +26,7 @@ from sidecar.server.election_metrics import ElectionMetrics
 from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
 from sidecar.server.outcome_metrics import OutcomeMetrics
+from sidecar.services.translate.webhooks import warn_of_drops
 from sidecar.version import VERSION
 
 PROBE_S = 0.1
@@ -65,6 +66,7 @@ class Sampler:
         self._interrupts: OrderedDict[str, int] = OrderedDict()
         self._has_other_rules = False  # True while this node's time zone rules differ from the cluster's
         self._quotas: set[tuple[str, str]] = set()  # the labels of the quotas that have a series
+        self._logged_drops: list[str] = []
         self._low_disk_reason = ""
         runtime.readiness_checks.append(lambda: self._low_disk_reason)
         self._disk_warnings: list[str] = []
@@ -95,7 +97,7 @@ class Sampler:
             outcomes.refresh,
             elections.refresh,
             limits.refresh,
-            budgets.refresh,
+            budgets.scan,
         ]
         runtime.proposer.subscribe(outcomes.count, kinds=_JOB_EVENT_KINDS)
         endings = (Kind.OCCURRENCE_ENDED, Kind.OCCURRENCE_MISSED, Kind.JOB_DELETED)
@@ -159,6 +161,7 @@ class Sampler:
         if is_due(SKEW_EVERY):
             self.check_skew()
             self.check_rules()
+            self.check_drops()
         if is_due(CERTIFICATES_EVERY):
             self.check_certificates()
 
@@ -252,6 +255,12 @@ class Sampler:
         self._has_other_rules = has_other_rules
         cluster_tzdata = self._runtime.proposer.machine.tzdata
         log.warning("time-zone rules differ" if has_other_rules else "time-zone rules agree", cluster=cluster_tzdata)
+
+    def check_drops(self) -> None:
+        found = list(warn_of_drops(self._runtime.proposer.machine, "", self._runtime.clock.wall_ms()))
+        if news := [each for each in found if each not in self._logged_drops]:
+            log.warning("notifications were dropped", finding="; ".join(news))
+        self._logged_drops = found
 
     def count(self, events: Sequence[Event]) -> None:
         """Count the outcomes of occurrences and runs.

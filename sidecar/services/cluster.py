@@ -126,6 +126,7 @@ class Cluster(Resource):
             ),
         )
         answer.warnings.extend(warn_of_shortened_keys(machine, caller.peer.access.tenant))
+        answer.warnings.extend(webhooks.warn_of_drops(machine, caller.peer.access.tenant, answer.wall_ms))
         answer.warnings.extend(warn_of_tokens(machine.tokens(), caller.peer, answer.wall_ms))
         levels.fill_upgrade_status(runtime, answer)
         return answer

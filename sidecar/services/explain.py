@@ -277,7 +277,7 @@ class Explainer:
             return "it waits for a client of release 0.2.0 or later: an older one would form different keys"
         if what.cause is WaitCause.START_RATE:
             most = self._machine.limits.starts_per_second_max
-            return f"it waits for its turn, by priority: starts are limited to {most} per second across all jobs"
+            return f"it waits for its turn, by priority: limits_starts_per_second_max allows {most} starts a second"
         if what.cause in (WaitCause.LIMIT, WaitCause.BUDGET, WaitCause.APPROVAL):
             return _explain_gate(what)
         return self._explain_free_slot(job, row)

@@ -347,6 +347,7 @@ def _due_in(row: Job, from_ms: int, to_ms: int) -> list[int]:
     limit = field_bounds.BACKFILL_MAX
     if count > limit:
         message = f"{durations.utc(from_ms)} to {durations.utc(to_ms)} has {count} due times; allowed: at most {limit}"
+        message += " (a fixed limit)"
         raise problem(Problem.VALUE_OUT_OF_RANGE, message, field="to_wall_ms", value=to_ms, count=count, limit=limit)
     return compiled.due(from_ms - 1, to_ms - 1, limit)
 

@@ -10,7 +10,6 @@ from tenure.v1 import lease_pb2, tenant_pb2
 from sidecar.core import commands
 from sidecar.core.coordination.tenants import EVENTS, NOTIFICATIONS_KIND, QUOTA_KINDS
 from sidecar.core.extensions.access.audit import ALL_PARTITIONS_MAX, Section, capacity_of
-from sidecar.core.extensions.notifications.webhooks import NOTIFICATIONS_MAX
 from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
@@ -60,7 +59,7 @@ class Tenants(Resource):
             **{kind: usage.limit for kind, usage in self._machine.usage.items()},
             **{streams.kind: streams.limit for streams in (hub.watches, hub.observers)},
             EVENTS: self._machine.limits.events_max,
-            NOTIFICATIONS_KIND: NOTIFICATIONS_MAX,
+            NOTIFICATIONS_KIND: self._machine.notifications_max,
         }
 
     @allows_empty_tenant

@@ -21,7 +21,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.REJECTED: "a reviewer rejected it",
     Why.NOT_APPROVED: "it was not approved in time",
     Why.NOT_ASKED: "an action needs approval, which could not be requested",
-    Why.TABLE_FULL: "the limit of occurrences was reached",
+    Why.TABLE_FULL: "the limit of occurrences was reached (limits_occurrences_max, or a quota)",
     Why.MISFIRE_SKIP: "it was due while nothing could be started, and the misfire policy is skip",
     Why.MISFIRE_LATEST: "it was due while nothing could be started, and a later one ran in its place",
     Why.CATCH_UP_MAX: "it was due while nothing could be started, and the backlog exceeded the job's catch-up limit",

@@ -191,7 +191,7 @@ class DashboardServer(HttpServer):
         for known, encoded in self._overviews:
             if result is known:
                 return encoded
-        encoded = json.dumps(MessageToDict(result)).encode()
+        encoded = json.dumps(await asyncio.to_thread(MessageToDict, result)).encode()
         self._overviews.append((result, encoded))
         return encoded
 

@@ -52,7 +52,7 @@ async def cluster(folder):
 def metric(cluster, name):
     registry = CollectorRegistry()
     runtime = cluster[0].runtime
-    BudgetMetrics(registry, lambda: runtime.proposer.machine, runtime.clock.wall_ms, 10).refresh()
+    list(BudgetMetrics(registry, lambda: runtime.proposer.machine, runtime.clock.wall_ms, 10).scan())
     return sum(each.value for family in registry.collect() for each in family.samples if each.name == f"tenure_{name}")
 
 

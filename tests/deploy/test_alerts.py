@@ -149,7 +149,7 @@ def test_rules_and_grafana_dashboard_use_existing_metrics() -> None:
     OutcomeMetrics(registry, Machine, jobs_max=1, since_ms=0)
     ElectionMetrics(registry, Machine)
     LimitMetrics(registry, Machine)
-    BudgetMetrics(registry, Machine, lambda: 0, jobs_max=1).refresh()
+    list(BudgetMetrics(registry, Machine, lambda: 0, jobs_max=1).scan())
     exported = {family.name for family in registry.collect()}
     named = re.findall(r"\b(tenure_[a-z_]+?)(?:_total|_bucket)?\b", RULES.read_text() + BOARD.read_text())
     assert named and exported >= set(named)

@@ -39,8 +39,11 @@ def test_no_part_has_too_many_jobs() -> None:
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        (b"#" * (yaml_nodes.BYTES_MAX + 1), "allowed: at most 16000000; split it"),
-        (b"x-a:\n" + b"- a\n" * (yaml_nodes.NODES_MAX + 1), "more than 600000 keys and values; split it"),
+        (b"#" * (yaml_nodes.BYTES_MAX + 1), "allowed: at most 16000000 (a fixed limit); split it"),
+        (
+            b"x-a:\n" + b"- a\n" * (yaml_nodes.NODES_MAX + 1),
+            "more than 600000 keys and values (a fixed limit); split it",
+        ),
     ],
 )
 @pytest.mark.gate

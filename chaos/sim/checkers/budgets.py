@@ -515,7 +515,7 @@ class BudgetChecker:
                 self._violation(
                     "reservation", host, f"{key} has {reserved} reserved, runs hold {self._total_reserved(key)}"
                 )
-            for account in machine.budgets.table[key].accounts:
+            for account in machine.budgets.rows([key])[0].accounts:
                 window_account = budget.accounts[account.window]
                 if dict(account.overruns) != {name: each for name, each in window_account.overruns.items() if each}:
                     self._violation("spent", host, f"{key} has {account}, the overruns are {window_account.overruns}")

@@ -85,7 +85,7 @@ UNORDERED = {
     "ScopeIndex._scopes", "SharedLimits._runs", "StepSpace._by_age", "StepSpace._cohorts", "StepSpace._sizes",
     "Switches._active", "Switches._kills", "Workers._busy", "Workers.outdated",
     "Elections._by_tenant", "Backoff.served", "Usage.evictable", "SpentEffects._extended",
-    "Budgets._spent_from", "Coverage._terms", "References._names", "References._users",
+    "Budgets._spent_from", "Coverage._terms", "References._names", "References._users", "Notifications._by_topic",
     # Commands sort or count their entries, or take an extreme without ties.
     "Backlog.groups", "CallLog._used", "Claims._by_scope[]", "Definitions._waiting", "EventHistory._evicted",
     "EventHistory._older", "JobIndex.counted", "JobIndex.special", "Leases._queues", "Leases.held[]",
@@ -96,6 +96,7 @@ UNORDERED = {
     "LongHistories._bytes", "LongHistories._rows", "Usage.extra", "References._users[]",
     # Commands treat each entry independently of the others, and emit no event for it.
     "Definitions._of_session[]", "Notifications._repeated[]", "Records._effects[]", "Budgets._spent_from[]",
+    "Notifications._by_topic[]",
     # Commands ask only whether any entry meets a condition, or for the latest time among those that do.
     "Standings.sound", "Standings.sound[]", "Standings.failing", "Standings.failing[]",
     # Only reads iterate over them.

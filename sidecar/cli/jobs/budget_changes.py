@@ -10,6 +10,7 @@ from graphlib import CycleError, TopologicalSorter
 from typing import NamedTuple
 
 from sidecar.cli.terminal import calls
+from sidecar.cli.terminal.dry_runs import reason_of
 from sidecar.cli.terminal.failures import USAGE, CliError
 from sidecar.cli.terminal.stubs import Channel, budget_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
@@ -64,21 +65,29 @@ def format_arguments(budget: budget_pb2.Budget) -> str:
     return display.quote(f"{budget.tenant}/{budget.name}") if budget.tenant else f"{display.quote(budget.name)} --fleet"
 
 
-async def fetch_budgets(target: Target, channel: Channel, tenant: str = "") -> BudgetsByKey:
-    """Return the budgets of the fleet and of ``tenant``. Tenant "" means all tenants that the caller may see."""
-    request = budget_pb2.ListBudgetsRequest(tenant=tenant)
-    response: budget_pb2.ListBudgetsResponse = await calls.send(target, request, channel)
-    return {(budget.tenant, budget.name): budget for budget in response.budgets}
+async def fetch_budgets(target: Target, channel: Channel, tenant: str = "", name: str = "") -> BudgetsByKey:
+    """Return the budgets of the fleet and of ``tenant``. An empty tenant or name means all that the caller may see."""
+    import grpc.aio
+
+    try:
+        found = await calls.fetch_all(
+            target, budget_pb2.ListBudgetsRequest(tenant=tenant, name=name), "budgets", channel
+        )
+    except grpc.aio.AioRpcError as error:
+        if reason_of(error) != "UNKNOWN_FIELD":  # Sidecars before 0.8.0 have no pages and no filter.
+            raise
+        found = (await calls.send(target, budget_pb2.ListBudgetsRequest(tenant=tenant), channel)).budgets
+    return {(budget.tenant, budget.name): budget for budget in found if name in ("", budget.name)}
 
 
-async def warn_of_unconfirmed_runs(target: Target, channel: Channel) -> None:
+async def warn_of_unconfirmed_runs(target: Target, channel: Channel, name: str = "") -> None:
     """Wait briefly for agents to confirm a change of budgets. Warn about the active runs whose agents have not."""
     import grpc.aio
 
     deadline = time.monotonic() + CONFIRM_WAIT_S
     while True:
         try:
-            found = await fetch_budgets(target, channel)
+            found = await fetch_budgets(target, channel, name=name)
         except (CliError, grpc.aio.AioRpcError):
             return  # The change is stored, so the command must not fail.
         runs = {run.run_id: f"{run.tenant}/{run.job}" for budget in found.values() for run in budget.unconfirmed}

@@ -117,4 +117,5 @@ async def _check_capacity(batch: Batch, needed: int, unfinished: int) -> None:
     if needed + unfinished > tenant_use.most:
         free = max(0, tenant_use.most - unfinished)
         message = f"the backfill would create {needed} occurrences, but the limit leaves only {free}"
+        message += " (limits_occurrences_max, or the tenant's quota)"
         raise CliError(message, reason="OCCURRENCES_FULL", todo="use a shorter range or a narrower pattern")

@@ -171,7 +171,7 @@ async def suggest_raises(
             from sidecar.cli.jobs.budget_changes import fetch_budgets
 
             tenant, _, name = action.subject.partition("/")
-            budget = (await fetch_budgets(target, channel, occurrence.tenant)).get((tenant, name))
+            budget = (await fetch_budgets(target, channel, occurrence.tenant, name)).get((tenant, name))
             # An unconfirmed cost may need settling instead of a raise, and 'budget show' offers both.
             if budget is not None and not any(use.in_doubt for use in budget.uses):
                 raises[review.command(action, occurrence, target.connection_flags)] = raise_command(target, budget)

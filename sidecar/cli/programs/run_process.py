@@ -388,5 +388,5 @@ def read_bounded(path: Path, bytes_max: int) -> tuple[bytes, str]:
     except OSError as error:
         return b"", f"{path.name} is not kept: {error.strerror}"
     if len(data) > bytes_max:
-        return b"", f"the {path.name} is not kept: it has more than {bytes_max} bytes"
+        return b"", f"the {path.name} is not kept: it has more than {bytes_max} bytes (a fixed limit)"
     return data, ""

@@ -135,6 +135,7 @@ async def _check_capacity(batch: Batch, needed: int) -> None:
 
     free = max(0, min(tenant.most - tenant.used, cluster.most - cluster.used))
     message = f"each of these jobs needs its own switch: {needed} are needed, but the limit leaves only {free}"
+    message += " (limits_switches_max, or the tenant's quota)"
     command = f"tenure {batch.verb} --tenant {batch.selection.tenant}{batch.target.connection_flags}"
     todo = f"use a narrower pattern, or stop the whole tenant with one switch: {command}"
     raise CliError(message, reason="SWITCHES_FULL", todo=todo)

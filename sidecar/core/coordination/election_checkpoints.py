@@ -38,7 +38,7 @@ class ElectionCheckpoints(Part):
                 f"{command.name} is a plain lease, and only an election has a checkpoint. Declare an election, or "
                 f"retire unused ones: a tenant can have {ELECTIONS_PER_TENANT_MAX}, and the cluster {ELECTIONS_MAX}"
             )
-            return reject(Reason.ELECTION_NOT_FOUND, message)
+            return reject(Reason.ELECTION_NOT_FOUND, message + self._context.fixed_note)
         checkpoint = Checkpoint(command.state, command.token, command.sequence)
         if row.checkpoint is not None and _supersedes(row.checkpoint, checkpoint):
             message = f"this holder has stored checkpoint {row.checkpoint.sequence}; a new one needs a higher sequence"

@@ -18,6 +18,7 @@ Rules
     also needs at least the operator role. A switch that was set without a role counts as an operator's.
   * To override pauses with a trigger, a caller needs the right to end each of them.
   * Switches that agents set do not count against an operator's capacity, so agents cannot prevent a kill.
+  * The switches of jobs never keep a whole tenant or the fleet from being stopped.
   * The latest ended switches are kept. The tenant that has the most loses its oldest one first.
 
 Terms
@@ -505,6 +506,10 @@ class Switches(Part):
             return None
 
         is_operator = by is not None and by.role >= Role.OPERATOR
+        # A tenant has only one switch of its own. A quota of 0 still keeps its agents from setting any.
+        is_exempt = not command.job and (is_operator or self._usage.most(command.tenant) > 0)
+        if is_exempt and self._context.has(Feature.TENANT_STOPS):
+            return None
         if is_operator and self._context.has(Feature.TENANT_ISOLATION):
             # The switches of agents do not count against an operator, or they could prevent a kill.
             active = self._active.get(command.tenant, {}).values()

@@ -224,9 +224,10 @@ class Retries(Part):
         if row.count > 1:
             return not_retryable(row, "range", f"this entry stands for {row.count} missed due times: backfill them")
         if not _has_inputs(row):
+            prefix = "limits_" if self._context.has(Feature.FIXED_LIMIT_NOTES) else ""
             message = (
                 "the occurrence's payload and checkpoint are gone: it ended before feature level "
-                f"{Feature.ACCEPTED_WORK}, or they were evicted at the limit job_bytes_max"
+                f"{Feature.ACCEPTED_WORK}, or they were evicted at the limit {prefix}job_bytes_max"
             )
             return not_retryable(row, "records_gone", message)
 

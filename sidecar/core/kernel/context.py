@@ -97,6 +97,11 @@ class Context:
         return self.feature.level >= feature
 
     @property
+    def fixed_note(self) -> str:
+        """The words that follow a limit which no setting changes, in a message that may be stored."""
+        return " (a fixed limit)" if self.has(Feature.FIXED_LIMIT_NOTES) else ""
+
+    @property
     def caller_identity(self) -> str:
         """The authenticated identity to store beside the current command's actor."""
         return self.by.identity if self.by is not None and self.has(Feature.AUTHORS) else ""

@@ -20,6 +20,7 @@ from enum import Enum, unique
 
 import grpc
 
+from sidecar.core.kernel.commands import Limits
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer.outcomes import Failed, Failure, Outcome
 from sidecar.services.calls.rejection import ApiError as ApiError
@@ -82,16 +83,16 @@ PROBLEMS: Mapping[Problem, ErrorRow] = {
     Problem.KEY_INVALID: _row(Code.INVALID_ARGUMENT, "An idempotency key is empty, only white space, or longer than 512 bytes."),
     Problem.FIELD_REQUIRED: _row(Code.INVALID_ARGUMENT, "A required field is empty; the fact `field` names it."),
     Problem.FIELD_INVALID: _row(Code.INVALID_ARGUMENT, "A field has an invalid value; the facts name the field and the allowed values."),
-    Problem.FIELD_TOO_LARGE: _row(Code.INVALID_ARGUMENT, "A field is longer than its limit; the facts name the field, the size and the limit."),
+    Problem.FIELD_TOO_LARGE: _row(Code.INVALID_ARGUMENT, "A field is longer than its fixed limit; the facts name the field, the size and the limit."),
     Problem.VALUE_OUT_OF_RANGE: _row(Code.INVALID_ARGUMENT, "A number (ttl, wait, capacity, token, ...) is outside its range; the facts name the field and the range."),
     Problem.PAGE_TOKEN_INVALID: _row(Code.INVALID_ARGUMENT, "The page token was not issued for this list, tenant and prefix. Start from the first page."),
     Problem.STREAM_PROTOCOL: _row(Code.INVALID_ARGUMENT, "The client violated the `Connect` protocol, and the stream ends. A stream must attach once, promptly, in its first message. Operation ids start at 1, and each id has one body."),
-    Problem.STREAM_OPERATIONS_FULL: _row(Code.RESOURCE_EXHAUSTED, "Too many operations are pending on this stream. Wait for results, then resend the operation.", retry_ms=50),
+    Problem.STREAM_OPERATIONS_FULL: _row(Code.RESOURCE_EXHAUSTED, "This stream has reached its fixed limit of pending operations. Wait for results, then resend the operation.", retry_ms=50),
     Problem.STREAM_ENDED: _row(Code.UNAVAILABLE, "The sidecar is closing this stream. Reconnect and resume the session.", retry_ms=100),
     Problem.SLOW_READER: _row(Code.RESOURCE_EXHAUSTED, "The client read too slowly and was disconnected. A watcher resumes from the fact `resume_revision`; an agent reconnects and resumes its session.", retry_ms=100),
     Problem.REVISION_COMPACTED: _row(Code.OUT_OF_RANGE, "The events at this revision have been compacted. List again, or watch from the fact `first_revision`."),
     Problem.REVISION_FUTURE: _row(Code.OUT_OF_RANGE, "The revision is beyond the cluster's next revision: it comes from another cluster, or from before a restore. List again."),
-    Problem.WATCHERS_FULL: _row(Code.RESOURCE_EXHAUSTED, "This sidecar's limit or the tenant's quota of watches or lease observers is reached. Close some, or use another node.", retry_ms=5_000),
+    Problem.WATCHERS_FULL: _row(Code.RESOURCE_EXHAUSTED, "This sidecar's limit (`watchers_max`, or `rpcs_max` for observers) or the tenant's quota of watches or lease observers is reached. Close some, or use another node.", retry_ms=5_000),
     Problem.DRAINING: _row(Code.UNAVAILABLE, "The sidecar is shutting down. It serves existing sessions but opens no new ones. Use another sidecar.", retry_ms=1_000),
     Problem.READ_NOT_CONFIRMED: _row(Code.UNAVAILABLE, "A linearizable read could not be confirmed: no leader, or no quorum. Try again, or read with `CONSISTENCY_LOCAL`.", retry_ms=500),
     Problem.WAIT_CANCELLED: _row(Code.ABORTED, "The caller cancelled the wait and left the queue; the lease is not held."),
@@ -107,16 +108,16 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.EXPIRED_REQUEST: _row(Code.UNAVAILABLE, "The caller's deadline passed before the cluster processed the request, so it was not applied.", retry_ms=100),
     Reason.REQUEST_ID_REUSED: _row(Code.INVALID_ARGUMENT, "This request id was already used for a different request. Every distinct request needs its own id."),
     Reason.REQUEST_FORGOTTEN: _row(Code.FAILED_PRECONDITION, "The client has acknowledged this operation id, so its outcome was discarded. Operation ids must increase."),
-    Reason.REQUESTS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The cluster has reached its limit of remembered requests. Acknowledge operations, or slow down.", retry_ms=1_000),
+    Reason.REQUESTS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The cluster has reached its limit of remembered requests (`limits_requests_max`, `limits_stream_requests_max`). Acknowledge operations, or slow down.", retry_ms=1_000),
     Reason.INVALID_COMMAND: _row(Code.INVALID_ARGUMENT, "A value in the request is out of bounds. The sidecar usually detects this earlier and returns a more specific error."),
     Reason.SESSION_NOT_FOUND: _row(Code.NOT_FOUND, "The session never existed, has expired or was closed. Its leases and runs are lost; open a new session."),
     Reason.SESSION_FOREIGN: _row(Code.PERMISSION_DENIED, "The session belongs to another tenant."),
-    Reason.SESSIONS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The cluster's session limit or the tenant's session quota is reached.", retry_ms=5_000),
+    Reason.SESSIONS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The cluster's session limit (`limits_sessions_max`, `limits_sessions_per_tenant_max`) or the tenant's session quota is reached.", retry_ms=5_000),
     Reason.SESSION_TAKEN_OVER: _row(Code.ABORTED, "A newer stream has attached to this session, so this stream ends or cannot attach. Do not reconnect unless you intend to take the session back."),
     Reason.LEASE_HELD: _row(Code.ALREADY_EXISTS, "Other sessions hold all of the lease's slots, and any requested wait has timed out. The facts name the holder.", retry_ms=500),
     Reason.LEASE_CAPACITY_MISMATCH: _row(Code.FAILED_PRECONDITION, "The lease is in use with a different capacity. All its holders and waiters must specify the same capacity."),
-    Reason.LEASES_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of leases is reached.", retry_ms=5_000),
-    Reason.WAITERS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The queue for this lease is full.", retry_ms=1_000),
+    Reason.LEASES_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of leases (`limits_leases_max`) is reached.", retry_ms=5_000),
+    Reason.WAITERS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The queue for this lease is full (`limits_waiters_per_lease_max`, `limits_waiters_max`).", retry_ms=1_000),
     Reason.TOKEN_STALE: _row(Code.FAILED_PRECONDITION, "The fencing token is no longer current: the lease was lost, released or granted again. Stop the work that depends on it."),
     Reason.TOKEN_UNKNOWN: _row(Code.FAILED_PRECONDITION, "The fencing token is larger than any granted for this name, so it comes from somewhere else."),
     Reason.NOT_HOLDER: _row(Code.FAILED_PRECONDITION, "The fencing token is current, but belongs to another session."),
@@ -131,8 +132,8 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.RECORD_NOT_RUNNING: _row(Code.FAILED_PRECONDITION, "The record has no running attempt to complete or fail."),
     Reason.ATTEMPT_STALE: _row(Code.FAILED_PRECONDITION, "This is not the current attempt of the record or occurrence. Discard the work, or check the current state before you decide."),
     Reason.FENCE_STALE: _row(Code.FAILED_PRECONDITION, "The fencing token that protects the record is no longer current. Discard the work."),
-    Reason.RECORDS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit on the number or total size of records is reached. Records are never evicted before their retention ends.", retry_ms=5_000),
-    Reason.STEPS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of stored step results is reached. Results of unfinished occurrences are never evicted, and one job cannot take all the space.", retry_ms=5_000),
+    Reason.RECORDS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit on the number or total size of records (`limits_records_max`, `limits_record_bytes_max`) is reached. Records are never evicted before their retention ends.", retry_ms=5_000),
+    Reason.STEPS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of stored step results (`limits_step_bytes_max`) is reached. Results of unfinished occurrences are never evicted, and one job cannot take all the space.", retry_ms=5_000),
     Reason.EFFECT_CLAIMED: _row(Code.FAILED_PRECONDITION, "The effect happens once for its job, and another occurrence has it in doubt, has requested its approval, or was denied that approval. Skip the item."),
     Reason.RECORD_RESULT_MISMATCH: _row(Code.FAILED_PRECONDITION, "The attempt was already completed with a different result. The first result is kept."),
     Reason.RECORD_OWNED_BY_OTHER: _row(Code.FAILED_PRECONDITION, "The running attempt belongs to another session."),
@@ -140,12 +141,12 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.JOB_REVISION_MISMATCH: _row(Code.FAILED_PRECONDITION, "The job is not at the expected revision, or exists although it was expected not to. No part of the request was applied. Check the job, then decide whether to retry."),
     Reason.JOB_REVISION_GONE: _row(Code.NOT_FOUND, "The job never had this revision, or it is no longer kept."),
     Reason.JOB_DELETED: _row(Code.PERMISSION_DENIED, "An operator has deleted the job, so the same definition in an agent's code does not create it again. Change the definition, or apply the job explicitly."),
-    Reason.JOBS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit on the number of jobs, or on the total size of their stored revisions, is reached.", retry_ms=5_000),
+    Reason.JOBS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit on the number of jobs, or on the total size of their stored revisions, is reached (`limits_jobs_max`, `limits_job_bytes_max`).", retry_ms=5_000),
     Reason.JOB_IN_DOUBT: _row(Code.FAILED_PRECONDITION, "The job has a held occurrence or an effect in doubt, which an erasure would hide. Nothing was deleted. Resolve it as `tenure status` advises, and erase the job again."),
     Reason.JOB_BEHIND: _row(Code.UNAVAILABLE, "The scheduler has not yet processed all due times of the job's current schedule, and a change would lose them. Or an earlier job of that name is still being erased. The sidecar retries until the deadline, and you can retry after that.", retry_ms=100),
     Reason.OCCURRENCE_NOT_FOUND: _row(Code.NOT_FOUND, "There is no such occurrence: the job was not due then, or the occurrence is no longer in its history. `tenure explain JOB TIME` shows which."),
     Reason.OCCURRENCE_NOT_HELD: _row(Code.FAILED_PRECONDITION, "Only an occurrence that is held for review, or that ended without a known outcome, can be resolved, and only at the specified attempt."),
-    Reason.OCCURRENCES_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of occurrences is reached. History expires by age; shorten the history of some jobs.", retry_ms=5_000),
+    Reason.OCCURRENCES_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of occurrences (`limits_occurrences_max`) is reached. History expires by age; shorten the history of some jobs.", retry_ms=5_000),
     Reason.RUN_NOT_FOUND: _row(Code.NOT_FOUND, "The run never existed, or was ended by a timeout, a switch, the loss of its session or an earlier report. Discard the work."),
     Reason.RUN_STALE: _row(Code.FAILED_PRECONDITION, "The fencing token does not match the run, or the run belongs to another session. Discard the work."),
     Reason.RUN_ACTIVE: _row(Code.FAILED_PRECONDITION, "The run is still running, so its cost cannot be corrected yet, and its effects cannot get a missing result. Nor can those that it replays be forgotten, or its job be erased. Wait for its end, or interrupt it."),
@@ -159,27 +160,27 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.TOKEN_AMBIGUOUS: _row(Code.FAILED_PRECONDITION, "Several expired or revoked access tokens had this name. Select one by its id."),
     Reason.TOKEN_EXISTS: _row(Code.ALREADY_EXISTS, "A valid access token has this name. Revoke it first, or choose another name."),
     Reason.TOKEN_NOT_FOUND: _row(Code.NOT_FOUND, "There is no valid access token with this name in this tenant."),
-    Reason.TOKENS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The tenant's quota or the cluster's limit of valid access tokens is reached. Revoke some.", retry_ms=5_000),
-    Reason.SWITCHES_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of active switches is reached.", retry_ms=5_000),
+    Reason.TOKENS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The tenant's quota or the cluster's fixed limit of valid access tokens is reached. Revoke some.", retry_ms=5_000),
+    Reason.SWITCHES_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of active switches (`limits_switches_max`) is reached.", retry_ms=5_000),
     Reason.LIMIT_REACHED: _row(Code.RESOURCE_EXHAUSTED, "A shared limit has no capacity for this request within the caller's wait time.", retry_ms=1_000),
     Reason.BUDGET_NOT_FOUND: _row(Code.NOT_FOUND, "There is no such budget. `tenure budget ls` lists them."),
     Reason.BUDGET_IN_USE: _row(Code.FAILED_PRECONDITION, "A job or another budget refers to this budget. Remove that reference first."),
-    Reason.BUDGETS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The tenant has reached its limit of budgets. Remove some.", retry_ms=5_000),
+    Reason.BUDGETS_FULL: _row(Code.RESOURCE_EXHAUSTED, "There are as many budgets as `limits_jobs_max` or the tenant's quota of jobs allows. Raise that, or remove some.", retry_ms=5_000),
     Reason.APPROVAL_NOT_FOUND: _row(Code.NOT_FOUND, "The approval is not open. `tenure approval ls` lists the open ones."),
     Reason.OCCURRENCE_NOT_RETRYABLE: _row(Code.FAILED_PRECONDITION, "The occurrence cannot be continued. The fact `cause` is one of: state, feature_level, range, records_gone, superseded, forgotten, effect_in_doubt, earlier_restore, at_most_once, no_step, checkpoint."),
     Reason.OCCURRENCE_PROTECTED: _row(Code.PERMISSION_DENIED, "Ask an operator. Agents may retry only failed and missed occurrences."),
     Reason.APPROVAL_TARGET_MISMATCH: _row(Code.FAILED_PRECONDITION, "The job has another `approval.notify`. `tenure job show JOB` prints it."),
     Reason.APPROVAL_PROTECTED: _row(Code.PERMISSION_DENIED, "Ask an operator to delete a job that needs approvals. Ask an operator of all tenants to exceed a budget of the fleet."),
     Reason.JOB_PROTECTED: _row(Code.PERMISSION_DENIED, "Ask an operator. Agents cannot change, delete or stop a protected job, or trigger it with their own payload. They cannot set the options `protected` and `free`."),
-    Reason.SHARED_LIMITS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The maximum number of shared limits is reached. Remove some.", retry_ms=5_000),
+    Reason.SHARED_LIMITS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The fixed maximum of shared limits is reached. Remove some.", retry_ms=5_000),
 }
 
 # These rows apply to definite failures. An indefinite failure always uses the OUTCOME_UNKNOWN row.
 FAILURES: Mapping[Failure, ErrorRow] = {
     Failure.NO_LEADER: _row(Code.UNAVAILABLE, "No leader is known, or it cannot be reached. Elections take about a second.", retry_ms=500),
-    Failure.OVERLOADED: _row(Code.RESOURCE_EXHAUSTED, "The sidecar has too many requests in flight. Try again after the retry delay.", retry_ms=100),
+    Failure.OVERLOADED: _row(Code.RESOURCE_EXHAUSTED, "The sidecar has too many requests in flight (`inflight_max`, `queue_max`, `rpcs_max`). Try again after the retry delay.", retry_ms=100),
     Failure.DEADLINE: _row(Code.UNAVAILABLE, "The deadline passed before the request was sent to the cluster.", retry_ms=100),
-    Failure.TOO_LARGE: _row(Code.INVALID_ARGUMENT, "The request does not fit into one Raft log entry."),
+    Failure.TOO_LARGE: _row(Code.INVALID_ARGUMENT, "The request does not fit into one Raft log entry (`entry_bytes_max`)."),
     Failure.OUTCOME_UNKNOWN: _row(Code.DEADLINE_EXCEEDED, "The deadline passed or the leader changed before the outcome was known, so the request may have been applied. Retry with the same request id to get the outcome.", definite=False),
     Failure.NOT_ENABLED: _row(Code.FAILED_PRECONDITION, "The cluster is being upgraded, and some nodes do not support this request yet; the message names them. Nothing was done. Upgrade those nodes, then try again."),
     Failure.STOPPING: _row(Code.UNAVAILABLE, "The sidecar is shutting down. Use another sidecar.", retry_ms=1_000),
@@ -218,7 +219,21 @@ def error_from_rejection(refusal: Rejected) -> ApiError:
     if reason in MESSAGES and "session_id" not in facts:
         with suppress(KeyError):  # The rejection may lack a fact that the clearer text needs.
             message = MESSAGES[reason].format_map(facts)
+    if "limit_value" in facts:
+        message = _explain_limit(message, facts)
     return ApiError(reason.name, REASONS[reason], message, facts, refusal.retry_delay_ms)
+
+
+def _explain_limit(message: str, facts: Mapping[str, str]) -> str:
+    """Replace the core's name of a limit by what changes that limit."""
+    name = facts["limit"]
+    if name.startswith("share of "):
+        return f"{message}. An operator can raise that quota: see `tenure tenant share --help`"
+    message = message.replace(f"the limit {name} of", "the limit of")
+    if name in Limits.__struct_fields__:
+        return f"{message}. To allow more, raise the setting limits_{name} on every node"
+    until = " until the cluster's upgrade is finished" if name == "budgets_max" else ""
+    return f"{message}. This limit is fixed{until}, so remove those that are unused"
 
 
 def error_from_failure(failure: Failed) -> ApiError:

@@ -176,7 +176,7 @@ def payload(value: bytes, field: str, bytes_max: int) -> bytes:
 def too_large(field: str, size: int, bytes_max: int) -> ApiError:
     return problem(
         Problem.FIELD_TOO_LARGE,
-        f"{field} has {size} bytes; allowed: at most {bytes_max}",
+        f"{field} has {size} bytes; allowed: at most {bytes_max} (a fixed limit)",
         field=field,
         size_bytes=size,
         limit_bytes=bytes_max,

@@ -21,7 +21,7 @@ from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.authentication import OPEN, Authenticator
 from sidecar.services.calls.access.authentication import Context as Context
-from sidecar.services.calls.access.redaction import for_caller
+from sidecar.services.calls.access.redaction import for_caller, is_slow_to_redact
 from sidecar.services.calls.batching import Batcher
 from sidecar.services.calls.caller import Admission, Caller, Operation
 from sidecar.services.calls.errors import ApiError, Problem, problem
@@ -88,7 +88,11 @@ async def serve_unary(
         if isinstance(result, ApiError):
             raise result
         # The holder of an approval link is an approver, whatever role the connection has.
-        result = for_caller(result, is_viewer=caller.is_viewer and operation.name != "OpenApprovalLink")
+        is_viewer = caller.is_viewer and operation.name != "OpenApprovalLink"
+        if not operation.changes and is_slow_to_redact(result, is_viewer=is_viewer):
+            result = await asyncio.to_thread(for_caller, result, is_viewer=is_viewer)
+        else:
+            result = for_caller(result, is_viewer=is_viewer)
         if send is not None:
             await send(result)
     except (asyncio.CancelledError, grpc.aio.BaseError):

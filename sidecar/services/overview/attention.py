@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import heapq
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from tenure.v1 import budget_pb2, election_pb2
+from tenure.v1 import election_pb2
 from tenure.v1 import overview_pb2 as pb
 
 from sidecar.core.coordination.lease_rows import Lease
@@ -13,7 +14,6 @@ from sidecar.services.overview.groups import Group
 from sidecar.services.overview.health import JobHealth
 from sidecar.text.display import pluralize
 from sidecar.text.frozen.api import DRAINING
-from sidecar.text.money import is_used_up
 
 NAMES_MAX = 20
 
@@ -22,7 +22,7 @@ def list_attention(
     problems: Iterable[JobHealth],
     held: int,
     nodes: Sequence[pb.NodeSummary],
-    budgets: Sequence[budget_pb2.Budget],
+    used_up: Iterable[tuple[str, str]],
     approvals: int,
     sick: Sequence[election_pb2.SickReplica],
     elections: Sequence[Lease],
@@ -33,14 +33,14 @@ def list_attention(
     """
     occurrences = Counter[int]()
     blocked = 0
-    exhausted = {(each.tenant, each.name) for each in budgets if is_used_up(each)}
+    exhausted = set(used_up)
     for problem in problems:
         occurrences[problem.cause] += problem.occurrences
         if not problem.occurrences:  # Nothing is held, failed or missed, so the job is blocked or late.
             blocked += 1
         if problem.shortage is not None:
             exhausted.add(problem.shortage.budget.key)
-    budget_names = [f"{tenant}/{name}" if tenant else name for tenant, name in sorted(exhausted)]
+    budget_names = [f"{tenant}/{name}" if tenant else name for tenant, name in heapq.nsmallest(NAMES_MAX, exhausted)]
     down = [node.node_id for node in nodes if _is_unavailable(node)]
     replicas = {each.replica.session_id for each in sick}
     election_names = [f"{row.tenant}/{row.name}" for row in elections]

@@ -6,7 +6,7 @@ import os
 import re
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from itertools import chain, islice, takewhile
 from typing import NamedTuple
@@ -27,6 +27,7 @@ from sidecar.text.frozen.stored import cut_command, without_advice
 
 GROUPS_MAX = 20
 NAMES_MAX = 3
+PROBLEMS_STEP = 200
 # Only the start of each error is used to group jobs, so that long errors do not slow down a scan.
 ERROR_SCAN_MAX = 600
 SIGNATURE_MAX = 200
@@ -128,19 +129,24 @@ class Group(NamedTuple):
         message.prefix_is_exact = all(_is_exact(message.job_prefix, set(names), each, scan) for each in states)
 
 
-def group_by_cause(problems: Iterable[JobHealth]) -> list[Group]:
-    """Group the problems of one tenant's jobs."""
+def group_by_cause(problems: Iterable[JobHealth]) -> Generator[None, None, list[Group]]:
+    """Group the problems of one tenant's jobs. Yield whenever other work should get a turn."""
     # A job can fit several groups (see ``_keys``). It joins the one with the most candidates.
-    candidates = [(health, _keys(health)) for health in sorted(problems, key=lambda each: each.job.name)]
+    candidates = []
+    for health in sorted(problems, key=lambda each: each.job.name):
+        candidates.append((health, _keys(health)))
+        if not len(candidates) % PROBLEMS_STEP:
+            yield
     sizes = Counter(key for _, keys in candidates for key in keys)
-    members: dict[tuple[object, ...], list[JobHealth]] = {}
-    for health, keys in candidates:
-        largest_group = max(keys, key=sizes.__getitem__)
-        members.setdefault(largest_group, []).append(health)
-    return [
-        Group(blake2b(repr(key).encode(), key=_ID_KEY, digest_size=8).hexdigest(), jobs)
-        for key, jobs in members.items()
-    ]
+    groups: dict[tuple[object, ...], Group] = {}
+    for number, (health, keys) in enumerate(candidates, 1):
+        key = max(keys, key=sizes.__getitem__)
+        if key not in groups:
+            groups[key] = Group(blake2b(repr(key).encode(), key=_ID_KEY, digest_size=8).hexdigest(), [])
+        groups[key].members.append(health)
+        if not number % PROBLEMS_STEP:
+            yield
+    return list(groups.values())
 
 
 def most_important(groups: Iterable[Group]) -> list[Group]:

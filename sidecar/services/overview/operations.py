@@ -19,10 +19,11 @@ from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.jobs.specification import Delivery
+from sidecar.core.kernel.ordering import Key
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Caller, allows_empty_tenant
 from sidecar.services.calls.notices import FLEET
-from sidecar.services.calls.pages import Page
+from sidecar.services.calls.pages import Page, in_batches
 from sidecar.services.calls.resource import Resource
 from sidecar.services.cluster import Cluster
 from sidecar.services.explain import Explainer, describe_default_decision, describe_deferral
@@ -50,6 +51,7 @@ SCAN_INTERVAL_S = 1.0
 # After a scan, wait at least this many times as long as the scan took. This bounds the share of CPU time for scans.
 SCAN_PAUSE_FACTOR = 10
 JOBS_STEP = 200
+SUMMARIES_STEP = 50
 HOLDS_STEP = 500
 SHOWN_MAX = 200
 PAGE_MAX = 500
@@ -74,6 +76,8 @@ class _Scan:
     jobs: list[JobHealth] = field(default_factory=list)  # one entry for each job, sorted by name
     groups: list[Group] = field(default_factory=list)  # all problems of these jobs
     held: int = 0
+    budgets: dict[Key, tuple[bool, float]] = field(default_factory=dict)  # the urgency of each
+    used_up: list[Key] = field(default_factory=list)
 
 
 class Overviews(Resource):
@@ -91,6 +95,7 @@ class Overviews(Resource):
         self._from_bucket = 0  # the oldest time bucket shown
         self._good_until_s = 0.0
         self._scan_task: asyncio.Task[None] | None = None
+        self._answering = asyncio.Lock()  # An answer takes several turns, during which its scan must stay.
         self._answers: dict[bytes, overview_pb2.GetOverviewResponse] = {}
 
     @allows_empty_tenant
@@ -100,7 +105,13 @@ class Overviews(Resource):
         check.number(request.page_size, "page_size", 0, PAGE_MAX)
         check.text(request.search, "search", SEARCH_BYTES_MAX)
         check.text(request.group_id, "group_id", SEARCH_BYTES_MAX)
-        await self._refresh()
+        async with self._answering:
+            await self._refresh()
+            return await self._find_answer(request, caller)
+
+    async def _find_answer(
+        self, request: overview_pb2.GetOverviewRequest, caller: Caller
+    ) -> overview_pb2.GetOverviewResponse:
         # A response depends on the request and on the tenants and access tokens that the caller may see.
         of_tokens = warn_of_tokens(self._machine.tokens(), caller.peer, self._runtime.clock.wall_ms())
         visible = map(str.encode, (caller.peer.access.tenant, *caller.tenants, *of_tokens))
@@ -108,7 +119,7 @@ class Overviews(Resource):
         answer = self._answers.get(cache_key)
         if answer is None:
             status = await self._cluster.get_status(cluster_pb2.GetStatusRequest(), caller)
-            answer = self._answer(request, caller, status)
+            answer = await self._answer(request, caller, status)
             if len(self._answers) < ANSWERS_MAX:
                 self._answers[cache_key] = answer
         return answer
@@ -130,11 +141,11 @@ class Overviews(Resource):
         """Scan all tenants, and publish the results together. The longer a scan takes, the later the next one is."""
         clock = self._runtime.clock
         from_bucket = first_bucket(self._views.wall_ms())
-        scans = {tenant: _Scan() for tenant in self._runtime.settings.tenants}
+        scans = {tenant: _Scan() for tenant in (FLEET, *self._runtime.settings.tenants)}
         took_s = 0.0  # excludes the time in which other tasks run between the batches
         began_s = clock.monotonic_s()
         for tenant, scan in scans.items():
-            for _ in self._scan_tenant(tenant, scan, from_bucket):
+            for _ in chain(self._scan_tenant(tenant, scan, from_bucket), self._scan_budgets(tenant, scan)):
                 took_s += clock.monotonic_s() - began_s
                 await asyncio.sleep(0)
                 began_s = clock.monotonic_s()
@@ -165,7 +176,17 @@ class Overviews(Resource):
             if is_batch_full:
                 yield
         # The remaining holds are those of deleted jobs.
-        scan.groups = group_by_cause(chain(problems, *holds.values()))
+        scan.groups = yield from group_by_cause(chain(problems, *holds.values()))
+
+    def _scan_budgets(self, tenant: str, scan: _Scan) -> Iterator[None]:
+        keys = list(self._machine.budgets.order.after(tenant, "", ""))
+        for start in range(0, len(keys), JOBS_STEP):
+            yield
+            for stored in self._machine.budgets.rows(keys[start : start + JOBS_STEP]):
+                row = stored.at(self._views.wall_ms(), self._machine.revision)
+                scan.budgets[row.key] = budget_views.urgency(self._machine, row)
+                if budget_views.is_used_up(row):
+                    scan.used_up.append(row.key)
 
     def _scan_holds(self, tenant: str, scan: _Scan) -> Generator[None, None, dict[str, list[JobHealth]]]:
         """Return the held problems by job, and count the holds in ``scan``. Yield after each HOLDS_STEP of them."""
@@ -189,10 +210,11 @@ class Overviews(Resource):
 
     # ---- building the response ---------------------------------------------------------------------------------------
 
-    def _answer(
+    async def _answer(
         self, request: overview_pb2.GetOverviewRequest, caller: Caller, status: cluster_pb2.GetStatusResponse
     ) -> overview_pb2.GetOverviewResponse:
         """Build the overview of the caller's tenants from the last scan. Filters and paging apply only to ``jobs``."""
+        await asyncio.sleep(0)
         tenants = [tenant for tenant in sorted(caller.tenants) if tenant in self._scans]
         scan = [health for tenant in tenants for health in self._scans[tenant].jobs]
         # A higher condition is more urgent.
@@ -203,37 +225,52 @@ class Overviews(Resource):
         scope = ("overview", caller.tenant, request.search, request.group_id, *map(str, sorted(request.conditions)))
         page = Page(scope, request.page_size, request.page_token)
         rest = _jobs_after(wanted, page.after)
+        postponed = [health for health in scan if health.postponed]
+        shown_troubled = [] if request.omit_troubled else troubled[:SHOWN_MAX]
+        costliest = self._costliest(scan)
+        shown = {id(each): each for each in (*shown_troubled, *rest[: page.limit], *postponed[:SHOWN_MAX], *costliest)}
+        summaries = {}  # by identity, because a job can have several problems
+        async for batch in in_batches(list(shown.values()), SUMMARIES_STEP):
+            summaries |= {id(health): self._summary(health) for health in batch}
+        shown_groups = []
+        for group in most_important(groups):
+            await asyncio.sleep(0)
+            place = describe_place(self._machine, group.members)
+            shown_groups.append(group.message(self._example(group.members[0]), self._scans[group.tenant].jobs, place))
+        await asyncio.sleep(0)
 
         all_switches = self._machine.switches(tenant=None, include_ended=False, after="", limit=sys.maxsize)
         switches = [row for row in all_switches if row.tenant in (FLEET, *tenants)]
-        postponed = [health for health in scan if health.postponed]
         problems = [health for group in groups for health in group.members]
         held = sum(self._scans[tenant].held for tenant in tenants)
 
         may_see_all_tenants = not caller.peer.access.tenant
         nodes = list(self._nodes.all(warnings=may_see_all_tenants))
         sick = replica_views.list_sick(self._machine, tenants, self._views.now_ms(), self._explainer.wall_ms_of)
-        approvals_total = self._machine.count_approvals(tenants)
-        budgets = budget_views.budgets(
-            self._machine, budget_views.keys_after(self._machine, tenants), tenants, self._views.wall_ms()
-        )
+        urgencies = {key: each for owner in (FLEET, *tenants) for key, each in self._scans[owner].budgets.items()}
+        used_up = [key for owner in (FLEET, *tenants) for key in self._scans[owner].used_up]
+        most_urgent = heapq.nlargest(SHOWN_MAX, urgencies, key=urgencies.__getitem__)
+        budgets = budget_views.budgets(self._machine, most_urgent, tenants, self._views.wall_ms())
         budget_views.hide_targets(budgets)
         budget_views.add_shortages(budgets, (each.shortage for each in problems if each.shortage is not None))
+        await asyncio.sleep(0)
+        first_approvals = islice(self._machine.approvals(tenants), SHOWN_MAX)
+        approvals = [approval_views.approval(self._machine, row, listed=True) for row in first_approvals]
+        approvals_total = self._machine.count_approvals(tenants)
+        await asyncio.sleep(0)
         all_limits = self._machine.shared_limits(tenant=None)
         shared = [(row, running) for row, running in all_limits if row.tenant in (FLEET, *tenants)]
-        approvals = islice(self._machine.approvals(tenants), SHOWN_MAX)
         leases = self._leases.select_notable(tenants, LEASES_MAX + 1)  # The extra one shows that there are more.
         elections = self._leases.select_troubled(tenants)
-        shown_troubled = [] if request.omit_troubled else troubled[:SHOWN_MAX]
         leaders = self._leases.select_led(tenants)
         answer = overview_pb2.GetOverviewResponse(
-            troubled=[self._summary(health) for health in shown_troubled],
+            troubled=[summaries[id(health)] for health in shown_troubled],
             troubled_total=len(troubled),
             switches=[self._views.switch(row) for row in switches[:SHOWN_MAX]],
             switches_total=len(switches),
             teams=list(self._teams(tenants)),
             status=status,
-            jobs=page.fill(rest[: page.limit], lambda health: health.name, self._summary),
+            jobs=page.fill(rest[: page.limit], lambda health: health.name, lambda health: summaries[id(health)]),
             jobs_total=len(wanted),
             next_page_token=page.next_token,
             wall_ms=self._views.wall_ms(),
@@ -249,25 +286,18 @@ class Overviews(Resource):
             troubled_elections=[self._leases.lease_message(row, HOLDERS_MAX) for row in elections[:ELECTIONS_MAX]],
             more_leases=len(leases) > LEASES_MAX,
             lost=self._agent_history.last_lost(tenants, LOST_MAX),
-            postponed=[self._summary(health) for health in postponed[:SHOWN_MAX]],
+            postponed=[summaries[id(health)] for health in postponed[:SHOWN_MAX]],
             sick_replicas=sick[:SICK_MAX],
             postponed_total=len(postponed),
-            budgets=sorted(budgets, key=budget_views.urgency, reverse=True)[:SHOWN_MAX],
-            budgets_total=len(budgets),
-            approvals=[approval_views.approval(self._machine, row, listed=True) for row in approvals],
+            budgets=budgets,
+            budgets_total=len(urgencies),
+            approvals=approvals,
             approvals_total=approvals_total,
             shared_limits=[self._limits.limit_message(row, running) for row, running in shared[:SHOWN_MAX]],
             shared_limits_total=len(shared),
-            costliest=[self._summary(health) for health in self._costliest(scan)],
-            groups=[
-                group.message(
-                    self._example(group.members[0]),
-                    self._scans[group.tenant].jobs,
-                    describe_place(self._machine, group.members),
-                )
-                for group in most_important(groups)
-            ],
-            attention=list_attention(problems, held, nodes, budgets, approvals_total, sick, elections),
+            costliest=[summaries[id(health)] for health in costliest],
+            groups=shown_groups,
+            attention=list_attention(problems, held, nodes, used_up, approvals_total, sick, elections),
             doubtful_successes=doubtful_successes.summarize(self._machine, tenants, self._views.now_ms()),
             groups_total=len(groups),
             causes=_count_jobs_by_cause(problems),

@@ -386,7 +386,7 @@ class AgentStream:
         body = operation.WhichOneof("body")
         answer = partial(self._answer, operation, number, body or "none", self._received_s)
         if len(self._running) >= OPERATIONS_MAX:
-            message = f"{OPERATIONS_MAX} operations are already pending on this stream"
+            message = f"{OPERATIONS_MAX} operations are already pending on this stream (a fixed limit)"
             answer(problem(Problem.STREAM_OPERATIONS_FULL, message, limit=OPERATIONS_MAX))
             return
         self._running[number] = (operation, None)

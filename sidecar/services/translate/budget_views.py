@@ -31,7 +31,6 @@ from sidecar.services.translate.unconfirmed_costs import (
     unconfirmed_of_job,
     unsettled_message,
 )
-from sidecar.text.money import is_used_up
 
 UNSETTLED_SHOWN_MAX = 20
 SPENDERS_SHOWN_MAX = 10
@@ -134,10 +133,16 @@ def _spent_in_window(row: Budget, cap: Cap, run: RunCost) -> int:
     return run.held_by(row.key, cap.window).spent.of(cap.unit)
 
 
-def urgency(budget: budget_pb2.Budget) -> tuple[bool, float]:
+def is_used_up(row: Budget) -> bool:
+    """Return whether spending alone has reached a cap. Overruns count only against their own tenants."""
+    return not all(map(row.seen_by("").remaining_under, row.spec.caps))
+
+
+def urgency(machine: Machine, row: Budget) -> tuple[bool, float]:
     """Return a sort key: whether the budget blocks work, and the used fraction of its fullest cap."""
-    used = max(1 - use.left / max(1, use.cap.amount + use.raised) for use in budget.uses)
-    return is_used_up(budget) or budget.waiting > 0, used
+    reserved = machine.budgets.reserved(row.key)
+    used = max(1 - row.seen_by("").remaining_under(cap, reserved) / max(1, row.most(cap)) for cap in row.spec.caps)
+    return is_used_up(row) or machine.count_budget_waiters(row.key) > 0, used
 
 
 def _costliest_candidates(machine: Machine, row: Budget, cap: Cap, tenant: str) -> Iterator[RunCost]:

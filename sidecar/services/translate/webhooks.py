@@ -25,6 +25,8 @@ from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.calls.errors import Problem
+from sidecar.text.display import pluralize
+from sidecar.text.durations import utc
 from sidecar.text.redacted import HIDDEN, hide_url, is_placeholder
 
 
@@ -114,6 +116,19 @@ def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[
     rows: Iterable[Notification]
     rows = _notifications_about(machine, tenant, job) if job else machine.notifications.values()
     return sorted((row for row in rows if row.trouble), key=lambda row: row.number)
+
+
+def warn_of_drops(machine: Machine, tenant: str, wall_ms: int) -> Iterator[str]:
+    """Yield a warning about the notifications that a tenant has recently lost. Tenant "" means all tenants."""
+    for row in machine.dropped_notifications(wall_ms):
+        if tenant in ("", row.tenant):
+            owner = f"tenant {row.tenant}" if row.tenant else "the fleet"
+            most = machine.notifications_quota(row.tenant)
+            limit = "its quota of notifications" if most < machine.notifications_max else "the setting limits_jobs_max"
+            yield (
+                f"{owner} has dropped {pluralize(row.count, 'notification')} before delivery, the last at "
+                f"{utc(row.wall_ms)}. Its outbox keeps {most}, for a week. Repair slow webhooks, or raise {limit}"
+            )
 
 
 def needs_repair(machine: Machine, row: Notification) -> bool:

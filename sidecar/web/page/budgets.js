@@ -8,6 +8,7 @@ import { author, h, jobLink, link, pluralize, section, state, table } from "./do
 import { cost, count, dollars, duration, now, number, renderTime, tokens, unconfirmed } from "./units.js";
 
 const HOUR = 3_600_000;
+const LISTED_MAX = 200;
 const WINDOWS = { BUDGET_WINDOW_HOUR: "this hour", BUDGET_WINDOW_DAY: "today", BUDGET_WINDOW_MONTH: "this month" };
 const WHEN_SPENT = { WHEN_SPENT_SKIP: "are skipped", WHEN_SPENT_ASK: "need approval" };
 const BOUNDS = {
@@ -55,9 +56,19 @@ function runsOutAt(use) {
 export async function load() {
   const [overview, listed] = await Promise.all([
     call("OverviewService.GetOverview", { omitTroubled: true, pageSize: 1 }),
-    call("BudgetService.ListBudgets", {}),
+    call("BudgetService.ListBudgets", { pageSize: LISTED_MAX }),
   ]);
-  return { ...overview, runs: uniqueRuns((listed.budgets ?? []).flatMap((each) => each.costliestRuns ?? [])) };
+  // Thousands of budgets are too many to read at every refresh, so add only those that matter most.
+  const isPartial = Boolean(listed.nextPageToken);
+  const budgets = [...(listed.budgets ?? []), ...(isPartial ? await budgetsOf(overview.costliest ?? []) : [])];
+  return { ...overview, isPartial, runs: uniqueRuns(budgets.flatMap((each) => each.costliestRuns ?? [])) };
+}
+
+export async function budgetsOf(jobs) {
+  const named = jobs.flatMap(({ tenant, cost }) => (cost?.budgets ?? []).map((name) => ({ tenant, name })));
+  const distinct = [...new Map(named.map((each) => [fullName(each), each])).values()];
+  const answers = await Promise.all(distinct.map((each) => call("BudgetService.ListBudgets", each)));
+  return answers.flatMap((each) => each.budgets ?? []);
 }
 
 const costliestFirst = (one, other) =>
@@ -100,6 +111,7 @@ export function show(
     sharedLimits: limits = [],
     costliest = [],
     runs = [],
+    isPartial,
     approvals: pending = [],
     approvalsTotal,
     budgetsTotal,
@@ -147,7 +159,7 @@ export function show(
         dearest.length > 0 &&
           section(
             "Most expensive runs",
-            null,
+            isPartial && h("span", { class: "soft" }, `of the first ${LISTED_MAX} budgets and the most expensive jobs`),
             table(
               [["Run"], ["Ended", "wide"], ["Cost"], [""]],
               dearest.map((run) => expensiveRunRow(run, reload)),

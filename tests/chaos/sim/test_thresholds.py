@@ -44,7 +44,7 @@ NOT_DRAWN = {
         *.BACKOFF_MIN_MS *.BACKOFF_MAX_MS *.deferrals.DELAY_MIN_MS *.deferrals.POLL_MIN_MS *.STEP_MS *.WINDOW_STEPS
         *.RAMP_UP_MS *.REPORT_WAIT_MAX_MS *.NOT_NOW_SPREAD_MAX_MS *.DISTURBED_WAIT_MS *.RECORD_BUSY_MS
         *.backoff.DELAY_M??_MS *.sweeps.SLICE_MS machine._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
-        *.backoff.START_SLACK_MS *.jobs.AHEAD_MS
+        *.backoff.START_SLACK_MS *.jobs.AHEAD_MS *.webhooks.DROPS_SHOWN_MS
     """,
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
     "a part of each profile's shape": "starts_per_second_max",
@@ -119,6 +119,7 @@ NAMED = {
     "core/extensions/test_blocked_jobs.py::test_no_recovery_is_sent_while_budget_blocks_job": [
         "extensions.notifications.blocked_jobs.SHORT_WAIT_MS"
     ],
+    "core/extensions/test_budgets.py::test_renewal_takes_several_entries": ["extensions.budgets.budgets.RENEWALS_MAX"],
     "core/extensions/test_corrections.py::test_cost_history_evicts_cheapest_run_of_largest_tenant": [
         "extensions.budgets.run_costs.RETIRED_MAX"
     ],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tenure.v1 import budget_pb2, job_pb2, overview_pb2, switch_pb2
+from tenure.v1 import job_pb2, overview_pb2, switch_pb2
 
 from sidecar.services.calls.access.redaction import for_caller
 from sidecar.services.overview.attention import list_attention
@@ -74,9 +74,7 @@ async def test_hold_outlasts_its_job_but_not_its_resolution(cluster: Cluster) ->
 
 def test_nodes_budgets_and_approvals_are_counted() -> None:
     nodes = [overview_pb2.NodeSummary(node_id="n1", connected=True), overview_pb2.NodeSummary(node_id="n2")]
-    budgets = [
-        budget_pb2.Budget(tenant="t", name=use, uses=[{"cap": {"amount": 5}, use: 5}]) for use in ("spent", "reserved")
-    ]
+    budgets = [("t", "spent")]
     assert [(each.text, *each.names) for each in list_attention([], 0, nodes, budgets, 2, [], [])] == [
         ("1 node unavailable", "n2"),
         ("1 budget exhausted", "t/spent"),

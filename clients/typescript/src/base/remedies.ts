@@ -1,4 +1,4 @@
 /** Advice that the messages of several parts share. */
 
 export const STORE_ELSEWHERE =
-  "Store the data elsewhere, and keep only a reference: docs/guide/typescript.md#large-results";
+  "The limit is fixed. Store the data elsewhere, and keep only a reference: docs/guide/typescript.md#large-results";

@@ -170,7 +170,7 @@ export class Approvals {
     }
     const bytes = Buffer.byteLength(Object.values(action).join("")) + 24; // with the framing of the fields
     if (bytes > BYTES_MAX) {
-      const problem = `the arguments of ${quoted(name)} have ${bytes} bytes, and an approver can be shown ${BYTES_MAX}`;
+      const problem = `the arguments of ${quoted(name)} have ${bytes} bytes, and an approver can be shown ${BYTES_MAX} (a fixed limit)`;
       throw invalid("approval", `${problem}. Pass a reference to the data`);
     }
     const fits = this.requests.size < REQUESTS_MAX && this.#bytes + bytes <= BYTES_MAX;

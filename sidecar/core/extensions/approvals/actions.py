@@ -110,7 +110,8 @@ class Actions(JobListener):
         if job.spec.delivery is Delivery.AT_MOST_ONCE:
             return "an at-most-once job cannot continue after a decision; set its delivery to at_least_once and retry"
         if len(self._table.get(row_key(row), ())) + len(requests) > ACTIONS_MAX:
-            return f"an occurrence may ask for at most {ACTIONS_MAX:,} actions; split the work, or ask for fewer"
+            most = f"{ACTIONS_MAX:,} actions{self._context.fixed_note}"
+            return f"an occurrence may ask for at most {most}; split the work, or ask for fewer"
         size = sum(each.size for each in requests)
         if self._occurrences.table[row_key(row)].kept_payload is None:
             size += len(row.kept_payload or b"")

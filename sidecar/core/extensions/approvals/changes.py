@@ -132,7 +132,8 @@ class JobChanges(Part, ChangeReview):
             return self._withdraw(command.tenant, new.prefix)
         patterns = tuple(dict.fromkeys((*self.patterns.get(command.tenant, ()), new)))
         if len(patterns) > PATTERNS_MAX:
-            message = f"a tenant can trust at most {PATTERNS_MAX} addresses by pattern; withdraw a pattern first"
+            most = f"{PATTERNS_MAX} addresses by pattern{self._context.fixed_note}"
+            message = f"a tenant can trust at most {most}; withdraw a pattern first"
             return reject(Reason.INVALID_COMMAND, message)
         self.patterns[command.tenant] = patterns
 

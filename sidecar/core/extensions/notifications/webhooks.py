@@ -17,7 +17,7 @@ Rules
   * A job has recovered once none of its occurrences is held, and a success has followed every other problem. In pagers,
     its holds have their own alert, so that a failure still pages. That alert ends with the last hold.
   * Each tenant has its own quota in the outbox. A tenant at its quota loses its oldest notification to a new one. The
-    end of an alert in PagerDuty goes later, because nothing else resolves that alert.
+    end of an alert in PagerDuty goes later, because nothing else resolves that alert. Such losses are counted.
   * A run that a notification started never triggers another job, and a job never notifies itself. Notifications
     therefore cannot form a loop.
 
@@ -32,7 +32,7 @@ Terms
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Annotated
 
@@ -67,7 +67,8 @@ from sidecar.core.kernel.part import Handlers
 from sidecar.core.kernel.results import Done
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
-NOTIFICATIONS_MAX = 1_000  # per tenant
+NOTIFICATIONS_MAX = 1_000  # per tenant. With LARGE_OUTBOXES, a higher limit of jobs replaces it.
+DROPS_SHOWN_MS = 86_400_000
 RETRY_FOR_MS = 86_400_000
 KEPT_MS = 7 * 86_400_000
 BACKOFF_MIN_MS = 5_000
@@ -110,10 +111,22 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     needs_success: Annotated[bool, Since(Feature.REVIEW_ALERTS)] = True  # False if only holds delay the recovery
 
 
+class Drops(msgspec.Struct, frozen=True, array_like=True):
+    """The pending notifications that a tenant has lost since its last day without a loss."""
+
+    tenant: str
+    count: int
+    wall_ms: int  # of the latest
+
+    def is_recent(self, wall_ms: int) -> bool:
+        return wall_ms < self.wall_ms + DROPS_SHOWN_MS
+
+
 SCOPES = Table(20, list[DefaultTargets], since=Feature.WEBHOOKS)
 TROUBLES = Table(21, list[Incident], since=Feature.WEBHOOKS)
 NOTIFICATIONS = Table(22, list[Notification], since=Feature.WEBHOOKS)
 OPEN_ALERTS = Table(35, list[Notification], since=Feature.ALERTS)
+DROPS = Value[list[Drops]](19, list[Drops], [], since=Feature.LARGE_OUTBOXES)
 LAST = Value(13, int, 0, since=Feature.WEBHOOKS)
 
 
@@ -125,13 +138,16 @@ class Notifications(JobListener):
         self._occurrences = context.part(Occurrences)
         self.scopes = {row.tenant: row for row in context.stored.rows(SCOPES)}
         self.troubles = {(row.tenant, row.job): row for row in context.stored.rows(TROUBLES)}
-        self.notifications = {row.number: row for row in context.stored.rows(NOTIFICATIONS)}
+        self.notifications: dict[int, Notification] = {}
         self._last = context.stored.value(LAST)
+        self.drops = {row.tenant: row for row in context.stored.value(DROPS)}
+        # Derived: the numbers of the rows that a decision or a delivery affects, see ``_topics``.
+        self._by_topic: dict[tuple[str, str, str], dict[int, None]] = {}
         # Derived: the same rows by tenant, oldest first.
         self.outboxes: dict[str, dict[int, Notification]] = {}
         # Derived: the numbers of each job's rows that take repeats, by target and kind.
         self._repeated: dict[Key, dict[tuple[str, str], int]] = {}
-        for row in list(self.notifications.values()):
+        for row in context.stored.rows(NOTIFICATIONS):
             self._put(row)
         self.alerts = Alerts(context.stored.rows(OPEN_ALERTS))
 
@@ -149,6 +165,7 @@ class Notifications(JobListener):
             TROUBLES: list(self.troubles.values()),
             NOTIFICATIONS: list(self.notifications.values()),
             OPEN_ALERTS: list(self.alerts.table.values()),
+            DROPS: list(self.drops.values()),
             LAST: self._last,
         }
 
@@ -173,14 +190,18 @@ class Notifications(JobListener):
         trouble = self.troubles.get((job.tenant, job.name))
         return 0 if trouble is None else trouble.late_ms
 
+    @property
+    def limit(self) -> int:
+        """The most notifications of a tenant without a quota. Every job can have one at the same time."""
+        jobs_max = self._context.limits.jobs_max if self._context.has(Feature.LARGE_OUTBOXES) else 0
+        return max(NOTIFICATIONS_MAX, jobs_max)
+
     def quota(self, tenant: str) -> int:
         """Return the most notifications that a tenant can have. The newest one is always kept."""
         if not self._context.has(Feature.TENANT_ISOLATION):
             return NOTIFICATIONS_MAX
         quota = self._tenants.quota(tenant, NOTIFICATIONS_KIND)
-        if quota is None:
-            return NOTIFICATIONS_MAX
-        return max(1, min(quota, NOTIFICATIONS_MAX))
+        return self.limit if quota is None else max(1, min(quota, self.limit))
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
@@ -250,9 +271,8 @@ class Notifications(JobListener):
         """Note in the tenant's abandoned notifications that their target works again."""
         if not self._context.has(Feature.RECOVERED_TARGETS):
             return
-        for row in list(self.outboxes.get(delivered.tenant, {}).values()):
-            if row.next_ms == _ABANDONED and row.target == delivered.target and not row.target_recovered:
-                self._put(replace(row, target_recovered=True))
+        for number in list(self._by_topic.get((delivered.tenant, "abandoned", delivered.target), ())):
+            self._put(replace(self.notifications[number], target_recovered=True))
 
     def _abandon_overtaken(self, number: int) -> None:
         row = self.notifications.get(number)
@@ -402,9 +422,8 @@ class Notifications(JobListener):
 
     def withdraw_request(self, tenant: str, approval: str) -> None:
         """Remove the undelivered notifications about a request that has been decided."""
-        for row in [each for each in self.outboxes.get(tenant, {}).values() if each.approval == approval]:
-            if not row.is_ending:
-                self._remove(row)
+        for number in list(self._by_topic.get((tenant, "approval", approval), ())):
+            self._remove(self.notifications[number])
 
     def _queue(
         self,
@@ -563,6 +582,10 @@ class Notifications(JobListener):
         self._put(replace(row, number=self._last, created_ms=now_ms, next_ms=next_ms))
 
     def _put(self, row: Notification) -> None:
+        for topic in _topics(self.notifications.get(row.number)):
+            unindex(self._by_topic, topic, row.number)
+        for topic in _topics(row):
+            self._by_topic.setdefault(topic, {})[row.number] = None
         self.notifications[row.number] = row
         self.outboxes.setdefault(row.tenant, {})[row.number] = row
         if row.takes_repeats:
@@ -578,8 +601,18 @@ class Notifications(JobListener):
 
     def _remove(self, row: Notification) -> None:
         self._unlist(row)
-        del self.notifications[row.number]
+        for topic in _topics(self.notifications.pop(row.number)):
+            unindex(self._by_topic, topic, row.number)
         unindex(self.outboxes, row.tenant, row.number)
+
+    def _drop(self, row: Notification) -> None:
+        """Remove a notification, and count it as lost. An abandoned one has been reported as undelivered instead."""
+        self._remove(row)
+        if row.next_ms != _ABANDONED and self._context.has(Feature.LARGE_OUTBOXES):
+            wall_ms = self._context.stamp.wall_ms
+            before = self.drops.get(row.tenant)
+            count = before.count if before and before.is_recent(wall_ms) else 0
+            self.drops[row.tenant] = Drops(row.tenant, count + 1, wall_ms)
 
     def _evict_if_full(self, tenant: str) -> None:
         """Free capacity for one notification by dropping the oldest. Prefer to keep those that resolve an alert."""
@@ -589,7 +622,7 @@ class Notifications(JobListener):
                 rows = self.outboxes[tenant].values()
                 expendable = (row for row in islice(rows, SPARED_MAX) if not _is_pending_resolve(row))
                 oldest = next(iter(rows))
-                self._remove(next(expendable, oldest))
+                self._drop(next(expendable, oldest))
         elif len(self.notifications) >= NOTIFICATIONS_MAX:
             # Without the feature, all tenants share one limit, and the largest loses a notification.
             counts = Counter(row.tenant for row in self.notifications.values())
@@ -602,12 +635,19 @@ class Notifications(JobListener):
             first = next(iter(self.notifications.values()))
             if first.created_ms + KEPT_MS > self._context.now_ms:
                 return
-            self._remove(first)
+            self._drop(first)
 
 
 def is_job(target: str) -> bool:
     """Return whether a target is a job name and not a webhook URL."""
     return "://" not in target
+
+
+def _topics(row: Notification | None) -> Iterator[tuple[str, str, str]]:
+    if row is not None and row.approval and not row.is_ending:
+        yield row.tenant, "approval", row.approval
+    if row is not None and row.next_ms == _ABANDONED and not row.target_recovered:
+        yield row.tenant, "abandoned", row.target
 
 
 def _is_pending_resolve(row: Notification) -> bool:

@@ -112,7 +112,8 @@ class LimitQueues(Part):
             return LimitQueued()
 
         self._remove(key)
-        why = f"{WAITING_MAX} requests of the tenant wait already" if command.wait_max_ms else "others are ahead"
+        crowded = f"{WAITING_MAX} requests of the tenant wait already{self._context.fixed_note}"
+        why = crowded if command.wait_max_ms else "others are ahead"
         return _limit_reached(command, f"limit {command.name} has no room for this: {why}", STEP_MS)
 
     def leave(self, command: LeaveLimit) -> Done:

@@ -24,10 +24,16 @@ from sidecar.text.redacted import HIDDEN, hide_url
 
 M = TypeVar("M", bound=Message)
 Rewrite = Callable[[Message, FieldDescriptor, Any], Any]
+SLOW_BYTES = 50_000
 
 # Recent overviews as (original, is for a viewer, result). An overview is large and all open dashboards share it, so it
 # is rewritten only once.
 _overviews: deque[tuple[Message, bool, Message]] = deque(maxlen=20)
+
+
+def is_slow_to_redact(message: Message, *, is_viewer: bool) -> bool:
+    """Return whether ``for_caller`` could take so long that it should run in a thread."""
+    return (is_viewer or _has_sentences(message.DESCRIPTOR)) and message.ByteSize() > SLOW_BYTES
 
 
 def for_caller(message: M, *, is_viewer: bool) -> M:
@@ -35,7 +41,7 @@ def for_caller(message: M, *, is_viewer: bool) -> M:
     if not is_viewer and not _has_sentences(message.DESCRIPTOR):
         return message
     # Many callers get the same overview, so its rewritten copies are cached.
-    for original, for_viewer, result in _overviews:
+    for original, for_viewer, result in tuple(_overviews):  # Another thread may add one.
         if original is message and for_viewer == is_viewer:
             return cast(M, result)
     copy = type(message)()

@@ -3,7 +3,7 @@
 import { backfill, interrupt, resume, trigger } from "../actions.js";
 import { call, canAct, listAll } from "../api.js";
 import { decide, renderFacts } from "../approvals.js";
-import { isSpent, raise } from "../budgets.js";
+import { budgetsOf, isSpent, raise } from "../budgets.js";
 import { button } from "../dialog.js";
 import { describe, facts, h, jobLink, link, outcome, section } from "../dom.js";
 import { withoutHidden } from "../reasons.js";
@@ -217,8 +217,7 @@ const DIALOGS = {
     if (active) resume(active, reload);
   },
   RAISE_BUDGET: async ({ row, definition, reload }) => {
-    const { budgets = [] } = await call("BudgetService.ListBudgets", { tenant: row.tenant });
-    const own = budgets.filter((each) => definition.cost?.budgets?.includes(each.name));
+    const own = await budgetsOf([{ tenant: row.tenant, cost: definition.cost }]);
     const budget = own.length === 1 ? own[0] : own.find(isSpent);
     if (budget) raise(budget, reload);
     else location.assign("#/budgets");

@@ -427,7 +427,7 @@ def too_large(request: Message, limit: int) -> TooLarge:
         only_this_field = type(request)(**{field.name: value})
         sizes[field.name] = only_this_field.ByteSize()
     name = max(sizes, key=sizes.__getitem__)
-    message = f"{name} has {sizes[name]:,} bytes, and the limit is {limit:,}. The request was not sent"
+    message = f"{name} has {sizes[name]:,} bytes, and the limit is {limit:,} (a fixed limit). The request was not sent"
     return TooLarge(message, reason="FIELD_TOO_LARGE", facts={"field": name, "limit": str(limit)})
 
 

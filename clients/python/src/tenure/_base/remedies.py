@@ -2,4 +2,7 @@
 
 __all__ = ["STORE_ELSEWHERE"]
 
-STORE_ELSEWHERE = "Store the data elsewhere, and keep only a reference: docs/guide/steps-and-effects.md#large-results"
+STORE_ELSEWHERE = (
+    "The limit is fixed. Store the data elsewhere, and keep only a reference: "
+    "docs/guide/steps-and-effects.md#large-results"
+)

@@ -165,7 +165,7 @@ class Approval:
         if request.ByteSize() > REQUEST_BYTES_MAX:
             message = (
                 f"the arguments of {call.name} have {request.ByteSize():,} bytes, and an approver can be shown "
-                f"{REQUEST_BYTES_MAX:,}. Pass a reference to the data"
+                f"{REQUEST_BYTES_MAX:,} (a fixed limit). Pass a reference to the data"
             )
             raise run.reject(errors.TooLarge(message))
 

@@ -22,6 +22,6 @@ export function encodeRequest<S extends DescMessage>(call: string, schema: S, in
     throw new InvalidArgument(`${call} has an invalid argument: ${(cause as Error).message}`, { cause });
   }
   if (bytes.length <= REQUEST_BYTES_MAX) return bytes;
-  const message = `${call} has ${bytes.length} bytes, and the limit is ${REQUEST_BYTES_MAX}; store large data elsewhere`;
+  const message = `${call} has ${bytes.length} bytes, and the fixed limit is ${REQUEST_BYTES_MAX}; store large data elsewhere`;
   throw new InvalidArgument(message, { reason: "FIELD_TOO_LARGE", facts: { limit: String(REQUEST_BYTES_MAX) } });
 }

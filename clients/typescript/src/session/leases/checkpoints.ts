@@ -16,7 +16,7 @@ let lastSequence = 0n;
 export function encodeState(state: unknown): Uint8Array {
   const data = encodeValue(state, "state");
   if (data.length <= STATE_BYTES_MAX) return Buffer.from(data);
-  const problem = `the state has ${data.length} bytes, and a lease's checkpoint holds ${STATE_BYTES_MAX}`;
+  const problem = `the state has ${data.length} bytes, and a lease's fixed limit is ${STATE_BYTES_MAX}`;
   const message = `${problem}. Store large data elsewhere, and only its position here`;
   throw new InvalidArgument(message, { reason: "TOO_LARGE", facts: { field: "state" } });
 }

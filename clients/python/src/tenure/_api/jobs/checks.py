@@ -187,9 +187,11 @@ def _check_field_bounds(field: str, value: Any) -> Iterator[Problem]:
             yield _wrong(field, show(value), f"from {show(least)!r} to {show(most)!r}", "VALUE_OUT_OF_RANGE")
     elif isinstance(value, str | bytes):
         if (size := _size(value)) > most:
-            yield Problem(field, f"{field} has {size} bytes, and the limit is {most}", "FIELD_TOO_LARGE")
+            yield Problem(
+                field, f"{field} has {size} bytes, and the limit is {most} (a fixed limit)", "FIELD_TOO_LARGE"
+            )
     elif len(value) > most:
-        message = f"{option_of(field)} has {len(value)} entries, and the limit is {most}"
+        message = f"{option_of(field)} has {len(value)} entries, and the limit is {most} (a fixed limit)"
         yield Problem(field, message, "VALUE_OUT_OF_RANGE")
 
 

@@ -41,7 +41,7 @@ def read(lease: LeaseState) -> bytes | None:
 def encode_state(state: object) -> bytes:
     data = encode_value(state, "state")
     if len(data) > BYTES_MAX:
-        message = f"the state has {len(data)} bytes, and a lease stores at most {BYTES_MAX}: store only a position"
+        message = f"the state has {len(data)} bytes, and a lease's fixed limit is {BYTES_MAX}: store only a position"
         raise errors.TooLarge(message, facts={"field": "state", "limit": str(BYTES_MAX)})
     return data
 

@@ -109,7 +109,7 @@ class AttemptState:
             kind = type(result).__name__
             raise TypeError(f"a result is bytes, not {kind}: encode it, as in json.dumps(result).encode()") from None
         if len(result) > RESULT_BYTES_MAX:
-            message = f"the result has {len(result)} bytes; at most {RESULT_BYTES_MAX} are kept"
+            message = f"the result has {len(result)} bytes; at most {RESULT_BYTES_MAX} are kept (a fixed limit)"
             raise errors.TooLarge(message, facts={"field": "result", "limit": str(RESULT_BYTES_MAX)})
         await self._send(COMPLETE, request, timeout)
 

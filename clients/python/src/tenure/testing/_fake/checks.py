@@ -68,7 +68,7 @@ def check_sizes(request: Any, prefix: str = "", /, **maximums: int) -> None:
         field = prefix + name
         size = len(value.encode() if isinstance(value, str) else value)
         if size > maximum:
-            message = f"{field} has {size} bytes; allowed: at most {maximum}"
+            message = f"{field} has {size} bytes; allowed: at most {maximum} (a fixed limit)"
             raise Rejected(refusal(Code.INVALID_ARGUMENT, "FIELD_TOO_LARGE", message=message, field=field))
 
 

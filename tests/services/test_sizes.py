@@ -1,0 +1,115 @@
+"""Thousands of customers: reads take turns with other work, and full tables lose nothing silently."""
+
+import asyncio
+
+import pytest
+from prometheus_client import CollectorRegistry
+from tenure.v1 import budget_pb2, budget_pb2_grpc, cluster_pb2
+
+from sidecar.core import commands as c
+from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy
+from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.levels import LEVEL
+from sidecar.core.kernel.results import Reason, SwitchIsSet
+from sidecar.server import budget_metrics
+from sidecar.services.translate import webhooks
+from tests.core.cost_world import CostWorld, usd
+from tests.core.extensions.test_budgets import budget
+from tests.core.job_world import DAY_MS, WHO, World
+from tests.services.api import DEADLINE_S
+from tests.services.overview.test_operations import overview
+from tests.services.work import apply, definition, machine, trigger
+from tests.support.call_counts import counting_calls
+from tests.support.notifying import Notifying
+from tests.support.waiting import eventually
+
+ASKING = ApprovalPolicy(required=ApprovalCondition.ALWAYS, notify="https://hooks.example/in")
+
+
+def put(cluster, command):
+    state = machine(cluster)
+    state.apply(state.stamp, c.Request(command=command))
+
+
+async def most_per_turn(work, function):
+    """Return the result of ``work``, and the most calls of a function in one turn of the event loop."""
+    task = asyncio.ensure_future(work)
+    most = 0
+    with counting_calls() as calls:
+        while not task.done():
+            await asyncio.sleep(0)
+            most = max(most, calls.pop(function, 0))
+    return task.result(), most
+
+
+@pytest.mark.slow
+async def test_reads_take_turns_with_other_work(cluster):
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stubs = cluster.stubs(local=True)
+    for number in range(200):
+        for tenant in ("", "default", "other"):
+            put(cluster, budget(f"b{number}", 0 if number == 199 else 1, tenant))
+    await apply(stubs, *(definition(f"j{number}") for number in range(200)))
+
+    stub = budget_pb2_grpc.BudgetServiceStub(stubs.channel)
+    listed, most = await most_per_turn(stub.ListBudgets(budget_pb2.ListBudgetsRequest(), timeout=60), "Budget.at")
+    assert len(listed.budgets) == 600 and 0 < most <= 200
+    seen, most = await most_per_turn(overview(cluster), "Budget.at")
+    assert (seen.budgets_total, seen.budgets[0].name) == (600, "b199") and 0 < most <= 200
+    assert "3 budgets exhausted" in [each.text for each in seen.attention]
+    seen, most = await most_per_turn(overview(cluster, page_size=200), "Overviews._summary")
+    assert len(seen.jobs) == 200 and 0 < most <= 50
+    runtime = cluster[0].runtime
+    metrics = budget_metrics.BudgetMetrics(CollectorRegistry(), lambda: machine(cluster), runtime.clock.wall_ms, 1)
+    runtime.metrics.before_scrape.append(metrics.scan)
+    _, most = await most_per_turn(runtime.metrics.render_async(), "Budget.at")
+    assert 0 < most <= 200
+
+
+def test_further_budgets_share_their_series(monkeypatch):
+    monkeypatch.setattr(budget_metrics, "NAMED_PER_TENANT_MAX", 1)
+    world = CostWorld(level=LEVEL, budget="spent")
+    for name in ("first", "spent", "last"):
+        world.do(budget(name, tenant="a"))
+    world.budget("a", 100)
+    world.spend(usd(1))
+    assert world.start() is None
+    registry = CollectorRegistry()
+    list(budget_metrics.BudgetMetrics(registry, lambda: world.machine, lambda: world.machine.stamp_wall_ms, 0).scan())
+    found = {each.name: {one.labels["budget"]: one.value for one in each.samples} for each in registry.collect()}
+    assert found["tenure_budget_waiting"] == {"a": 0, "(one of many)": 1}
+    assert found["tenure_budget_spent"] == {"a": 1, "(one of many)": 1}
+
+
+@pytest.mark.slow
+def test_approvals_due_together_all_reach_the_webhook():
+    world = Notifying(level=LEVEL)
+    for number in range(1_200):
+        world.define(f"j{number}", approval=ASKING)
+        world.do(c.TriggerJob(tenant="t", name=f"j{number}", **WHO))
+    world.run(1)
+    assert len(world.delivered) == 1_200 and not world.machine.notifications
+
+
+async def test_status_reports_dropped_notifications_for_a_day(cluster):
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stubs = cluster.stubs(local=True)
+    put(cluster, c.SetQuotas(tenant="default", most=(("notifications", 1),), **WHO))
+    await apply(stubs, definition("j", approval={"required": int(ASKING.required), "notify": "missing"}))
+    for _ in range(3):
+        await trigger(stubs, "j")
+    status = await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=DEADLINE_S)
+    assert any("default has dropped 2 notifications" in each and "its quota" in each for each in status.warnings)
+    assert not list(webhooks.warn_of_drops(machine(cluster), "other", status.wall_ms))
+    assert not list(webhooks.warn_of_drops(machine(cluster), "", status.wall_ms + 2 * DAY_MS))
+
+
+@pytest.mark.parametrize("tenant", ["t", ""])
+@pytest.mark.parametrize("role", [Role.AGENT, Role.OPERATOR])
+def test_full_table_of_pauses_admits_a_wider_kill(tenant, role):
+    world = World(c.Limits(switches_max=1), level=LEVEL)
+    world.switch(c.SwitchMode.PAUSE)
+    world.define("k")
+    assert world.do(c.SetSwitch(mode=c.SwitchMode.PAUSE, tenant="t", job="k", **WHO)).reason is Reason.SWITCHES_FULL
+    kill = c.SetSwitch(mode=c.SwitchMode.KILL, tenant=tenant, job="", **WHO)
+    assert isinstance(world.do(kill, Author(identity="ann", role=role, call="SetSwitch", object="")), SwitchIsSet)
