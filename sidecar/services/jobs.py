@@ -33,7 +33,7 @@ from sidecar.services.translate.job_views import Views
 from sidecar.text import clauses, durations
 
 APPLY_BYTES_MAX = 900_000
-LISTED_MAX = 400
+LISTED_MAX = 100
 PREVIEW_DEFAULT = 10
 PREVIEW_MAX = 1_000
 # Limits on the size of a response. Once a response exceeds PAYLOADS_BYTES_MAX, its remaining jobs are listed without

@@ -29,6 +29,7 @@ from sidecar.services.calls.access.authentication import TOKEN_PREFIX
 from sidecar.services.calls.caller import Access, Operation, Peer
 from sidecar.services.calls.errors import ApiError, Problem, problem
 from sidecar.services.calls.handlers import serve_unary
+from sidecar.services.calls.pages import ITEM_BYTES_MAX
 from sidecar.services.registration import Api
 from sidecar.web.http import HttpServer, Response, path_of, text_response
 
@@ -167,7 +168,7 @@ class DashboardServer(HttpServer):
     async def _call(self, operation: Operation, body: bytes, peer: Peer, *, local: bool) -> bytes:
         """Serve a JSON request and return the JSON response. With ``local``, a read does not wait for a majority."""
         # Imported here because most sidecars never serve a dashboard call.
-        from google.protobuf.json_format import MessageToDict, ParseDict
+        from google.protobuf.json_format import ParseDict
 
         try:
             fields = json.loads(body or b"{}")
@@ -186,14 +187,23 @@ class DashboardServer(HttpServer):
 
         if not isinstance(result, overview_pb2.GetOverviewResponse):
             # A long story takes a tenth of a second to convert, which would delay heartbeats on the event loop.
-            return json.dumps(await asyncio.to_thread(MessageToDict, result)).encode()
+            return await asyncio.to_thread(_encode, result)
         # The overview is large and shared by all open dashboards, so encode it only once.
         for known, encoded in self._overviews:
             if result is known:
                 return encoded
-        encoded = json.dumps(await asyncio.to_thread(MessageToDict, result)).encode()
+        encoded = await asyncio.to_thread(_encode, result)
         self._overviews.append((result, encoded))
         return encoded
+
+
+def _encode(message: Message) -> bytes:
+    from google.protobuf.json_format import MessageToDict
+
+    # ``dumps`` is faster, but no other thread runs during it.
+    fields = MessageToDict(message)
+    is_large = message.ByteSize() > ITEM_BYTES_MAX
+    return ("".join(json.JSONEncoder().iterencode(fields)) if is_large else json.dumps(fields)).encode()
 
 
 def _json_response(status: int, body: dict[str, Any]) -> Response:

@@ -95,9 +95,9 @@ async def test_status_reports_dropped_notifications_for_a_day(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
     stubs = cluster.stubs(local=True)
     put(cluster, c.SetQuotas(tenant="default", most=(("notifications", 1),), **WHO))
-    await apply(stubs, definition("j", approval={"required": int(ASKING.required), "notify": "missing"}))
-    for _ in range(3):
-        await trigger(stubs, "j")
+    for name in "abc":
+        await apply(stubs, definition(name, approval={"required": int(ASKING.required), "notify": "missing"}))
+        await trigger(stubs, name)
     status = await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=DEADLINE_S)
     assert any("default has dropped 2 notifications" in each and "its quota" in each for each in status.warnings)
     assert not list(webhooks.warn_of_drops(machine(cluster), "other", status.wall_ms))
@@ -112,4 +112,6 @@ def test_full_table_of_pauses_admits_a_wider_kill(tenant, role):
     world.define("k")
     assert world.do(c.SetSwitch(mode=c.SwitchMode.PAUSE, tenant="t", job="k", **WHO)).reason is Reason.SWITCHES_FULL
     kill = c.SetSwitch(mode=c.SwitchMode.KILL, tenant=tenant, job="", **WHO)
-    assert isinstance(world.do(kill, Author(identity="ann", role=role, call="SetSwitch", object="")), SwitchIsSet)
+    assert isinstance(
+        world.do(kill, Author(identity="ann", role=role, address="", call="SetSwitch", object="")), SwitchIsSet
+    )

@@ -229,6 +229,7 @@ class Overviews(Resource):
         shown_troubled = [] if request.omit_troubled else troubled[:SHOWN_MAX]
         costliest = self._costliest(scan)
         shown = {id(each): each for each in (*shown_troubled, *rest[: page.limit], *postponed[:SHOWN_MAX], *costliest)}
+        await asyncio.sleep(0)
         summaries = {}  # by identity, because a job can have several problems
         async for batch in in_batches(list(shown.values()), SUMMARIES_STEP):
             summaries |= {id(health): self._summary(health) for health in batch}

@@ -101,9 +101,9 @@ def test_budget_alerts_latest_spenders(monkeypatch):
 
 
 def test_full_outbox_spares_few_resolutions(monkeypatch):
-    monkeypatch.setattr(webhooks, "NOTIFICATIONS_MAX", 2)
     monkeypatch.setattr(webhooks, "SPARED_MAX", 1)
     world = World(level=LEVEL, on_failure=PAGER)
+    world.do(c.SetQuotas(tenant="t", most=(("notifications", 2),), **WHO))
     world.serve(world.session, jobs=("*",))
     end_next_run(world, "j", c.FailRun, error="no", retryable=False)
     end_next_run(world, "j", c.CompleteRun)
