@@ -67,7 +67,7 @@ async def test_notifications_cached_results_and_audit_rows_are_listed(cluster: C
     kinds = ("notifications", "request_results", "audit_rows", "agent_audit_rows")
     assert [uses(listed.tenants[1])[kind] for kind in kinds] == [(0, 7), (1, 200_000), (1, 10_000), (0, 9_000)]
     assert [uses(listed.tenants[0])[kind][0] for kind in kinds] == [0, 0, 0, 0]
-    assert uses(listed.cluster)["notifications"] == (0, 1_007)
+    assert uses(listed.cluster)["notifications"] == (0, 20_007)
 
 
 async def test_quota_limits_one_tenant(cluster: Cluster) -> None:

@@ -2554,7 +2554,7 @@ class ListJobsRequest(_message.Message):
     """Empty means all tenants that the caller may see."""
     prefix: _builtins.str
     page_size: _builtins.int
-    """At most 1,000; 0 means 100. A page holds at most 400 jobs."""
+    """At most 1,000; 0 means 100. A page holds at most 100 jobs."""
     page_token: _builtins.str
     consistency: _lease_pb2.Consistency.ValueType
     def __init__(

@@ -2437,7 +2437,7 @@ export type ListJobsRequest = Message<"tenure.v1.ListJobsRequest"> & {
   prefix: string;
 
   /**
-   * At most 1,000; 0 means 100. A page holds at most 400 jobs.
+   * At most 1,000; 0 means 100. A page holds at most 100 jobs.
    *
    * @generated from field: int32 page_size = 3;
    */
