@@ -98,6 +98,8 @@ async def run_and_retry(agent: Agent) -> None:
     await agent.operate("InterruptRun", run_id=run.run_id)
     await agent.report("AcknowledgeInterrupt", run)
     await agent.operate("RetryOccurrence", **agent.occurrence_of(run))
+    await agent.operate("InterruptRun", "cancel", **agent.occurrence_of(run))
+    await agent.operate("RetryOccurrence", **agent.occurrence_of(run))
     await agent.finish_next()
 
 

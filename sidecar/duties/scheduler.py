@@ -324,9 +324,8 @@ class Scheduler:
         skipped = self._in_flight | self._refused
         reports = (
             msgspec.structs.replace(_build_settlement(job, wall_ms, 1, machine.level), ahead=True)
-            for job in machine.all_jobs()
-            if job.is_settled_ahead(wall_ms)  # The cheapest checks come first.
-            and machine.is_schedule_news(job)
+            for job in machine.jobs_settled_ahead(wall_ms)
+            if machine.is_schedule_news(job)  # The cheapest checks come first.
             and (job.tenant, job.name) not in skipped
             and machine.effective_switch(job.tenant, job.name) is None
             and waits_for_clock(job, wall_ms)

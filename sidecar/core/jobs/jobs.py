@@ -273,6 +273,7 @@ class Jobs(Part):
             self._rows.add_evictable(key[0], self.table[key].is_evictable)
             self._bytes.add(key[0], sum(size_of(each.spec) for each in kept))
         self._order = SortedKeys(self.table)
+        self._settled_max_ms = max((row.settled_ms for row in self.table.values()), default=0)  # or later
         self._over: Sorted[tuple[int, str, str]] = Sorted(
             (row.changed_wall_ms, *key) for key, row in self.table.items() if row.is_over
         )
@@ -645,6 +646,11 @@ class Jobs(Part):
         tenants = [tenant for (due_ms, _), tenant in earliest if due_ms <= wall_ms]
         return list(islice(round_robin(map(behind, tenants)), limit))
 
+    def settled_ahead(self, wall_ms: int) -> Iterator[Job]:
+        """Yield the jobs that a wrong clock has settled into the future. With right clocks, this reads no job."""
+        if self._settled_max_ms > wall_ms + AHEAD_MS:
+            yield from (job for job in self.table.values() if job.is_settled_ahead(wall_ms))
+
     def next_due_ms(self) -> int | None:
         return next((due_ms for due_ms, _, _ in self._due), None)
 
@@ -680,6 +686,7 @@ class Jobs(Part):
     def put(self, job: Job) -> None:
         """Store the job and update the indexes. For a new job, the caller must first add its key to ``_order``."""
         key = (job.tenant, job.name)
+        self._settled_max_ms = max(self._settled_max_ms, job.settled_ms)
         before = self.table.get(key)
         if before is None or before.next_due_ms != job.next_due_ms:
             if before is not None:
