@@ -36,7 +36,7 @@ LINEAR = 11
 # Limits on a scan or an answer. They are lowered below ``SIZE``, so that both states reach them.
 BOUNDS = {
     "bench.cost.states.STEPS_PER_OCCURRENCE": 2,
-    "sidecar.core.extensions.notifications.webhooks.NOTIFICATIONS_MAX": 5,
+    "sidecar.core.extensions.notifications.webhooks.Notifications.limit": 5,
     "sidecar.duties.notifier.LATE_CHECK_BATCH": 5,
     "sidecar.services.approvals.LISTED_MAX": 3,
     "sidecar.services.calls.pages.SCAN_MAX": 8,
@@ -54,7 +54,7 @@ BOUNDS = {
 PROPORTIONAL = {
     ("triggers", "same job", "(Set|Clear)Switch, (pause|resume|kill) job|DeleteJob"): "each queued row changes",
     ("triggers|jobs|budget-waits|approvals", ".* job", ".*(pause|resume) tenant"): "each queued row changes",
-    ("budget-waits", ".*", "(Set|Raise)Budget"): "a change of any budget releases each waiting row for a new check",
+    ("budget-waits", ".* job", "(Set|Raise)Budget"): "a change releases each row that waits for that budget",
     ("jobs", ".* job", "ClearSwitch, dry run"): "it counts what waits in each job of the tenant",
     ("jobs", ".*", "GetOverview, .*"): "it summarizes all jobs, in a scan that is shared and yields to the event loop",
     ("holds", ".*", "GetOverview, .*"): "that scan also groups the open holds",

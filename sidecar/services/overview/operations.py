@@ -230,7 +230,7 @@ class Overviews(Resource):
         costliest = self._costliest(scan)
         shown = {id(each): each for each in (*shown_troubled, *rest[: page.limit], *postponed[:SHOWN_MAX], *costliest)}
         await asyncio.sleep(0)
-        summaries = {}  # by identity, because a job can have several problems
+        summaries: dict[int, overview_pb2.JobSummary] = {}  # by identity, because a job can have several problems
         async for batch in in_batches(list(shown.values()), SUMMARIES_STEP):
             summaries |= {id(health): self._summary(health) for health in batch}
         shown_groups = []
