@@ -22,7 +22,7 @@ def start(*arguments: str, **variables: str) -> subprocess.Popen[bytes]:
     """Start Python out of Ctrl-C's reach, so that the processes stop one by one, and the sidecar last."""
     command = [sys.executable, *arguments]
     process = subprocess.Popen(command, cwd=Path(__file__).parent, env=environment | variables, start_new_session=True)
-    stack.enter_context(process)
+    stack.callback(process.wait)
     stack.callback(process.terminate)
     return process
 

@@ -88,3 +88,26 @@ def test_calls_have_the_signatures_of_the_client() -> None:
     assert inspect.signature(tenure.Agent.trigger_job_sync) == inspect.signature(tenure.Client.trigger_job)
     assert inspect.iscoroutinefunction(tenure.Agent.trigger_job)
     assert not inspect.iscoroutinefunction(tenure.Agent.trigger_job_sync)
+
+
+async def test_fake_clock_expires_requests_and_renews_budgets() -> None:
+    @tenure.effect(approval=True)
+    async def send() -> None: ...
+
+    async def handler(run: tenure.Run) -> None:
+        run.spend(tokens=10 if run.attempt == 1 else 0)
+        await send()
+
+    with cluster() as fake:
+        agent = tenure.Agent("backend", token="any")
+        agent.job("task")(handler)
+        async with agent.lifespan():
+            await agent.set_budget("ann", tokens="10/day")
+            await agent.apply_job("task", budget="ann", schedule="@hourly", **JOB)
+            await agent.edit_job("task", enabled=False)
+            occurrence = await agent.trigger_job("task")
+            await eventually(agent.list_approvals)
+            fake.advance("1d")
+            with pytest.raises(tenure.OccurrenceFailed, match="send"):
+                await agent.wait_for_result(occurrence, timeout=10)
+            assert (await agent.get_budget("ann")).spent.tokens == 0
