@@ -14,6 +14,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from importlib import import_module
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
@@ -161,17 +162,19 @@ class SyncLease:
 
 
 def _blocking(
-    method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]], *, short_traceback: bool = False
+    method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]], *, short_traceback: bool = False, needs: str = ""
 ) -> Callable[Concatenate[SyncClient, P], T]:
     """Turn a coroutine method of `Client` into a method of `SyncClient` that waits for the result.
 
     The client's frames are removed from the traceback of a rejected job definition. With ``short_traceback``, they are
-    removed from that of every TypeError and ValueError.
+    removed from that of every TypeError and ValueError. ``needs`` is a module that the I/O thread must not load.
     """
 
     def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
         bound: Callable[P, Coroutine[Any, Any, T]] = getattr(self._client, method.__name__)
         is_in_run = wiring.is_in_run()
+        if needs:
+            import_module(needs)
 
         async def work() -> T:
             wiring.called_in_run.set(is_in_run)
@@ -304,8 +307,8 @@ class SyncClient:
         self._client.stop_work()
 
     apply_job = _blocking(Client.apply_job, short_traceback=True)
-    edit_job = _blocking(Client.edit_job, short_traceback=True)
-    get_job = _blocking(Client.get_job)
+    edit_job = _blocking(Client.edit_job, short_traceback=True, needs="tenure._api.jobs.edits")
+    get_job = _blocking(Client.get_job, needs="tenure._api.jobs.edits")
     list_jobs = _blocking_iterator(Client.list_jobs)
     trigger_job = _blocking(Client.trigger_job)
     wait_for_result = _blocking(Client.wait_for_result)

@@ -19,7 +19,6 @@ from tenure._api import wiring
 from tenure._api.client_state import ClientState
 from tenure._api.jobs.budgets import BudgetInfo, budget_info, find_budget, parse_cap, put_cap
 from tenure._api.jobs.checks import reword_rejection
-from tenure._api.jobs.edits import edit_spec, job_options
 from tenure._api.jobs.listing import (
     PAGE_SIZE_MAX,
     OccurrenceFilter,
@@ -331,6 +330,8 @@ class JobCalls:
         has that revision. Raises NotFound if there is no such job, and InvalidArgument if a job that runs once is moved
         or enabled too late to run. An occurrence that has asked for the approval of a call keeps its payload.
         """
+        from tenure._api.jobs.edits import edit_spec  # Most programs never need it.
+
         deadline = time.monotonic() + self._state.timeout(timeout)
         while True:
             job = await self._fetch_job(name, timeout)
@@ -429,6 +430,8 @@ class JobCalls:
 
     async def get_job(self, name: str, *, timeout: Seconds | None = None) -> JobInfo:
         """Return a job's state and options, with a linearizable read. Raises NotFound if there is no such job."""
+        from tenure._api.jobs.edits import job_options
+
         job = await self._fetch_job(name, timeout)
         return job_info(job, job_options(job.spec))
 
