@@ -23,7 +23,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Caller
 from sidecar.services.calls.errors import Problem, outcome_unknown, problem
 from sidecar.services.calls.handlers import Writer
-from sidecar.services.calls.pages import walk
+from sidecar.services.calls.pages import SCAN_STEP, in_batches, walk
 from sidecar.services.calls.resource import Resource, is_linearizable
 from sidecar.services.overview.shortened_keys import warn_of_shortened_keys
 from sidecar.services.translate import job_specs, webhooks
@@ -73,6 +73,8 @@ class Cluster(Resource):
         self._saving = asyncio.Lock()
 
     async def get_status(self, _: cluster_pb2.GetStatusRequest, caller: Caller) -> cluster_pb2.GetStatusResponse:
+        # Warnings can name any tenant's jobs, so callers limited to one tenant do not get them.
+        warnings = [] if caller.peer.access.tenant else await self._warnings()
         runtime = self._runtime
         status = runtime.node.status()
         machine = runtime.proposer.machine
@@ -115,8 +117,7 @@ class Cluster(Resource):
             cluster_tzdata_version=machine.tzdata,
             schedule_lag_ms=runtime.scheduler.lag_ms(),
             schedule_held_reason=runtime.scheduler.held_reason,
-            # Warnings can name any tenant's jobs, so callers limited to one tenant do not get them.
-            warnings=[] if caller.peer.access.tenant else self._warnings(),
+            warnings=warnings,
             open_access=open_access(runtime),
             stale=describe_stale_state(runtime),
             dashboard=cluster_pb2.Dashboard(
@@ -131,20 +132,22 @@ class Cluster(Resource):
         levels.fill_upgrade_status(runtime, answer)
         return answer
 
-    def _warnings(self) -> list[str]:
+    async def _warnings(self) -> list[str]:
         runtime = self._runtime
         node_warnings = dict.fromkeys(warning for found in runtime.warnings for warning in found())
         return [
             *node_warnings,
             *runtime.scheduler.warnings(),
             *runtime.host_warnings(),
-            *self._warn_undelivered(),
+            *await self._warn_undelivered(),
             *self._warn_about_jobs(),
         ]
 
-    def _warn_undelivered(self) -> list[str]:
+    async def _warn_undelivered(self) -> list[str]:
         """Return one warning with the latest failed notification and the number of other failures."""
-        found = [row for row in webhooks.list_undelivered(self._machine) if webhooks.needs_repair(self._machine, row)]
+        found = []
+        async for rows in in_batches(self._machine.failed_notifications(), SCAN_STEP):
+            found += [row for row in rows if webhooks.needs_repair(self._machine, row)]
         if not found:
             return []
         *others, latest = found

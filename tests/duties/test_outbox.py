@@ -102,7 +102,7 @@ def test_a_message_is_not_tried_again_after_a_410_and_stays_visible(level):
         world.change_leader()
     world.run(600, 5_000)
     assert events(world.tried) == ["j failed", "j recovered"]
-    (listed,) = map(describe_failure, list_undelivered(world.machine))
+    (listed,) = map(describe_failure, list_undelivered(world.machine, "t", "j"))
     assert "410" in listed and ("will not be retried" in listed) == (level == 3)
 
 
@@ -119,7 +119,7 @@ def test_undeliverable_message_is_skipped_after_timeout(level, on_recovery, answ
     assert events(world.delivered) == ["j recovered"]
     world.answer = lambda message: Attempt()
     world.run(7_200, 60_000)
-    assert events(world.delivered) == ["j recovered"] and len(list_undelivered(world.machine)) == 1
+    assert events(world.delivered) == ["j recovered"] and len(list_undelivered(world.machine, "t", "j")) == 1
 
 
 @pytest.mark.gate

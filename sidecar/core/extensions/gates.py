@@ -213,13 +213,13 @@ class Gates(Part, StartChecks):
             return
         waiters = self._occurrences.budget_waiters
         renewed = dict.fromkeys(waiters) if budgets.affects_all else budgets.renewed
-        changed, jobs = budgets.changed, {} if budgets.affects_all else budgets.affected_jobs
-        budgets.changed, budgets.renewed, budgets.affected_jobs, budgets.affects_all = {}, {}, {}, False
+        changed, redefined = budgets.changed, {} if budgets.affects_all else budgets.redefined
+        budgets.changed, budgets.renewed, budgets.redefined, budgets.affects_all = {}, {}, {}, False
         for key in sorted(renewed):
             for waiter in sorted(chain(*waiters.get(key, {}).values())):
                 self._reopen(self._occurrences.table[waiter.key])
-        # These jobs may wait for another budget, with an estimate or a parent that has changed.
-        for job in jobs:
+        # The jobs of a redefined budget may wait for another one, with an estimate or a parent that has changed.
+        for job in chain.from_iterable(map(budgets.named_by.to, redefined if waiters else ())):
             for row in self._occurrences.special(job):
                 self._reopen(row)
         for key in sorted(changed):

@@ -24,6 +24,7 @@ from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.remembered_keys import describe_key
 from sidecar.services.translate.trigger_keys import hash_trigger_key, hash_words, trigger_record_key
 
+LISTED_MAX = 500
 DOUBTS_MAX = 200
 REMEMBERED_MAX = 100
 _NAME_FORM = r"-?\d{1,18}/\d{1,18}/.*"
@@ -43,7 +44,13 @@ class OccurrenceLists(Resource):
 
     def _list(self, request: job_pb2.ListOccurrencesRequest, caller: Caller, answer: Answer) -> None:
         query = _Query(self._machine, request, caller)
-        page = Page(("occurrences", caller.tenant, *query.scope), request.page_size, request.page_token, _NAME_FORM)
+        page = Page(
+            ("occurrences", caller.tenant, *query.scope),
+            request.page_size,
+            request.page_token,
+            _NAME_FORM,
+            most=LISTED_MAX,
+        )
 
         def convert(row: Occurrence) -> job_pb2.Occurrence:
             occurrence = self._views.occurrence(row, listed=True, with_excerpt=not caller.is_viewer)

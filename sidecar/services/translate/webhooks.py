@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from shlex import quote
 from urllib.parse import urlsplit
 
@@ -111,11 +111,12 @@ def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:
         yield "approval.notify: an agent or code has changed it. The target that an operator had set is still notified"
 
 
-def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[Notification]:
-    """Return the notifications whose delivery failed, oldest first, for one job and its budgets, or all of them."""
-    rows: Iterable[Notification]
-    rows = _notifications_about(machine, tenant, job) if job else machine.notifications.values()
-    return sorted((row for row in rows if row.trouble), key=lambda row: row.number)
+def list_undelivered(machine: Machine, tenant: str, job: str) -> list[Notification]:
+    """Return the failed notifications about a job and about the budgets that cover it, oldest first."""
+    found = machine.job(tenant, job)
+    budgets = () if found is None else machine.budgets.covering(tenant, found.spec.budget)
+    rows = machine.failed_notifications()
+    return [row for row in rows if (row.tenant, row.job) == (tenant, job) or (row.tenant, row.budget) in budgets]
 
 
 def warn_of_drops(machine: Machine, tenant: str, wall_ms: int) -> Iterator[str]:
@@ -142,17 +143,6 @@ def needs_repair(machine: Machine, row: Notification) -> bool:
     if budget := machine.budgets.table.get((row.tenant, row.budget)):
         targets.append(budget.spec.notify)
     return row.target in targets
-
-
-def _notifications_about(machine: Machine, tenant: str, job: str) -> Iterator[Notification]:
-    """Yield the notifications about a job and about the budgets that cover it."""
-    found = machine.job(tenant, job)
-    budgets = () if found is None else machine.budgets.covering(tenant, found.spec.budget)
-    # Notifications about a fleet budget are in the fleet's outbox ("").
-    for owner in {tenant, ""}:
-        for row in machine.outboxes.get(owner, {}).values():
-            if (row.tenant, row.job) == (tenant, job) or (row.tenant, row.budget) in budgets:
-                yield row
 
 
 def describe_failure(row: Notification) -> str:

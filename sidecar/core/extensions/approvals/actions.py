@@ -18,7 +18,7 @@ Terms
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
 
 import msgspec
@@ -80,10 +80,14 @@ class Actions(JobListener):
     def open_requests(self, row: Occurrence) -> Mapping[str, ApprovalRequest]:
         return self._open.get(row_key(row), {})
 
-    def count_further_requests(self, tenants: Container[str], job: str, prefix: str) -> int:
+    def count_further_requests(self, tenants: Collection[str], job: str, prefix: str) -> int:
         """Count the open requests beyond each occurrence's first one. Job "" means all jobs."""
         count = 0
-        for key, requests in self._open.items():
+        # Lists call this for each job, so read only the job's own occurrences if those are fewer.
+        orders = [self._occurrences.approval_order.get((tenant, job), ()) for tenant in tenants]
+        is_fewer = sum(map(len, orders)) < len(self._open)
+        for key in (key for order in orders for _, key in order) if is_fewer else self._open:
+            requests = self._open.get(key, ())
             tenant, name, _, _ = key
             has_further = len(requests) > 1 and tenant in tenants and job in ("", name) and name.startswith(prefix)
             if has_further and not self._occurrences.is_ending(self._occurrences.table[key]):

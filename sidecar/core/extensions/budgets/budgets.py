@@ -270,7 +270,7 @@ class Budgets(JobListener):
         self.order = SortedKeys()
         self.usage = Usage(context.part(Tenants), "jobs")
         self._children = References()
-        self._named_by = References((key, job.spec.budget) for key, job in self._jobs.table.items())
+        self.named_by = References((key, job.spec.budget) for key, job in self._jobs.table.items())
         # Both bounds of each budget's ``period``. The starts are negated, so that the latest is first.
         self._starts: Sorted[tuple[int, Key]] = Sorted()
         self._ends: Sorted[tuple[int, Key]] = Sorted()
@@ -289,7 +289,7 @@ class Budgets(JobListener):
         # These marks tell other parts what to recheck in this apply. ``Gates`` reads them last, and clears them.
         self.changed: dict[Key, None] = {}  # the budgets whose remaining amount has changed
         self.renewed: dict[Key, None] = {}  # the budgets whose definition or window has changed
-        self.affected_jobs: dict[Key, None] = {}  # the jobs that a changed definition covers
+        self.redefined: dict[Key, None] = {}  # those with a changed definition, and their descendants
         self.affects_all = False
 
     def handlers(self) -> Handlers:
@@ -405,7 +405,7 @@ class Budgets(JobListener):
         name = command.name
         if key not in self.table:
             return _not_found(name)
-        if not (self._children.to(key) or self._named_by.to(key)):
+        if not (self._children.to(key) or self.named_by.to(key)):
             return None
         users = [("budget", *each) for each, row in self.table.items() if row.spec.parent == name]
         users += [("job", *each) for each, job in self._jobs.table.items() if job.spec.budget == name]
@@ -434,7 +434,7 @@ class Budgets(JobListener):
         return self._redefine(key, replace(row, raised=raised if command.by else Raise()))
 
     def _redefine(self, key: Key, row: Budget | None) -> Done:
-        """Store or remove a budget, and mark it and the jobs that it covers for other parts."""
+        """Store or remove a budget, and mark it and its descendants for other parts."""
         covered_all = key in self.table and self.table[key].spec.all_jobs
         self._put(key, row)
         if covered_all != (row is not None and row.spec.all_jobs):
@@ -447,8 +447,8 @@ class Budgets(JobListener):
             if each not in seen:
                 seen[each] = None
                 family += self._children.to(each)
-                self.affected_jobs |= dict.fromkeys(self._named_by.to(each))
                 self.affects_all |= each in self.table and self.table[each].spec.all_jobs
+        self.redefined |= seen
         return Done(revision=self._context.revision)
 
     # ---- windows -------------------------------------------------------------------------------------------------
@@ -638,10 +638,10 @@ class Budgets(JobListener):
         self.table[key] = replace(self.table[key], skipped=self.table[key].skipped + 1)
 
     def on_job_changed(self, job: Job) -> None:
-        self._named_by.set((job.tenant, job.name), job.spec.budget)
+        self.named_by.set((job.tenant, job.name), job.spec.budget)
 
     def on_job_removed(self, job: Key) -> None:
-        self._named_by.set(job, "")
+        self.named_by.set(job, "")
         for key in self._spent_from.pop(job, ()):
             del self.spenders[key][job]
 

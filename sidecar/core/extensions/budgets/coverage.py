@@ -111,12 +111,17 @@ class Coverage(JobListener):
         if upgraded or (replaced and self._budgets.affects_all):
             affected = list(runs)
         elif replaced:
-            jobs |= self._budgets.affected_jobs
-            keys = replaced.keys()
-            affected = [run for run in runs if (run.tenant, run.job) in jobs or not keys.isdisjoint(run.share.budgets)]
+            affected = [run for run in runs if (run.tenant, run.job) in jobs or self._is_affected(run, replaced)]
         else:
             affected = [run for job in jobs for run in self._runs.of_job(job)]
         self._adjust(affected, ChainMap(replaced, self._terms))
+
+    def _is_affected(self, run: Run, replaced: TermsByBudget) -> bool:
+        """Return whether a changed budget covers the run, or may have started to."""
+        job = self._jobs.table.get((run.tenant, run.job))
+        name = job.spec.budget if job else ""
+        keys = (*run.share.budgets, (run.tenant, name), ("", name))
+        return not (replaced.keys().isdisjoint(keys) and self._budgets.redefined.keys().isdisjoint(keys))
 
     def _update_terms(self) -> dict[Key, Terms | None]:
         """Read the terms of the renewed budgets, and return the earlier terms of those that differ."""

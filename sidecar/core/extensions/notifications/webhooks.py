@@ -141,7 +141,7 @@ class Notifications(JobListener):
         self.notifications: dict[int, Notification] = {}
         self._last = context.stored.value(LAST)
         self.drops = {row.tenant: row for row in context.stored.value(DROPS)}
-        # Derived: the numbers of the rows that a decision or a delivery affects, see ``_topics``.
+        # Derived: the numbers of the rows that must be found without a scan, see ``_topics``.
         self._by_topic: dict[tuple[str, str, str], dict[int, None]] = {}
         # Derived: the same rows by tenant, oldest first.
         self.outboxes: dict[str, dict[int, Notification]] = {}
@@ -195,6 +195,10 @@ class Notifications(JobListener):
         """The most notifications of a tenant without a quota. Every job can have one at the same time."""
         jobs_max = self._context.limits.jobs_max if self._context.has(Feature.LARGE_OUTBOXES) else 0
         return max(NOTIFICATIONS_MAX, jobs_max)
+
+    def list_failed(self) -> list[Notification]:
+        """Return the notifications whose last delivery failed, oldest first."""
+        return [self.notifications[number] for number in sorted(self._by_topic.get(("", "failed", ""), ()))]
 
     def quota(self, tenant: str) -> int:
         """Return the most notifications that a tenant can have. The newest one is always kept."""
@@ -644,6 +648,8 @@ def is_job(target: str) -> bool:
 
 
 def _topics(row: Notification | None) -> Iterator[tuple[str, str, str]]:
+    if row is not None and row.trouble:
+        yield "", "failed", ""
     if row is not None and row.approval and not row.is_ending:
         yield row.tenant, "approval", row.approval
     if row is not None and row.next_ms == _ABANDONED and not row.target_recovered:
