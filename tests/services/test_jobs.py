@@ -472,7 +472,7 @@ async def test_explain_reports_why_no_occurrence_exists(shared: Cluster) -> None
     assert "(Only when triggered)" in (await why(due_ms + HOUR_MS, "none-manual")).explanation
     (late,) = (await apply(stubs, definition("none-once", schedule={"once_wall_ms": due_ms - HOUR_MS}))).jobs
     assert late.warnings == ["schedule: all its due times are in the past; the job runs only when triggered"]
-    assert "had already passed when the job was created" in (await why(0, "none-once")).explanation
+    assert "missed: its time had already passed" in (await explain(stubs, "none-once")).explanation
 
 
 async def test_explain_reports_what_occurrence_waits_for(shared: Cluster) -> None:

@@ -388,7 +388,8 @@ class Views:
     def _runs_left(self, row: Switch) -> int:
         """Count the unfinished runs: for a kill those that it hit, for another active switch all in its scope."""
         if row.mode is SwitchMode.KILL:
-            return max(0, row.runs_at_set - row.runs_ended)
+            # A run reports its end only to the first kill that hit it.
+            return min(max(0, row.runs_at_set - row.runs_ended), self._machine.count_runs(row.tenant, row.job))
         return 0 if row.ended_ms else self._machine.count_runs(row.tenant, row.job)
 
 

@@ -92,6 +92,15 @@ def test_effect_that_outlasts_the_grace_period_holds_until_it_ends():
     assert world.outcome == CANCELLED
 
 
+def test_kill_counts_the_end_of_a_cancelled_run():
+    world = triggered()
+    world.cancel()
+    kill = world.switch(c.SwitchMode.KILL)
+    world.wait(10_000)
+    switch = world.machine.switch("t", kill)
+    assert (switch.runs_at_set, switch.runs_ended, switch.runs_unacknowledged) == (1, 1, 1)
+
+
 def test_no_retry_follows_a_timeout():
     world = triggered(timeout_ms=1_000)
     world.wait(1_000)

@@ -564,6 +564,9 @@ class RunEnds(JobListener):
 
     def kill(self, key: Key, switch: Switch) -> None:
         for run in self._runs.of_job(key):
+            if run.interrupt_cause and not run.interrupt_switch and self._context.has(Feature.CANCELLATIONS):
+                # The run is already stopping, but the kill has counted it and waits for its end.
+                self._runs.put(replace(run, interrupt_switch=switch.switch))
             self.interrupt(run.run, Why.KILLED, actor=switch.actor, reason=switch.reason, switch=switch.switch)
 
     # ---- timeouts and lost holders -------------------------------------------------------------------------------
