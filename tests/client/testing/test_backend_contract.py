@@ -73,6 +73,7 @@ async def sent(client, name):
         await send(run.payload.decode())
 
     await client.apply_job(name, payload="old", protected=True, **JOB)
+    assert await client.list_approvals(name) == []  # From now on, the fake leaves requests open.
     async with working(client):
         yield texts
 

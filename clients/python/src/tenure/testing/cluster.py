@@ -136,7 +136,7 @@ def present() -> Cluster | None:
 def cluster() -> Iterator[Cluster]:
     """Run a fake cluster for the duration of ``with tenure.testing.cluster() as cluster:``.
 
-    It checks no roles. A triggered run's approval requests wait for `decide_approval` if its job has ``protected``,
+    It checks no roles. A triggered run's approval requests wait for `decide_approval` if its job has
     ``budget`` or ``approval``, or once the test has called `list_approvals`. Otherwise they are approved at once.
 
     When the block ends, all clients that used the cluster are closed.

@@ -1,7 +1,7 @@
 """The approval requests of triggered runs in the fake sidecar.
 
-A test that has no approver needs them approved at once. They stay open if the job looks like that of a backend, which
-decides them, or once the test has listed requests.
+A test that has no approver needs them approved at once. They stay open if the job has a budget or an approval policy,
+or once the test has listed requests.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class FakeApprovals(FakeBudgets):
             super()._end_run(run, report)
             return
         spec = history.spec
-        history.has_approver = self._has_approver or spec.protected or bool(spec.budget) or spec.HasField("approval")
+        history.has_approver = self._has_approver or bool(spec.budget) or spec.HasField("approval")
         super()._end_run(run, report)
         within_ms = spec.approval.within_ms or DAY_MS
         history.decide_by_ms = self.wall_ms() + within_ms
