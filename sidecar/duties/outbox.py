@@ -21,7 +21,7 @@ Grouping
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
@@ -36,6 +36,7 @@ GAP_MAX_MS = 60_000
 GAP_FACTOR = 3
 REMIND_MS = 1_800_000
 GROUP_MAX = 1_000
+PLANNED_REQUESTS_MAX = 500  # per target
 NEARLY_FULL_PERCENT = 80  # of an outbox's quota
 LARGE_STREAM_PERCENT = 5
 
@@ -114,7 +115,7 @@ class Outbox:
 
         pending = [row for row in rows.values() if self.is_pending(row)]
         receivers = {target: receiver_of(target) for target in {row.target for row in pending}}
-        free, overtakes = _order_across_targets(pending, receivers, now_ms)
+        free, overtakes = _order_across_targets(_cut_requests(pending, now_ms), receivers, now_ms)
         streams: dict[_Stream, list[Notification]] = {}
         for row in free:
             streams.setdefault(_stream(row, receivers[row.target]), []).append(row)
@@ -178,6 +179,20 @@ class Outbox:
         if receiver not in CHATS:
             rows = list(_one_state_each(rows, is_repeat))
         return rows[:GROUP_MAX]
+
+
+def _cut_requests(rows: list[Notification], now_ms: int) -> list[Notification]:
+    """Leave each target's later approval requests to the next plans, because planning thousands would take too long."""
+    due = Counter[str]()
+    kept = []
+    for row in rows:
+        # An alert that jobs share must keep the order of all its notifications.
+        if not row.approval or row.shared_ms:
+            kept.append(row)
+        elif due[row.target] < PLANNED_REQUESTS_MAX:
+            due[row.target] += row.next_ms <= now_ms
+            kept.append(row)
+    return kept
 
 
 def _news(row: Notification) -> tuple[str, Subject, str, int]:

@@ -28,9 +28,11 @@ from sidecar.core.kernel.levels import LEVEL
 from sidecar.web.server import DashboardServer
 from tests.cli.agent import Agent
 from tests.client.test_budgets_sidecar import set_budget
+from tests.core.extensions.test_budgets import budget
 from tests.services.api import DEADLINE_S, acquire, get_lease, open_session
 from tests.services.cluster import Cluster, running_cluster
 from tests.services.test_actions import asking
+from tests.services.test_sizes import put
 from tests.services.work import (
     apply,
     assigned,
@@ -404,6 +406,21 @@ async def test_budget_is_raised_and_limit_backoff_is_cleared(browser, server, cl
     await page.get_by_role("button", name="Reopen…").click()
     await confirm(page, "Reopen", "it is back")
     assert cluster[0].runtime.proposer.machine.shared_limit("default", "model") is None
+
+
+async def test_expensive_run_is_found_beyond_the_first_page_of_budgets(browser, server, cluster):
+    stubs = cluster.stubs(local=True)
+    for number in range(200):
+        put(cluster, budget(f"a{number}", tenant="default"))
+    await set_budget(stubs, amount=10_000_000, unit="USD_MICROS")
+    await apply(stubs, definition("dear", budget="lab"))
+    await trigger(stubs, "dear")
+    (run,) = cluster[0].runtime.proposer.machine.runs_of_job("default", "dear")  # the fixture's worker has it
+    holder = {"tenant": "default", "session_id": run.session, "run_id": run.run, "token": run.token}
+    await stubs.job.CompleteRun(job_pb2.CompleteRunRequest(**holder, spent={"usd_micros": 9}), timeout=DEADLINE_S)
+    page = await open_dashboard(browser, server, TOKEN, 375)
+    await page.goto(f"{page.url.partition('#')[0]}#/budgets")
+    await expect(page.locator("section", has_text="of the first 200 budgets")).to_contain_text(run.run)
 
 
 async def test_unconfirmed_cost_is_shown_with_its_cause(browser, server, cluster):

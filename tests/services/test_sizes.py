@@ -14,7 +14,7 @@ from sidecar.core.kernel.results import Reason, SwitchIsSet
 from sidecar.server import budget_metrics
 from sidecar.services.translate import webhooks
 from tests.core.cost_world import CostWorld, usd
-from tests.core.extensions.test_budgets import budget
+from tests.core.extensions.test_budgets import budget, count_lines
 from tests.core.job_world import DAY_MS, WHO, World
 from tests.services.api import DEADLINE_S
 from tests.services.overview.test_operations import overview
@@ -84,11 +84,29 @@ def test_further_budgets_share_their_series(monkeypatch):
 @pytest.mark.slow
 def test_approvals_due_together_all_reach_the_webhook():
     world = Notifying(level=LEVEL)
-    for number in range(1_200):
+    for number in range(10_000):
         world.define(f"j{number}", approval=ASKING)
         world.do(c.TriggerJob(tenant="t", name=f"j{number}", **WHO))
-    world.run(1)
-    assert len(world.delivered) == 1_200 and not world.machine.notifications
+    world.run(60, step_ms=2_000)
+    assert len(world.delivered) == 10_000 and not world.machine.notifications
+
+
+def test_counting_a_jobs_calls_skips_other_jobs():
+    world = Notifying(level=LEVEL)
+    world.serve(world.join(), jobs=("*",))
+    calls = tuple(c.ActionRequest(key, "send", "{}") for key in "ab")
+    lines = []
+    for number in range(10):
+        world.define(f"j{number}")
+        world.do(c.TriggerJob(tenant="t", name=f"j{number}", **WHO))
+        (run,) = world.machine.runs_of_job("t", "")
+        world.do(
+            c.FailRun(
+                error="", retryable=True, tenant="t", session=run.session, run=run.run, token=run.token, actions=calls
+            )
+        )
+        lines.append(count_lines(lambda: world.machine.count_approvals(["t"], "j0")))
+    assert lines[2] == lines[-1] and world.machine.count_approvals(["t"], "j0") == 2
 
 
 async def test_status_reports_dropped_notifications_for_a_day(cluster):
