@@ -36,6 +36,7 @@ LINEAR = 11
 # Limits on a scan or an answer. They are lowered below ``SIZE``, so that both states reach them.
 BOUNDS = {
     "bench.cost.states.STEPS_PER_OCCURRENCE": 2,
+    "sidecar.core.extensions.notifications.webhooks.Notifications.limit": 5,
     "sidecar.duties.notifier.LATE_CHECK_BATCH": 5,
     "sidecar.services.approvals.LISTED_MAX": 3,
     "sidecar.services.calls.pages.SCAN_MAX": 8,
@@ -59,7 +60,6 @@ PROPORTIONAL = {
     ("holds", ".*", "GetOverview, .*"): "that scan also groups the open holds",
     ("jobs", ".*", "ListOccurrences, across jobs.*"): "it looks up one row of each job",
     ("jobs", ".*", "GetStatus, first in a minute"): "its warnings cover all jobs",
-    ("holds|steps|history", ".*", "notifier"): "it plans the whole outbox, and a larger one less often",
     ("jobs", ".*", "metrics sampler|notifier"): "they look at every job",
 }
 NOT_MEASURED = {
