@@ -2,7 +2,7 @@
 
 * syncs: strace adds one unit of time to every sync of the three nodes.
 * round-trips: proxies add one unit to every round trip between the nodes.
-* idle: the syncs and bytes of a voter while three replicas wait for a job, scaled to a day.
+* idle: the syncs and bytes of a voter while 3 or 30 replicas wait for a job, scaled to a day.
 
 A figure is a call's duration divided by the unit, so CPU time only adds to it. "At best" is the fastest call without
 other load. "Busy" adds two writes per unit at the leader. The clusters mostly wait, so they run at the same time.
@@ -59,7 +59,7 @@ class Commits:
             self.notes.append(f"load average over five minutes: {os.getloadavg()[1]:.1f}, on {os.cpu_count()} cores")
         if "idle" in self._options.parts:
             async with asyncio.TaskGroup() as group:
-                for name in idle.OPTIONS:
+                for name in idle.SETUPS:
                     group.create_task(self._measure_idle(name))
 
     def _find_products(self) -> dict[str, Product]:
@@ -103,7 +103,7 @@ class Commits:
     async def _measure_idle(self, name: str) -> None:
         with self._attempt(f"idle, {name}"):
             async with run_cluster(Tenure) as cluster:
-                self.days[name] = await idle.measure_day(cluster, idle.OPTIONS[name], self._options.idle_s)
+                self.days[name] = await idle.measure_day(cluster, *idle.SETUPS[name], self._options.idle_s)
 
     def print_results(self) -> bool:
         """Print the tables. Return whether every measurement succeeded and met its aim."""

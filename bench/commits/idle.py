@@ -1,8 +1,9 @@
-"""Measures what a voter writes while three replicas wait for a job."""
+"""Measures what a voter writes while replicas wait for a job."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 import urllib.request
 from contextlib import AsyncExitStack
@@ -19,9 +20,13 @@ from bench.schedulers import NotMeasured
 from sidecar.dev.processes import Process
 from sidecar.dev.sidecars import Sidecar
 
-OPTIONS: dict[str, tenure.ConnectOptions] = {"default": {}, "switch_staleness=20": {"switch_staleness": 20}}
-# Replicas that start together renew together, and share their syncs. This spreads them under both settings.
-STAGGER_S = 1.67
+SETUPS: dict[str, tuple[int, tenure.ConnectOptions]] = {
+    "3 replicas": (3, {}),
+    "3 replicas, switch_staleness=20": (3, {"switch_staleness": 20}),
+    "30 replicas": (30, {}),
+}
+# Replicas that start together renew together, and share their syncs. So their starts are spread over this time.
+STAGGER_S = 5.0
 
 
 class Written(NamedTuple):
@@ -44,15 +49,16 @@ async def do_nothing(_: tenure.Run) -> None:
     pass
 
 
-async def measure_day(cluster: Cluster, options: tenure.ConnectOptions, seconds: float) -> Written:
+async def measure_day(cluster: Cluster, replicas: int, options: tenure.ConnectOptions, seconds: float) -> Written:
     """Return what the voter that writes the most would write in a day."""
     await define_jobs(cluster.addresses[cluster.names[0]], "idle")
     async with AsyncExitStack() as stack:
-        for address in cluster.addresses.values():
+        for address in itertools.islice(itertools.cycle(cluster.addresses.values()), replicas):
             agent = tenure.Agent("bench", address, **options)
             agent.job("idle")(do_nothing)
             await stack.enter_async_context(agent.lifespan())
-            await asyncio.sleep(STAGGER_S)
+            await asyncio.sleep(STAGGER_S / replicas)
+        await asyncio.sleep(2 * STAGGER_S)  # A replica needs two keepalives to find the common beat.
 
         async def measure(node: Process) -> Written:
             before = await asyncio.to_thread(read_written, node)

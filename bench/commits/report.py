@@ -61,5 +61,5 @@ def aim_rows(samples: Samples) -> list[list[str]]:
 
 
 def idle_rows(days: Mapping[str, Written]) -> list[list[str]]:
-    rows = [[name, f"{round(day.syncs, -3):,.0f}", f"{day.size_bytes / 1e9:.1f} GB"] for name, day in days.items()]
+    rows = [[name, f"{round(day.syncs, -3):,.0f}", f"{day.size_bytes / 1e9:.2f} GB"] for name, day in days.items()]
     return [["an idle voter in a day", "syncs", "written"], *sorted(rows)]

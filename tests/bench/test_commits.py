@@ -68,5 +68,5 @@ async def test_no_call_beats_its_physical_limit(product, unit) -> None:
 async def test_renewals_of_idle_replicas_are_counted(monkeypatch) -> None:
     monkeypatch.setattr(idle, "STAGGER_S", 0)
     async with run_cluster(Tenure) as cluster:
-        day = await idle.measure_day(cluster, {"switch_staleness": 1}, 2)
+        day = await idle.measure_day(cluster, 3, {"switch_staleness": 1}, 2)
     assert day.syncs > 0

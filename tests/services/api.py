@@ -103,6 +103,7 @@ class Agent:
         self.attached = session_pb2.Attached()
         self.results: dict[int, session_pb2.OperationResult] = {}
         self.messages = 0
+        self.on_beat = False
         self.acks: dict[int, int] = {}
         self.pushes: list[session_pb2.Push] = []
         self.ended: Refusal | None = None
@@ -199,6 +200,7 @@ class Agent:
             self.results[result.id] = result
         for ack in message.keep_alive_acks:
             self.acks[ack.id] = ack.ttl_ms
+            self.on_beat = ack.on_beat
         self.pushes.extend(message.pushes)
 
 

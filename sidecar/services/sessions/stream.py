@@ -574,6 +574,7 @@ class AgentStream:
 
     def _acknowledge(self, acknowledgement: session_pb2.KeepAliveAck) -> None:
         acknowledgement.cluster_ms = self._machine.stamp.cluster_ms
+        acknowledgement.on_beat = self._proposer.renews_on_beat
         self._outbox.reserve(acknowledgement).keep_alive_acks.append(acknowledgement)
         self._end_if_unread()
 

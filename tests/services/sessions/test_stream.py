@@ -370,6 +370,15 @@ async def test_keepalives_keep_the_session(shared: Cluster) -> None:
         assert not one.pushed("session_lost")
 
 
+@pytest.mark.parametrize(("sessions_max", "on_beat"), [(10_000, True), (0, False)])
+async def test_only_few_sessions_are_asked_for_the_beat(shared: Cluster, monkeypatch, sessions_max, on_beat) -> None:
+    monkeypatch.setattr("sidecar.proposer.proposer.BEAT_SESSIONS_MAX", sessions_max)
+    async with agent(shared.stubs()) as one:
+        await one.send(keep_alive=session_pb2.KeepAlive(id=1))
+        await one.until(lambda: 1 in one.acks)
+        assert one.on_beat == on_beat
+
+
 @pytest.mark.gate
 async def test_operations_keep_the_session(shared: Cluster) -> None:
     """For longer than its ttl, without a keepalive."""

@@ -874,6 +874,7 @@ class KeepAliveAck(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     CLUSTER_MS_FIELD_NUMBER: _builtins.int
+    ON_BEAT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     ttl_ms: _builtins.int
     """The session is valid for at least this many milliseconds, counted from when the client SENT this keepalive. Under
@@ -884,16 +885,21 @@ class KeepAliveAck(_message.Message):
     """When the client SENT this keepalive, cluster time was at most this. Use it to convert the deadlines of runs to the
     client's clock (requirement 1). 0 if the sidecar is older than 0.3.0.
     """
+    on_beat: _builtins.bool
+    """A hint: send keepalives when cluster time is a multiple of their interval, so that all sessions share one disk write.
+    Only ever shorten an interval for this. False in a cluster with so many sessions that the burst would delay calls.
+    """
     def __init__(
         self,
         *,
         id: _builtins.int = ...,
         ttl_ms: _builtins.int = ...,
         cluster_ms: _builtins.int = ...,
+        on_beat: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_ms", b"cluster_ms", "id", b"id", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_ms", b"cluster_ms", "id", b"id", "on_beat", b"on_beat", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

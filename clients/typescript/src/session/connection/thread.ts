@@ -16,6 +16,7 @@ import { Client } from "@grpc/grpc-js";
 import { now } from "../../base/clock.js";
 import { type Attached, type ConnectResponse, DisconnectRule } from "../../base/generated/tenure/v1/session_pb.js";
 import { supports } from "../older-sidecars.js";
+import { Beat } from "./beat.js";
 import { dialTimeoutMs, metadataOf, openChannel, probe, socketId, unreachable } from "./channel.js";
 import { type Failure, retryDelayMs } from "./failures.js";
 import type { Answer, Post, ThreadData, ToThread } from "./messages.js";
@@ -50,6 +51,7 @@ interface Link {
   readonly rule: DisconnectRule;
   /** The times at which the keepalives without an answer were sent. */
   readonly unanswered: Map<bigint, number>;
+  readonly beat: Beat;
   keptAliveAt: number;
   draining: boolean;
 }
@@ -164,16 +166,16 @@ class Keeper {
   private send(link: Link): number {
     const stalled = now() >= this.stallsAt(link);
     // A stalled stream gets keepalives more often, so that its recovery is noticed soon.
-    const periodMs = stalled ? stallMs / 2 : keepAliveMs;
-    if (now() >= link.keptAliveAt + periodMs) this.sendKeepAlive(link);
+    const dueAt = () =>
+      link.keptAliveAt + (stalled ? stallMs / 2 : link.beat.intervalMs(link.keptAliveAt, keepAliveMs));
+    if (now() >= dueAt()) this.sendKeepAlive(link);
 
     for (;;) {
       const message = this.operations.nextMessage();
       if (!message.operations.length && !message.cancelledIds.length) break;
       link.stream.write(message);
     }
-    const nextKeepAliveAt = link.keptAliveAt + periodMs;
-    return stalled ? nextKeepAliveAt : Math.min(nextKeepAliveAt, this.stallsAt(link));
+    return stalled ? dueAt() : Math.min(dueAt(), this.stallsAt(link));
   }
 
   private sendKeepAlive(link: Link): void {
@@ -299,7 +301,8 @@ class Keeper {
     // message after the attach.
     const keptAliveAt = attached.resumed ? LONG_AGO : sentAt;
     const { generation } = this;
-    const link: Link = { stream, index, generation, rule, unanswered: new Map(), keptAliveAt, draining: false };
+    const beat = new Beat();
+    const link: Link = { stream, index, generation, rule, unanswered: new Map(), beat, keptAliveAt, draining: false };
     stream.onEnd = (failure) => this.streamEnded(link, failure);
     this.link?.stream.close();
     this.link = link;
@@ -348,6 +351,7 @@ class Keeper {
       // An answer also covers all earlier keepalives.
       for (const id of link.unanswered.keys()) if (id <= ack.id) link.unanswered.delete(id);
       this.validity.renewed(sentAt, Math.min(Number(ack.ttlMs), ttlMs));
+      link.beat.observe(ack, now());
       post({ type: "clock", sentAt, clusterMs: ack.clusterMs });
     }
     for (const result of results) {
