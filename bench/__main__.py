@@ -17,6 +17,7 @@ from bench import (
     fleet,
     footprint,
     jobs,
+    morning,
     neighbours,
     outage,
     overhead,
@@ -58,6 +59,7 @@ STANDALONE = {
     "jobs": jobs.main,
     "history": history.main,
     "kill": kill.main,
+    "morning": morning.main,
     "neighbours": neighbours.main,
     "outage": outage.main,
     "overhead": overhead.main,
@@ -70,6 +72,7 @@ STANDALONE_HELP = """
 Standalone benchmarks, each with its own options (see its --help):
 outage       recovery from more leader and lock holder faults than failover covers, also under load
 jobs         scheduled jobs, steps, takeover, agent loops and replays, compared with DBOS, Celery and Temporal
+morning      10,000 customers with a budget and a task that are due together, compared with DBOS
 neighbours   the effect of a noisy tenant on another tenant
 fleet        thousands of agents behind relays (non-voting sidecars)
 snapshot     how long a large snapshot blocks the event loop of each node
