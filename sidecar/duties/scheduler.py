@@ -50,6 +50,8 @@ log = logging.getLogger("tenure.scheduling")
 # Maximum number of jobs, and of occurrences, in one proposal.
 JOBS_MAX = 200
 DUE_TIMES_MAX = 1_000
+# Proposals that commit together are applied in one go, so no more are made while this many jobs await theirs.
+JOBS_IN_FLIGHT_MAX = 2 * JOBS_MAX
 # A tenant with at most this many due jobs is scheduled before tenants with more.
 FEW_JOBS = 8
 # For ROTATION_S after that, the other tenants' proposals are this small and follow one another. Applying a full
@@ -273,6 +275,8 @@ class Scheduler:
 
         Return True if another batch should follow immediately.
         """
+        if len(self._in_flight) >= JOBS_IN_FLIGHT_MAX:
+            return False  # the next poll follows when a proposal has finished
         skipped = self._in_flight | self._refused
         behind = self._machine.jobs_to_settle(wall_ms, JOBS_MAX + len(skipped))
         jobs = [job for job in behind if (job.tenant, job.name) not in skipped]

@@ -279,6 +279,22 @@ def test_thousand_jobs_due_at_once_are_scheduled_in_batches(cluster: SchedulingC
         assert [row.due_ms for row in leading.history(f"job-{number:04}")] == [first_ms]
 
 
+def test_slow_commit_does_not_pile_up_batches(cluster: SchedulingCluster, monkeypatch) -> None:
+    monkeypatch.setattr(scheduler, "JOBS_MAX", 10)
+    monkeypatch.setattr(scheduler, "JOBS_IN_FLIGHT_MAX", 20, raising=False)
+    apply_many(cluster, "default", 50)
+    leading = cluster.leading()
+    first_ms = cluster.next_minute()
+    cluster.until_wall(first_ms - 100)
+    proposed = settled(leading)
+    with monkeypatch.context() as stalled:
+        stalled.setattr(leading.proposer, "next_entry", lambda: None)
+        cluster.until_wall(first_ms + 500)
+    assert len(proposed) == 2
+    cluster.until_wall(first_ms + 2_000)
+    assert all(len(leading.history(f"job-{number:04}")) == 1 for number in range(50))
+
+
 @pytest.mark.gate
 def test_small_tenant_does_not_wait_behind_busy_tenants(cluster, monkeypatch) -> None:
     apply_many(cluster, "a-noisy", 300)
