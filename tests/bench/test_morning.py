@@ -55,7 +55,7 @@ async def test_small_morning_passes_until_a_session_is_lost(tmp_path) -> None:
         assert all(0 < value < math.inf for value in (await small.measure()).values())
         assert await small.find_faults() == []
         assert len(small.scheduler.notes("start")) == 18
-        assert (await small.scheduler.backend.get_budget(PLAIN)).spent.micros == 10_000
+        assert (await small.scheduler.backend.get_budget(PLAIN)).spent.usd_micros == 10_000
         await small.scheduler.workers["w2"].kill()
         async with asyncio.timeout(60):
             while not (faults := await small.find_faults()):

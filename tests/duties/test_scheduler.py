@@ -281,7 +281,7 @@ def test_thousand_jobs_due_at_once_are_scheduled_in_batches(cluster: SchedulingC
 
 def test_slow_commit_does_not_pile_up_batches(cluster: SchedulingCluster, monkeypatch) -> None:
     monkeypatch.setattr(scheduler, "JOBS_MAX", 10)
-    monkeypatch.setattr(scheduler, "JOBS_IN_FLIGHT_MAX", 20, raising=False)
+    monkeypatch.setattr(scheduler, "JOBS_IN_FLIGHT_MAX", 20)
     apply_many(cluster, "default", 50)
     leading = cluster.leading()
     first_ms = cluster.next_minute()

@@ -202,7 +202,7 @@ def test_good_history_has_no_violations() -> None:
 
 @pytest.mark.sim
 def test_lost_disk_profile_has_no_violations() -> None:
-    for seed in (4, 5, 6):
+    for seed in (5, 6, 7):
         outcome = simulate("lost-disks", seed)
         assert not outcome.violations, outcome.violations
         assert outcome.reached["empty node admitted as a voter"] > 0
