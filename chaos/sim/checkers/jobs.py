@@ -234,6 +234,9 @@ class JobChecker:
             events = self._sweeps.without_late_ends(host, events)
             events = [*events, *self._sweeps.early_ends(events, self._open, self.tables)]
         self._tenants.on_apply(host, request, result, events, self._is_prompt)
+        for (tenant, _), of_job in self.tables._occurrences.sweeps.items() if self.tables is not None else ():
+            if any(each.ending is None and each.group is sweeps.Group.QUEUED for each in of_job):
+                self._tenants.note_change(tenant)  # After a resume, a later tick releases these rows without an event.
         self._limits.on_apply(host, stamp.cluster_ms, request, result, events)
         self.accepted.begin(command, self._level)
         self._note_cancellation(command, result)

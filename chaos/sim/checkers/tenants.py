@@ -56,16 +56,16 @@ class TenantChecker:
                 self._check_switch_scope(host, event)
             self._count(host, event)
         if not isinstance(command, _CHANGING_NOTHING):
-            self._note_change(getattr(command, "tenant", ""))
+            self.note_change(getattr(command, "tenant", ""))
         for event in events:
             if event.kind is Kind.RUN_ASSIGNED:
                 self._on_run_started(host, event.tenant, check_fairness=prompt(event))
             else:
-                self._note_change(event.tenant)
+                self.note_change(event.tenant)
 
     # ---- fairness ------------------------------------------------------------------------------------------------
 
-    def _note_change(self, tenant: str) -> None:
+    def note_change(self, tenant: str) -> None:
         """Record a change that may have unblocked the tenant's runs. An empty name means all tenants."""
         if tenant:
             self._last_change[tenant] = len(self._starts)
