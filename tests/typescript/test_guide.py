@@ -285,6 +285,19 @@ async def test_customer_manages_only_their_own_tasks(project: Path) -> None:
     await Reader(ROOT / "docs/guide/customer-tasks.md", project).work_through(Part(*step, 0) for step in steps)
 
 
+def test_backend_runs_on_fake_jobs(project: Path) -> None:
+    worker = block("guide/customer-tasks.md", 'new Agent("worker"').replace("await agent.run();", "")
+    (project / "handler.mts").write_text(worker.replace("agent.job(", "export default agent.job("))
+    (project / "tasks.mts").write_text(block("guide/customer-tasks.md", 'new Agent("backend"'))
+    imports = 'import { fakeJobs } from "tenure/testing";\nimport handler from "./handler.mjs";\n'
+    customer = CUSTOMER.replace("new Date()", "new Date(Date.now() + 3_600_000)")  # The fake rejects a due reminder.
+    (project / "faked.mjs").write_text(imports + 'fakeJobs(tasks.agent, { "task:*": handler });' + customer)
+    command = [*TSC, "--module", "node16", "--target", "es2022", "handler.mts", "tasks.mts"]
+    subprocess.run(command, cwd=project, check=True)
+    environment = os.environ | {"TENURE_ADDRESS": f"unix:{project}/absent.sock"}
+    subprocess.run(["node", "faked.mjs"], cwd=project, env=environment, check=True, timeout=200)
+
+
 OLDER_SIDECAR = """
 import assert from "node:assert/strict";
 import { Agent } from "tenure";

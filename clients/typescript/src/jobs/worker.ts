@@ -229,7 +229,7 @@ export class Worker implements RunTaker {
     if (this.replica.returnsRuns) attempt.abort("stopped");
     for (const signal of [attempt.signal, attempt.cancellation]) signal.addEventListener("abort", () => this.#wake());
     const reported = this.#slots.admits(attempt)
-      ? execute(attempt, this.#findHandler(job), this.extensions)
+      ? execute(attempt, findHandler(this.jobs, job), this.extensions)
       : decline(attempt, "earlier attempts have ignored their stop on this replica");
     void reported
       .catch((error) => this.replica.log.error(`${attempt.label} could not be reported: ${withStack(error)}`))
@@ -241,15 +241,6 @@ export class Worker implements RunTaker {
         this.#wake();
         if (attempt.lost) this.#updateWatchdog();
       });
-  }
-
-  /** Returns the handler with the job's own name, or else the one with the longest matching pattern. */
-  #findHandler(job: string): Job | undefined {
-    const exact = this.jobs.get(job);
-    if (exact) return exact;
-    const patterns = [...this.jobs.keys()].filter((name) => name.endsWith("*") && job.startsWith(name.slice(0, -1)));
-    const [longest] = patterns.sort((a, b) => b.length - a.length);
-    return longest ? this.jobs.get(longest) : undefined;
   }
 
   /**
@@ -266,4 +257,13 @@ export class Worker implements RunTaker {
     };
     await send().catch(retryInBackground);
   }
+}
+
+/** Returns the handler with the job's own name, or else the one with the longest matching pattern. */
+export function findHandler<T>(jobs: ReadonlyMap<string, T>, job: string): T | undefined {
+  const exact = jobs.get(job);
+  if (exact) return exact;
+  const patterns = [...jobs.keys()].filter((name) => name.endsWith("*") && job.startsWith(name.slice(0, -1)));
+  const [longest] = patterns.sort((a, b) => b.length - a.length);
+  return longest ? jobs.get(longest) : undefined;
 }

@@ -94,8 +94,8 @@ export class History {
     return this.outcome;
   }
 
-  decide({ key, effect }: ActionRequest, approved: boolean): void {
-    const decision = create(ActionDecisionSchema, { key, effect, approved, actor: approved ? "" : "test" });
+  decide({ key, effect }: ActionRequest, approved: boolean, who = { actor: "test", reason: "" }): void {
+    const decision = create(ActionDecisionSchema, { key, effect, approved, ...(approved ? {} : who) });
     this.run.decisions = [...this.run.decisions, decision];
   }
 

@@ -11,21 +11,26 @@ import { checkOptions } from "../../base/arguments.js";
 import { readJson } from "../../base/codec/json.js";
 import { decodeResult, decodeValue, encodeJobValue, encodeValue } from "../../base/codec/values.js";
 import { type Duration, toMs } from "../../base/durations.js";
-import { InvalidArgument, NotFound } from "../../base/errors.js";
-import { JobSpecSchema, OccurrenceState, ResultType } from "../../base/generated/tenure/v1/job_pb.js";
-import { type Logger, silent } from "../../base/log.js";
-import { cancelOccurrence, triggerJob } from "../../jobs/client/calls.js";
-import { getOccurrence, waitForResult } from "../../jobs/client/results.js";
+import { InvalidArgument } from "../../base/errors.js";
+import {
+  type JobSpec,
+  JobSpecSchema,
+  type Occurrence,
+  OccurrenceState,
+  ResultType,
+} from "../../base/generated/tenure/v1/job_pb.js";
+import { type Logger, silent, standardError } from "../../base/log.js";
 import { toJobSpec } from "../../jobs/definitions/definitions.js";
 import { checkSchema, type Schema } from "../../jobs/schema.js";
-import type { Job } from "../../jobs/worker.js";
+import { findHandler, type Job } from "../../jobs/worker.js";
 import { Replica } from "../../session/replica.js";
 import { History } from "./history.js";
+import { JobSidecar } from "./job-sidecar.js";
 import type { End, Outcome } from "./lifecycle.js";
 import { type Crashes, MemoryCluster } from "./memory.js";
-import { checkCanRun, checkCanTrigger, checkStartingDeadline } from "./options.js";
+import { checkCanRun, checkStartingDeadline, unsupported } from "./options.js";
 import { Store } from "./store.js";
-import { connectTriggers } from "./triggers.js";
+import type { Triggered } from "./triggered.js";
 
 export { type RunLeaderOptions, runLeader } from "./leaders.js";
 
@@ -53,6 +58,7 @@ const STATES: Record<Outcome, HandlerResult["state"]> = {
   asked: "retrying",
   replayed: "retrying",
 };
+const fakedCalls = new WeakSet<object>();
 
 /** If the handler was passed to `agent.job`, then `job`, `schema`, `payload`, `zone` and `timeout` come from there. */
 export interface RunHandlerOptions<Payload = unknown> extends Crashes {
@@ -107,15 +113,20 @@ export async function runHandler<Payload>(
   options: RunHandlerOptions<Payload> = {},
 ): Promise<HandlerResult> {
   check(handler, options);
-  return runAttempts(handler, createHistory(new Store(), handler, options), options);
+  return runAttempts(handler, createHistory(handler, options), options);
 }
 
-function createHistory<Payload>(store: Store, handler: Handler<Payload>, options: RunHandlerOptions<Payload>): History {
+function specOf(handler: Handler<never>): JobSpec | undefined {
   const known = registered.get(handler);
-  const spec = known?.definition ? toJobSpec(known.name, known.definition) : create(JobSpecSchema);
+  return known?.definition && toJobSpec(known.name, known.definition);
+}
+
+function createHistory<Payload>(handler: Handler<Payload>, options: RunHandlerOptions<Payload>): History {
+  const known = registered.get(handler);
+  const spec = specOf(handler) ?? create(JobSpecSchema);
   checkCanRun(spec);
   if (options.timeout !== undefined) spec.timeoutMs = BigInt(toMs(options.timeout, "timeout"));
-  return new History(store, spec, {
+  return new History(new Store(), spec, {
     job: options.job ?? known?.name.replace(/\*$/, "test") ?? "test",
     dueWallMs: BigInt(options.due?.getTime() ?? Date.now()),
     zone: options.zone ?? spec.schedule?.zone,
@@ -130,6 +141,7 @@ async function runAttempts<Payload>(
   history: History,
   options: RunHandlerOptions<Payload>,
   failuresMax = Number.POSITIVE_INFINITY,
+  triggered?: Triggered,
 ): Promise<HandlerResult> {
   const { attempts = 1, approve = true, schema = registered.get(handler)?.schema } = options;
   const cluster = new MemoryCluster(history, options, registered.get(handler)?.isStrict);
@@ -139,6 +151,7 @@ async function runAttempts<Payload>(
   let failures = 0;
   while (uncounted <= UNCOUNTED_MAX) {
     checkStartingDeadline(history);
+    if (triggered) await triggered.turn();
     let thrown: unknown;
     const watched: Handler<Payload> = async (run) => {
       try {
@@ -151,7 +164,8 @@ async function runAttempts<Payload>(
     const { end, outcome } = await serve(cluster, { handler: watched, schema }, options.logger);
 
     const actions = outcome === "asked" && end.case === "failRun" ? end.value.actions : [];
-    for (const action of actions) {
+    triggered?.endAttempt(end, actions);
+    for (const action of triggered?.requests.size ? [] : actions) {
       const request: [string, unknown] = [action.function, readJson(action.arguments)];
       approvalRequests.push(request);
       const isApproved = typeof approve === "function" ? Boolean(await approve(...request)) : approve;
@@ -198,47 +212,75 @@ function checkCrashesHappened({ counts }: MemoryCluster, crashes: Crashes, resul
 }
 
 /**
- * Makes the agent's `triggerJob`, `waitForResult`, `getOccurrence` and `cancelOccurrence` work without a cluster, until
- * the result is disposed.
+ * Makes the agent's calls for jobs, occurrences, approvals and budgets work without a cluster, until the result is
+ * disposed. `retryJob` still needs a sidecar. Each key of `handlers` is a job's name, or a pattern such as "task:*".
  *
- * Each trigger that is not a repeat runs the handler of its job at once, as `runHandler` does, with the job's
- * `attemptsMax`. The occurrences of a job share its effects with `scope: "job"`.
+ * A job with a handler under its own name needs no definition. Each trigger that is not a repeat runs it at once, as
+ * `runHandler` does, with the job's `attemptsMax`. Its requests are approved, until the test calls `listApprovals`.
+ *
+ * After `applyJob` or `editJob`, a job's occurrences queue, and wait for their budget, their deferrals and
+ * `decideApproval`. Options that are not modelled are rejected with the reason NOT_IN_FAKE_CLUSTER.
+ *
+ * Schedules never fire, nothing expires, a failed attempt is retried at once, and roles are not checked. `nextDue`,
+ * `scheduleText`, `workers`, `freeSlots`, `runId`, `canRetry` and the `reason` of a failure or a wait stay empty.
+ * The occurrences of a job share its effects with `scope: "job"`.
  */
 export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>): Disposable {
-  const store = new Store();
-  const triggered: History[] = [];
-  const connection = connectTriggers((job, payload) => {
-    const handler = Object.hasOwn(handlers, job) ? handlers[job] : undefined;
-    if (!handler) throw new NotFound(`fakeJobs has no handler for job ${job}`, { reason: "JOB_NOT_FOUND" });
-    const history = createHistory(store, handler, { job, payload });
-    history.run.sequence = BigInt(triggered.length + 1);
-    checkCanTrigger(
-      history.spec,
-      triggered.filter((each) => each.run.job === job),
-    );
-    triggered.push(history);
-    const attemptsMax = history.spec.retry?.attemptsMax ?? ATTEMPTS_DEFAULT;
-    const attempts = Math.max(attemptsMax, ATTEMPTS_DEFAULT); // This also ends a handler that always defers.
-    const running = runAttempts(handler, history, { attempts }, attemptsMax);
-    const ended = running.then(({ state, result, notKept, error }) => ({
-      state: OUTCOMES[state] ?? OccurrenceState.FAILED,
-      held: state === "held",
-      result: encodeValue(result),
-      resultType: chooseResultType(result, notKept),
-      reason: notKept && `result_not_kept: ${notKept}`,
-      error,
-    }));
-    return { history, ended };
+  const sidecar = new JobSidecar({
+    jobs: () =>
+      new Map(Object.entries(handlers).flatMap(([name, each]) => (name.endsWith("*") ? [] : [[name, specOf(each)]]))),
+    find(job) {
+      const handler = findHandler(new Map(Object.entries(handlers)), job);
+      if (!handler) throw unsupported(`triggering job ${job} without a handler`, ", or pass one to fakeJobs");
+      return (triggered) => runTriggered(handler, triggered);
+    },
   });
-  agent.triggerJob = (name, options) => triggerJob(connection, silent, name, options);
-  agent.waitForResult = (occurrence, options) => waitForResult(connection, occurrence, options) as Promise<never>;
-  agent.getOccurrence = (occurrence, options) => getOccurrence(connection, occurrence, options);
-  agent.cancelOccurrence = (occurrence, options) => cancelOccurrence(connection, occurrence, options);
+  const connection = sidecar.connect();
+  const client = jobs();
+  const calls: Partial<Agent> = {
+    triggerJob: (...args) => client.triggerJob(connection, silent, ...args),
+    waitForResult: (...args) => client.waitForResult(connection, ...args) as Promise<never>,
+    applyJob: (name, options) => client.applyJob(connection, name, options),
+    editJob: (...args) => client.editJob(connection, standardError, ...args),
+    listApprovals: (...args) => client.listApprovals(connection, silent, ...args),
+    decideApproval: (...args) => client.decideApproval(connection, ...args),
+    getJob: (...args) => client.getJob(connection, ...args),
+    listJobs: (...args) => client.listJobs(connection, ...args),
+    deleteJob: (...args) => client.deleteJob(connection, ...args),
+    occurrences: (...args) => client.occurrences(connection, ...args),
+    getOccurrence: (...args) => client.getOccurrence(connection, ...args),
+    cancelOccurrence: (...args) => client.cancelOccurrence(connection, ...args),
+    setBudget: (...args) => client.setBudget(connection, ...args),
+    getBudget: (...args) => client.getBudget(connection, ...args),
+    deleteBudget: (...args) => client.deleteBudget(connection, ...args),
+  };
+  // The test's own stubs stay, except for the two calls that every fake needs.
+  for (const [name, own] of Object.entries(agent)) {
+    if (!fakedCalls.has(own) && name !== "triggerJob" && name !== "waitForResult") Reflect.deleteProperty(calls, name);
+  }
+  for (const call of Object.values(calls)) fakedCalls.add(call);
+  Object.assign(agent, calls);
   return {
     [Symbol.dispose]() {
-      const methods = ["triggerJob", "waitForResult", "getOccurrence", "cancelOccurrence"];
-      for (const method of methods) Reflect.deleteProperty(agent, method);
+      sidecar.isDisposed = true;
+      for (const name of Object.keys(calls)) Reflect.deleteProperty(agent, name);
     },
+  };
+}
+
+async function runTriggered(handler: Handler<never>, triggered: Triggered): Promise<Partial<Occurrence>> {
+  const { history, isApplied } = triggered;
+  const attemptsMax = history.spec.retry?.attemptsMax ?? ATTEMPTS_DEFAULT;
+  // Where deferrals take no time, this also ends a handler that always defers.
+  const attempts = isApplied ? Number.POSITIVE_INFINITY : Math.max(attemptsMax, ATTEMPTS_DEFAULT);
+  const { state, result, notKept, error } = await runAttempts(handler, history, { attempts }, attemptsMax, triggered);
+  return {
+    state: OUTCOMES[state] ?? OccurrenceState.FAILED,
+    held: state === "held",
+    result: encodeValue(result),
+    resultType: chooseResultType(result, notKept),
+    reason: notKept && `result_not_kept: ${notKept}`,
+    error,
   };
 }
 

@@ -81,7 +81,9 @@ export class MemoryCluster {
       if (crashed) return new Promise(() => {});
       const answer = this.#answer(body, run);
       if (body.case === "completeRun" || body.case === "failRun") onEnd(body);
-      if (body.case === "acknowledgeInterrupt") onEnd({ case: "failRun", value: create(FailRunRequestSchema) });
+      if (body.case === "acknowledgeInterrupt") {
+        onEnd({ case: "failRun", value: create(FailRunRequestSchema, { spent: body.value.spent }) });
+      }
       if (answer !== CRASH) {
         return create(OperationResultSchema, { outcome: { case: name, value: answer } as never }).outcome.value;
       }

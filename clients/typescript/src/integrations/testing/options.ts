@@ -16,11 +16,12 @@ const IRRELEVANT = `owner runbook_url description labels priority protected jitt
 /** These decide when and where a run starts. The helpers start it at once. */
 const ABOUT_STARTS = "selector canary limits budget approval overlap_policy concurrent_max";
 export const ACCEPTED = new Set([MODELLED, IRRELEVANT, ABOUT_STARTS].flatMap((names) => names.split(/\s+/)));
+const ONLY_HANDLER = ", or pass `(run) => handler(run)` to test only the handler";
 
 export function checkCanRun(spec: JobSpec): void {
   const unknown = JobSpecSchema.fields.find((field) => isFieldSet(spec, field) && !ACCEPTED.has(field.name));
-  if (unknown) throw unsupported(inOptionTerms(unknown.name));
-  if (spec.mode === JobMode.SHADOW) throw unsupported("shadow mode");
+  if (unknown) throw unsupported(inOptionTerms(unknown.name), ONLY_HANDLER);
+  if (spec.mode === JobMode.SHADOW) throw unsupported("shadow mode", ONLY_HANDLER);
 }
 
 /** Rejects a trigger that a cluster would not start without a person. `earlier` has the job's other occurrences. */
@@ -29,7 +30,7 @@ export function checkCanTrigger(spec: JobSpec, earlier: readonly History[]): voi
   const latest = earlier.slice(-spec.pauseAfterFailures);
   const failures = latest.filter(({ outcome }) => outcome === "failed" || outcome === "retrying").length;
   if (failures >= spec.pauseAfterFailures) {
-    throw unsupported("a trigger after pauseAfterFailures has paused the job");
+    throw unsupported("a trigger after pauseAfterFailures has paused the job", ONLY_HANDLER);
   }
 }
 
@@ -39,12 +40,12 @@ export function checkStartingDeadline({ spec, run, deferredMs }: History): void 
   const isTriggered = run.sequence !== 0n;
   if (!repeats || isTriggered) return;
   if (spec.startingDeadlineMs && deferredMs >= spec.startingDeadlineMs) {
-    throw unsupported("deferrals beyond the job's startingDeadline, which miss the occurrence");
+    throw unsupported("deferrals beyond the job's startingDeadline, which miss the occurrence", ONLY_HANDLER);
   }
 }
 
-function unsupported(what: string): InvalidArgument {
-  const remedy = "Test this against `tenure dev`, or pass `(run) => handler(run)` to test only the handler";
+export function unsupported(what: string, alternative = ""): InvalidArgument {
+  const remedy = `Test this against \`tenure dev\`${alternative}`;
   return new InvalidArgument(`the cluster in memory does not support ${what}. ${remedy}`, {
     reason: "NOT_IN_FAKE_CLUSTER",
   });

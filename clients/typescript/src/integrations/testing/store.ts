@@ -53,6 +53,10 @@ export class Store {
     return progress;
   }
 
+  erase(occurrence: string): void {
+    this.#occurrences.delete(occurrence);
+  }
+
   effects(occurrence: string): RecordMessage[] {
     return [...this.of(occurrence).effects.values()];
   }
