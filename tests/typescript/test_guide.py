@@ -262,6 +262,8 @@ assert.equal((await tasks.spending("ann")).spent.usd, 0.03);
 await tasks.create("ann", "t2", { ...task, schedule: new Date() });
 await tasks.runNow("ann", "t1", "4");
 await tasks.deleteAccount("ann");
+await tasks.erase("ann", "t1").then(() => tasks.deleteAccount("ann")); // Both can be repeated.
+await assert.rejects(tasks.approvals(undefined), { name: "NotFound" });
 assert.deepEqual([await all(tasks.list("ann")), await all(tasks.agent.occurrences("task:ann:*"))], [[], []]);
 await ask("ann-lee", "1");
 await tasks.agent.close();

@@ -191,6 +191,50 @@ async def test_trigger_waits_for_its_budget(client, name):
     assert (await client.get_budget(name)).spent == Cost(0, 120)
 
 
+async def test_replay_after_an_approval_is_free(client, name):
+    @tenure.step
+    async def draft(run):
+        run.spend(usd=0.01)
+
+    @tenure.effect(approval=True)
+    async def send():
+        pass
+
+    @client.job(name)
+    async def handler(run):
+        await draft(run)
+        await send()
+
+    await client.set_budget(name, usd="5/month")
+    await client.apply_job(name, budget=name, **JOB)
+    async with working(client):
+        occurrence = await client.trigger_job(name)
+        await client.decide_approval(await asked(client, name), approve=True)
+        await client.wait_for_result(occurrence)
+    assert (await client.get_budget(name)).spent.usd == 0.01
+
+
+async def test_cancel_in_the_last_effect_lets_it_succeed(client, name):
+    runs = []
+
+    @tenure.effect
+    async def send(run):
+        runs.append(run)
+        await eventually(lambda: run.cancelled)
+
+    @client.job(name)
+    async def handler(run):
+        await send(run)
+        return "sent"
+
+    await client.apply_job(name, **JOB)
+    async with working(client):
+        occurrence = await client.trigger_job(name)
+        await eventually(lambda: runs)
+        await client.cancel_occurrence(occurrence)
+        assert await client.wait_for_result(occurrence) == "sent"
+
+
 async def test_approved_payload_survives_an_edit(client, name, sent):
     occurrence = await client.trigger_job(name)
     request = await asked(client, f"{name[:-1]}*")

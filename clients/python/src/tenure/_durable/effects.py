@@ -99,21 +99,24 @@ class Effect:
             raise state.reject(errors.InvalidArgument(message))
         advise_strict(state.connection.options)
         await check_not_closing(state.active, driver)
+        is_done = False
         try:
             with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
                 is_decorated = bool(call.arguments)  # Only a call of `tenure.effect` has digests of its arguments.
                 self._passage = await Passage(state, call.key, is_decorated=is_decorated).enter(driver)
                 self._passage.arguments = self.arguments
                 try:
-                    return await self._passage.run(driver, call, lambda: self._finish(driver, check))
+                    result = await self._passage.run(driver, call, lambda: self._finish(driver, check))
                 except errors.AwaitingApproval:
                     # Keep the errors that led here, so that the attempt after the verdict takes the same branch.
                     self._passage.bind_earlier_errors()
                     await state.prepare_to_wait(driver, call)
                     raise
+            is_done = True
+            return result
         finally:
             # If the run must stop, withhold the outcome until its other begun effects have ended.
-            await wait_for_cancellation(state, driver, call)
+            await wait_for_cancellation(state, driver, call, is_done=is_done)
 
     async def _finish(self, driver: Driver, check: Callable[[], None]) -> Any:
         """Get the effect's outcome, and note what it means for the attempt's other calls."""

@@ -57,7 +57,7 @@ async def check_may_start(run: RunState, driver: Driver, call: Call, passage: Pa
         await driver.wait(Future(), POLL_S)
 
 
-async def wait_for_cancellation(run: RunState, driver: Driver, call: Call) -> None:
+async def wait_for_cancellation(run: RunState, driver: Driver, call: Call, *, is_done: bool = False) -> None:
     """If the run must stop but still has begun effects, wait until the worker cancels the handler.
 
     Otherwise this call's error could make the handler cancel those effects, as a task group does.
@@ -68,8 +68,10 @@ async def wait_for_cancellation(run: RunState, driver: Driver, call: Call) -> No
     if stopping.is_inside_effect(call) or _blocks_event_loop(driver):
         return  # Waiting would keep the begun effects from finishing.
     # The wait ends when the worker really cancels the handler (_jobs/begun_effects.py).
-    may_be_spared = run.facts.has_path or run.active.interrupt_cause == causes.CANCELLED
-    while stopping.spares_effects and may_be_spared and not run.valid and not run.active.ended:
+    is_cancelled = run.active.interrupt_cause == causes.CANCELLED
+    while stopping.spares_effects and (run.facts.has_path or is_cancelled) and not run.valid and not run.active.ended:
+        if is_cancelled and is_done and not stopping.effects:
+            return  # The handler may have nothing left to do but return.
         await driver.wait(Future(), POLL_S)
 
 

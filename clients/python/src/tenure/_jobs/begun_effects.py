@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 
 from tenure._base import errors
@@ -26,7 +27,7 @@ __all__ = ["cancel_when_overdue", "is_spared", "wait_for_effects"]
 log = logging.getLogger("tenure")
 
 POLL_S = 0.02
-# After its last effect, an overdue handler has this many seconds to return, or to come to its next call.
+# After its last effect, an overdue or cancelled handler has this many seconds to return, or to reach its next call.
 AFTER_EFFECTS_S = 2.0
 # The seconds of a cancelled occurrence's grace that are kept for its reports, but at most half of it.
 REPORTS_S = 1.0
@@ -53,7 +54,7 @@ def is_spared(run: ActiveRun) -> bool:
     return run.interrupt_cause in SPARING_CAUSES and run.remaining() > 0 and not is_killed
 
 
-async def wait_for_effects(run: ActiveRun) -> None:
+async def wait_for_effects(run: ActiveRun, is_active: Callable[[], bool]) -> None:
     """Wait until the handler of a run that is no longer valid may be cancelled."""
     if is_spared(run) and run.interrupt_cause != causes.CANCELLED:
         # Repeatable effects are cancelled at once, or they would overlap with the next attempt's tries.
@@ -63,6 +64,12 @@ async def wait_for_effects(run: ActiveRun) -> None:
     reserved_s = min(REPORTS_S, run.remaining() / 2)
     while is_spared(run):
         if run.interrupt_cause == causes.CANCELLED and run.remaining() <= reserved_s:
+            return
+        await asyncio.sleep(POLL_S)
+    # If that was its last effect, a cancelled occurrence has done all its work, and must be able to succeed.
+    reserved_s = max(reserved_s, run.remaining() - AFTER_EFFECTS_S)
+    while run.interrupt_cause == causes.CANCELLED and not run.stopping.effects and is_active():
+        if run.remaining() <= reserved_s:
             return
         await asyncio.sleep(POLL_S)
 

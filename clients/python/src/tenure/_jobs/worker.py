@@ -609,7 +609,7 @@ class Worker(Part):
             self._cancel_handler(running)
 
     async def _cancel_after_effects(self, running: _Running) -> None:
-        await begun_effects.wait_for_effects(running.run)
+        await begun_effects.wait_for_effects(running.run, lambda: running.active)
         self._cancel_handler(running)
 
     @staticmethod

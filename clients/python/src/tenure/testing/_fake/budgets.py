@@ -103,12 +103,20 @@ class FakeBudgets(FakeJobs):
                 history.cap.count(report.spent, final=True)
                 if isinstance(report, job_pb2.CompleteRunRequest):
                     self._costs.setdefault(run.job, []).append(report.spent)
+            elif report is not None and _is_free_without_cost(history, report):
+                history.cap.count(job_pb2.Cost(), final=True)
             budget.charges.append((self.wall_ms(), dict(history.cap.current)))
         super()._end_run(run, report)
 
     def advance(self, milliseconds: int) -> None:
         super().advance(milliseconds)
         self._dispatch()  # A new window may have begun.
+
+
+def _is_free_without_cost(history: History, report: Report) -> bool:
+    """Return whether the run has only asked for an approval, or replayed what an earlier attempt has paid for."""
+    earlier = (each.report for each in history.attempts if each.report is not None)
+    return bool(getattr(report, "actions", ())) or any(each.HasField("spent") for each in earlier)
 
 
 def _window_ms(window: int, wall_ms: int) -> tuple[int, int]:
