@@ -356,7 +356,7 @@ bench-jobs: $(VENV)/.bench $(VENV)/peers/.installed $(VENV)/temporal/bin/tempora
 	@$(compile)
 	@$(BIN)/python -m bench jobs $(BENCH)
 
-bench-morning: $(VENV)/.bench $(VENV)/peers/.installed  ## 10,000 customers' tasks that are due together, beside DBOS (needs Postgres); 10 minutes
+bench-morning: $(VENV)/.bench $(VENV)/peers/.installed  ## 10,000 customers' tasks that are due together, beside DBOS (needs Postgres); 15 minutes
 	@$(BIN)/python -m bench morning $(BENCH)
 
 bench-overhead: $(VENV)/.bench $(VENV)/peers/.installed  ## the cost of a turn beside idle tasks, and with a long conversation
