@@ -18,13 +18,18 @@ class RunCap:
     left: dict[str, int] = field(default_factory=dict)  # by unit, as it was when the current attempt started
     reached: bool = False  # True if the cap denied the current attempt's last request for a larger allowance
     _earlier: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_OPTIONS, 0))
-    current: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_OPTIONS, 0))
+    _current: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_OPTIONS, 0))
+
+    @property
+    def current(self) -> dict[str, int]:
+        """The most that the current attempt may have spent, by unit."""
+        return self._current
 
     def start_attempt(self, spec: job_pb2.JobSpec) -> None:
         """Compute what is left for the next attempt."""
         for unit in _OPTIONS:
-            self._earlier[unit] = self._earlier[unit] + self.current[unit]
-            self.current[unit] = 0
+            self._earlier[unit] = self._earlier[unit] + self._current[unit]
+            self._current[unit] = 0
         caps = {unit: getattr(spec, option) for unit, option in _OPTIONS.items()}
         self.left = {unit: cap - self._earlier[unit] for unit, cap in caps.items() if cap}
         self.reached = False
@@ -33,7 +38,7 @@ class RunCap:
     def error(self) -> str:
         """The error for the occurrence if nothing of the cap is left, or ""."""
         for unit, left in self.left.items():
-            if left <= self.current[unit]:
+            if left <= self._current[unit]:
                 return _describe(_OPTIONS[unit])
         return ""
 
@@ -70,8 +75,8 @@ class RunCap:
     def count(self, amount: job_pb2.Cost, *, final: bool = False) -> None:
         """Record the most that the current attempt may have spent so far or, if ``final``, its real cost."""
         for unit in _OPTIONS:
-            at_least = 0 if final else self.current[unit]
-            self.current[unit] = max(getattr(amount, unit), at_least)
+            at_least = 0 if final else self._current[unit]
+            self._current[unit] = max(getattr(amount, unit), at_least)
 
 
 def amounts_of(share: job_pb2.Share) -> dict[str, int]:
