@@ -127,6 +127,7 @@ _TABLE: Mapping[Visibility, str] = {
         Limit tenant name held_by held_identity actor reason source trusted_tenants
         LimitUse limit tenant
         ListApprovalsResponse next_page_token
+        ListBudgetsResponse next_page_token
         ListChangesResponse next_page_token
         ListedEffect name note
         ListJobsResponse next_page_token
