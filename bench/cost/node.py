@@ -142,6 +142,8 @@ class Node:
         asyncio.get_running_loop().call_soon(self._commit)
 
     def _commit(self) -> None:
+        if self._proposer._queue and self._proposer._queue.due_s > self.clock.monotonic_s():
+            self.clock.now_ms += self._proposer.settings.renewal_window_ms  # A renewal waits for others.
         while entry := self._proposer.next_entry():
             self._index += 1
             self._proposer.apply(self._index, entry)

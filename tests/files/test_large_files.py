@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -49,7 +50,7 @@ def test_no_part_has_too_many_jobs() -> None:
 @pytest.mark.gate
 def test_oversized_file_is_rejected_with_limit(content: bytes, said: str, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(content)
-    with pytest.raises(FileError, match=said):
+    with pytest.raises(FileError, match=re.escape(said)):
         job_files.load([str(tmp_path / "f")], "default")
 
 

@@ -9,7 +9,8 @@ from tests.core.cost_world import CostWorld, usd
 
 
 def costliest(world, tenants="a"):
-    (budget,) = budget_views.budgets(world.machine, list(tenants), world.machine.stamp.wall_ms, details=True)
+    keys = budget_views.keys_after(world.machine, tenants)
+    (budget,) = budget_views.budgets(world.machine, keys, list(tenants), world.machine.stamp.wall_ms, details=True)
     return [run.run_id for run in budget.costliest_runs]
 
 

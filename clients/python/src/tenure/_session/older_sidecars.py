@@ -85,7 +85,7 @@ async def retry_if_supported(
 
 
 async def call_at_level_8(channel: grpc.aio.Channel, request: Any, what: str, timeout: float) -> Any:
-    """Send a request of JobService that has a field of 0.8.0. Raise Definite if the sidecar is older."""
+    """Send a request of JobService that has a field of release 0.8.0. Raise Definite if the sidecar is older."""
     method = getattr(job_pb2_grpc.JobServiceStub(channel), type(request).__name__.removesuffix("Request"))
     try:
         # A sidecar of 0.1.0 would ignore the field. It has no budgets, so it fails this cheap read.

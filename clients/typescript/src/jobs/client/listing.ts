@@ -44,7 +44,7 @@ export interface Occurrence {
   readonly lostSteps: string;
   /** True if `triggerJob` started nothing, because an earlier call with the same key created this occurrence. */
   readonly repeated: boolean;
-  /** The latest state of `run.checkpoint`. Only `getOccurrence` sets it, and only with a sidecar of 0.8.0 or later. */
+  /** The latest state of `run.checkpoint`. Only `getOccurrence` sets it, with sidecars from 0.8.0 on. */
   readonly checkpoint?: unknown;
 }
 

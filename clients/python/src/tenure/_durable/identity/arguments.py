@@ -320,7 +320,7 @@ def _comparable(value: Any, *, may_load: bool = True) -> object:
     fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is None:
         return value
-    if kind.__module__ == "tenure.jobs":  # These fields came with 0.8.0, and must not change a recorded call's key.
+    if kind.__module__ == "tenure.jobs":  # The fields of release 0.8.0 must not change a recorded call's key.
         fields = {name: each for name, each in fields.items() if each or name not in ("checkpoint", "options")}
     converted = {}
     for key, each in fields.items():
