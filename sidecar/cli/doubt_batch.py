@@ -235,7 +235,7 @@ async def _print_doubts(target: Target, channel: Channel, doubts: Sequence[Doubt
     for question in _list_questions(doubts):
         output.lines(f"  {display.one_line(text)}" for text in (question.text, *question.notes))
 
-    # The table has only the start of each error. A hold names what an answer gives up, so none is left out.
+    # The table shortens each error. A hold names what an answer gives up, so none is left out.
     holds = [entry for _, entry in doubts if entry.whole_path]
     examples = {
         facts.function_of(entry): entry for _, entry in doubts if entry.doubt_cause == job_pb2.DOUBT_CAUSE_ERROR

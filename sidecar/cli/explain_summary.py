@@ -14,8 +14,7 @@ from sidecar.cli.terminal.target import Target
 from sidecar.core.jobs.reasons import EndCause
 from sidecar.story import facts
 from sidecar.text import display, short_keys
-from sidecar.text.brief_errors import mask_credentials
-from sidecar.text.durations import shorten_middle
+from sidecar.text.brief_errors import mask_credentials, shorten
 from sidecar.text.frozen import stored
 
 TEXT_LENGTH_MAX = 600
@@ -27,7 +26,7 @@ def clip(text: str) -> str:
     lines = text.strip().splitlines()
     if len(lines) > TEXT_LINES_MAX:
         lines = [f"{lines[0]} ...", *lines[1 - TEXT_LINES_MAX :]]
-    return "\n".join(shorten_middle(each, TEXT_LENGTH_MAX) for each in lines)
+    return "\n".join(shorten(each, TEXT_LENGTH_MAX, end_share=2 / 3) for each in lines)
 
 
 def evidence_lines(occurrence: job_pb2.Occurrence, story: story_pb2.Story) -> list[str]:

@@ -40,7 +40,7 @@ from sidecar.core.commands import (
 )
 from sidecar.core.extensions.notifications.notifications import NEEDS_APPROVAL, Notification
 from sidecar.core.extensions.notifications.receivers import CHATS, PAGERS, Receiver, check_options, receiver_of
-from sidecar.core.extensions.notifications.webhooks import BY_HOOK, is_job
+from sidecar.core.extensions.notifications.webhooks import BY_HOOK, TEXT_MAX, is_job
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.duties.approval_links import digest_of, new_link
@@ -51,6 +51,7 @@ from sidecar.duties.outbox import Batch, Outbox
 from sidecar.duties.webhooks import Attempt, Message
 from sidecar.proposer import Failed, Outcome, Proposer
 from sidecar.scheduling.expected import expected_ms
+from sidecar.text.brief_errors import shorten
 
 POLL_S = 0.25
 # Pause between two notifications to the same target.
@@ -342,7 +343,15 @@ class Notifier:
         if wrong := check_options(rows[0].target):
             done(Attempt(f"not sent: {wrong}"))
         else:
-            self._send(render(self.diagnose(rows), Sender(self._clock.wall_ms(), self._page_url, self._cluster)), done)
+            rows = [self._restore_end_of_error(row) for row in self.diagnose(rows)]
+            self._send(render(rows, Sender(self._clock.wall_ms(), self._page_url, self._cluster)), done)
+
+    def _restore_end_of_error(self, row: Notification) -> Notification:
+        """A notification stores only the start of a long error, so take the end from its occurrence."""
+        occurrence = self._machine.occurrence(row.tenant, row.job, row.due_ms, row.sequence)
+        if row.error and occurrence and occurrence.error.startswith(row.error):
+            return replace(row, error=shorten(occurrence.error, TEXT_MAX))
+        return row
 
     def _send_with_link(self, row: Notification, record_attempt: Callable[[Attempt], None]) -> None:
         """Store the hash of a new approval link in the cluster, then post the notification with that link."""

@@ -30,9 +30,10 @@ from sidecar.services.translate import job_specs, replica_views, run_waits
 from sidecar.story import path_holds
 from sidecar.story.facts import is_only_path_held
 from sidecar.text import clauses
+from sidecar.text.brief_errors import shorten
 from sidecar.text.clauses import Wording
 from sidecar.text.display import author
-from sidecar.text.durations import duration, shorten, utc
+from sidecar.text.durations import duration, utc
 from sidecar.text.frozen.stored import cut_command, without_advice
 from sidecar.text.reasons import WORDS, describe
 

@@ -11,12 +11,13 @@ from tenure.v1 import job_pb2
 from tenure.v1.story_pb2 import PERIOD_KIND_ATTEMPT, PERIOD_KIND_WAIT, Period, Story
 
 from sidecar.text import display
-from sidecar.text.durations import rounded_duration, shorten
+from sidecar.text.brief_errors import shorten
+from sidecar.text.durations import rounded_duration
 from sidecar.text.replicas import with_facts
 
 LATEST_MAX = 3
 NAMES_MAX = 4
-ERROR_LENGTH_MAX = 80
+ERROR_LENGTH_MAX = 120
 # Only the last attempt has its whole error. The timeline keeps this much of the others.
 COMPARED_MAX = 200
 

@@ -9,7 +9,7 @@ from tenure.v1 import job_pb2, story_pb2
 
 from sidecar.core.jobs.reasons import EndCause
 from sidecar.story.periods import ENDS
-from sidecar.text.durations import shorten
+from sidecar.text.brief_errors import shorten
 from sidecar.text.frozen.stored import without_code
 
 FRAMES_MAX = 4

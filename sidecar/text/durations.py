@@ -1,4 +1,4 @@
-"""Formats durations and timestamps, and shortens text for messages."""
+"""Formats durations and timestamps for messages."""
 
 from __future__ import annotations
 
@@ -51,19 +51,3 @@ def utc(wall_ms: int) -> str:
     moment = _EPOCH + timedelta(milliseconds=wall_ms)
     millis = wall_ms % 1_000
     return f"{moment:%Y-%m-%d %H:%M:%S}" + (f".{millis:03}" if millis else "") + "Z"
-
-
-def shorten(text: str, length: int = 200) -> str:
-    """Truncate long text at a word boundary and add "...", so that a partial key is not mistaken for a whole one."""
-    if len(text) <= length:
-        return text
-    start = text[: length - 4]
-    return f"{start.rpartition(' ')[0] or start} ..."
-
-
-def shorten_middle(text: str, length: int) -> str:
-    """Like ``shorten``, but keep the end too, where an error has its remedy."""
-    if len(text) <= length:
-        return text
-    end = text[-(length * 2 // 3) :]
-    return f"{shorten(text, length // 3 - 1)} {end.partition(' ')[2] or end}"

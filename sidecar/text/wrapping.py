@@ -64,7 +64,11 @@ def shorten(text: str, columns: int) -> str:
     """Drop whole words from the end until the text fits, and mark the omission."""
     if width(text) <= columns:
         return text
-    first = fill(text, columns - 2)[0]
+    pieces: list[str] = []
+    for word in _WORD.findall(text.rstrip()):
+        # Text without spaces, such as an error in Chinese, would vanish whole. A part of a link is useless.
+        pieces += list(word) if width(word) > columns and not word.startswith(" http") else [word]
+    first = _fill(pieces, columns - 2, 0)[0]
     return f"{first} …" if width(first) <= columns - 2 else "…"
 
 

@@ -53,7 +53,7 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         assert await page.locator("main").evaluate(COUNT_WORDS) <= WORDS_MAX
         await expect(rows.get_by_role("button")).to_have_count(5)  # No button can start a node.
         await expect(rows.locator(".excerpt")).to_contain_text(["order=48"] * 5)
-        assert (await page.locator("h2").all_inner_texts())[:2] == ["Needs attention", "Jobs"]
+        assert (await page.locator("h2").all_inner_texts())[:2] == ["Needs attention", "Recent changes"]
 
         for function, service, count, logged, others in (
             ("send_email", "mail", 25, "It happened", "It did not happen"),

@@ -170,6 +170,7 @@ async def test_rollback_works_by_keyboard_alone(browser: Browser, server: Dashbo
 async def test_disabled_job_has_no_due_time(browser: Browser, server: DashboardServer, cluster: Cluster) -> None:
     await apply(cluster.stubs(), definition("resting", schedule={"cron": "@daily"}, enabled=False))
     page = await open_dashboard(browser, server, TOKEN)
+    await page.get_by_role("link", name="Jobs", exact=True).click()
     await expect(page.get_by_role("row").filter(has_text="resting")).to_contain_text("disabled")
     await page.get_by_role("row").get_by_role("link", name="resting").click()
     await expect(page.get_by_role("heading", level=1)).to_have_text("resting")

@@ -56,11 +56,11 @@ async def test_occurrences_are_found_by_key_job_and_state(browser, server, clust
 
     viewer = await open_dashboard(browser, server)
     await viewer.get_by_role("link", name="Occurrences").click()
-    await expect(viewer.locator(".across-jobs a.job")).to_have_text(["default/broken"])
+    await expect(viewer.locator(".across-jobs a.job")).to_have_text(["broken"])
     await expect(viewer.locator("main")).not_to_contain_text("onerror")
     request = job_pb2.TriggerJobOnceRequest(tenant="default", name="well", key="order-4821", **BY)
     await stubs.job.TriggerJobOnce(request, timeout=DEADLINE_S)
-    for key, shown in (("4821", "With read-only access, enter the whole key"), (request.key, "default/well")):
+    for key, shown in (("4821", "With read-only access, enter the whole key"), (request.key, "well")):
         await viewer.get_by_label("Trigger key").fill(key)
         await viewer.get_by_role("button", name="Find").click()
         await expect(viewer.locator("main")).to_contain_text(shown)

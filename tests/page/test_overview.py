@@ -60,8 +60,9 @@ async def test_definition_is_in_plain_words(browser: Browser, server: DashboardS
     await apply(cluster.stubs(), definition("digest", schedule=schedule, payload=b'{"to":"ann"}'), actor="ann")
     for token in (TOKEN, ""):
         page = await open_dashboard(browser, server, token)
+        await page.get_by_role("link", name="Jobs", exact=True).click()
         await expect(page.locator("table.jobs")).to_contain_text("Daily at 07:00, Asia/Tokyo")
-        await page.get_by_role("link", name="default/digest").last.click()
+        await page.get_by_role("link", name="digest").click()
         await expect(page.locator(".definition b")).to_have_text("Daily at 07:00, Asia/Tokyo")
         await expect(page.locator(".definition")).to_contain_text("gets up to 3 attempts")
         assert await page.locator(".definition pre").all_inner_texts() == ['{\n  "to": "ann"\n}'] * bool(token)

@@ -74,6 +74,7 @@ async def test_jobs_with_same_failure_share_one_row_and_retry_together(
     await open_details(page, "40 jobs")
     await page.get_by_role("button", name="Show jobs").click()
     await expect(page.locator("table.jobs tbody tr")).to_have_count(40)
+    await page.go_back()
 
     await page.get_by_role("button", name="Retry all…").click()
     await expect(page.get_by_role("dialog")).to_contain_text("39 occurrences of 39 jobs will continue")

@@ -36,7 +36,9 @@ async def test_count_and_rows_match_status(scene, browser, server, token, width)
     await expect(page).to_have_title("(6) Tenure")
     for text in ("KeyError", "mail.py:7", "send (to ann)"):
         await expect(page.locator(".attention").get_by_text(text)).to_be_visible()
+    await page.get_by_role("link", name="Jobs", exact=True).click()
     await expect(page.locator(".jobs .state")).to_have_text(["New", "Held for review", "Needs approval", "Blocked"])
+    await page.go_back()
 
     scene.patch.setattr(groups, "GROUPS_MAX", 1)
     scene.patch.setattr(operations, "ELECTIONS_MAX", 0)
@@ -48,7 +50,9 @@ async def test_count_and_rows_match_status(scene, browser, server, token, width)
 async def test_warnings_and_switches_are_not_calm(scene, browser, server, token):
     page = await open_dashboard(browser, server, token, 375)
     await expect(page.locator("h1")).to_have_text("Nothing needs attention")
+    await page.get_by_role("link", name="Jobs", exact=True).click()
     await expect(page.locator(".jobs .state")).to_have_text("Fine")
+    await page.go_back()
     runtime = scene.cluster[0].runtime
     scene.patch.setattr(runtime.clock, "wall_ms", lambda read=runtime.clock.wall_ms: read() + 89 * 86_400_000)
     scene.patch.setattr(runtime.scheduler, "lag_ms", lambda: 3_000)

@@ -41,3 +41,8 @@ def test_a_command_in_an_error_stays_under_its_label():
 @pytest.mark.parametrize(("columns", "expected"), [(20, "run r1234 on host-17"), (19, "run r1234 on …"), (4, "…")])
 def test_shortening_drops_whole_words(columns, expected):
     assert shorten("run r1234 on host-17", columns) == expected
+
+
+def test_overlong_word_is_cut_unless_it_is_a_link():
+    assert shorten("failed: " + "余额不足" * 9, 18) == "failed: 余额不足 …"
+    assert shorten("open http://127.0.0.1:8322/", 18) == "open …"

@@ -20,14 +20,13 @@ from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.story import cautions, facts
 from sidecar.text import display
-from sidecar.text.frozen import stored
+from sidecar.text.brief_errors import brief_error
 from sidecar.text.money import round_quoted
 from sidecar.text.reasons import in_words
 
 # The number of groups, and of single occurrences, that a preview shows without -o wide.
 GROUPS_MAX = 8
 EXAMPLES_MAX = 5
-CAUSE_CHARS_MAX = 120
 EXAMPLE_NOTE = " (one example; the others are similar)"
 
 
@@ -212,17 +211,8 @@ def _cause_lines(target: Target, occurrences: Sequence[job_pb2.Occurrence]) -> l
 def _cause(occurrence: job_pb2.Occurrence) -> str:
     """Return the occurrence's state with its error or reason, shortened to one line."""
     state = "held" if occurrence.held else display.enum(occurrence, "state")
-    error = stored.without_command(occurrence.error).partition("\n")[0]
-    if error:
-        text = f"{state}: {round_quoted(error)}"
-    elif occurrence.reason:
-        text = f"{state}: {in_words(occurrence.reason)}"
-    else:
-        text = state
-    if len(text) <= CAUSE_CHARS_MAX:
-        return text
-    whole_words = text[:CAUSE_CHARS_MAX].rpartition(" ")[0]
-    return f"{whole_words} …"
+    cause = round_quoted(occurrence.error) or in_words(occurrence.reason)
+    return f"{state}: {brief_error(cause)}" if cause else state
 
 
 def _example_lines(target: Target, occurrences: Sequence[job_pb2.Occurrence]) -> list[str]:

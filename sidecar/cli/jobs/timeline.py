@@ -6,7 +6,8 @@ from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal.job_helpers import format_cost, format_unconfirmed, label
 from sidecar.cli.terminal.stubs import job_pb2, story_pb2
 from sidecar.text import display
-from sidecar.text.durations import rounded_duration, shorten
+from sidecar.text.brief_errors import shorten
+from sidecar.text.durations import rounded_duration
 from sidecar.text.replicas import with_facts
 
 DATE_LENGTH = len("2026-03-29")

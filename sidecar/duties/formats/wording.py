@@ -19,6 +19,7 @@ from sidecar.core.extensions.notifications.notifications import Notification, Su
 from sidecar.core.jobs.reasons import Why, parse
 from sidecar.duties.formats.advice import DETAILED_MAX, describe_advice, is_call_held, remedy_lines
 from sidecar.duties.formats.decisions import decision_lines
+from sidecar.text import brief_errors
 from sidecar.text.frozen.stored import without_advice, without_command
 from sidecar.text.money import round_quoted
 from sidecar.text.reasons import in_words
@@ -86,12 +87,12 @@ def cause_of(row: Notification) -> str:
         parsed = parse(reason)
         if parsed.why is Why.KEY_FORMAT:
             reason = parsed.detail  # Omit this reason code, which unlike "budget" or "limit" means nothing to users.
-    is_error_quoted = error in reason[:CAUSE_MAX]
-    if is_error_quoted:
+    if error in reason:
         error = ""
     # Each part is shortened by itself, so that a long reason cannot push out the error.
-    parts = [part for part in (reason, error) if part]
-    return ": ".join(shorten(part, CAUSE_MAX // len(parts)) for part in parts)
+    reason = brief_errors.shorten(reason, CAUSE_MAX // 2 if error else CAUSE_MAX)
+    error = brief_errors.shorten(error, CAUSE_MAX - len(reason))
+    return ": ".join(shorten(part, CAUSE_MAX) for part in (reason, error) if part)
 
 
 def name_of(row: Notification) -> str:

@@ -21,8 +21,7 @@ from sidecar.services.overview.sentences import state_problem
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.story.doubts import ask_group
 from sidecar.story.path_holds import OF_ONE_CALL
-from sidecar.text.brief_errors import error_with_remedy
-from sidecar.text.durations import shorten
+from sidecar.text.brief_errors import error_with_remedy, shorten
 from sidecar.text.frozen.stored import cut_command, without_advice
 
 GROUPS_MAX = 20

@@ -42,6 +42,11 @@ def without_command(error: str) -> str:
     return without_code(cut_command(error, "…"))
 
 
+def without_storage_advice(error: str) -> str:
+    """Remove a client's advice about a result that cannot be stored, so that the error ends with its cause."""
+    return re.sub(r"\. (The limit is fixed|Return plain data)[^)]*", "", error)
+
+
 def unwrap_doubt(error: str) -> str:
     """Remove the word with which a client wraps the error of an effect in doubt."""
     return re.sub(r"^interrupted \((.*?)\)?\Z", r"\1", error, flags=re.DOTALL)

@@ -3,12 +3,11 @@
 import { call, canAct, listAll } from "./api.js";
 import { button, checkbox, choice, confirmAction, field, showNotice, warning } from "./dialog.js";
 import { differences } from "./differences.js";
-import { author, h, occurrenceUrl, pluralize } from "./dom.js";
+import { author, fullName, h, jobName, occurrenceUrl, pluralize } from "./dom.js";
 import { retry } from "./retry.js";
 import { duration, renderTime } from "./units.js";
 
 const HOUR = 3_600_000;
-const fullName = (job) => `${job.tenant}/${job.name}`;
 
 // Return the buttons that repair the job's condition, best first. `subject` completes their accessible names.
 // `forAll` is an optional button, such as "Retry all…", that replaces Retry and Settle.
@@ -123,7 +122,7 @@ async function nextDue(job) {
 
 // Open the dialog that ends a switch.
 export function resume(each, reload) {
-  const what = [each.tenant, each.job].filter(Boolean).join("/") || "the whole fleet";
+  const what = each.job ? jobName(each) : each.tenant || "the whole fleet";
   confirmAction({
     question: `Resume ${what}?`,
     submitLabel: "Resume",
@@ -263,7 +262,7 @@ export async function rollBack(job, revision, reload) {
 
 export function interrupt(run, reload) {
   confirmAction({
-    question: `Interrupt this run of ${run.tenant}/${run.job}?`,
+    question: `Interrupt this run of ${jobName(run)}?`,
     submitLabel: "Interrupt",
     outcomeText: "The run was asked to stop.",
     reload,

@@ -21,14 +21,16 @@ export const setStale = (value) => {
   stale = value;
 };
 
+export const accessToken = () => sessionStorage.getItem(TOKEN);
+
 // Return whether there is an access token that can be used for actions now.
-export const canAct = () => !stale && sessionStorage.getItem(TOKEN) !== null;
+export const canAct = () => !stale && accessToken() !== null;
 
 export class ApiError extends Error {}
 
 export async function call(method, request = {}, timeoutMs = 15_000) {
   const headers = { "Content-Type": "application/json" };
-  const token = sessionStorage.getItem(TOKEN);
+  const token = accessToken();
   if (token !== null) headers.Authorization = `Bearer ${token}`;
   if (stale) headers["Tenure-Local-Read"] = "true";
   let response;

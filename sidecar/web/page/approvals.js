@@ -2,7 +2,7 @@
 
 import { call, canAct } from "./api.js";
 import { button, confirmAction } from "./dialog.js";
-import { author, h, jobLink, link, occurrenceUrl, pluralize, section, state } from "./dom.js";
+import { author, h, jobLink, jobName, link, occurrenceUrl, pluralize, section, state } from "./dom.js";
 import { cost, renderTime, renderTimes } from "./units.js";
 import { formatJson } from "./values.js";
 
@@ -23,8 +23,7 @@ const requester = (who) => [
   who.reason && [", reason ", h("q", null, who.reason)],
 ];
 
-export const describeSubject = (approval) =>
-  `this ${approval.function ? "action" : "run"} of ${approval.tenant}/${approval.job}`;
+export const describeSubject = (approval) => `this ${approval.function ? "action" : "run"} of ${jobName(approval)}`;
 
 export const describeActionOutcome = (approved) =>
   `${approved ? "The call will be made once, with exactly these arguments." : "The call will not be made, and the agent gets your reason."} The run continues when all its requests are decided.`;
@@ -88,11 +87,7 @@ export function renderFacts(approval) {
 
 export function approvals(waiting, total, reload) {
   const actionButton = (approval, verb) =>
-    button(
-      `${verb}…`,
-      () => decide(approval, verb, reload),
-      `${approval.tenant}/${approval.job}, ${approval.approvalId}`,
-    );
+    button(`${verb}…`, () => decide(approval, verb, reload), `${jobName(approval)}, ${approval.approvalId}`);
   const rows = waiting.map((each) =>
     h(
       "li",
@@ -135,7 +130,7 @@ export function approvals(waiting, total, reload) {
 
 // Render the one row that stands for a folded list.
 function summarize(waiting, total) {
-  const jobs = [...new Set(waiting.map((each) => `${each.tenant}/${each.job}`))];
+  const jobs = [...new Set(waiting.map((each) => jobName(each)))];
   const mostUrgent = waiting.reduce((one, other) =>
     Number(other.deadlineWallMs) < Number(one.deadlineWallMs) ? other : one,
   );

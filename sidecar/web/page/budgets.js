@@ -4,7 +4,20 @@ import { stop } from "./actions.js";
 import { call, canAct } from "./api.js";
 import { approvals } from "./approvals.js";
 import { button, choice, confirmAction, field } from "./dialog.js";
-import { author, h, jobLink, link, pluralize, section, state, table } from "./dom.js";
+import {
+  author,
+  foldedList,
+  fullName,
+  h,
+  jobLink,
+  jobName,
+  link,
+  pluralize,
+  searchBox,
+  section,
+  state,
+  table,
+} from "./dom.js";
 import { cost, count, dollars, duration, now, number, renderTime, tokens, unconfirmed } from "./units.js";
 
 const HOUR = 3_600_000;
@@ -17,7 +30,7 @@ const BOUNDS = {
   requestsPerMinute: "requests",
   tokensPerMinute: "tokens",
 };
-const fullName = (each) => (each.tenant ? `${each.tenant}/${each.name}` : `${each.name} (fleet)`);
+const scopedName = (each) => (each.tenant ? fullName(each) : `${each.name} (fleet)`);
 const rowJobLink = (row) => jobLink({ tenant: row.tenant, name: row.job });
 // A run can be listed under several budgets.
 const uniqueRuns = (runs) => [...new Map(runs.map((run) => [run.runId, run])).values()];
@@ -53,20 +66,38 @@ function runsOutAt(use) {
   return hasEnoughData && projected < ends ? projected : Infinity;
 }
 
-export async function load() {
-  const [overview, listed] = await Promise.all([
+export async function load(search = "") {
+  const [overview, listed, named] = await Promise.all([
     call("OverviewService.GetOverview", { omitTroubled: true, pageSize: 1 }),
     call("BudgetService.ListBudgets", { pageSize: LISTED_MAX }),
+    search ? findBudgets(search) : [],
   ]);
   // Thousands of budgets are too many to read at every refresh, so add only those that matter most.
   const isPartial = Boolean(listed.nextPageToken);
   const budgets = [...(listed.budgets ?? []), ...(isPartial ? await budgetsOf(overview.costliest ?? []) : [])];
-  return { ...overview, isPartial, runs: uniqueRuns(budgets.flatMap((each) => each.costliestRuns ?? [])) };
+  return {
+    ...overview,
+    search,
+    named,
+    isPartial,
+    runs: uniqueRuns(budgets.flatMap((each) => each.costliestRuns ?? [])),
+  };
+}
+
+export const budgetUrl = (name) => `#/budgets/${encodeURIComponent(name)}`;
+
+async function findBudgets(name) {
+  try {
+    return (await call("BudgetService.ListBudgets", { name })).budgets ?? [];
+  } catch (error) {
+    if (error.status === 400) return []; // No budget can have this name.
+    throw error;
+  }
 }
 
 export async function budgetsOf(jobs) {
   const named = jobs.flatMap(({ tenant, cost }) => (cost?.budgets ?? []).map((name) => ({ tenant, name })));
-  const distinct = [...new Map(named.map((each) => [fullName(each), each])).values()];
+  const distinct = [...new Map(named.map((each) => [JSON.stringify(each), each])).values()];
   const answers = await Promise.all(distinct.map((each) => call("BudgetService.ListBudgets", each)));
   return answers.flatMap((each) => each.budgets ?? []);
 }
@@ -112,6 +143,9 @@ export function show(
     costliest = [],
     runs = [],
     isPartial,
+    search,
+    named,
+    attention = [],
     approvals: pending = [],
     approvalsTotal,
     budgetsTotal,
@@ -120,13 +154,21 @@ export function show(
   reload,
 ) {
   document.title = "Budgets · Tenure";
-  const lost = uniqueRuns(budgets.flatMap((each) => each.unsettled ?? []));
+  const shown = search ? named : budgets;
+  const rows = shown.map((each) => budget(each, reload));
+  const lost = uniqueRuns(shown.flatMap((each) => each.unsettled ?? []));
   const dearest = runs.toSorted(costliestFirst).slice(0, 10);
   const none = (text, command) => h("p", { class: "soft pages" }, text, h("code", null, command), ".");
-  const more = (total, shown, command) =>
-    number(total) > shown.length && none(`And ${count(number(total) - shown.length)} more: `, command);
+  const noBudget = search
+    ? none("No budget is named ", search)
+    : none("Add a budget to your job file: ", "budgets: [{name: all, usd: 10/day, all_jobs: true}]");
   return [
-    h("h1", { tabindex: -1 }, headline(budgets)),
+    h(
+      "div",
+      { class: "head" },
+      h("h1", { tabindex: -1 }, headline(budgets, attention)),
+      searchBox("Budget's exact name", search, budgetUrl),
+    ),
     pending.length > 0 && approvals(pending, number(approvalsTotal), reload),
     h(
       "div",
@@ -137,14 +179,7 @@ export function show(
         section(
           "Budgets",
           h("a", { href: "#/oncall/a-budget-is-exhausted" }, "What to do"),
-          budgets.length
-            ? h(
-                "ul",
-                null,
-                budgets.map((each) => budget(each, reload)),
-              )
-            : none("Add a budget to your job file: ", "budgets: [{name: all, usd: 10/day, all_jobs: true}]"),
-          more(budgetsTotal, budgets, "tenure budget ls --all-tenants"),
+          rows.length ? foldedList(rows, search ? rows.length : budgetsTotal) : noBudget,
         ),
         lost.length > 0 &&
           section(
@@ -187,16 +222,19 @@ export function show(
               limits.map((each) => limit(each, reload)),
             )
           : none("Create a limit with ", "tenure limit set"),
-        more(sharedLimitsTotal, limits, "tenure limit ls --all-tenants"),
+        sharedLimitsTotal > limits.length &&
+          none(`And ${count(sharedLimitsTotal - limits.length)} more: `, "tenure limit ls --all-tenants"),
       ),
     ),
   ];
 }
 
-function headline(budgets) {
+function headline(budgets, attention) {
   const spent = budgets.filter(isSpent);
-  if (spent.length)
-    return spent.length > 1 ? `${spent.length} budgets are exhausted` : `Budget ${spent[0].name} is exhausted`;
+  // The list has only the most urgent budgets.
+  const total = Math.max(spent.length, number(attention.find((each) => each.kind === "ATTENTION_KIND_BUDGETS")?.count));
+  if (total > 1) return `${pluralize(total, "budget")} are exhausted`;
+  if (spent.length) return `Budget ${spent[0].name} is exhausted`;
   const projections = budgets.flatMap((each) => each.uses.map((use) => ({ name: each.name, at: runsOutAt(use) })));
   const [earliest] = projections.filter(({ at }) => at < Infinity).sort((one, other) => one.at - other.at);
   if (earliest) return [`Budget ${earliest.name} may run out `, renderTime(earliest.at)];
@@ -273,7 +311,7 @@ function budget(each, reload) {
     h(
       "div",
       null,
-      h("b", null, fullName(each)),
+      h("b", null, scopedName(each)),
       about.map((line) => line && h("div", { class: "soft" }, line)),
     ),
     h(
@@ -303,7 +341,7 @@ function budget(each, reload) {
     h(
       "div",
       { class: isSpent(each) && "primary" },
-      actionButton("Raise…", fullName(each), () => raise(each, reload)),
+      actionButton("Raise…", scopedName(each), () => raise(each, reload)),
     ),
   );
 }
@@ -324,14 +362,14 @@ function limit(each, reload) {
   return h(
     "li",
     { class: "limit" },
-    h("b", null, fullName(each)),
+    h("b", null, scopedName(each)),
     h("div", { class: "uses" }, uses),
     held > 0 && [
       h(
         "div",
         { class: "acts" },
         state("late", `Backing off for ${duration(held)}`),
-        actionButton("Reopen…", fullName(each), () => reopen(each, reload)),
+        actionButton("Reopen…", scopedName(each), () => reopen(each, reload)),
       ),
       operatorMs > 0 && describeHold(operatorMs, operatorHold.identity, operatorHold.actor, operatorHold.reason),
       held > operatorMs && describeHold(held, each.heldIdentity, each.heldBy, each.heldReason),
@@ -375,9 +413,9 @@ export function raise(each, reload) {
     return `The budget will allow ${allowed} ${WINDOWS[use.cap.window]}. Spent so far: ${amount(use, use.spent)}${unconfirmed(unconfirmedIn(use), "; ")}.`;
   }
   confirmAction({
-    question: `Raise the budget ${fullName(each)}?`,
+    question: `Raise the budget ${scopedName(each)}?`,
     submitLabel: "Raise",
-    outcomeText: `The budget ${fullName(each)} is raised.`,
+    outcomeText: `The budget ${scopedName(each)} is raised.`,
     reload,
     fields: [
       money && field("Additional dollars", input("usd", suggestRaise(money) / 1e6, "any")),
@@ -402,7 +440,7 @@ function settle(run, reload) {
   const charged = (unit) =>
     run.spent ? number(run.spent[unit]) : number(run.reported?.[unit]) + number(run.inDoubt?.[unit]);
   confirmAction({
-    question: `What did run ${run.runId} of ${run.tenant}/${run.job} cost?`,
+    question: `What did run ${run.runId} of ${jobName(run)} cost?`,
     submitLabel: "Settle",
     outcomeText: "The cost is settled.",
     reload,
@@ -434,7 +472,7 @@ function settle(run, reload) {
 function reopen(each, reload) {
   const of = { tenant: each.tenant, name: each.name };
   confirmAction({
-    question: `Reopen the limit ${fullName(each)} now?`,
+    question: `Reopen the limit ${scopedName(each)} now?`,
     submitLabel: "Reopen",
     outcomeText: "The limit is open again.",
     reload,

@@ -3,7 +3,7 @@
 import { transferLeadership } from "./actions.js";
 import { canAct } from "./api.js";
 import { button } from "./dialog.js";
-import { h, pluralize, state, table } from "./dom.js";
+import { fullName, h, pluralize, state, table } from "./dom.js";
 import { now as clock, duration, renderTime } from "./units.js";
 
 // Count the lost agents by which a tenant is below its peak. One that stopped gracefully, as in a deploy, is not lost.
@@ -13,7 +13,11 @@ export const countMissingAgents = ({ agents = 0, agentsMost = 0, agentsLost = 0 
 function describeLostAgent({ wallMs, tenant, agent, host, nodeId, silent }) {
   const atNode = nodeId ? ` at ${nodeId}` : "";
   const cause = silent ? ", it or its sidecar stopped responding" : ", connection lost";
-  return [`${tenant}/${agent || "unnamed agent"} on ${host || "an unknown host"}${atNode} `, renderTime(wallMs), cause];
+  return [
+    `${fullName({ tenant, name: agent || "unnamed agent" })} on ${host || "an unknown host"}${atNode} `,
+    renderTime(wallMs),
+    cause,
+  ];
 }
 
 // Render the table of each tenant's agents, and name the agents that were lost recently.

@@ -73,20 +73,26 @@ export function link(address, text) {
   );
 }
 
+// If the user can see only one tenant, names omit it. Keys, requests and commands must not use these short names.
+let loneTenant = null;
+export function setTenants(teams) {
+  loneTenant = teams.length === 1 ? teams[0].tenant : null;
+}
+export const shownTenant = (tenant = "") => (tenant === loneTenant ? "" : tenant);
+export const ofTenant = (tenant) => shownTenant(tenant) && ` of ${tenant}`;
+const tenantPrefix = (tenant) => shownTenant(tenant) && `${tenant}/`;
+export const fullName = ({ tenant, name }) => tenantPrefix(tenant) + name;
+export const jobName = ({ tenant, job }) => tenantPrefix(tenant) + job;
+const nameLink = ({ tenant, name }, href) => h("a", { class: "job", href }, h("i", null, tenantPrefix(tenant)), name);
+
+export const jobsUrl = (...parts) => `#/jobs/${parts.map(encodeURIComponent).join("/")}`;
 const jobAddress = (job) => `#/job/${encodeURIComponent(job.tenant)}/${encodeURIComponent(job.name)}`;
 export const occurrenceUrl = (row) =>
   `#/occurrence/${[row.tenant, row.job, row.dueWallMs, row.sequence ?? 0].map(encodeURIComponent).join("/")}`;
-export const jobLink = (job) =>
-  h("a", { class: "job", href: jobAddress(job) }, h("i", null, `${job.tenant}/`), job.name);
+export const jobLink = (job) => nameLink(job, jobAddress(job));
 export const leaseUrl = (name) => `#/leases/${encodeURIComponent(name)}`;
 const electionUrl = (lease) => `#/election/${encodeURIComponent(lease.tenant)}/${encodeURIComponent(lease.name)}`;
-export const leaseLink = (lease) =>
-  h(
-    "a",
-    { class: "job", href: lease.election ? electionUrl(lease) : leaseUrl(lease.name) },
-    h("i", null, `${lease.tenant}/`),
-    lease.name,
-  );
+export const leaseLink = (lease) => nameLink(lease, lease.election ? electionUrl(lease) : leaseUrl(lease.name));
 
 // The session and the pid tell apart the replicas that share a name and a host.
 export const replica = (each) => [
@@ -106,6 +112,43 @@ export const SWITCH_STATES = { KILL: "Killed", PAUSE: "Paused", DRAIN: "Draining
 
 export const section = (title, beside, ...content) =>
   h("section", { "data-key": title }, h("div", { class: "head" }, h("h2", null, title), beside), ...content);
+
+const ROWS_MAX = 5;
+
+// Show the first rows, and fold the rest. `total` also counts those that the API has not listed.
+export function foldedList(rows, total) {
+  const rest = rows.slice(ROWS_MAX);
+  const unlisted = Number(total) - rows.length;
+  return [
+    h("ul", null, rows.slice(0, ROWS_MAX)),
+    rest.length > 0 &&
+      h(
+        "details",
+        { class: "pages" },
+        h("summary", null, `${(Number(total) - ROWS_MAX).toLocaleString("en")} more`),
+        h("ul", null, rest),
+        unlisted > 0 && h("p", { class: "soft" }, `${unlisted.toLocaleString("en")} more are not listed here.`),
+      ),
+  ];
+}
+
+// Render a view's search field. `urlOf` returns the URL of the results for a text.
+export function searchBox(label, value, urlOf) {
+  const onchange = (event) => location.assign(urlOf(event.target.value.trim()));
+  return h("input", {
+    id: "search",
+    type: "search",
+    placeholder: label,
+    "aria-label": label,
+    value,
+    maxlength: 256,
+    onchange,
+  });
+}
+
+// Render an error in a list. A long one loses its middle, because the cause can be at either end.
+export const briefError = (error) =>
+  h("p", { class: "brief", title: error }, error.replace(/^(.{200}).{5,}(.{100})$/su, "$1 ... $2"));
 
 export const facts = (values) =>
   h(
@@ -192,10 +235,12 @@ export const problemState = (lease) => problemOf(lease) && state(...PROBLEMS[pro
 export const HELD = "Held for review";
 const BLOCKING = /AUTOMATIC_PAUSE|BUDGET/;
 
-// A job without a problem is fine only once it has succeeded, and while it waits for nobody.
-function idleState({ awaitingApproval, caveat, lastSuccessWallMs, recent: outcomes }) {
+// A job without a problem is fine only once it has succeeded, and while it has an agent and waits for nobody.
+function idleState({ awaitingApproval, caveat, disabled, workers, lastSuccessWallMs, recent: outcomes }) {
   if (awaitingApproval) return state("held", "Needs approval");
   if (caveat) return state("missed", capitalize(caveat));
+  if (disabled) return state("skipped", "Disabled");
+  if (!workers) return state("skipped", "No agent");
   if (lastSuccessWallMs || outcomes?.includes("OCCURRENCE_STATE_SUCCEEDED")) return state("fine", "Fine");
   return state("skipped", outcomes ? "No success yet" : "New");
 }

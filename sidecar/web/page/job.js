@@ -4,6 +4,7 @@ import { backfill, interrupt, jobRepairs, rollBack, stopButton, trigger } from "
 import { call, canAct, listAll } from "./api.js";
 import { approvals } from "./approvals.js";
 import { runbookLink } from "./attention.js";
+import { budgetUrl } from "./budgets.js";
 import { button } from "./dialog.js";
 import { differences } from "./differences.js";
 import {
@@ -18,6 +19,7 @@ import {
   outcome,
   recent,
   section,
+  shownTenant,
   state,
 } from "./dom.js";
 import { doubtCount } from "./occurrence/doubts.js";
@@ -57,13 +59,14 @@ async function loadJob(tenant, name) {
     call("JobService.ListJobRevisions", of),
     listAll("JobService.ListRuns", { tenant, job: name }, "runs"),
     call("JobService.PreviewJob", { ...of, count: 3 }),
-    call("OverviewService.GetOverview", { tenant, search: `${tenant}/${name}`, pageSize: 500, omitTroubled: true }),
+    call("OverviewService.GetOverview", { tenant, search: `${tenant}/${name}`, pageSize: 50, omitTroubled: true }),
     call("ApprovalService.ListApprovals", { tenant, job: name }),
     listAll("JobService.ListOccurrences", { tenant, job: name, heldOnly: true }, "occurrences"),
   ]);
   const summary = overview.jobs?.find((each) => each.name === name) ?? {
     ...of,
     revision: job.revision,
+    workers: job.workers,
     recent: job.recent?.map((each) => each.state).reverse(),
     condition: "JOB_CONDITION_FINE",
   };
@@ -102,7 +105,8 @@ export function show(
       "Cost of last run": cost(job.cost.last),
       "Total cost": cost(job.cost.total) + unconfirmed(job.cost.inDoubt, "; "),
     });
-  if (job.cost?.budgets) about.Budget = h("a", { href: "#/budgets" }, job.cost.budgets.join(", "));
+  if (job.cost?.budgets)
+    about.Budget = job.cost.budgets.map((name, at) => [at > 0 && ", ", h("a", { href: budgetUrl(name) }, name)]);
   // This view has its own button for a backfill.
   const [repair, ...alternatives] = jobRepairs(summary, reload).filter((each) => each.textContent !== "Backfill…");
   // Do not offer a trigger or a backfill while an occurrence is held, because either could repeat its effects.
@@ -112,7 +116,7 @@ export function show(
     button("Run now…", () => trigger(job, reload)),
   ];
   return [
-    h("p", null, h("a", { href: "#/" }, "All jobs"), ` / ${job.tenant}`),
+    h("p", null, h("a", { href: "#/jobs" }, "All jobs"), shownTenant(job.tenant) && ` / ${job.tenant}`),
     h(
       "div",
       { class: "job-head" },

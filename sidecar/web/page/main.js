@@ -1,11 +1,12 @@
 // The dashboard's entry point. It routes to a view, and refreshes the view every five seconds while the tab is visible.
 
 import { stop } from "./actions.js";
-import { ApiError, canAct } from "./api.js";
+import { ApiError, accessToken, canAct } from "./api.js";
 import * as budgets from "./budgets.js";
 import { showNotice } from "./dialog.js";
-import { $, h, patch } from "./dom.js";
+import { $, h, patch, setTenants } from "./dom.js";
 import * as job from "./job.js";
+import * as jobs from "./jobs.js";
 import * as election from "./lease/election.js";
 import * as leases from "./lease/list.js";
 import * as occurrences from "./occurrence/list.js";
@@ -17,6 +18,8 @@ import { setClock, tick, toggleTimeFormat } from "./units.js";
 
 const EVERY_MS = 5_000;
 const LIVE_MS = 1_000;
+const TABS = { jobs, leases, occurrences, budgets };
+let notedToken; // the access token with which the visible tenants were read
 let currentAddress = "";
 let lastResponseAt = 0;
 let latestRequest = 0;
@@ -37,9 +40,7 @@ function route() {
   const [, page, ...rest] = location.hash.split("/");
   const of = rest.map(decodePart);
   if (Object.hasOwn(runbook.FILES, page)) return [runbook, page, ...of];
-  if (page === "budgets") return [budgets];
-  if (page === "occurrences") return [occurrences, ...of];
-  if (page === "leases") return [leases, ...of];
+  if (Object.hasOwn(TABS, page)) return [TABS[page], ...of];
   if (page === "election" && of[1]) return [election, ...of];
   if (page === "occurrence" && of[2]) return [occurrence, ...of];
   return page === "job" && of[1] ? [job, ...of] : [overview];
@@ -57,13 +58,14 @@ async function refresh() {
     updateLiveStatus();
   }
   try {
+    const token = accessToken();
     const data = await page.load(...of);
+    // A link can lead straight to a view that does not list the tenants. If they stay unknown, it shows full names.
+    const needsTenants = !data.teams && token !== notedToken && page !== runbook;
+    const cluster = needsTenants ? await overview.load().catch(() => ({})) : data;
     if (number !== latestRequest) return;
     lastResponseAt = Date.now();
-    if (page === overview || page === budgets) {
-      setClock(Number(data.wallMs));
-      $("#cluster").textContent = data.status.clusterId;
-    }
+    if (cluster.teams) noteCluster(cluster, token);
     redraw = () =>
       address === location.hash &&
       draw(
@@ -81,6 +83,14 @@ async function refresh() {
     $("#live").dataset.wrong = error.message;
   }
   updateLiveStatus();
+}
+
+function noteCluster({ wallMs, status, teams }, token) {
+  notedToken = token;
+  setClock(Number(wallMs));
+  setTenants(teams);
+  const namesTenant = teams.length === 1 && teams[0].tenant !== "default";
+  $("#cluster").textContent = namesTenant ? `${status.clusterId} / ${teams[0].tenant}` : status.clusterId;
 }
 
 function poll() {
@@ -137,7 +147,14 @@ function updateActions() {
   $("#who").textContent = canAct() ? "actions enabled" : "read only";
 }
 
-const find = () => $("#search")?.focus();
+async function find() {
+  if (!$("#search")) {
+    history.pushState(null, "", "#/jobs");
+    await refresh();
+  }
+  $("#search")?.focus();
+}
+
 // Move the focus to the next (1) or the previous (-1) link to a job.
 function step(by) {
   const links = [...document.querySelectorAll("main a.job")].filter((each) => each.checkVisibility());

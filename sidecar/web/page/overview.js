@@ -1,4 +1,4 @@
-// The overview: what needs attention, then elections and jobs, then recent changes and the cluster.
+// The overview: what needs attention, then elections, recent changes and the cluster.
 
 import { resume, stopButton } from "./actions.js";
 import { call, canAct } from "./api.js";
@@ -9,45 +9,26 @@ import { cluster, countMissingAgents, events, summarizeCluster, teams } from "./
 import { button } from "./dialog.js";
 import {
   author,
-  condition,
   describe,
+  foldedList,
   h,
   jobLink,
+  jobsUrl,
   leaseLink,
   link,
   occurrenceUrl,
+  ofTenant,
   pluralize,
-  recent,
   SWITCH_STATES,
   section,
   state,
-  table,
 } from "./dom.js";
 import { leaseSection } from "./lease/list.js";
 import { withoutHidden } from "./reasons.js";
 import { timeline } from "./timeline.js";
 import { now as clock, renderTime } from "./units.js";
 
-const filter = { search: "", conditions: [], page: "", group: null };
-const FILTERS = {
-  All: [],
-  "Needs attention": ["HELD", "FAILING", "MISSED", "LATE", "UNSERVED"],
-  Stopped: ["STOPPED"],
-  Running: ["RUNNING"],
-};
-// Longer lists of switches and deferred jobs are folded.
-const ROWS_MAX = 5;
-
-export async function load() {
-  const conditions = filter.conditions.map((name) => `JOB_CONDITION_${name}`);
-  return call("OverviewService.GetOverview", {
-    search: filter.search,
-    conditions,
-    pageToken: filter.page,
-    groupId: filter.group?.groupId,
-    omitTroubled: true,
-  });
-}
+export const load = () => call("OverviewService.GetOverview", { omitTroubled: true, pageSize: 1 });
 
 const describeProblems = (count) => `${pluralize(count, "problem")} ${count === 1 ? "needs" : "need"} attention`;
 
@@ -67,11 +48,7 @@ export function show(now, reload) {
   const pending = Number(now.approvalsTotal ?? 0);
   const total = (now.teams ?? []).reduce((sum, team) => sum + Number(team.jobs ?? 0), 0);
   document.title = problems ? `(${problems}) Tenure` : "Tenure";
-  const showJobs = async (group) => {
-    Object.assign(filter, { search: "", conditions: [], page: "", group });
-    await reload();
-    document.querySelector("table.jobs")?.closest("section").scrollIntoView();
-  };
+  const showJobs = (group) => location.assign(jobsUrl(group.groupId));
   const lately = timeline(now.teams ?? [], timelineMarks(now));
   return [
     h("h1", { tabindex: -1 }, headline(now, problems, total)),
@@ -90,7 +67,6 @@ export function show(now, reload) {
     pending > 0 && approvals(now.approvals, pending, reload),
     now.switches?.length > 0 && switchList(now.switches, now.switchesTotal, reload),
     now.leases && leaseSection(now, reload),
-    total > 0 && jobs(now, reload),
     now.postponed?.length > 0 && deferredList(now.postponed, now.postponedTotal, reload),
     h(
       "div",
@@ -147,23 +123,6 @@ function doubtfulSuccesses({ text, jobsTotal, latest }) {
   );
 }
 
-// Show the first rows, and fold the rest. `total` also counts those that the API has not listed.
-function foldedList(rows, total) {
-  const rest = rows.slice(ROWS_MAX);
-  const unlisted = Number(total) - rows.length;
-  return [
-    h("ul", null, rows.slice(0, ROWS_MAX)),
-    rest.length > 0 &&
-      h(
-        "details",
-        { class: "pages" },
-        h("summary", null, `${(Number(total) - ROWS_MAX).toLocaleString("en")} more`),
-        h("ul", null, rest),
-        unlisted > 0 && h("p", { class: "soft" }, `${unlisted.toLocaleString("en")} more are not listed here.`),
-      ),
-  ];
-}
-
 function deferredList(jobs, total, reload) {
   const rows = jobs.map((job) =>
     h(
@@ -190,7 +149,7 @@ function deferredList(jobs, total, reload) {
 }
 
 function switchTarget({ tenant, job: name, ofLease }) {
-  if (!name) return h("b", null, tenant ? `all jobs of ${tenant}` : "the whole fleet");
+  if (!name) return h("b", null, tenant ? `all jobs${ofTenant(tenant)}` : "the whole fleet");
   return ofLease ? leaseLink({ tenant, name }) : jobLink({ tenant, name });
 }
 
@@ -226,74 +185,4 @@ function switchList(switches, total, reload) {
     ),
   );
   return section("Stopped by a switch", null, foldedList(rows, total));
-}
-
-function jobs(now, reload) {
-  const choose = (change) => {
-    Object.assign(filter, { page: "" }, change);
-    reload();
-  };
-  const isChosen = (conditions) => !filter.group && filter.conditions.join() === conditions.join();
-  const filters = Object.entries(FILTERS).map(([name, conditions]) =>
-    h(
-      "button",
-      {
-        type: "button",
-        "aria-pressed": String(isChosen(conditions)),
-        onclick: () => choose({ conditions, group: null }),
-      },
-      name,
-    ),
-  );
-  const search = h("input", {
-    id: "search",
-    type: "search",
-    placeholder: "Find a job",
-    "aria-label": "Find a job",
-    value: filter.search,
-    maxlength: 100,
-    onchange: (event) => choose({ search: event.target.value }),
-  });
-  const rows = (now.jobs ?? []).map((job) => [
-    condition(job),
-    jobLink(job),
-    job.scheduleText,
-    recent(job),
-    renderTime(job.lastSuccessWallMs, "never"),
-    job.switchId ? "stopped" : renderTime(job.nextDueWallMs, job.disabled ? "disabled" : undefined),
-    job.workers ?? h("b", { class: "unserved" }, "none"),
-  ]);
-  return section(
-    "Jobs",
-    h("div", { class: "tools" }, filters, search),
-    filter.group &&
-      h(
-        "p",
-        { class: "pages" },
-        `Only the jobs of ${filter.group.example.tenant} with this cause: ${filter.group.summary}.`,
-      ),
-    table(
-      [
-        ["State"],
-        ["Job"],
-        ["Schedule", "wide"],
-        ["Recent", "wide"],
-        ["Last success", "wide"],
-        ["Next due", "wide"],
-        ["Agents", "wide"],
-      ],
-      rows,
-      "jobs",
-    ),
-    !rows.length && h("p", { class: "soft pages" }, "No matching jobs."),
-    rows.length < now.jobsTotal &&
-      h(
-        "p",
-        { class: "pages" },
-        `${rows.length} of ${pluralize(Number(now.jobsTotal ?? 0), "job")} `,
-        filter.page && h("button", { type: "button", onclick: () => choose({}) }, "First page"),
-        now.nextPageToken &&
-          h("button", { type: "button", onclick: () => choose({ page: now.nextPageToken }) }, "Next page"),
-      ),
-  );
 }

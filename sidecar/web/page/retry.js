@@ -3,7 +3,7 @@
 
 import { ApiError, call, listAll } from "./api.js";
 import { checkbox, confirmAction, showNotice, warning } from "./dialog.js";
-import { describe, h, occurrenceUrl, pluralize } from "./dom.js";
+import { describe, fullName, h, occurrenceUrl, ofTenant, pluralize } from "./dom.js";
 import { explainOccurrence } from "./occurrence/doubts.js";
 import { effectList, getStory, warnOfLaterEffects } from "./occurrence/effects.js";
 import { isResolved } from "./reasons.js";
@@ -88,7 +88,7 @@ export async function retry(job, about, reload, fromStep) {
   const repeats = now.spec.delivery === "DELIVERY_AT_MOST_ONCE" && mayHaveStarted(row);
   const request = { ...identify(row), dropFromStep: fromStep?.key, repeatAtMostOnce: repeats };
   confirmAction({
-    question: `Retry ${job.tenant}/${job.name}${fromStep ? ` from ${describe(fromStep)}` : ""}?`,
+    question: `Retry ${fullName(job)}${fromStep ? ` from ${describe(fromStep)}` : ""}?`,
     submitLabel: "Retry",
     reload,
     fields: [
@@ -219,7 +219,7 @@ export function retryGroup(group, reload) {
   const isConfirmed = (row, values) => (!row.repeats || values.repeat) && (!row.restored || values.restored);
   const choose = (values) => rows.filter((row) => row.canRetry && isConfirmed(row, values));
   confirmAction({
-    question: `Retry ${pluralize(Number(group.count), "job")} of ${group.example.tenant}?`,
+    question: `Retry ${pluralize(Number(group.count), "job")}${ofTenant(group.example.tenant)}?`,
     submitLabel: "Retry all",
     reload,
     fields: [confirmations],

@@ -1,6 +1,6 @@
 // The timeline of the last three hours: the outcomes of each tenant's occurrences, with markers for changes.
 
-import { h, icon } from "./dom.js";
+import { h, icon, shownTenant } from "./dom.js";
 import { now } from "./units.js";
 
 // Ordered by severity. Each interval shows a single icon, for its worst outcome.
@@ -46,7 +46,7 @@ export function timeline(teams, marks) {
     const row = firstTenantRow + index;
     const { lately } = team;
     return [
-      h("b", { class: "row", "data-row": row }, team.tenant),
+      h("b", { class: "row", "data-row": row }, shownTenant(team.tenant)),
       lately.succeeded.map((_, at) => {
         const kinds = Object.keys(KINDS).filter((kind) => lately[kind]?.[at]);
         // Open occurrences are normal in the latest interval, so prefer any other outcome there.

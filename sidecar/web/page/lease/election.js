@@ -2,7 +2,7 @@
 
 import { call } from "../api.js";
 import { electionRow } from "../attention.js";
-import { facts, h, link, replica, section, state, word } from "../dom.js";
+import { facts, fullName, h, link, replica, section, state, word } from "../dom.js";
 import { withoutHidden } from "../reasons.js";
 import { elapsed, number, renderTime } from "../units.js";
 import { leaseList } from "./list.js";
@@ -30,7 +30,7 @@ export function show({ lease }, reload) {
   document.title = `${lease.name} · Tenure`;
   const heading = [
     h("p", null, h("a", { href: "#/leases" }, "All leases")),
-    h("h1", { tabindex: -1 }, `${lease.tenant}/${lease.name}`),
+    h("h1", { tabindex: -1 }, fullName(lease)),
   ];
   if (!lease.election)
     return [heading, h("p", { class: "say" }, "No election has this name. It may have been retired.")];

@@ -3,7 +3,19 @@
 import { killLease, releaseLease, resume } from "../actions.js";
 import { call, canAct } from "../api.js";
 import { button } from "../dialog.js";
-import { h, leaseLink, leaseUrl, pluralize, problemState, replica, SWITCH_STATES, section, state } from "../dom.js";
+import {
+  fullName,
+  h,
+  leaseLink,
+  leaseUrl,
+  pluralize,
+  problemState,
+  replica,
+  SWITCH_STATES,
+  searchBox,
+  section,
+  state,
+} from "../dom.js";
 
 let page = { prefix: "", token: "" };
 
@@ -18,15 +30,7 @@ export function show({ leases = [], nextPageToken }, reload, prefix = "") {
     page.token = token;
     reload();
   };
-  const search = h("input", {
-    id: "search",
-    type: "search",
-    placeholder: "Filter by name prefix",
-    "aria-label": "Filter by name prefix",
-    value: prefix,
-    maxlength: 100,
-    onchange: (event) => location.assign(leaseUrl(event.target.value)),
-  });
+  const search = searchBox("Filter by name prefix", prefix, leaseUrl);
   return [
     h("div", { class: "head" }, h("h1", { tabindex: -1 }, "Leases"), search),
     leases.length
@@ -77,7 +81,7 @@ function summarize({ holders: [first], holderCount, waiterCount, capacity }) {
 
 function leaseRow(lease, reload, isFolded) {
   const { holders = [], waiters = [] } = lease;
-  const subject = `${lease.tenant}/${lease.name}`;
+  const subject = fullName(lease);
   const isActive = holders.some((each) => !each.killedBy);
   const hasSummary = isFolded && isActive;
   const role = lease.capacity > 1 ? "Holder" : "Leader";

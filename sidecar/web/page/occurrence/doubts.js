@@ -2,7 +2,7 @@
 
 import { call } from "../api.js";
 import { button, confirmAction, field, warning } from "../dialog.js";
-import { describe, h, pluralize } from "../dom.js";
+import { describe, h, jobName, pluralize } from "../dom.js";
 import { warnOfLaterEffects } from "./effects.js";
 
 // The API counts a hold of the whole path as an effect in doubt, although it is no effect.
@@ -67,7 +67,7 @@ export function confirmAnswer(row, action, reload, { entry, notes = [] } = {}) {
   // Fetch this once, outside the preview. Clicking Settle leaves a field, which refreshes the preview, and a preview
   // that waits for a response would keep the button disabled during that click.
   const laterEffects = row.held && (resolveRecord || action.name === "retry") && warnOfLaterEffects(row);
-  const subject = resolveRecord ? describe(entry) : `this occurrence of ${row.tenant}/${row.job}`;
+  const subject = resolveRecord ? describe(entry) : `this occurrence of ${jobName(row)}`;
   const resultLabel = `Result that the handler receives, as JSON${needsResult ? "" : " (optional)"}`;
   const resultInput = h("input", {
     name: "result",

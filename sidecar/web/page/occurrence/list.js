@@ -2,7 +2,7 @@
 
 import { call, canAct } from "../api.js";
 import { choice, field } from "../dialog.js";
-import { HELD, h, jobLink, occurrenceUrl, outcome, pluralize } from "../dom.js";
+import { briefError, HELD, h, jobLink, occurrenceUrl, outcome, pluralize } from "../dom.js";
 import { describeNotDone, withoutHidden } from "../reasons.js";
 import { cost, dayAndTime, renderTime, unconfirmed } from "../units.js";
 import { doubtCount } from "./doubts.js";
@@ -178,7 +178,7 @@ export function summarize(row) {
     workLink(row),
     caveats && h("b", { class: "late" }, caveats),
     h("span", { class: "soft" }, totals.filter(Boolean).join(", ")),
-    error && h("p", { class: "brief", title: error }, error),
+    error && briefError(error),
   );
 }
 

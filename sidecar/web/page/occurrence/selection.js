@@ -3,7 +3,7 @@
 
 import { call, listAll } from "../api.js";
 import { choice, confirmAction, field, showNotice } from "../dialog.js";
-import { describe, h, occurrenceUrl, pluralize } from "../dom.js";
+import { briefError, describe, h, occurrenceUrl, pluralize } from "../dom.js";
 import { describeRejections, listLaterEffects, sendAll } from "../retry.js";
 import { renderTime } from "../units.js";
 import { describeAction, renderRemark } from "./doubts.js";
@@ -152,5 +152,5 @@ const callLine = ({ row, entry, box }) =>
     ),
     row.payloadExcerpt && h("p", { class: "excerpt" }, row.payloadExcerpt),
     !entry.wholePath && entry.standsFor && h("p", null, `Earlier call: ${describe(entry.standsFor)}`),
-    entry.error && h("p", { class: entry.wholePath ? "soft" : "soft brief", title: entry.error }, entry.error),
+    entry.error && (entry.wholePath ? h("p", { class: "soft" }, entry.error) : briefError(entry.error)),
   );

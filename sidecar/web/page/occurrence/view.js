@@ -50,7 +50,7 @@ export function show(data, reload, _, redraw) {
   const { of, story, isOperator, occurrence: row } = data;
   const job = { tenant: of.tenant, name: of.job };
   document.title = `${story?.status ?? "Not found"} · ${of.job} · Tenure`;
-  const path = h("p", null, h("a", { href: "#/" }, "All jobs"), " / ", jobLink(job));
+  const path = h("p", null, h("a", { href: "#/jobs" }, "All jobs"), " / ", jobLink(job));
   if (!story)
     return [
       path,
