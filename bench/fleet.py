@@ -29,10 +29,10 @@ from bench.command import EXIT_FAILED, EXIT_SIGNALLED, at_least, check_cpu_load,
 from bench.figures import percentile
 from bench.fleet_simulator import CONFIRMED, LOST, SERVING, STARTED, TTL_MS, note
 from bench.schedulers import NotMeasured
+from scripts.relays import RelayProcess, relay_environment, voter_environment
 from sidecar.dev.errors import DevError
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import Process
-from sidecar.dev.relays import RelayProcess, relay_environment, voter_environment
 from sidecar.dev.sidecars import Sidecar
 from sidecar.dev.state_dir import StateDir
 

@@ -12,11 +12,11 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 from chaos.emails.agent import TTL_MS
-from chaos.emails.languages import Program, agent_commands
+from chaos.emails.languages import Program, agent_commands, agent_of
 from chaos.emails.plan import Fault, Kind
 from chaos.emails.restore import restore_sidecars
 from sidecar.core.kernel.levels import LEVEL
-from sidecar.dev.cluster import NODES, DevCluster, agent_of, node_of
+from sidecar.dev.cluster import NODES, DevCluster, node_of
 from sidecar.dev.processes import Process, describe_exit
 from sidecar.dev.state_dir import StateDir
 

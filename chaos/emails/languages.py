@@ -10,7 +10,7 @@ from enum import Enum
 from pathlib import Path
 
 from chaos.emails.servers import Entry
-from sidecar.dev.cluster import NODES, agent_of
+from sidecar.dev.cluster import NODES
 from sidecar.dev.errors import DevError
 
 COMPILED = Path(__file__).resolve().parents[2] / "clients" / "typescript" / "build" / "test" / "chaos"
@@ -53,3 +53,8 @@ def language_of(agent: str, fleet: str) -> str:
 def summarize(fleet: str, emails: Iterable[Entry]) -> str:
     sent = Counter(language_of(email.agent, fleet) for email in emails)
     return "newsletters  " + ", ".join(f"{sent[each]} sent from {each}" for each in sorted(set(FLEETS[fleet])))
+
+
+def agent_of(node: str) -> str:
+    """Return the name of a node's first agent: ``agent-1`` for ``n1``."""
+    return f"agent-{node.removeprefix('n')}"

@@ -192,7 +192,7 @@ class _Occurrence:
             self._store.evict_steps(self._key)
             return "evicted"
         if loss and steps:
-            self._store.drop_steps(self._key, steps[(loss - 1) % len(steps)])
+            drop_steps(self._store, self._key, steps[(loss - 1) % len(steps)])
             return "dropped"
         return None
 
@@ -235,3 +235,12 @@ class _Occurrence:
         self._notices = {notice for notice, _ in run.calls.notices}
         run.end()
         return memory.report
+
+
+def drop_steps(store: Store, occurrence: str, first_key: str) -> None:
+    """Remove a step and those that were saved after it, as ``job retry --from-step`` does."""
+    first = store._step_revisions[occurrence, first_key]
+    store._require_effects_after(occurrence, first)
+    steps = store.steps[occurrence]
+    for key in [key for key in steps if store._step_revisions[occurrence, key] >= first]:
+        del steps[key]

@@ -9,8 +9,8 @@ from unittest import mock
 
 from tenure._durable import approvals, decisions
 from tenure._durable.facts import Facts
+from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.order import Order
-from tenure._durable.passages import Passage
 from tenure._durable.restoring.call_changes import CallChanges
 from tenure._models.loops.numbering import Seat
 
@@ -26,11 +26,11 @@ def replay_in_any_order() -> Iterator[None]:
 
 
 def number_identical_steps_by_arrival() -> AbstractContextManager[object]:
-    def take_number(passage: Passage, numbers: Any, step: str) -> int:
-        passage.has_number = True
+    def take_number(journaled: JournaledCall, numbers: Any, step: str) -> int:
+        journaled.has_number = True
         return int(numbers.take(step, 0, lambda _: False))
 
-    return mock.patch.object(Passage, "take_number", take_number)
+    return mock.patch.object(JournaledCall, "take_number", take_number)
 
 
 def let_keys_excuse_lost_steps() -> AbstractContextManager[object]:
@@ -57,7 +57,7 @@ def let_changed_prompt_take_any_loop() -> AbstractContextManager[object]:
 
 
 def let_any_return_succeed() -> AbstractContextManager[object]:
-    return mock.patch.object(decisions, "_list_departures", lambda *_: [])
+    return mock.patch.object(decisions, "_list_strict_holds", lambda *_: [])
 
 
 def drop_approved_effects() -> AbstractContextManager[object]:

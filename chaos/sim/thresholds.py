@@ -102,7 +102,7 @@ CONSTANTS = {
     "jobs.runs.ends.RESTARTS_MAX": 3,
     "jobs.runs.ends.TIMELINE_ERROR_MAX": 10,
     "jobs.runs.spent_effects.SHORTENED_PER_APPLY_MAX": 2,
-    "jobs.runs.standings.HANDLERS_MAX": 8,
+    "jobs.runs.replica_health.HANDLERS_MAX": 8,
     "jobs.sweeps.ROWS_PER_SLICE": 4,
     "jobs.tombstones.DEFINITIONS_MAX": 2,
     "jobs.tombstones.REASON_CHARACTERS_MAX": 10,
@@ -148,7 +148,10 @@ LOWEST = {
     "kernel.snapshot._PART_ROWS": 50,  # single rows take the same path, and make a run a fifth slower
 }
 # The constants that have moved. Older releases have them under the former name, which also seeds their draw.
-_FORMER_NAMES = {"jobs.runs.backoff.UNPROVEN_MAX_MS": "jobs.runs.standings.UNPROVEN_MAX_MS"}
+_FORMER_NAMES = {
+    "jobs.runs.backoff.UNPROVEN_MAX_MS": "jobs.runs.standings.UNPROVEN_MAX_MS",
+    "jobs.runs.replica_health.HANDLERS_MAX": "jobs.runs.standings.HANDLERS_MAX",
+}
 
 
 def draw(seed: int, highest: Mapping[str, int] = CONSTANTS) -> dict[str, int]:

@@ -227,10 +227,5 @@ def agent_tenant(settings: Mapping[str, str]) -> str:
     return settings.get("TENURE_AGENT_TENANT") or settings.get("TENURE_TENANTS", "").split(",")[0].strip() or "default"
 
 
-def agent_of(node: str) -> str:
-    """Return the name of a node's first agent: ``agent-1`` for ``n1``."""
-    return f"agent-{node.removeprefix('n')}"
-
-
 def node_of(agent: str) -> str:
     return NODES[(int(agent.removeprefix("agent-")) - 1) % len(NODES)]

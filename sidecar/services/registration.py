@@ -37,7 +37,7 @@ from sidecar.services.apply_file import Files
 from sidecar.services.approvals import Approvals
 from sidecar.services.audit import Audit
 from sidecar.services.budgets import Budgets
-from sidecar.services.calls.access.authentication import OPEN, Authenticator
+from sidecar.services.calls.access.authentication import Authenticator
 from sidecar.services.calls.access.catch_up import CatchUp
 from sidecar.services.calls.availability import check_available
 from sidecar.services.calls.caller import Admission, Caller, Operation
@@ -123,13 +123,6 @@ class Api:
             methods = standard.service.methods
             operations = {method.name: Operation(method, _find_operation(method, [standard])) for method in methods}
             _register(server, Handlers(self._runtime, self.admission, standard.service, authenticator), operations)
-
-
-def add_services(server: grpc.aio.Server, runtime: Runtime, authenticator: Authenticator = OPEN) -> Api:
-    """Create the API and register it, for a sidecar with a single gRPC server."""
-    api = Api(runtime)
-    api.add_to(server, authenticator)
-    return api
 
 
 def _find_operation(method: MethodDescriptor, resources: Sequence[object]) -> Callable[..., Any]:

@@ -10,7 +10,7 @@ import pytest
 
 from sidecar.cli.dev import parse_target
 from sidecar.cli.terminal.failures import CliError
-from sidecar.dev.cluster import DevCluster, agent_of, node_of
+from sidecar.dev.cluster import DevCluster, node_of
 from sidecar.dev.control import Controller, ControlServer, send
 from sidecar.dev.errors import DevError
 from sidecar.dev.observer import Observed, Observer
@@ -80,4 +80,4 @@ def test_target_names_are_parsed() -> None:
     ]  # fmt: skip
     with pytest.raises(CliError):
         parse_target(["the", "second", "node"])
-    assert [node_of(agent_of(name)) for name in ("n1", "n2")] == ["n1", "n2"]
+    assert [node_of(name) for name in ("agent-1", "agent-2")] == ["n1", "n2"]

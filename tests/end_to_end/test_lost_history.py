@@ -9,8 +9,8 @@ import pytest
 import tenure
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc, lease_pb2, lease_pb2_grpc, session_pb2, session_pb2_grpc
 
+from scripts.relays import relay_environment
 from sidecar.dev.ports import free_ports
-from sidecar.dev.relays import relay_environment
 from sidecar.dev.state_dir import StateDir
 from sidecar.services.calls.wire import RELAYED, RELAYED_CLUSTER, RELAYED_COMMIT_INDEX, RELAYED_TENANT
 from sidecar.tls.issue import write_certificates

@@ -24,12 +24,12 @@ import grpc
 import pytest
 from google.protobuf.json_format import MessageToJson
 
+from scripts.relays import relay_environment
 from sidecar.cli.app import run
 from sidecar.cli.terminal.failures import USAGE
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
-from sidecar.dev.relays import relay_environment
 from sidecar.dev.state_dir import StateDir
 from sidecar.services.calls.access import roles
 from sidecar.services.calls.access.visibility import text_fields

@@ -26,10 +26,10 @@ from tenure.v1 import (
     watch_pb2,
 )
 
+from scripts.relays import CERTIFICATE, relay_environment, voter_environment
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
-from sidecar.dev.relays import CERTIFICATE, relay_environment, voter_environment
 from sidecar.dev.state_dir import StateDir
 from sidecar.services.calls.access.roles import NEEDED
 from sidecar.services.calls.wire import RELAYED, RELAYED_TENANT

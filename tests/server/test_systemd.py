@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
+from scripts.relays import relay_environment
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import base_environment
-from sidecar.dev.relays import relay_environment
 from sidecar.dev.state_dir import StateDir
 from sidecar.server.process import Status
 from sidecar.server.systemd import notify_started

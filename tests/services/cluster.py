@@ -26,7 +26,7 @@ from sidecar.core.commands import Limits
 from sidecar.dev.ports import free_ports
 from sidecar.server.assembly import Assembly
 from sidecar.services.calls.access.authentication import ANYBODY, Authenticator
-from sidecar.services.registration import SERVER_OPTIONS, add_services
+from sidecar.services.registration import SERVER_OPTIONS, Api
 from tests.support.waiting import eventually
 
 CLUSTER = "c-test"
@@ -63,7 +63,8 @@ class Sidecar:
         self.assembly.start()
         self.server = grpc.aio.server(options=SERVER_OPTIONS)
         authenticator = Authenticator(ANYBODY)
-        self.api = add_services(self.server, self.runtime, authenticator)
+        self.api = Api(self.runtime)
+        self.api.add_to(self.server, authenticator)
         self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         self.server.add_insecure_port(self.socket)
         authenticator.socket_id = read_socket_id(self.socket.removeprefix("unix:"))

@@ -24,10 +24,7 @@ def test_the_core_is_pure() -> None:
 
 
 def test_the_decisions_of_replay_are_pure() -> None:
-    pure = [
-        f"tenure._durable.{name}"
-        for name in ("decisions", "explanations", "facts", "journal.entries", "journal.requests")
-    ]
+    pure = [f"tenure._durable.{name}" for name in ("decisions", "explanations", "facts", "journal.entries")]
     allowed = [*pure, *PURE, "dataclasses", "math", "tenure.v1.dedup_pb2", "tenure.v1.job_pb2"]
     paths = dict(modules())
     for name in pure:

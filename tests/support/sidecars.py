@@ -25,9 +25,9 @@ import grpc
 import tenure
 from tenure.v1 import lease_pb2_grpc, session_pb2_grpc
 
+from scripts.relays import RelayProcess
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import base_environment, tie_to_parent
-from sidecar.dev.relays import RelayProcess
 from sidecar.dev.sidecars import SERVE, Sidecar
 from sidecar.dev.state_dir import StateDir
 from tests.support.waiting import eventually, wait_until

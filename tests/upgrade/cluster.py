@@ -18,9 +18,9 @@ from chaos.live.requests import Access
 from chaos.live.schedule import Schedule
 from chaos.live.workload import Workload
 from chaos.sim.releases import Release
+from scripts.relays import voter_environment
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import Process
-from sidecar.dev.relays import voter_environment
 from sidecar.dev.sidecars import Sidecar
 from sidecar.dev.state_dir import StateDir
 from sidecar.tls.issue import write_development_certificates

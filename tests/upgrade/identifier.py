@@ -26,8 +26,12 @@ from tenure._durable.definitions import Definition
 from tenure._durable.identity.arguments import digest, step_identity
 from tenure._durable.identity.hashing import Conversations
 from tenure._durable.identity.message_ids import MessageIds
-from tenure._durable.journal.trails import find_trail
 from tenure.fingerprint import fingerprint
+
+try:
+    from tenure._durable.journal.locations import find_location
+except ImportError:  # release 0.7.0
+    from tenure._durable.journal.trails import find_trail as find_location
 
 Text = type("Text", (str,), {})
 Number = type("Number", (int,), {})
@@ -138,7 +142,7 @@ def ask(conversation, options):
 
 
 async def find_place(conversation, options):
-    return find_trail().place
+    return find_location().place
 
 
 def attempt(compute):

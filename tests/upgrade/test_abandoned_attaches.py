@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from chaos.sim import releases
-from sidecar.dev.relays import relay_environment
+from scripts.relays import relay_environment
 from tests.services.api import agent
 from tests.services.cluster import Stubs
 from tests.support import sidecars

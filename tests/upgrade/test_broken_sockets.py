@@ -13,8 +13,8 @@ import pytest
 from tenure.v1 import job_pb2, session_pb2, watch_pb2
 
 from chaos.sim import releases
+from scripts.relays import relay_environment
 from sidecar.dev.processes import tie_to_parent
-from sidecar.dev.relays import relay_environment
 from tests.services.api import acquire, agent, get_lease, open_session, refused
 from tests.services.cluster import Stubs
 from tests.support import break_socket, sidecars

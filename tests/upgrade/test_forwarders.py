@@ -17,8 +17,8 @@ from tenure.v1 import session_pb2
 
 from chaos.sim import releases
 from chaos.sim.releases import Release
+from scripts.relays import relay_environment
 from sidecar.dev.processes import tie_to_parent
-from sidecar.dev.relays import relay_environment
 from tests.support import sidecars
 from tests.support.forwarder import Forwarder, forwarding
 from tests.support.waiting import eventually

@@ -7,7 +7,7 @@ import pytest
 import tenure
 
 from chaos.sim import releases
-from sidecar.dev.relays import relay_environment
+from scripts.relays import relay_environment
 from tests.cli.console import Console
 from tests.support.sidecars import running, running_relay
 from tests.support.waiting import eventually

@@ -12,7 +12,7 @@ import tenure
 from tenure.v1 import dedup_pb2, dedup_pb2_grpc
 
 from chaos.sim import releases
-from sidecar.dev.relays import relay_environment
+from scripts.relays import relay_environment
 from tests.services.work import BY
 from tests.support.sidecars import start_relay
 from tests.support.waiting import eventually

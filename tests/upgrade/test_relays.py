@@ -7,7 +7,7 @@ import pytest
 from chaos.checking import check_history
 from chaos.sim import releases
 from chaos.sim.releases import level_of
-from sidecar.dev.relays import relay_environment
+from scripts.relays import relay_environment
 from tests.support.sidecars import start_relay
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import CLUSTER_ID, NOW, STOP_S, Load, cluster

@@ -8,9 +8,9 @@ import signal
 from collections.abc import AsyncIterator, Sequence
 
 from chaos.emails.fleet import ROOT
-from chaos.emails.languages import Program, agent_commands
+from chaos.emails.languages import Program, agent_commands, agent_of
 from sidecar.core.kernel.levels import LEVEL
-from sidecar.dev.cluster import NODES, DevCluster, agent_of
+from sidecar.dev.cluster import NODES, DevCluster
 from sidecar.dev.processes import Process, describe_exit
 from sidecar.dev.state_dir import StateDir
 

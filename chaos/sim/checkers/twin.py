@@ -100,7 +100,7 @@ UNORDERED = {
     "Definitions._of_session[]", "Notifications._repeated[]", "Records._effects[]", "Budgets._spent_from[]",
     "Notifications._by_topic[]",
     # Commands ask only whether any entry meets a condition, or for the latest time among those that do.
-    "Standings.sound", "Standings.sound[]", "Standings.failing", "Standings.failing[]",
+    "ReplicaHealth.healthy", "ReplicaHealth.healthy[]", "ReplicaHealth.failing", "ReplicaHealth.failing[]",
     # Only reads iterate over them.
     "Records.trigger_keys", "Records.trigger_keys[]",
     "Actions._open", "Alerts.by_target", "JobIndex.undone", "Jobs._due_of", "Jobs.expected", "Notifications.outboxes",

@@ -17,7 +17,7 @@ from sidecar.duties.vitals import VitalsDuty
 from sidecar.proposer import AsyncProposer
 from sidecar.runtime import Runtime
 from sidecar.services.calls.access.authentication import ANYBODY, Authenticator, RelayAuthenticator
-from sidecar.services.registration import add_services
+from sidecar.services.registration import Api
 from sidecar.watch import WatchHub
 
 TENANTS = ("sim", "two")
@@ -36,7 +36,8 @@ class ApiProcess(CoreProcess):
             duties[Scheduler], duties[Levels], VitalsDuty(self._node, host.clock),
         )  # fmt: skip
         self.server = Server()
-        api = add_services(cast(Any, self.server), runtime, Authenticator(ANYBODY, socket_id=host.name))
+        api = Api(runtime)
+        api.add_to(cast(Any, self.server), Authenticator(ANYBODY, socket_id=host.name))
         if host.world.shape.route == "relay":
             relayed = RelayAuthenticator(runtime.settings.cluster_id, Role.AGENT, self._node)
             api.add_to(cast(Any, self.server), relayed)

@@ -230,7 +230,7 @@ describe("turns", { concurrency: true }, () => {
     });
   }
 
-  test("an error that the SDK has overcome is not replayed", async (t) => {
+  test("an error that the SDK has recovered from is not replayed", async (t) => {
     const { shop, settings } = await setUp(t, [["email", "note"]], { "turn 0": [500] });
     await twice((run) => generate({ ...settings, maxRetries: 2 - run.attempt }));
     assert.deepEqual([shop.paid, shop.done.length], [[0, 1], 2]);

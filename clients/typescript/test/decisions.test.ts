@@ -145,7 +145,7 @@ function askFailedCall(facts: Facts, call: EffectCall, { error, given = [] }: Ca
     isRebuilt: !given.includes("isLost"),
     lacksParts: given.includes("lacksParts"),
     isRejection: given.includes("isRejection"),
-    isOvercome: given.includes("isOvercome"),
+    isRecovered: given.includes("isRecovered"),
     isInEffect: given.includes("isInEffect"),
   };
   const decision = decisions.decideFailedCall(facts, entry, failed);

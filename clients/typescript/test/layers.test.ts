@@ -78,7 +78,7 @@ test("files and directories form no import cycle", () => {
 });
 
 test("the decisions of replay are pure", () => {
-  const pure = ["decisions", "explanations", "facts", "journal/entries", "journal/requests"].map(
+  const pure = ["decisions", "explanations", "facts", "journal/entries"].map(
     (name) => `durable/${name}.ts`,
   );
   const impure =

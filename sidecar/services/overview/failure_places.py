@@ -8,7 +8,7 @@ from itertools import chain, islice, takewhile
 from tenure.v1.overview_pb2 import JobCause
 
 from sidecar.core.jobs.occurrence_rows import TIMELINE_MAX, Occurrence, OccurrenceState
-from sidecar.core.jobs.runs.standings import list_failures
+from sidecar.core.jobs.runs.replica_health import list_failures
 from sidecar.core.machine import Machine
 from sidecar.services.overview.health import JobHealth
 from sidecar.text.replicas import name_replica

@@ -15,7 +15,7 @@ from sidecar.core.jobs.occurrence_rows import WAITING, Occurrence, OccurrenceSta
 from sidecar.core.jobs.occurrence_table import LOSSES_SHOWN
 from sidecar.core.jobs.runs.deaths import DeathSeries
 from sidecar.core.jobs.runs.ends import DISTURBED_MAX
-from sidecar.core.jobs.runs.standings import Standing
+from sidecar.core.jobs.runs.replica_health import HandlerHealth
 from sidecar.core.machine import Machine
 from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.translate.election_views import parse_pid
@@ -39,15 +39,15 @@ def list_sick(
     """Return an entry for each dying agent, failing replica and stall. ``now_ms`` is the cluster time."""
     found = [_describe_deaths(row, wall_ms_of) for row in machine.dying_agents(tenants, now_ms)]
     signs = list(_list_signs(machine, tenants, _list_ended_stalls(machine, now_ms)))
-    failing: dict[str, list[Standing]] = {}
+    failing: dict[str, list[HandlerHealth]] = {}
     for _, sign in signs:
-        if isinstance(sign, Standing):
+        if isinstance(sign, HandlerHealth):
             failing.setdefault(sign.session, []).append(sign)
     for session, sign in signs:
-        standings = failing[session.session] if isinstance(sign, Standing) else []
-        if standings and sign is not standings[0]:
+        rows = failing[session.session] if isinstance(sign, HandlerHealth) else []
+        if rows and sign is not rows[0]:
             continue
-        explanation = _describe(machine, session, sign, len(standings) - 1)
+        explanation = _describe(machine, session, sign, len(rows) - 1)
         message = election_pb2.SickReplica(
             tenant=session.tenant,
             replica=_replica(session),
@@ -103,7 +103,7 @@ def explain_sick(machine: Machine, job: Job | None, row: Occurrence) -> list[str
     involved = {entry.session for entry in row.steps}
     if job is not None and (row.state in WAITING or row.state is OccurrenceState.MISSED):
         involved.update(worker.session for worker in machine.workers_serving(job))
-        involved.update(sign.session for _, sign in signs if isinstance(sign, Standing))  # It may poll.
+        involved.update(sign.session for _, sign in signs if isinstance(sign, HandlerHealth))  # It may poll.
     texts = (_describe(machine, session, sign).full for session, sign in signs if session.session in involved)
     return list(dict.fromkeys(texts))[:NAMED_MAX]
 
@@ -113,18 +113,18 @@ def explain_other_sick(machine: Machine, job: Job, explanation: str) -> list[str
     serving = {worker.session for worker in machine.workers_serving(job)}
     texts = []
     for session, sign in _list_signs(machine, (job.tenant,)):
-        is_involved = isinstance(sign, Standing) or sign.job == job.name or session.session in serving
+        is_involved = isinstance(sign, HandlerHealth) or sign.job == job.name or session.session in serving
         if not is_involved or not _concerns(sign, job.name):
             continue
         if (text := _describe(machine, session, sign).full) not in explanation:
-            error = sign.error if isinstance(sign, Standing) else ""
+            error = sign.error if isinstance(sign, HandlerHealth) else ""
             texts.append(f"{text} (latest error: {secret(error)})" if error else text)
     if len(texts) > NAMED_MAX:
         texts[NAMED_MAX:] = [f"and {len(texts) - NAMED_MAX} more"]
     return texts
 
 
-def _concerns(sign: Standing | Stall, job: str) -> bool:
+def _concerns(sign: HandlerHealth | Stall, job: str) -> bool:
     if isinstance(sign, Stall):
         return not sign.lease
     return job.startswith(sign.handler[:-1]) if sign.handler.endswith("*") else job == sign.handler
@@ -157,8 +157,8 @@ def _one_per_lease(stalls: Iterable[Stall]) -> Iterator[Stall]:
 
 def _list_signs(
     machine: Machine, tenants: Container[str], ended: Iterable[tuple[str, Stall]] = ()
-) -> Iterator[tuple[Session, Standing | Stall]]:
-    signs: list[tuple[str, Standing | Stall]] = [(row.session, row) for row in machine.failing_replicas(tenants)]
+) -> Iterator[tuple[Session, HandlerHealth | Stall]]:
+    signs: list[tuple[str, HandlerHealth | Stall]] = [(row.session, row) for row in machine.failing_replicas(tenants)]
     signs += ((name, stall) for name, stalls in machine.stalls.items() for stall in _one_per_lease(stalls))
     signs += ended
     for name, sign in sorted(signs, key=lambda each: (each[1].since_ms, each[0], each[1].job)):
@@ -167,19 +167,19 @@ def _list_signs(
             yield session, sign
 
 
-def _is_shown_by_election(machine: Machine, session: Session, sign: Standing | Stall) -> bool:
+def _is_shown_by_election(machine: Machine, session: Session, sign: HandlerHealth | Stall) -> bool:
     election = machine.election(session.tenant, sign.lease) if isinstance(sign, Stall) else None
     return election is not None and election.stall is not None and election.terms[0].session == session.session
 
 
-def _describe(machine: Machine, session: Session, sign: Standing | Stall, other_handlers: int = 0) -> Wording:
+def _describe(machine: Machine, session: Session, sign: HandlerHealth | Stall, other_handlers: int = 0) -> Wording:
     by_session = name_replica(session.agent, session.host, session=session.session)
     by_pid = name_replica(session.agent, session.host, _replica(session).pid)
     return Wording(*(_describe_as(who, machine, session, sign, other_handlers) for who in (by_session, by_pid)))
 
 
-def _describe_as(who: str, machine: Machine, session: Session, sign: Standing | Stall, other_handlers: int) -> str:
-    if isinstance(sign, Standing):
+def _describe_as(who: str, machine: Machine, session: Session, sign: HandlerHealth | Stall, other_handlers: int) -> str:
+    if isinstance(sign, HandlerHealth):
         effect = ", so it gets less of that work" if machine.is_backing_off(sign) else ""
         others = f" and {pluralize(other_handlers, 'other handler')}" if other_handlers else ""
         return f"{who} keeps failing at {sign.handler}{others} while another replica does not{effect}"

@@ -32,7 +32,7 @@ NOT_DRAWN = {
         *.snapshot._DIGEST_BYTES *.requests._FINGERPRINT_BYTES *.occurrence_rows.KEY_NAME_MAX *.restored._STEP
         *.snapshot._LAST_ALWAYS_IN_FULL *.assignment._STILL_WORKS
     """,
-    "a documented count, which small states reach": "*.standings.FAILURES_MIN *.deaths.DEATHS_MIN *.LOSSES_SHOWN",
+    "a documented count, which small states reach": "*.replica_health.FAILURES_MIN *.deaths.DEATHS_MIN *.LOSSES_SHOWN",
     "a guard against overflow": "*.costs.SUM_MAX *.restored._NUMBER_MAX *DOUBLINGS_MAX",
     "a weight or a fraction, which applies at every size": """
         *_OVERHEAD_BYTES *.ROW_BYTES *.records.OUTCOME_RESERVE_BYTES *.step_space.HEADROOM_PART *.tenants.RESERVE_PART
@@ -152,7 +152,7 @@ NAMED = {
     ],
     "core/jobs/test_repeats.py::test_due_times_that_never_ran_need_no_flag": ["jobs.repeats.SPANS_MAX"],
     "core/jobs/test_repeats.py::test_recreated_job_inherits_forgotten_due_times": ["jobs.repeats.BUCKETS"],
-    "core/jobs/test_standings.py::test_backoff_spares_other_handlers": ["jobs.runs.standings.HANDLERS_MAX"],
+    "core/jobs/test_replica_health.py::test_backoff_spares_other_handlers": ["jobs.runs.replica_health.HANDLERS_MAX"],
     "core/jobs/test_trigger_keys.py::test_trimmed_results_are_bounded_by_size_and_age": [
         "jobs.trimmed.AGE_MAX_MS",
         "jobs.trimmed.BYTES_MAX",

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from tenure.v1 import cluster_pb2
 
+from scripts.relays import relay_environment, voter_environment
 from sidecar.cli.app import run
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
-from sidecar.dev.relays import relay_environment, voter_environment
 from sidecar.dev.state_dir import StateDir
 from sidecar.proposer import AsyncProposer
 from sidecar.tls.issue import write_certificates

@@ -119,7 +119,7 @@ async def first_use_in_threads():
     def work(item):
         together.wait()
         draw = tenure.step(lambda: os.urandom(8).hex(), name="draw")
-        place = sys.modules["tenure._durable.journal.trails"].find_trail().place
+        place = sys.modules["tenure._durable.journal.locations"].find_location().place
         return [place, draw(), tenure.effect(lambda to: os.urandom(8).hex(), name="send")(item)]
 
     def handler(run):

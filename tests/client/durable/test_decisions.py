@@ -120,12 +120,12 @@ def ask_failed_call(facts: Facts, call: Call, error: Fields, given: list[str]) -
     failed = FailedCall(
         is_rebuilt="isLost" not in given,
         is_rejection="isRejection" in given,
-        is_overcome="isOvercome" in given,
+        is_recovered="isRecovered" in given,
         is_in_effect="isInEffect" in given,
         has_later_result="hasLaterResult" in given,
     )
     decision = decisions.decide_failed_call(facts, entry, failed)
-    is_outdated = decisions.is_outdated(facts, entry, is_overcome=failed.is_overcome)
+    is_outdated = decisions.is_outdated(facts, entry, is_recovered=failed.is_recovered)
     return "replay and stop" if decision.action is Action.REPLAY and is_outdated else decision
 
 

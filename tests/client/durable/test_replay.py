@@ -67,7 +67,7 @@ async def test_step_error_returns_or_holds(start, style, mail, monkeypatch, can_
     tries = itertools.count()
     send = style.effect(mail.send, key="to")
     if not can_be_rebuilt:
-        monkeypatch.setattr("tenure._durable.passages.decode_error", lambda _: None)
+        monkeypatch.setattr("tenure._durable.journaled_calls.decode_error", lambda _: None)
 
     @style.step
     def decide():
@@ -567,7 +567,7 @@ async def test_open_hold_of_the_path_stops_the_attempt_after_a_deferral(start, s
     async def handler(run):
         with monkeypatch.context() as patch:
             if run.attempt == 2:  # Only this attempt meets the cause of the hold.
-                patch.setattr("tenure._durable.passages.decode_error", lambda _: None)
+                patch.setattr("tenure._durable.journaled_calls.decode_error", lambda _: None)
             try:
                 await send("visa")
             except requests.HTTPError:

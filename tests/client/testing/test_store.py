@@ -12,6 +12,8 @@ from tenure.testing._fake.history import first_run
 from tenure.testing._fake.store import Store
 from tenure.v1 import dedup_pb2, job_pb2
 
+from chaos.handlers.in_memory import drop_steps
+
 RUN = first_run("shop", job_pb2.JobSpec(), 0)
 OCCURRENCE = RUN.idempotency_key
 
@@ -47,7 +49,7 @@ def test_only_a_new_first_page_replaces_the_journal(store: Store, content: bytes
 
 
 def test_drop_marks_later_effects_and_keeps_the_journal(store: Store) -> None:
-    store.drop_steps(OCCURRENCE, "step-2")
+    drop_steps(store, OCCURRENCE, "step-2")
     assert (list_after_loss(store), list(store.steps[OCCURRENCE])) == (["c"], ["step-1"])
     assert store.get_step(RUN, "page-1").result
 

@@ -7,7 +7,7 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.jobs.runs.backoff import Backoff
 from sidecar.core.jobs.specification import Retry
-from tests.core.jobs.test_standings import Fleet
+from tests.core.jobs.test_replica_health import Fleet
 
 HANDLERS = ("a", "b", "c")
 
@@ -89,7 +89,9 @@ def test_search_for_evidence_is_linear(has_witness):
     fleet.add("a", 3 * count)
     for session in sick * 3:
         fleet.end(session)
-    with mock.patch.object(Backoff, "_has_outdone", autospec=True, side_effect=Backoff._has_outdone) as judge:
+    with mock.patch.object(
+        Backoff, "_has_succeeded_since", autospec=True, side_effect=Backoff._has_succeeded_since
+    ) as judge:
         fleet.wait(41_000)
     starts = sum(len(fleet.runs(session)) for session in sick)
     assert starts == (0 if has_witness else 3 * count)

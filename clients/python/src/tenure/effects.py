@@ -25,10 +25,10 @@ from tenure._durable.forms.older_messages import choose_effect, choose_step
 from tenure._durable.idempotency import EffectOptions, check_one_write, effect_options, owner_loss_of
 from tenure._durable.identity.arguments import captured_by
 from tenure._durable.identity.message_ids import MessageIds
+from tenure._durable.journal.locations import find_location
 from tenure._durable.journal.sites import Site, find_site
-from tenure._durable.journal.trails import find_trail
+from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.keyed_tries import KeyedTry
-from tenure._durable.passages import Passage
 from tenure._durable.state import RunState
 from tenure._durable.steps import Step
 from tenure._jobs.active_run import has_active_runs
@@ -103,21 +103,21 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
 
         # The journal groups identical calls under the first one's key, and gives each its number.
         first_key = key_of(0)
-        passage = Passage(run, first_key, is_decorated=True, site=str(site))
+        journaled = JournaledCall(run, first_key, is_decorated=True, site=str(site))
         if definition.has_key:
-            passage.keyed = KeyedTry(run.keyed_failures, definition, args, kwargs)
-        await passage.enter(driver)
-        passage.entry.bare = identity.which == []  # a step without arguments
-        number = passage.take_number(numbers, group)
+            journaled.keyed = KeyedTry(run.keyed_failures, definition, args, kwargs)
+        await journaled.enter(driver)
+        journaled.entry.bare = identity.which == []  # a step without arguments
+        number = journaled.take_number(numbers, group)
         try:
             call = Call(key_of(number) if number else first_key, definition.name, identity.detail)
             call.site = site
             this_step = Step(run, call, functools.partial(ids.marking(function), *args, **kwargs))
-            this_step.passage = passage
+            this_step.journaled = journaled
             return ids.resolve(await this_step.run(driver))
         except BaseException:
             # Free the failed call's number, so that a retry by the handler counts as the same step.
-            if passage.has_number:
+            if journaled.has_number:
                 numbers.release(group, number)
             raise
 
@@ -336,9 +336,9 @@ def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable
         coroutine.__qualname__ = name  # type: ignore[attr-defined]
         if run is None:
             return coroutine
-        # Create the calling task's trail now. If a new task awaits the call, as in `asyncio.gather`, it inherits this
-        # trail, which tells the journal where the call was made.
-        find_trail()
+        # Fix the calling task's location now. If a new task awaits the call, as in `asyncio.gather`, it inherits this
+        # location, which tells the journal where the call was made.
+        find_location()
         return run.unawaited.track(coroutine, f"{name}(...)")
 
     # This mark tells the framework adapters that a tool is already a step or an effect, and needs no further wrapper.

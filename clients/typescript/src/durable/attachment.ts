@@ -8,7 +8,7 @@ import type { Durable, Suspension } from "../jobs/extensions.js";
 import { checkSuccess, closeJournal } from "./endings.js";
 import { CHECKPOINT } from "./facts.js";
 import { giveUp } from "./oversized.js";
-import { chooseRequests, explainWithheld } from "./rehearsals.js";
+import { chooseRequests, explainWithheld } from "./endings.js";
 import { RunState } from "./state.js";
 
 export interface DurableRun extends CurrentRun {
@@ -102,7 +102,7 @@ class Attachment implements Durable {
 
     if (requests.length) return { kind: "waiting", requests };
     if (this.hasRequests) {
-      // They are withheld until a replay has come to the same ones (rehearsals.ts).
+      // They are withheld until a replay has come to the same ones (endings.ts).
       if (isUncounted) return { kind: "replayed", text: `replays before it asks, because ${replay.whyUnreplayable}` };
       return { kind: "withheld", text: explainWithheld(state) };
     }

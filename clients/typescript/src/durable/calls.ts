@@ -39,10 +39,31 @@ export interface Call<T> {
 /** Runs the user's code, and marks its errors as ones that the handler may catch and still succeed. */
 export type RunUserCode = <R>(code: () => R | PromiseLike<R>) => Promise<R>;
 
-/** The part of a call's `Passage` (passages.ts) that the state of its run uses. */
+/** The part of a call's `JournaledCall` (journaled-calls.ts) that the state of its run uses. */
 export interface OpenCall {
   readonly entry: Entry;
   readonly ownErrors: Set<unknown>;
   run<T>(key: string, work: () => Promise<T>): Promise<T>;
   bindEarlierErrors(): void;
+}
+
+/** The numbers of the identical calls of a step that are running or have returned. */
+export class TakenNumbers {
+  readonly #numbers = new Set<number>();
+  /** The search for a number starts here. From 0, it would take quadratic time over many calls. */
+  lowestFree = 0;
+
+  has(number: number): boolean {
+    return this.#numbers.has(number);
+  }
+
+  add(number: number): void {
+    this.#numbers.add(number);
+    while (this.#numbers.has(this.lowestFree)) this.lowestFree++;
+  }
+
+  delete(number: number): void {
+    this.#numbers.delete(number);
+    this.lowestFree = Math.min(this.lowestFree, number);
+  }
 }

@@ -2,7 +2,7 @@
  * The decisions of replay: the facts and a call go in, and replay, run, wait, hold or stop comes out.
  *
  * Every attempt runs the handler from its start. This module decides what each of its calls does, and whether its
- * return is a success. It has no clock or I/O. The driver (passages.ts, steps.ts, effects.ts, approvals.ts and path.ts)
+ * return is a success. It has no clock or I/O. The driver (journaled-calls.ts, steps.ts, effects.ts, approvals.ts and path.ts)
  * gathers the facts and carries the decisions out. clients/conformance/replay.json has examples of each rule.
  *
  * Steps
@@ -153,10 +153,10 @@ function mustTryAgain(facts: Facts, entry: Entry, call: FailedCall): boolean {
  * Returns whether an operator has settled the error's doubt, or has retried an occurrence
  * that succeeded despite it.
  */
-export function isOutdated(facts: Facts, entry: Entry, call: { isOvercome: boolean }): boolean {
+export function isOutdated(facts: Facts, entry: Entry, call: { isRecovered: boolean }): boolean {
   if (entry.doubt) return true; // Callers have checked `isStillInDoubt`, so this doubt is settled.
   const precedesRetriedSuccess = entry.failed_token <= facts.run.succeededToken;
-  return precedesRetriedSuccess && !call.isOvercome;
+  return precedesRetriedSuccess && !call.isRecovered;
 }
 
 // ---- a step
@@ -338,11 +338,11 @@ export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
   const abandoned = unreached.filter((each) => each.state === RecordState.RETRYABLE && !each.fingerprint.length);
   const holds = abandoned.map((about): Hold => ({ action: "hold", why: explanations.explainAbandoned(about), about }));
   // Both questions are asked together. Otherwise the answer about an abandoned try would only lead to the next hold.
-  return facts.isStrict ? [...holds, ...listDepartures(facts, skipped).slice(0, 1)] : holds;
+  return facts.isStrict ? [...holds, ...listStrictHolds(facts, skipped).slice(0, 1)] : holds;
 }
 
 /** Returns a hold for each effect that a strict agent's return lacks. See Same path, Dropped effect and One answer. */
-function listDepartures(facts: Facts, skipped: Record[]): Hold[] {
+function listStrictHolds(facts: Facts, skipped: Record[]): Hold[] {
   const missing = skipped.filter((each) => !facts.isAccepted(each.runToken));
   return [
     ...missing.map((each) => holdPath(each, explanations.explainOtherPath(each))),
@@ -383,12 +383,12 @@ export function listSkipped(facts: Facts): Record[] {
 /** Yields the earlier effects that the attempt must still reach before `call` may start. */
 function* iterateUnreached(facts: Facts, call: EffectCall): Generator<Record> {
   const blockers = getBlockers(facts, call);
-  const rivals = listRivals(facts, call);
-  if (!blockers.size && !rivals.length) return;
+  const sameKeyValue = listSameKeyValue(facts, call);
+  if (!blockers.size && !sameKeyValue.length) return;
 
   const callId = facts.idOf(call.key);
   const lastTry = facts.effects.get(call.key);
-  for (const record of chain(blockers, rivals)) {
+  for (const record of chain(blockers, sameKeyValue)) {
     if (isReached(facts, record)) {
       blockers.delete(record);
       continue;
@@ -406,7 +406,7 @@ function* chain<T>(...parts: Iterable<T>[]): Generator<T> {
 }
 
 /** Returns the effects that only their keys excuse, although those have the same value as the call's. See Same path. */
-function listRivals(facts: Facts, call: EffectCall): Record[] {
+function listSameKeyValue(facts: Facts, call: EffectCall): Record[] {
   const { keyFor } = call;
   if (!facts.isStrict || !keyFor) return [];
   const sameValue = [...facts.keyedNames].flatMap((name) => facts.effects.get(keyFor(name)) ?? []);
@@ -510,13 +510,13 @@ function followsLoss(facts: Facts, record: Record): boolean {
 
 /** Returns the hold of a new effect, which stands for the most similar of the unreached ones. */
 function holdNewEffect(facts: Facts, call: EffectCall, unreached: Record[]): Hold {
-  const closest = unreached.reduce((best, each) => (likeness(call, each) > likeness(call, best) ? each : best));
+  const closest = unreached.reduce((best, each) => (similarity(call, each) > similarity(call, best) ? each : best));
   const why = explanations.explainNewEffect(facts, call, closest, unreached.length);
   return { action: "hold", why, about: closest };
 }
 
 /** Ranks a record by its name first, and then by the number of equal arguments. */
-function likeness(call: EffectCall, record: Record): number {
+function similarity(call: EffectCall, record: Record): number {
   const own = call.digests.split(".");
   const recorded = record.placement?.arguments.split(".") ?? [];
   const equalArguments = recorded.filter((each, at) => each === own[at]).length;

@@ -36,7 +36,7 @@ import { REPEATED_TOOL } from "./explanations.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
 import { holdPath } from "./holds.js";
 import { explainNotKept } from "./oversized.js";
-import { Passage } from "./passages.js";
+import { JournaledCall } from "./journaled-calls.js";
 import { type Admission, holdError } from "./path.js";
 import type { RunState } from "./state.js";
 
@@ -61,10 +61,10 @@ interface Rules<T> {
 export async function performEffect<T>(state: RunState, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
   state.context.connection.adviseStrict?.();
   const key = runKey(state.context.message, suffix);
-  const passage = new Passage(state, call, key);
-  await passage.enter();
-  return state.watch(call, CallKind.EFFECT, key, passage, (runUserCode) =>
-    new Effect(state, call, rules, key, passage, runUserCode).run(),
+  const journaled = new JournaledCall(state, call, key);
+  await journaled.enter();
+  return state.watch(call, CallKind.EFFECT, key, journaled, (runUserCode) =>
+    new Effect(state, call, rules, key, journaled, runUserCode).run(),
   );
 }
 
@@ -77,7 +77,7 @@ class Effect<T> {
     private readonly call: Call<T>,
     private readonly rules: Rules<T>,
     private readonly key: string,
-    private readonly passage: Passage,
+    private readonly journaled: JournaledCall,
     private readonly runUserCode: RunUserCode,
   ) {
     this.#effect = {
@@ -90,7 +90,7 @@ class Effect<T> {
       keyDefinition: rules.keyDefinition,
       keyFor: rules.keyFor,
       digests: rules.digests ?? "",
-      isRetry: passage.trail.isRetry,
+      isRetry: journaled.location.isRetry,
       hasJobScope: rules.hasJobScope ?? false,
     };
   }
@@ -105,13 +105,13 @@ class Effect<T> {
     try {
       const value = await this.#replayOrPerform();
       state.facts.finishedEffects.add(key);
-      this.passage.bindEarlierErrors();
+      this.journaled.bindEarlierErrors();
       return value;
     } catch (error) {
       // The handler may catch a person's rejection and start a fallback. As the call's own error, the rejection goes
       // into the journal, so later attempts take the same branch. A request that has only expired has no actor.
       const isRejectedByPerson = error instanceof ApprovalRejected && error.facts.actor;
-      if (isRejectedByPerson && !this.state.hasStoppedEffects) this.passage.ownErrors.add(error);
+      if (isRejectedByPerson && !this.state.hasStoppedEffects) this.journaled.ownErrors.add(error);
       throw error;
     } finally {
       const hasOnlyRunningMark = state.uncertainEffects.get(key) === running; // `#perform` replaces it after a real doubt.
@@ -149,7 +149,7 @@ class Effect<T> {
     if (elsewhere) return this.#replay(elsewhere);
 
     this.#throwIfStopped();
-    if (this.#isNewWork) await handOver.admitEffect(this.call, this.passage);
+    if (this.#isNewWork) await handOver.admitEffect(this.call, this.journaled);
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
     const mayWait = rules.approval || approvals.requests.size;
     if (mayWait && (await path.isNotDone(key))) {
@@ -163,10 +163,10 @@ class Effect<T> {
     const begin = () => this.#beginAndEnd(admission, isAfterRequest);
     // A completed effect is only read, so a shutdown or a hand-over need not wait for it.
     if (facts.effects.get(key)?.state === RecordState.COMPLETED) return begin();
-    if (!admission.hold && this.passage.changes) await this.passage.changes.catchUp();
+    if (!admission.hold && this.journaled.changes) await this.journaled.changes.catchUp();
     // A shutdown may have begun during the waits above. The hand-over then goes before a hold, because the effect that
     // was not reached may belong to a task that only waits for the hand-over.
-    if (this.#isNewWork) await handOver.admitEffect(this.call, this.passage);
+    if (this.#isNewWork) await handOver.admitEffect(this.call, this.journaled);
     return context.effects.during(
       { id: callId(key), isProtected: facts.hasPath, mayRepeat: rules.policy.repeat },
       begin,
@@ -201,7 +201,7 @@ class Effect<T> {
     const begun = await (isStored
       ? replay.order.pauseDuring(this.#readCompleted(earlier))
       : this.#begin({ standsFor }));
-    if (isStored) this.passage.noteStored(earlier.endedMs, earlier.endedRevision);
+    if (isStored) this.journaled.noteStored(earlier.endedMs, earlier.endedRevision);
     if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
 
     const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt }, this.call.name);
@@ -209,7 +209,7 @@ class Effect<T> {
     attempt.name = begun.record.name;
     if (hold) return this.#hold(attempt, hold);
     attempt.mayAwaitApproval = mayAwaitApproval(earlier);
-    attempt.attach = (result) => this.passage.attachChanges(result);
+    attempt.attach = (result) => this.journaled.attachChanges(result);
     const value = await context.durations.measure(this.call.name, () => this.#start(attempt, isAfterRequest));
     if (attempt.whyNotKept)
       replay.noteUnreplayable(`the result of ${show(this.#effect)} is not stored (${attempt.whyNotKept})`);
@@ -220,9 +220,9 @@ class Effect<T> {
    * If the effect has happened with other arguments, holds the occurrence, or adds a notice if its key excuses that.
    */
   async #compareArguments(): Promise<void> {
-    const { state, key, passage } = this;
+    const { state, key, journaled } = this;
     if (!hasOtherArguments(state.facts, this.#effect)) return;
-    const hasSwappedSteps = state.replay.journal.followsSwappedStep(passage.entry, passage.trail);
+    const hasSwappedSteps = state.replay.journal.followsSwappedStep(journaled.entry, journaled.location);
     const { action, why } = decideOtherArguments(state.facts, this.#effect, { hasSwappedSteps });
     if (action === "hold") throw await holdPath(state, this.#effect, why);
     state.path.withOtherArguments.add(callId(key));
@@ -265,7 +265,7 @@ class Effect<T> {
 
   /** Ends the attempt. A later one continues after the verdict. */
   #awaitApproval(): Promise<never> {
-    this.passage.bindEarlierErrors();
+    this.journaled.bindEarlierErrors();
     return this.state.approvals.wait(this.#effect);
   }
 
@@ -304,7 +304,7 @@ class Effect<T> {
       }
     } catch (error) {
       if (!(error instanceof RecordInProgress)) throwAsRunEnded(error);
-      this.passage.ownErrors.add(error); // Another occurrence has the effect. The handler may catch this and succeed.
+      this.journaled.ownErrors.add(error); // Another occurrence has the effect. The handler may catch this and succeed.
       facts.noteNotBegun(key);
       throw error;
     }
@@ -367,7 +367,7 @@ class Effect<T> {
   #keepFound(attempt: Attempt, found: T): Promise<T> {
     this.state.facts.noteReplay(this.key);
     this.state.replay.hasNewEffect = true;
-    this.passage.changes?.reportNotRestored(); // What the earlier try had changed is unknown.
+    this.journaled.changes?.reportNotRestored(); // What the earlier try had changed is unknown.
     return attempt.keep(found, this.rules.policy);
   }
 
@@ -393,18 +393,18 @@ class Effect<T> {
     const { lookup } = this.rules;
     if (!lookup) return undefined;
     // Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
-    const look = () => this.passage.invoke(() => state.enter(`${key}/lookup/${number}`, lookup));
+    const look = () => this.journaled.invoke(() => state.enter(`${key}/lookup/${number}`, lookup));
     return await this.runUserCode(() => new RequestLog().observe(look));
   }
 
   /** Calls the effect's function, records its outcome, and notes a doubt that it leaves. */
   async #perform(attempt: Attempt): Promise<T> {
-    const { state, call, key, passage } = this;
-    const invoke = () => state.approvals.enclose(this.#effect, attempt.requests, () => passage.invoke(call.work));
+    const { state, call, key, journaled } = this;
+    const invoke = () => state.approvals.enclose(this.#effect, attempt.requests, () => journaled.invoke(call.work));
     // The effect has happened, so its result is kept even if the journal cannot be saved.
     const noteBypassed = () => state.replay.saveBypassed(callId(key)).catch(() => {});
     const work = state.facts.covered.has(callId(key)) ? () => invoke().finally(noteBypassed) : invoke;
-    // Under `strict`, the passage watches the arguments.
+    // Under `strict`, `JournaledCall` watches the arguments.
     const given = state.facts.isStrict ? [] : (call.given ?? []).filter((each) => each !== call.callee.self);
     const compareArguments = given.length ? watchArguments(given) : undefined;
     try {
@@ -418,7 +418,7 @@ class Effect<T> {
       if (attempt.isUncertain) state.uncertainEffects.set(key, { error, inside: this.#effect.inside });
       throw error;
     } finally {
-      passage.isInDoubt = attempt.isInDoubt;
+      journaled.isInDoubt = attempt.isInDoubt;
       if (attempt.isInDoubt) state.facts.doubts.set(key, this.#effect);
     }
   }
@@ -449,8 +449,8 @@ class Effect<T> {
     if (parent && isSettledByOperator) state.aroundSettled.add(parent);
     const changes = readChanges(begun.record?.result);
     // An operator supplies only a result, so the effect's changes to its loop's state are reported as not restored.
-    if (!changes && isSettledByOperator) this.passage.changes?.reportNotRestored();
-    await this.passage.loadChanges(changes);
+    if (!changes && isSettledByOperator) this.journaled.changes?.reportNotRestored();
+    await this.journaled.loadChanges(changes);
     return result;
   }
 

@@ -1,5 +1,6 @@
 /** Ends an attempt: gathers the facts for `decideReturn` and `decideEnding`, and carries their decisions out. */
 
+import type { Journal } from "./journal/journal.js";
 import { callId } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
 import { RecordInProgress, TenureError } from "../base/errors.js";
@@ -7,7 +8,7 @@ import { RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
 import { listCauses } from "../base/stacks.js";
 import { type RunContext, throwAsRunEnded } from "../jobs/context.js";
-import type { ProviderErrors } from "../jobs/extensions.js";
+import type { Action, ProviderErrors } from "../jobs/extensions.js";
 import { isDeferred, unwrap } from "../jobs/failures.js";
 import { decideReturn, listDropped, listSkipped } from "./decisions.js";
 import { explainKept } from "./explanations.js";
@@ -15,10 +16,11 @@ import { findReplaced } from "./fallbacks.js";
 import { holdPath, holdTry } from "./holds.js";
 import { type Entry, hasFailed, isNewWork, lineOf } from "./journal/entries.js";
 import { type AttemptFacts, decideEnding, type Ending, type FailureFacts } from "./journal/releases.js";
-import { findNeedlessFallbacks, noteUnfinished } from "./journal/unfinished.js";
-import { needsRehearsal } from "./rehearsals.js";
 import type { Replay } from "./replay.js";
 import type { RunState } from "./state.js";
+
+/** In a row. */
+const FALLBACKS_MAX = 10;
 
 /** Throws if the handler has returned without an effect that it has to reach, because that work may be half done. */
 export async function checkSuccess(state: RunState): Promise<void> {
@@ -78,7 +80,7 @@ export async function closeJournal(
   for (const [owed, released] of ending.releases) {
     if (released.length) journal.release(released, owed, state.path.withOtherArguments);
   }
-  // No retry has overcome these errors, so they displace no call.
+  // No retry has recovered from these errors, so they displace no call.
   for (const each of described?.ending ?? [])
     if (each.series && hasFailed(each) && !each.bound) journal.discardError(each);
   journal.isUncounted = !ending.counts;
@@ -109,8 +111,8 @@ function listReplaced({ facts, replay }: RunState, hasRaisedLater: boolean): Set
   const groups = replay.seen && findReplaced(facts, replay.seen, { hasRaisedLater });
   if (!groups) return new Set();
   // A success with the same key and other arguments may be a retry with a new client, or the next item of a batch.
-  const byKey = replay.journal.findOvercome();
-  for (const each of replay.journal.findOvercome({ needsEqualArguments: true }).keys()) byKey.delete(each);
+  const byKey = replay.journal.findRecovered();
+  for (const each of replay.journal.findRecovered({ needsEqualArguments: true }).keys()) byKey.delete(each);
   const replaced = [...replay.replayedErrors].filter((each) => groups.has(each.group) || byKey.has(each));
   const isAllowed = replaced.some((each) => facts.accepted.has(`path ${replay.seen?.get(each)?.key}`));
   return new Set(replaced.filter((each) => !(isAllowed && facts.isAccepted(BigInt(each.failed_token)))));
@@ -122,7 +124,7 @@ function describeAttempt(state: RunState): AttemptFacts<Entry> {
   const doubts = new Set([...facts.doubts.keys()].map(callId));
   const insideDoubts = [...replay.replayedErrors].filter((each) => enclosingCalls(each).some((id) => doubts.has(id)));
   return {
-    needsRehearsal: needsRehearsal(state),
+    needsTrialReplay: replay.journal.withheld.length > 0 && !replay.journal.lastPage?.withheld?.length,
     isInterrupted: !context.valid || state.approvals.requests.size > 0,
     followsUncounted: lastPage?.uncounted ?? false,
     isRetriedByOperator: context.message.retries > 0,
@@ -135,7 +137,7 @@ function describeAttempt(state: RunState): AttemptFacts<Entry> {
     hasDoubts: doubts.size > 0,
     replayed: new Set(replay.replayedErrors),
     outdated: new Set(replay.outdatedErrors),
-    insideDoubts: new Set(insideDoubts.filter((each) => hasFailed(each) && !replay.overcome.has(each))),
+    insideDoubts: new Set(insideDoubts.filter((each) => hasFailed(each) && !replay.recovered.has(each))),
   };
 }
 
@@ -154,8 +156,8 @@ function describeFailure(state: RunState, error: unknown, providers: ProviderErr
     failed: new Set([...replay.journal.entries.values()].filter(hasFailed)),
     ending: new Set(ending),
     uncaught: listUncaught(replay, ending),
-    collectors: new Set(raised.filter((each) => enclosing.has(each.call))),
-    overcome: new Set(replay.journal.findOvercome({ needsEqualArguments: state.facts.isStrict }).keys()),
+    batches: new Set(raised.filter((each) => enclosing.has(each.call))),
+    recovered: new Set(replay.journal.findRecovered({ needsEqualArguments: state.facts.isStrict }).keys()),
     bare: new Set(replayed.filter((each) => each.bare)),
     replaced: listReplaced(
       state,
@@ -194,3 +196,58 @@ function listUncaught(replay: Replay, ending: Entry[]): Set<Entry> {
 }
 
 const enclosingCalls = (each: Entry) => each.inside.split("/");
+
+/** Records the facts for Dropped effect. `asked` tells for each waiting call's id whether it has job scope. */
+function noteUnfinished(journal: Journal, uncaught: Set<Entry>, asked: Map<string, boolean | undefined>): void {
+  const own = journal.listOwn();
+  const succeeded = findSucceeded(own);
+  // A bound error is thrown again, so only the others can take the next attempt to another branch.
+  const retried = own.filter((each) => hasFailed(each) && !each.bound && !succeeded.has(each.group));
+  for (const entry of own) {
+    if (asked.has(entry.call)) {
+      entry.asked_token = entry.token;
+      entry.job_scope = asked.get(entry.call) ?? false;
+    } else if (hasFailed(entry) || entry.outcome === "retry") {
+      // An inner call whose error has ended its enclosing call is already marked for a retry.
+      entry.uncaught = uncaught.has(entry);
+      const before = retried.slice(-FALLBACKS_MAX).filter((each) => entry.uncaught && each.ended < entry.started);
+      entry.after_errors = before.map((each) => each.group).join("/");
+    } else continue;
+    journal.amend(entry);
+  }
+}
+
+/** Returns the ids of the calls that followed the error of a call which has since succeeded. */
+function findNeedlessFallbacks(journal: Journal): string[] {
+  const entries = [...journal.entries.values()];
+  const succeeded = findSucceeded(entries);
+  const needless = entries.filter((each) => each.after_errors.split("/").some((group) => succeeded.has(group)));
+  return needless.map((each) => each.call);
+}
+
+function findSucceeded(entries: Entry[]): Set<string> {
+  return new Set(entries.filter((each) => each.outcome === "result").map((each) => each.group));
+}
+
+/**
+ * Returns the requests to file. If there are none, notes the withheld ones in the journal.
+ * If a result was not stored, the replay after an approval may come to another request, and ask forever. So such an
+ * attempt withholds its requests. An uncounted trial replay follows, and files only those that it makes too.
+ */
+export function chooseRequests({ approvals, replay }: RunState): Action[] {
+  const { journal } = replay;
+  const requests = [...approvals.requests.values()];
+  if (!requests.length || !replay.whyUnreplayable || !replay.isOn) return requests;
+  const repeated = requests.filter((each) => journal.lastPage?.withheld?.includes(callId(each.key)));
+  if (!repeated.length) {
+    journal.withheld = requests.map((each) => callId(each.key));
+    journal.needsSaving = true;
+  }
+  return repeated;
+}
+
+export function explainWithheld({ approvals, replay }: RunState): string {
+  const [first] = approvals.requests.values();
+  const problem = `nobody was asked to approve ${first?.function}, because a replay may not come to the same request`;
+  return `${problem}: ${replay.whyUnreplayable}. Return plain data or a reference, and then retry the occurrence`;
+}

@@ -10,7 +10,6 @@
 import { OwnerLossPolicy, type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Run } from "../base/generated/tenure/v1/job_pb.js";
 import { type Answer, type Entry, Owed } from "./journal/entries.js";
-import { UnreachedRequests } from "./journal/requests.js";
 
 /** Stands for the checkpoint among the ids of the calls whose replay reaches effects. */
 export const CHECKPOINT = "checkpoint";
@@ -44,7 +43,7 @@ export interface FailedCall {
   /** True if the error is an approver's rejection. */
   isRejection: boolean;
   /** True if the handler's own retry loop has repeated the call until it succeeded. */
-  isOvercome: boolean;
+  isRecovered: boolean;
   /** True inside the function of an effect. */
   isInEffect: boolean;
 }
@@ -400,4 +399,41 @@ function clearsPath(record: Record): boolean {
 
 function isOpenPathHold(record: Record): boolean {
   return Boolean(record.placement?.wholePath) && record.state === RecordState.UNKNOWN;
+}
+
+/** The recorded model requests that this attempt has not made, by id. Each counts as a lost step. */
+class UnreachedRequests {
+  readonly ofLastAttempt = new Set<string>();
+  /** In the journal's order. */
+  readonly #requests = new Map<string, Readonly<Entry>>();
+  readonly #calls = new Map<string, Readonly<Entry>>();
+
+  /** Reads the journal's entries. `lastToken` is that of the run that wrote its last page. */
+  expect(recorded: Iterable<Readonly<Entry>>, lastToken: number | undefined): void {
+    for (const entry of recorded) {
+      this.#calls.set(entry.call, entry);
+      if (!entry.answered || this.#requests.has(entry.call)) continue;
+      this.#requests.set(entry.call, entry);
+      if (entry.token === lastToken) this.ofLastAttempt.add(entry.call);
+    }
+  }
+
+  reach(request: string): void {
+    this.ofLastAttempt.delete(request);
+    this.#requests.delete(request);
+  }
+
+  /**
+   * Returns whether an unreached request was answered before the effect. An effect without an entry came after the last
+   * page.
+   */
+  precede(effect: string): boolean {
+    const [first] = this.#requests.values();
+    const entry = this.#calls.get(effect);
+    if (!first) return false;
+    if (!entry) return true;
+    if (first.token === entry.token) return first.ended < entry.started;
+    // An entry has the token of the last attempt that reached it. A newer attempt has reached only the earlier call.
+    return first.token > entry.token;
+  }
 }

@@ -24,7 +24,7 @@ import type { Replay } from "./replay.js";
 const OTHER_TASKS_MS = 1_000;
 
 interface Waiting {
-  readonly passage: OpenCall;
+  readonly journaled: OpenCall;
   readonly description: Call<unknown>["description"];
   readonly inside: readonly string[];
 }
@@ -54,24 +54,24 @@ export class HandOver {
   constructor(private readonly state: StoppingRun) {}
 
   /** Like `admit`, but asks for the hand-over early if the effect may not end in time. */
-  admitEffect(call: Call<unknown>, passage: OpenCall): Promise<void> {
+  admitEffect(call: Call<unknown>, journaled: OpenCall): Promise<void> {
     const { context, scope } = this.state;
     if (context.durations.mayOutlastReplica(call.name) && !context.effects.encloses(scope.inside)) context.handOver();
-    return this.admit(call, passage);
+    return this.admit(call, journaled);
   }
 
   /** Returns when a call's new work may start, or throws `RunEnded`. */
-  async admit({ description, shown, isWrapper }: Call<unknown>, passage: OpenCall): Promise<void> {
+  async admit({ description, shown, isWrapper }: Call<unknown>, journaled: OpenCall): Promise<void> {
     const { context, scope } = this.state;
     const { inside } = scope;
     const isInternalStep = !shown || isWrapper;
     if (isInternalStep) return;
     // An effect that has begun must finish, and so must the calls inside it.
     if (context.effects.encloses(inside)) return;
-    const ids = [...inside, passage.entry.call];
+    const ids = [...inside, journaled.entry.call];
     // The first call to arrive starts the decision, and later ones wait for the same one.
     if (context.valid && (this.#deciding || this.#isPossible())) {
-      this.#waiting.push({ passage, description, inside });
+      this.#waiting.push({ journaled, description, inside });
       this.#deciding ??= this.#decide();
       await this.#waitForDecision(ids);
     }
@@ -122,10 +122,10 @@ export class HandOver {
   /** Returns whether a replay would throw every error that the handler has got, and may have acted on. */
   #canReplayErrors(): boolean {
     const { context, replay } = this.state;
-    const overcome = replay.journal.findOvercome();
+    const recovered = replay.journal.findRecovered();
     const isReplayed = (each: Entry): boolean => {
       // A model request's error is not stored, so it is harmless only if a retry has succeeded.
-      if (each.request) return overcome.has(each);
+      if (each.request) return recovered.has(each);
       return decodeError(each.error, this.state, (part) => new Error(part)) !== undefined;
     };
     // A call that has thrown stays "open" if the journal does not keep its error.
@@ -148,7 +148,7 @@ export class HandOver {
       this.stoppedBefore = this.#waiting[0]?.description.name;
       context.abort(HANDED_OVER);
     } else {
-      for (const { passage } of this.#waiting) journal.forgetStop(passage.entry.group);
+      for (const { journaled } of this.#waiting) journal.forgetStop(journaled.entry.group);
     }
     this.#waiting = [];
     this.#deciding = undefined;
@@ -161,9 +161,9 @@ export class HandOver {
     let notedCount = 0;
     while (notedCount < this.#waiting.length) {
       notedCount = this.#waiting.length;
-      for (const { passage, description } of this.#waiting) {
-        replay.journal.noteStop(passage.entry.group, show(description));
-        passage.bindEarlierErrors();
+      for (const { journaled, description } of this.#waiting) {
+        replay.journal.noteStop(journaled.entry.group, show(description));
+        journaled.bindEarlierErrors();
       }
       const isSaved = await replay.save().catch(() => false);
       if (!isSaved) return false;

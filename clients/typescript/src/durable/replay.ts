@@ -19,7 +19,7 @@ export class Replay {
   readonly open = new Map<Entry, number>();
   /** What the journal said when it was loaded. */
   expected: Entry[] = [];
-  overcome = new Map<Entry, Entry>();
+  recovered = new Map<Entry, Entry>();
   /** This and the remaining facts decide what the end of the attempt means for its errors (endings.ts). */
   readonly thrown = new Map<unknown, Entry[]>();
   /** The errors that were thrown again, and those that were settled or retried since. */
@@ -111,7 +111,7 @@ export class Replay {
     facts.unreachedRequests.expect(journal.recorded.values(), journal.lastPage?.token);
     this.expected = journal.listExpected();
     if (facts.isStrict && [...journal.recorded.keys()].some(hasFailed)) this.seen = new Map();
-    this.overcome = journal.findOvercome();
+    this.recovered = journal.findRecovered();
     if (journal.isConcurrent) this.order.expect(this.expected);
   }
 

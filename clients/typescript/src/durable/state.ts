@@ -18,13 +18,12 @@ import type { RunContext } from "../jobs/context.js";
 import type { CallObserver } from "../jobs/extensions.js";
 import type { Calls } from "../jobs/unawaited.js";
 import { Approvals } from "./approvals.js";
-import type { Call, Callee, OpenCall, RunUserCode } from "./calls.js";
+import type { Call, Callee, OpenCall, RunUserCode, TakenNumbers } from "./calls.js";
 import type { LoopState } from "./changes/restorer.js";
 import { Restorer } from "./changes/restorer.js";
 import { decideAfterStop } from "./decisions.js";
 import type { Facts } from "./facts.js";
 import { HandOver } from "./hand-overs.js";
-import type { TakenNumbers } from "./journal/taken-numbers.js";
 import type { Failures } from "./keyed-tries.js";
 import { Notices } from "./notices.js";
 import { Path } from "./path.js";
@@ -39,7 +38,7 @@ const PAID_AGAIN = Symbol();
 export interface Scope {
   readonly state: RunState;
   /** The innermost enclosing call that has an entry in the journal. */
-  readonly passage?: OpenCall | undefined;
+  readonly journaled?: OpenCall | undefined;
   /** Set inside a tool that has a context. */
   readonly loop?: LoopState | undefined;
   /** The ids of the enclosing calls, outermost first. */
@@ -109,11 +108,11 @@ export class RunState {
   }
 
   /** Calls a user's function inside the call with this key. */
-  enter<T>(key: string, work: () => T, passage = this.scope.passage): T {
+  enter<T>(key: string, work: () => T, journaled = this.scope.journaled): T {
     this.observer.hasPerformed = true;
     this.context.waits.noteProgress();
     const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
-    return scopes.run({ state: this, passage, loop: this.scope.loop, inside, taken: new Map() }, work);
+    return scopes.run({ state: this, journaled, loop: this.scope.loop, inside, taken: new Map() }, work);
   }
 
   /** Calls `work` in an earlier scope. A framework's callbacks may run in the context of another task. */
@@ -155,17 +154,17 @@ export class RunState {
     call: Call<T>,
     kind: CallKind,
     key: string,
-    passage: OpenCall | undefined,
+    journaled: OpenCall | undefined,
     work: (runUserCode: RunUserCode) => Promise<T>,
   ): Promise<T> {
     const { decorated, description, shown } = call;
-    const ownErrors = passage?.ownErrors ?? new Set<unknown>();
+    const ownErrors = journaled?.ownErrors ?? new Set<unknown>();
     const runUserCode = collectErrorsIn(ownErrors);
     const perform = async (): Promise<T> => {
       this.context.throwIfEnded();
       return await this.#countCost(call, key, () => work(runUserCode));
     };
-    const start = () => this.path.whileOpen(key, () => (passage ? passage.run(key, perform) : perform()));
+    const start = () => this.path.whileOpen(key, () => (journaled ? journaled.run(key, perform) : perform()));
 
     this.forget(key);
     try {

@@ -2,28 +2,26 @@
  * Steps: work that is expensive but safe to repeat, and whose result later attempts reuse.
  * See docs/guide/steps-and-effects.md.
  *
- * A `Passage` takes the call through the journal (passages.ts). Identical calls are numbered.
+ * A `JournaledCall` takes the call through the journal (journaled-calls.ts). Identical calls are numbered.
  */
 
+import { BeginOutcome, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { callId, numberedStepSuffix, runKey } from "../base/codec/keys.js";
 import { readChanges, readResult, storeResult } from "../base/codec/results.js";
 import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
-import { RecordUnknown, RunEnded } from "../base/errors.js";
+import { NotFound, RecordUnknown, RunEnded } from "../base/errors.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
-import type { RunContext } from "../jobs/context.js";
-import { persistInRun } from "../jobs/context.js";
+import { persistInRun, type RunContext } from "../jobs/context.js";
 import { awaitUserFunction } from "../jobs/races.js";
 import { isUnanswered } from "../session/connection/resending.js";
 import { supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
-import type { Call, Callee, RunUserCode } from "./calls.js";
+import { type Call, type Callee, type RunUserCode, TakenNumbers } from "./calls.js";
 import { OMITTED, watchArguments } from "./changes/arguments.js";
 import { decideStep, decideStepResult } from "./decisions.js";
 import { show } from "./facts.js";
-import { TakenNumbers } from "./journal/taken-numbers.js";
 import type { KeyedTry } from "./keyed-tries.js";
-import { loadFromRecord, saveAsRecord } from "./older-steps.js";
-import { Passage } from "./passages.js";
+import { JournaledCall } from "./journaled-calls.js";
 import type { Stored } from "./read-ahead.js";
 import type { RunState } from "./state.js";
 
@@ -42,16 +40,16 @@ export async function performNumberedStep<T>(
   const firstKey = keyOf(0);
   const numbers = taken.get(firstKey) ?? new TakenNumbers();
   taken.set(firstKey, numbers);
-  const passage = new Passage(state, call, firstKey);
-  passage.keyed = keyed;
-  await passage.enter({ taken: numbers, isBare });
-  const { number } = passage.entry;
+  const journaled = new JournaledCall(state, call, firstKey);
+  journaled.keyed = keyed;
+  await journaled.enter({ taken: numbers, isBare });
+  const { number } = journaled.entry;
   try {
     const key = number === 0 ? firstKey : keyOf(number);
-    return await performInPassage(state, call, key, passage, () => state.checkSameCallee(call, firstKey));
+    return await performJournaled(state, call, key, journaled, () => state.checkSameCallee(call, firstKey));
   } catch (error) {
     // A failed call frees its number, so that a retry stores its result under the same key.
-    if (passage.hasNumber) numbers.delete(number);
+    if (journaled.hasNumber) numbers.delete(number);
     throw error;
   }
 }
@@ -61,22 +59,22 @@ type Check = (firstCallee?: Callee) => void;
 
 /** Performs a step whose key is given. Tenure's own steps are not `shown`, and get no entry in the journal. */
 export async function performStep<T>(state: RunState, call: Call<T>, key: string, check?: Check): Promise<T> {
-  const passage = call.shown && new Passage(state, call, key);
-  await passage?.enter();
-  return performInPassage(state, call, key, passage, check);
+  const journaled = call.shown && new JournaledCall(state, call, key);
+  await journaled?.enter();
+  return performJournaled(state, call, key, journaled, check);
 }
 
-/** Returns the step's stored result, or calls its function and stores the result. `passage` is already entered. */
-export function performInPassage<T>(
+/** Returns the step's stored result, or calls its function and stores the result. `journaled` is already entered. */
+export function performJournaled<T>(
   state: RunState,
   call: Call<T>,
   key: string,
-  passage?: Passage,
+  journaled?: JournaledCall,
   check?: Check,
 ): Promise<T> {
-  if (passage) passage.isStep = true;
-  return state.watch(call, CallKind.STEP, key, passage, (runUserCode) => {
-    const step = new Step(state, call, key, passage, runUserCode);
+  if (journaled) journaled.isStep = true;
+  return state.watch(call, CallKind.STEP, key, journaled, (runUserCode) => {
+    const step = new Step(state, call, key, journaled, runUserCode);
     // Concurrent calls with one key run one after another, so that the later ones get the first one's result.
     const previousEnd = state.stepEnds.get(key) ?? Promise.resolve();
     const result = previousEnd.then(() => step.replayOrPerform(check));
@@ -98,19 +96,19 @@ class Step<T> {
     private readonly state: RunState,
     private readonly call: Call<T>,
     private readonly key: string,
-    private readonly passage: Passage | undefined,
+    private readonly journaled: JournaledCall | undefined,
     private readonly runUserCode: RunUserCode,
   ) {}
 
   async replayOrPerform(check: Check | undefined): Promise<T> {
-    const { state, call, key, passage } = this;
+    const { state, call, key, journaled } = this;
     check?.(state.storedSteps.get(key));
     const { result, savedMs = 0n, position = 0n } = await this.#load();
     const decoded = result && this.#decode(result);
     const decision = decideStep({ wasSaved: savedMs > 0n, isUsable: decoded !== undefined });
     if (decision.action === "replay") {
       this.#noteReplay(savedMs, position);
-      await passage?.loadChanges(readChanges(result));
+      await journaled?.loadChanges(readChanges(result));
       this.#noteStored();
       return decoded?.value as T;
     }
@@ -138,37 +136,37 @@ class Step<T> {
   #noteReplay(savedMs: bigint, position: bigint): void {
     const { context, facts, observer } = this.state;
     facts.noteReplay(this.key);
-    this.passage?.noteStored(savedMs, position);
+    this.journaled?.noteStored(savedMs, position);
     observer.hasReplayed = true;
     if (this.call.shown) context.callLog.current.state = CallState.REUSED;
   }
 
   /** Calls the step's function once it may start. `isNew` is false if it only replaces a lost result. */
   async #perform({ isNew }: { isNew: boolean }): Promise<T> {
-    const { state, call, key, passage } = this;
+    const { state, call, key, journaled } = this;
     const { context, replay, handOver } = state;
     // After an outdated error, the attempt only finds out which calls follow it (decisions.ts), so no step runs.
     if (replay.outdatedErrors.size) state.throwIfStopped(quoted(call.name));
     // The journal must say whose step this is before its result is stored.
-    if (passage?.mayBeSwapped) {
+    if (journaled?.mayBeSwapped) {
       const isSaved = (await replay.save()) && replay.isOn;
-      this.#lacksPlace = passage.entry.stamp !== "" && !isSaved;
+      this.#lacksPlace = journaled.entry.stamp !== "" && !isSaved;
     }
-    if (!call.isWrapper) await passage?.changes?.catchUp();
-    if (passage) await handOver.admit(call, passage);
+    if (!call.isWrapper) await journaled?.changes?.catchUp();
+    if (journaled) await handOver.admit(call, journaled);
     context.throwIfEnded();
 
     const started = performance.now();
-    // Under `strict`, the passage watches the arguments.
+    // Under `strict`, `JournaledCall` watches the arguments.
     const compareArguments = call.given && !state.facts.isStrict ? watchArguments(call.given) : undefined;
-    const invoke = () => (passage ? passage.invoke(call.work) : state.enter(key, call.work));
+    const invoke = () => (journaled ? journaled.invoke(call.work) : state.enter(key, call.work));
     const requests = new RequestLog();
     if (call.shown) context.waits.requestsOf.set(context.callLog.current, requests.all);
     const value = await this.runUserCode(() => requests.observe(() => awaitUserFunction(invoke)));
     const change = compareArguments?.(value, state.scope.loop?.roots);
     if (change) handOver.hasUnstoredChanges = true;
     if (change === "public") this.#reportNotRestored();
-    if (change === "omitted") passage?.changes?.noteOmitted();
+    if (change === "omitted") journaled?.changes?.noteOmitted();
 
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
@@ -193,13 +191,13 @@ class Step<T> {
 
   /** Stores the result, or else the reason why it is not stored. Returns the value for the caller. */
   async #store(value: T, durationMs: number, isNew: boolean, changes: string): Promise<T> {
-    const { call, key, passage } = this;
+    const { call, key, journaled } = this;
     const { context, replay } = this.state;
     const stored = storeResult(value, "step", call.decorated);
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
     let whyNot: string;
     if (stored.bytes) {
-      const result = passage?.attachChanges(stored.bytes, changes) ?? stored.bytes;
+      const result = journaled?.attachChanges(stored.bytes, changes) ?? stored.bytes;
       whyNot = this.#explainLostChanges();
       if (this.#lacksPlace) whyNot = "a failed call has the same key, and the order of calls is not stored";
       if (!whyNot) whyNot = await save(context, { ...fields, result });
@@ -228,7 +226,7 @@ class Step<T> {
   #explainLostChanges(): string {
     // A wrapper's result is the error that the model was told. Running its tool again could have an effect.
     if (this.call.isWrapper) return "";
-    const whyLost = this.passage?.changes?.whyLost;
+    const whyLost = this.journaled?.changes?.whyLost;
     return whyLost ? `its changes to the context are lost: ${whyLost}` : "";
   }
 
@@ -283,4 +281,21 @@ async function save(context: RunContext, step: { key: string; result?: Uint8Arra
     if (error instanceof RunEnded || isUnanswered(error)) throw error;
     return errorText(error);
   }
+}
+
+/** Loads a step from a cluster that lacks the feature "steps", and so stores it as an idempotency record. */
+async function loadFromRecord({ session }: RunContext, key: string): Promise<{ result?: Uint8Array }> {
+  try {
+    const { record } = await session.call("getRecord", { key });
+    return record?.state === RecordState.COMPLETED && !record.error ? { result: record.result } : {};
+  } catch (error) {
+    if (error instanceof NotFound) return {};
+    throw error;
+  }
+}
+
+async function saveAsRecord(context: RunContext, key: string, result: Uint8Array): Promise<void> {
+  const { outcome, record } = await persistInRun(context, () => context.session.call("beginRecord", { key }));
+  const complete = () => context.session.call("completeRecord", { key, attempt: record?.attempt, result });
+  if (outcome === BeginOutcome.NEW) await context.track(persistInRun(context, complete));
 }

@@ -84,7 +84,7 @@ export class StrictChanges {
     if (!fields.length || isLost) return omissions;
 
     handOver.hasUnstoredChanges = true;
-    // A rehearsal then meets the hold before anybody approves a call that rests on this state.
+    // A trial replay then meets the hold before anybody approves a call that rests on this state.
     if (omissions.some((each) => each.cause !== "shared")) {
       replay.noteUnreplayable(`${about.name} has changed ${nameFields(fields)}`);
     }

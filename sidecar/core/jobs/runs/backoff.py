@@ -1,11 +1,11 @@
-"""Judges the standings (standings.py): which attempts a failing replica must wait for, and whether it is to blame.
+"""Decides from replica_health.py which attempts a failing replica must wait for, and whether it is to blame.
 
 Rules
   * A failing replica backs off only while it has a *substitute* (assignment.py): a healthier replica that could run the
     occurrence, and is not stuck or draining. A replica is healthier if it is not failing, or has succeeded at the
     handler since these failures began. So two replicas never wait for each other.
   * A replica that backs off gets one such run at a time, each a delay after its last failure. Retries wait longer
-    (``Stake``), so first attempts go first. The delay doubles when a run fails that had waited for it.
+    (``AttemptKind``), so first attempts go first. The delay doubles when a run fails that had waited for it.
   * *Evidence* is a *witness*, which has not failed since these failures began, and has succeeded since or is running
     the handler. Against a whole replica, any run counts that started with or after the failures. That witness must
     serve or have run one of the latest handlers that failed, because other agents do not share an outage.
@@ -33,8 +33,8 @@ from itertools import chain
 from sidecar.core.coordination.stalls import Stalls
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.jobs.runs.replica_health import WHOLE_REPLICA, HandlerHealth, ReplicaHealth
 from sidecar.core.jobs.runs.rows import Run
-from sidecar.core.jobs.runs.standings import WHOLE_REPLICA, Standing, Standings
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.context import Context
@@ -48,7 +48,7 @@ UNPROVEN_MAX_MS = 30_000
 START_SLACK_MS = 5_000
 
 
-class Stake(IntEnum):
+class AttemptKind(IntEnum):
     """The kind of attempt that a failing replica would use up."""
 
     FIRST_ATTEMPT = 0
@@ -63,7 +63,7 @@ class Backoff(Part):
         self._jobs = context.part(Jobs)
         self._runs = context.part(Runs)
         self._stalls = context.part(Stalls)
-        self._standings = context.part(Standings)
+        self._health = context.part(ReplicaHealth)
         self.served: dict[str, Container[str]] = {}  # Derived by assignment.py: the handlers of each worker.
         self._likely_witness = ""  # Searches start here, because one witness usually speaks against many replicas.
 
@@ -71,11 +71,11 @@ class Backoff(Part):
     def _needs_evidence(self) -> bool:
         return self._context.has(Feature.BACKOFF_EVIDENCE)
 
-    def next_delay_ms(self, row: Standing, run: Run) -> int:
+    def next_delay_ms(self, row: HandlerHealth, run: Run) -> int:
         """Return the delay of a failing replica at which this run has just failed."""
         if not row.delay_ms:
             return DELAY_MIN_MS
-        has_waited = run.started_ms >= self.next_run_ms(row, Stake.FIRST_ATTEMPT)
+        has_waited = run.started_ms >= self.next_run_ms(row, AttemptKind.FIRST_ATTEMPT)
         if not has_waited:
             return row.delay_ms
         job = self._jobs.table.get((run.tenant, run.job))
@@ -87,121 +87,123 @@ class Backoff(Part):
 
     # ---- evidence ---------------------------------------------------------------------------------------------------
 
-    def has_evidence(self, row: Standing) -> bool:
+    def has_evidence(self, row: HandlerHealth) -> bool:
         return self._has_witness(row, self._is_evidence)
 
-    def _has_witness(self, row: Standing, testifies: Callable[[Standing, Standing], bool]) -> bool:
-        others = self._standings.sound.get((row.tenant, row.handler), {})
+    def _has_witness(self, row: HandlerHealth, is_evidence: Callable[[HandlerHealth, HandlerHealth], bool]) -> bool:
+        others = self._health.healthy.get((row.tenant, row.handler), {})
         likely = others.get(self._likely_witness)
         for other in chain([likely] if likely else [], others.values()):
-            if testifies(other, row) and self._shares_work(other, row):
+            if is_evidence(other, row) and self._shares_work(other, row):
                 self._likely_witness = other.session
                 return True
         return False
 
-    def _shares_work(self, other: Standing, row: Standing) -> bool:
+    def _shares_work(self, other: HandlerHealth, row: HandlerHealth) -> bool:
         if row.handler != WHOLE_REPLICA:
             return True
         served = self.served.get(other.session, ())
-        has_run = self._standings.table[other.session]
+        has_run = self._health.table[other.session]
         return any(handler in served or handler in has_run for handler, _, _ in row.failed)
 
-    def _is_evidence(self, other: Standing, row: Standing) -> bool:
-        return self._has_outdone(other, row) or (_is_witness(other, row) and self._is_trying(other, row))
+    def _is_evidence(self, other: HandlerHealth, row: HandlerHealth) -> bool:
+        return self._has_succeeded_since(other, row) or (_is_witness(other, row) and self._is_trying(other, row))
 
-    def _has_outdone(self, other: Standing, row: Standing) -> bool:
+    def _has_succeeded_since(self, other: HandlerHealth, row: HandlerHealth) -> bool:
         """Return whether a success of the other replica is evidence."""
         if other.succeeded_ms <= row.since_ms:
             return False
         has_lasted = row.delay_ms > UNPROVEN_MAX_MS
         return _is_witness(other, row) or (has_lasted and (not other.failed or self._is_trying(other, row)))
 
-    def _is_trying(self, other: Standing, row: Standing) -> bool:
+    def _is_trying(self, other: HandlerHealth, row: HandlerHealth) -> bool:
         is_whole = row.handler == WHOLE_REPLICA
         for run in self._runs.of_session(other.session):
             if run.started_ms >= row.since_ms - START_SLACK_MS if is_whole else run.handler == row.handler:
                 return not self.is_stuck(other.session)
         return False
 
-    def is_to_blame(self, row: Standing) -> bool:
+    def is_to_blame(self, row: HandlerHealth) -> bool:
         if not self._needs_evidence:
             return any(not other.failed for other in self.proven(row.tenant, row.handler))
-        return row.redone and self._has_witness(row, self._has_outdone)
+        return row.redone and self._has_witness(row, self._has_succeeded_since)
 
-    def proven(self, tenant: str, handler: str) -> Iterator[Standing]:
+    def proven(self, tenant: str, handler: str) -> Iterator[HandlerHealth]:
         """Yield, in any order, the replicas that are neither failing nor stuck, and have succeeded or are running."""
-        for row in self._standings.sound.get((tenant, handler), {}).values():
-            if not self.is_stuck(row.session) and (row.has_succeeded or self._standings.is_running(row)):
+        for row in self._health.healthy.get((tenant, handler), {}).values():
+            if not self.is_stuck(row.session) and (row.has_succeeded or self._health.is_running(row)):
                 yield row
 
     def is_stuck(self, session: str) -> bool:
         return any(not stall.lease for stall in self._stalls.table.get(session, ()))
 
-    def is_polling(self, row: Standing) -> bool:
+    def is_polling(self, row: HandlerHealth) -> bool:
         """Return whether the replica still seems to poll for the handler. A session does not announce that it stops."""
         is_recent = self._context.now_ms < row.polled_ms + DELAY_MAX_MS
-        return bool(row.polled_ms) and (is_recent or self._standings.is_running(row))
+        return bool(row.polled_ms) and (is_recent or self._health.is_running(row))
 
     # ---- waits ------------------------------------------------------------------------------------------------------
 
-    def holds_back(self, rows: list[Standing], stake: Stake) -> bool:
-        """Return whether the standings ``against`` a replica that has a substitute keep such an attempt from it now.
+    def holds_back(self, rows: list[HandlerHealth], kind: AttemptKind) -> bool:
+        """Return whether the rows ``against`` a replica that has a substitute keep such an attempt from it now.
 
         A start can add evidence in the middle of a pass, after the side queues were checked. So more evidence must
         never release an attempt.
         """
         # The delay of the whole replica caps that of the handler, except where no retry would follow.
-        if len(rows) > 1 and stake is not Stake.ONLY_ATTEMPT and not self.must_wait(rows[-1], stake):
+        if len(rows) > 1 and kind is not AttemptKind.ONLY_ATTEMPT and not self.must_wait(rows[-1], kind):
             return False
-        return any(self.must_wait(row, stake) and self.backs_off(row, stake) for row in rows)
+        return any(self.must_wait(row, kind) and self.backs_off(row, kind) for row in rows)
 
-    def backs_off(self, row: Standing, stake: Stake) -> bool:
+    def backs_off(self, row: HandlerHealth, kind: AttemptKind) -> bool:
         """Return whether a failing replica that has a substitute backs off from such attempts."""
-        if not self._needs_evidence or self._context.now_ms < self._unproven_until_ms(row, stake):
+        if not self._needs_evidence or self._context.now_ms < self._unproven_until_ms(row, kind):
             return True
-        if self._is_rationed(stake) and self._standings.is_running(row):
+        if self._is_rationed(kind) and self._health.is_running(row):
             return True
-        return (stake is Stake.ONLY_ATTEMPT and any(self.proven(row.tenant, row.handler))) or self.has_evidence(row)
+        return (kind is AttemptKind.ONLY_ATTEMPT and any(self.proven(row.tenant, row.handler))) or self.has_evidence(
+            row
+        )
 
-    def _is_rationed(self, stake: Stake) -> bool:
-        return stake is Stake.LAST_RETRY and self._context.has(Feature.LAST_RETRIES)
+    def _is_rationed(self, kind: AttemptKind) -> bool:
+        return kind is AttemptKind.LAST_RETRY and self._context.has(Feature.LAST_RETRIES)
 
-    def _unproven_until_ms(self, row: Standing, stake: Stake) -> int:
+    def _unproven_until_ms(self, row: HandlerHealth, kind: AttemptKind) -> int:
         """Return when a wait without evidence ends. A lead of milliseconds lets first attempts go first."""
-        until_ms = row.since_ms + UNPROVEN_MAX_MS - (2, 1, 0, 2)[stake]
-        return max(until_ms, row.failed_ms + _pause_ms(row)) if self._is_rationed(stake) else until_ms
+        until_ms = row.since_ms + UNPROVEN_MAX_MS - (2, 1, 0, 2)[kind]
+        return max(until_ms, row.failed_ms + _pause_ms(row)) if self._is_rationed(kind) else until_ms
 
-    def must_wait(self, row: Standing, stake: Stake) -> bool:
+    def must_wait(self, row: HandlerHealth, kind: AttemptKind) -> bool:
         """Return whether a replica that backs off gets no such attempt now."""
-        return self._context.now_ms < self.next_run_ms(row, stake) or self._standings.is_running(row)
+        return self._context.now_ms < self.next_run_ms(row, kind) or self._health.is_running(row)
 
-    def next_run_ms(self, row: Standing, stake: Stake) -> int:
+    def next_run_ms(self, row: HandlerHealth, kind: AttemptKind) -> int:
         wait_ms = row.delay_ms
-        if stake is Stake.RETRY:
+        if kind is AttemptKind.RETRY:
             wait_ms *= 2
-        elif stake is Stake.LAST_RETRY and self._needs_evidence:
+        elif kind is AttemptKind.LAST_RETRY and self._needs_evidence:
             wait_ms = max(4 * wait_ms, DELAY_MAX_MS)
-        elif stake is Stake.LAST_RETRY:
+        elif kind is AttemptKind.LAST_RETRY:
             wait_ms += DELAY_MAX_MS
         return row.failed_ms + wait_ms
 
-    def list_wakeups_ms(self, tenant: str, handler: str, stake: Stake) -> Iterator[int]:
+    def list_wakeups_ms(self, tenant: str, handler: str, kind: AttemptKind) -> Iterator[int]:
         """Yield the times at which a failing replica may stop waiting for such an attempt."""
-        for row in self._standings.failing_at(tenant, handler):
-            yield self.next_run_ms(row, stake)
+        for row in self._health.failing_at(tenant, handler):
+            yield self.next_run_ms(row, kind)
             if self._needs_evidence:
-                yield self._unproven_until_ms(row, stake)
+                yield self._unproven_until_ms(row, kind)
 
-    def stake_of(self, row: Occurrence, job: Job) -> Stake:
+    def attempt_kind(self, row: Occurrence, job: Job) -> AttemptKind:
         if self._needs_evidence and _has_single_attempt(job):
-            return Stake.ONLY_ATTEMPT
+            return AttemptKind.ONLY_ATTEMPT
         if row.state is not OccurrenceState.RETRYING:
-            return Stake.FIRST_ATTEMPT
+            return AttemptKind.FIRST_ATTEMPT
         is_last = row.attempts_counted > 0 and row.attempts_counted + 1 >= job.spec.retry.attempts_max
-        return Stake.LAST_RETRY if is_last else Stake.RETRY
+        return AttemptKind.LAST_RETRY if is_last else AttemptKind.RETRY
 
 
-def _pause_ms(row: Standing) -> int:
+def _pause_ms(row: HandlerHealth) -> int:
     return min(row.failed_ms - row.since_ms, DELAY_MAX_MS)
 
 
@@ -210,7 +212,7 @@ def _has_single_attempt(job: Job) -> bool:
     return retry.attempts_max == 1 or not retry.on_failure or job.spec.delivery is Delivery.AT_MOST_ONCE
 
 
-def _is_witness(other: Standing, row: Standing) -> bool:
+def _is_witness(other: HandlerHealth, row: HandlerHealth) -> bool:
     if other.failed_ms < row.since_ms:
         return True
     return not other.failed and bool(row.failures_ms) and other.since_ms < row.failures_ms[0]

@@ -20,8 +20,8 @@ from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.reasons import EndCause
+from sidecar.core.jobs.runs.replica_health import ReplicaHealth
 from sidecar.core.jobs.runs.rows import Run, RunEnd
-from sidecar.core.jobs.runs.standings import Standings
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
@@ -55,7 +55,7 @@ class Deaths(JobListener):
         super().__init__(context)
         self._sessions = context.part(Sessions)
         self._runs = context.part(Runs)
-        self._standings = context.part(Standings)
+        self._health = context.part(ReplicaHealth)
         self._by_tenant: dict[str, dict[str, DeathSeries]] = {}  # The agents are ordered by their latest death.
         for row in context.stored.rows(DEATHS):
             self._by_tenant.setdefault(row.tenant, {})[row.agent] = row
@@ -66,8 +66,8 @@ class Deaths(JobListener):
     def count(self, session: Session) -> None:
         """Count a session that is about to expire, if that is a death."""
         runs = [run for run in self._runs.of_session(session.session) if not run.undelivered]
-        standings = self._standings.table.get(session.session, {}).values()
-        if not runs or not self._context.has(Feature.DEATHS) or any(row.has_succeeded for row in standings):
+        health = self._health.table.get(session.session, {}).values()
+        if not runs or not self._context.has(Feature.DEATHS) or any(row.has_succeeded for row in health):
             return
         now_ms = self._context.now_ms
         rows = self._by_tenant.setdefault(session.tenant, {})

@@ -34,7 +34,7 @@ Rules
     An attempt is also restarted if other occurrences were first with all of its requests (job_scope.py).
   * A success counts the effects that are not done in its reason: those that are retryable or failed, and those that
     were approved and never tried. An operator can retry such a success (retries.py).
-  * Retryable failures and timeouts count against the replica (standings.py), unless the occurrence is held.
+  * Retryable failures and timeouts count against the replica (replica_health.py), unless the occurrence is held.
 
 Terms
   * In a holder's report, ``not_now`` requests a deferral. ``needed`` is set if a budget has stopped the run, and
@@ -79,8 +79,8 @@ from sidecar.core.jobs.runs.commands import (
     InterruptRun,
 )
 from sidecar.core.jobs.runs.job_scope import JobScope
+from sidecar.core.jobs.runs.replica_health import ReplicaHealth
 from sidecar.core.jobs.runs.rows import Run, RunEnd
-from sidecar.core.jobs.runs.standings import Standings
 from sidecar.core.jobs.runs.table import Runs, run_not_found
 from sidecar.core.jobs.runs.workers import Workers
 from sidecar.core.jobs.specification import Delivery, HolderLoss
@@ -122,7 +122,7 @@ class RunEnds(JobListener):
         self._shared_limits = context.part(SharedLimits)
         self._scope = context.part(JobScope)
         self._workers = context.part(Workers)
-        self._standings = context.part(Standings)
+        self._health = context.part(ReplicaHealth)
         self._backoff = context.part(Backoff)
         # The deadlines of runs, keyed by each run's fencing token.
         self._deadlines = context.agenda.kind(Rank.RUN, self._due_ms, self._on_deadline)
@@ -162,7 +162,7 @@ class RunEnds(JobListener):
         self._runs.end(run, end)
         if self._stop_for_doubts(run):
             return Done(revision=self._context.revision)
-        self._standings.count_success(run)
+        self._health.count_success(run)
 
         reason = reasons.write(Why.AFTER_INTERRUPT, run.interrupt_cause) if run.interrupt_cause else ""
         result = command.result
@@ -276,7 +276,7 @@ class RunEnds(JobListener):
         elif self._stop_for_doubts(run, command.error):
             return
         elif command.retryable and not (command.not_now or command.provider_failed or over_cap):
-            self._standings.count_failure(run, command.error[:TIMELINE_ERROR_MAX], self._backoff.next_delay_ms)
+            self._health.count_failure(run, command.error[:TIMELINE_ERROR_MAX], self._backoff.next_delay_ms)
 
         why_not = Why.OVER_CAP if over_cap else self._why_no_retry(row, command)
         if why_not == Why.OVER_CAP:
@@ -663,7 +663,7 @@ class RunEnds(JobListener):
         self._retry_or_end_interrupted(run, reason, error, acknowledged=acknowledged)
         row = self._occurrences.table.get((run.tenant, run.job, run.due_ms, run.sequence))
         if cause == Why.TIMEOUT and (row is None or not row.held):
-            self._standings.count_failure(run, reason, self._backoff.next_delay_ms)
+            self._health.count_failure(run, reason, self._backoff.next_delay_ms)
 
     def _retry_or_end_interrupted(self, run: Run, reason: str, error: str, *, acknowledged: bool) -> None:
         """Retry the occurrence of a run that has timed out, if its job allows that. Otherwise end the occurrence."""

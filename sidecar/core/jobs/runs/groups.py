@@ -8,7 +8,7 @@ import msgspec
 
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.runs.backoff import Stake
+from sidecar.core.jobs.runs.backoff import AttemptKind
 from sidecar.core.jobs.specification import Canary, Mode
 from sidecar.core.kernel.ordering import Key, unindex
 
@@ -34,7 +34,7 @@ class Demand(msgspec.Struct, frozen=True, gc=False):
     limits: tuple[str, ...]  # the names of the shared limits
     needs_plain_keys: bool
     needs_paths: bool
-    side: tuple[str, Stake] | None = None  # the handler and the stake of a side queue
+    side: tuple[str, AttemptKind] | None = None  # the handler and the attempt kind of a side queue
 
 
 # The sort key of a worker with a free slot: its load, the revision of its last assignment, and its session id. The

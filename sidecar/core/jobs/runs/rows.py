@@ -62,7 +62,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     # must then follow.
     skipped_effect: Annotated[bool, Since(Feature.EFFECTS)] = False
     change: Annotated[AllowanceChange, Since(Feature.LIVE_BUDGETS)] = AllowanceChange()
-    # The job name or pattern under which the holder got the run (standings.py).
+    # The job name or pattern under which the holder got the run (replica_health.py).
     handler: Annotated[str, Since(Feature.REPLICA_BACKOFF)] = ""
     # True if a second try of the claim has received this run (requests.py).
     grant_shared: Annotated[bool, Since(Feature.SHARED_GRANTS)] = False

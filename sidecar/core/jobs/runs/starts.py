@@ -215,7 +215,7 @@ class RunStarts(Part):
         self._tenants.record_start(row.tenant)
         self._jobs.record_start((row.tenant, row.job), token)
         tracks_delivery = job.spec.delivery is Delivery.AT_MOST_ONCE and context.has(Feature.LOST_WORKERS)
-        has_standings = context.has(Feature.REPLICA_BACKOFF)
+        tracks_health = context.has(Feature.REPLICA_BACKOFF)
         run = Run(
             run=f"r{token}",
             tenant=row.tenant,
@@ -236,7 +236,7 @@ class RunStarts(Part):
             undelivered=tracks_delivery and not claimed,
             limits=needed_limits(job),
             share=allowance,
-            handler=self._assignment.handler_of(session, row.job, polled) if has_standings else "",
+            handler=self._assignment.handler_of(session, row.job, polled) if tracks_health else "",
         )
         self._shared_limits.record_start(run.tenant, run.limits)
 

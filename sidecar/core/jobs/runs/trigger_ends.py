@@ -1,7 +1,7 @@
-"""Notes beside a trigger's key how its work ended, because the key outlasts the history of a busy job.
+"""Stores an occurrence's outcome on its idempotency key, because the key outlasts the history of a busy job.
 
 Rules
-  * The note is final once the occurrence has left the table. Until then, a retry or an operator can change the outcome.
+  * The outcome is final once the occurrence has left the table. Until then, a retry or an operator can change it.
   * It has no text from an agent or a person. Its few bytes are part of every record's overhead, so it always fits.
 """
 

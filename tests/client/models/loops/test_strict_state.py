@@ -389,7 +389,7 @@ async def test_cache_asks_once_and_repeats_nothing(address):
 
 
 @pytest.mark.process
-async def test_each_approval_gets_its_own_rehearsal(address):
+async def test_each_approval_gets_its_own_trial_replay(address):
     payments = [tenure.effect(adding("tea"), name=name, approval=True) for name in "abc"]
 
     async def handler(_):

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD
 from tenure._durable.changes import tracker
-from tenure._durable.journal import trails
+from tenure._durable.journal import locations
 from tenure._models.loops.loop import Framework, Loop
 
 from tests.client.durable.support import Sync
@@ -59,7 +59,7 @@ async def test_count_that_no_call_watches_is_not_encoded(start, style, monkeypat
 
 def test_empty_fields_of_a_tasks_argument_are_not_inspected(monkeypatch):
     context = dataclasses.make_dataclass("Context", [f"field_{number}" for number in range(60)])
-    sample = Mock(wraps=trails._sample)
-    monkeypatch.setattr(trails, "_sample", sample)
-    assert sample(context("order", 7, *[None] * 58), trails.DEPTH_MAX) == ["order", "7", *[[]] * 10]
+    sample = Mock(wraps=locations._sample)
+    monkeypatch.setattr(locations, "_sample", sample)
+    assert sample(context("order", 7, *[None] * 58), locations.DEPTH_MAX) == ["order", "7", *[[]] * 10]
     assert sample.call_count == 2

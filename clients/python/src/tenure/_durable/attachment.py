@@ -6,11 +6,11 @@ from weakref import WeakValueDictionary
 
 from tenure._base.marks import HandedOver
 from tenure._base.runtime.drivers import IN_LOOP, Driver
-from tenure._durable import endings, oversized, rehearsals
+from tenure._durable import endings, oversized
 from tenure._durable.calls import Call, current_call
 from tenure._durable.facts import CHECKPOINT
 from tenure._durable.identity.arguments import describe_arguments
-from tenure._durable.journal.trails import find_trail
+from tenure._durable.journal.locations import find_location
 from tenure._durable.state import RunState
 from tenure._jobs import views
 from tenure._jobs.active_run import ActiveRun, DurableCalls
@@ -46,7 +46,7 @@ def enter(run: ActiveRun) -> None:
     """Attach in the context in which the handler is about to start."""
     current_call.set(None)
     attach(run).path.handler_thread = run.handler_thread
-    find_trail()
+    find_location()
 
 
 def current_run() -> RunState | None:
@@ -107,7 +107,7 @@ class _Attached(DurableCalls):
         return await endings.check_success(self._state)
 
     def choose_requests(self) -> tuple[list[job_pb2.ActionRequest], str]:
-        return rehearsals.choose_requests(self._state), self._state.replay.why_unreplayable
+        return endings.choose_requests(self._state), self._state.replay.why_unreplayable
 
     async def close_journal(self, error: BaseException | None) -> bool:
         return await endings.close_journal(self._state, error)

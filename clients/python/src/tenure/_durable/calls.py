@@ -94,7 +94,7 @@ class Call:
         self.arguments = ""  # as in `Placement`. Empty unless this is a call of `tenure.effect`.
         self.site: object = None  # the line that has called a decorated function
         self.has_job_scope = False
-        self.has_passage = False  # True if the journal has an entry for it
+        self.has_entry = False  # True if the journal has an entry for it
         self.is_retry = False  # True if it, or an earlier call of its task, has failed in an earlier attempt
         self.may_await_approval = False  # True for an effect that is known to do nothing before an inner approval
         self.is_in_doubt = False  # True if this call has left its effect in doubt

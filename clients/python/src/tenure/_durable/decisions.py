@@ -1,7 +1,7 @@
 """The decisions of replay: the facts and a call go in, and replay, run, wait, hold or stop comes out.
 
 Every attempt runs the handler from its start. This module decides what each of its calls does, and whether its return
-is a success. It has no lock, clock or I/O. The driver (passages.py, steps.py, effects.py, approvals.py and path.py)
+is a success. It has no lock, clock or I/O. The driver (journaled_calls.py, steps.py, effects.py, approvals.py and path.py)
 gathers the facts and carries the decisions out. clients/conformance/replay.json has examples of each rule, by its name.
 These rules meet requirement 17 of docs/reference/protocol.md.
 
@@ -167,7 +167,7 @@ def decide_failed_call(facts: Facts, entry: Entry, call: FailedCall) -> Decision
 
 def must_try_again(facts: Facts, entry: Entry, call: FailedCall) -> bool:
     """Return whether a failed call runs again, because its recorded error cannot or must not be raised."""
-    outdated = is_outdated(facts, entry, is_overcome=call.is_overcome)
+    outdated = is_outdated(facts, entry, is_recovered=call.is_recovered)
     if outdated and call.is_in_effect:
         return True  # Raising it would stop the attempt, and leave the enclosing effect in doubt.
     # An operator has allowed another try, or an earlier attempt has already made one that succeeded.
@@ -176,14 +176,14 @@ def must_try_again(facts: Facts, entry: Entry, call: FailedCall) -> bool:
     return cannot_be_raised and is_allowed
 
 
-def is_outdated(facts: Facts, entry: Entry, *, is_overcome: bool) -> bool:
+def is_outdated(facts: Facts, entry: Entry, *, is_recovered: bool) -> bool:
     """Return whether an operator's action has made a recorded error obsolete (Outdated error)."""
     if entry.doubt:
         return True  # The doubt has been settled. `is_still_in_doubt` handles a doubt that is still open.
     # The occurrence has succeeded despite the error, and an operator has then retried it.
     was_retried = entry.failed_token <= facts.run.succeeded_token
-    # If the handler's own retry loop has overcome the error, nothing is left to try again.
-    return was_retried and not is_overcome
+    # If the handler's own retry loop has recovered from the error, nothing is left to try again.
+    return was_retried and not is_recovered
 
 
 # ---- a step ----------------------------------------------------------------------------------------------------------
@@ -404,10 +404,10 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
     abandoned = [each for each in unreached if each.state == RECORD_STATE_RETRYABLE and not each.fingerprint]
     holds = [Decision(Action.HOLD, explain_abandoned(each), each) for each in abandoned]
     # Both questions are asked together. Otherwise the answer about an abandoned try would only lead to the next hold.
-    return holds + _list_departures(facts, skipped)[:1] if facts.is_strict else holds
+    return holds + _list_strict_holds(facts, skipped)[:1] if facts.is_strict else holds
 
 
-def _list_departures(facts: Facts, skipped: list[Record]) -> list[Decision]:
+def _list_strict_holds(facts: Facts, skipped: list[Record]) -> list[Decision]:
     """Return a hold for each effect that a strict agent's return lacks (Same path, Dropped effect, One answer)."""
     missing = [each for each in skipped if not facts.is_accepted(each.run_token)]
     holds = [_hold_path(each, explain_other_path(each)) for each in missing]
@@ -456,7 +456,7 @@ def _iterate_unreached(facts: Facts, call: EffectCall) -> Iterator[Record]:
     call_id = facts.id_of(call.key)
     last_try = facts.effects.get(call.key)
     answered_token = max((each.token for each in facts.answers if each.call == call_id), default=-1)
-    for record in chain(blockers, _list_rivals(facts, call)):
+    for record in chain(blockers, _list_same_key_value(facts, call)):
         # A person has let this effect start despite the earlier ones. That also covers its next try (One answer).
         if record.run_token <= answered_token:
             continue
@@ -481,7 +481,7 @@ def _list_blockers(facts: Facts, call: EffectCall) -> deque[Record]:
     return blockers
 
 
-def _list_rivals(facts: Facts, call: EffectCall) -> list[Record]:
+def _list_same_key_value(facts: Facts, call: EffectCall) -> list[Record]:
     """Return the effects that only their keys excuse, although those have the same value as the call's (Same path)."""
     if not facts.is_strict or call.key_for is None:
         return []
@@ -575,11 +575,11 @@ def _follows_loss(facts: Facts, record: Record) -> bool:
 
 
 def _hold_new_effect(facts: Facts, call: EffectCall, unreached: list[Record]) -> Decision:
-    closest = max(unreached, key=lambda each: _likeness(call, each))
+    closest = max(unreached, key=lambda each: _similarity(call, each))
     return Decision(Action.HOLD, explain_new_effect(facts, call, closest, len(unreached)), closest)
 
 
-def _likeness(call: EffectCall, record: Record) -> tuple[bool, int]:
+def _similarity(call: EffectCall, record: Record) -> tuple[bool, int]:
     """Rank a record by its name first, and then by the number of equal arguments."""
     pairs = zip(call.arguments.split("."), record.placement.arguments.split("."), strict=False)
     equal_arguments = sum(own == recorded for own, recorded in pairs)

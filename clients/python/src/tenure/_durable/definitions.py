@@ -11,22 +11,26 @@ import copy
 import dis
 import functools
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum
+from itertools import islice
 from types import CodeType
 from typing import Any
 from uuid import UUID
 
 from tenure._base import errors
+from tenure._base.runtime.host_process.inspection import list_names
 from tenure._base.serialization import yields
 from tenure._durable.calls import current_call
 from tenure._durable.changes.rows import find_session
+from tenure._durable.codec.object_state import has
+from tenure._durable.databases.lazy_values import own_dict, row_state
 from tenure._durable.explanations import REPEATED_TOOL
 from tenure._durable.identity.arguments import captured_by, comparable_fields, digest, fields_of, summarize
-from tenure._durable.identity.expired_rows import would_only_reload_keys
 from tenure._durable.identity.graph_arguments import describe_objects, list_threads, stabilize
 from tenure._durable.identity.hashing import EMPTY_HASH, Conversations, Hash, start_step_hash
 from tenure._durable.identity.instances import plain_data, public_attributes
@@ -44,6 +48,8 @@ COMPARED_DEPTH_MAX = 3
 
 # The latest effects with a key, by name and then by their place in the source.
 _keyed: dict[str, dict[tuple[str, str], Definition]] = {}
+
+OBJECTS_MAX = 200  # searched for expired rows, whose reload would cost a query
 
 
 def is_current(name: str, key_definition: str) -> bool:
@@ -131,7 +137,7 @@ class Definition:
 
     def has_expired_key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Return whether computing the key again would start a query, only to get the same primary keys."""
-        return would_only_reload_keys(self._key, [*args, *kwargs.values()])
+        return _would_only_reload_keys(self._key, [*args, *kwargs.values()])
 
     def with_generated_ids(self) -> Definition:
         """Return a copy that keeps the generated IDs of messages in a call's identity, as an older release did."""
@@ -413,3 +419,30 @@ def _is_same(before: Any, now: Any) -> bool:
         return type(before) is type(now) and vars(before) == vars(now)
     except Exception:  # noqa: BLE001  an object may lack attributes, and its comparison may raise anything
         return False
+
+
+def _would_only_reload_keys(key: object, arguments: list[Any]) -> bool:
+    """Return whether a key function names the primary key of an expired row, and no other attribute of that row."""
+    code = getattr(key, "__code__", None)
+    if code is None or "sqlalchemy.orm" not in sys.modules:
+        return False
+    names = set(list_names(code))
+    would_reload = False
+    for state in _list_rows(arguments, names):
+        used = {name for name in names if has(state.class_, name)}
+        if not used <= {state.mapper.get_property_by_column(each).key for each in state.mapper.primary_key}:
+            return False
+        would_reload |= not used.isdisjoint(state.expired_attributes)
+    return would_reload
+
+
+def _list_rows(arguments: list[Any], names: set[str]) -> Iterator[Any]:
+    """Yield the states of the rows among some values, in their items, and in their attributes with these names."""
+    values = list(arguments)
+    for value in islice(values, OBJECTS_MAX):  # The list grows while it is read.
+        if (state := row_state(value)) is not None:
+            yield state
+        elif type(value) in (list, tuple, dict):
+            values += islice(value.values() if type(value) is dict else value, OBJECTS_MAX)
+        else:
+            values += map(own_dict(value).get, names)

@@ -41,8 +41,8 @@ from tenure._durable.error_policy import may_await_approval
 from tenure._durable.facts import Lookup, Question
 from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
 from tenure._durable.idempotency import EffectOptions, keep, perform
+from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.oversized import explain_not_kept
-from tenure._durable.passages import Passage
 from tenure._durable.records import hold_path, report_never_started
 from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.restoring.transaction_check import TransactionCheck
@@ -103,13 +103,13 @@ class Effect:
         try:
             with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
                 is_decorated = bool(call.arguments)  # Only a call of `tenure.effect` has digests of its arguments.
-                self._passage = await Passage(state, call.key, is_decorated=is_decorated).enter(driver)
-                self._passage.arguments = self.arguments
+                self._journaled = await JournaledCall(state, call.key, is_decorated=is_decorated).enter(driver)
+                self._journaled.arguments = self.arguments
                 try:
-                    result = await self._passage.run(driver, call, lambda: self._finish(driver, check))
+                    result = await self._journaled.run(driver, call, lambda: self._finish(driver, check))
                 except errors.AwaitingApproval:
                     # Keep the errors that led here, so that the attempt after the verdict takes the same branch.
-                    self._passage.bind_earlier_errors()
+                    self._journaled.bind_earlier_errors()
                     await state.prepare_to_wait(driver, call)
                     raise
             is_done = True
@@ -136,7 +136,7 @@ class Effect:
                 state.facts.doubts[call.key] = call
         state.facts.finished_effects.add(call.key)
         state.replay.has_new_effect |= call.has_begun
-        self._passage.bind_earlier_errors()
+        self._journaled.bind_earlier_errors()
         return value
 
     async def _replay_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
@@ -175,7 +175,7 @@ class Effect:
         is_stored = earlier is not None and earlier.state == dedup_pb2.RECORD_STATE_COMPLETED
         may_run_function = not state.facts.has_answer(admission.key)
         if may_run_function:
-            await self._passage.wait_for_state(driver, self._call)
+            await self._journaled.wait_for_state(driver, self._call)
             await self._check_may_start(driver)  # The replica may have begun to stop during those waits.
         # A stored result may belong ahead of the outcomes that already wait, so they wait for this read.
         with state.replay.order.loading() if is_stored else nullcontext():
@@ -183,7 +183,7 @@ class Effect:
             if begun is None:
                 begun = await driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
         if earlier is not None and is_stored:
-            self._passage.note_stored(earlier.ended_ms, earlier.ended_revision)
+            self._journaled.note_stored(earlier.ended_ms, earlier.ended_revision)
         return begun
 
     async def _read_completed(self, driver: Driver, admission: Admission) -> Completed | None:
@@ -224,7 +224,7 @@ class Effect:
         """Finish a begun record: store the result that a lookup finds, or else call the function."""
         state = self._state
         call = self._call
-        changes = self._passage.changes
+        changes = self._journaled.changes
         may_attach = call.watch is not None or call.decorated
         options = replace(self._options, attach_changes=changes.attach_to) if may_attach else self._options
         if call_id(call.key) in state.facts.covered:
@@ -271,7 +271,7 @@ class Effect:
         return TransactionCheck(self._state, self._call, functions, is_repeatable=is_repeatable)
 
     def _note_found_by_lookup(self) -> None:
-        changes = self._passage.changes
+        changes = self._journaled.changes
         # The earlier try has not stored its changes to a loop's state. Only the lookup can have made them again.
         if not changes.has_changes:
             changes.note_unknown()
@@ -301,8 +301,8 @@ class Effect:
         result, stored = detach(begun.result)
         # An operator has supplied the result, so nobody has recorded what the function changed.
         if stored is None and self._was_settled:
-            self._passage.changes.note_unknown()
-        await self._passage.changes.load_or_hold(driver, stored)
+            self._journaled.changes.note_unknown()
+        await self._journaled.changes.load_or_hold(driver, stored)
         return replace(begun, result=result)
 
     async def _compare_arguments(self, driver: Driver) -> None:
@@ -349,7 +349,7 @@ class Effect:
     async def _check_may_start(self, driver: Driver) -> None:
         if not self._state.facts.has_outcome(self._call.key):
             self._state.stopping.note_next_effect(self._call)
-            await check_may_start(self._state, driver, self._call, self._passage)
+            await check_may_start(self._state, driver, self._call, self._journaled)
 
     def _check_not_stopped(self) -> None:
         """Keep a new effect from starting if the handler may have taken a doubt for a failure."""
@@ -443,7 +443,7 @@ class Effect:
             raise
         # Run the lookup inside a call with a new key. Otherwise its steps would replay the previous lookup's answers.
         token = current_call.set(Call(f"{self._call.key}/lookup/{attempt.number}"))
-        found, self._call.own_error, cancelled = await driver.call(self._passage.changes.watch(self._lookup))
+        found, self._call.own_error, cancelled = await driver.call(self._journaled.changes.watch(self._lookup))
         current_call.reset(token)
         failure = first_error(cancelled, self._call.own_error)
         if failure is not None:

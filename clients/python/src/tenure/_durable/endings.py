@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Container, Mapping
 from contextlib import suppress
 
 from tenure._base import errors
@@ -12,11 +13,10 @@ from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
 from tenure._durable.explanations import explain_kept
 from tenure._durable.facts import Question
-from tenure._durable.journal.entries import Entry
+from tenure._durable.journal.entries import Entry, Outcome
+from tenure._durable.journal.journal import Journal
 from tenure._durable.journal.releases import AttemptFacts, Ending, FailureFacts, decide_ending
-from tenure._durable.journal.unfinished import find_needless_fallbacks, note_unfinished
 from tenure._durable.records import hold_path, hold_try
-from tenure._durable.rehearsals import needs_rehearsal
 from tenure._durable.replay import Replay
 from tenure._durable.state import RunState
 from tenure._jobs.deferrals.wrapped_errors import unwrap
@@ -24,9 +24,11 @@ from tenure._session.records.records import Admission, begin_record
 from tenure.v1 import job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_RETRYABLE, Placement, Record
 
-__all__ = ["check_success", "close_journal"]
+__all__ = ["check_success", "choose_requests", "close_journal"]
 
 log = logging.getLogger("tenure")
+
+FALLBACKS_MAX = 10  # in a row
 
 
 async def check_success(run: RunState) -> BaseException | None:
@@ -38,7 +40,7 @@ async def check_success(run: RunState) -> BaseException | None:
         await run.replay.load(IN_LOOP)
         if run.facts.is_strict:
             with run.replay.lock:
-                run.facts.caught |= find_needless_fallbacks(run.replay.journal)
+                run.facts.caught |= _find_needless_fallbacks(run.replay.journal)
             await _reach_taken_over(run)
         if run.replay.is_on or run.facts.is_strict:
             await _hold_unfinished(run)
@@ -80,6 +82,24 @@ async def _hold_unfinished(run: RunState) -> None:
         await hold_try(run, record, hold.why)
 
 
+def choose_requests(run: RunState) -> list[job_pb2.ActionRequest]:
+    """Return the requests to file. If there are none, note the withheld ones in the journal.
+
+    If a result was not stored, the replay after an approval may come to another request, and ask forever. So such an
+    attempt withholds its requests. An uncounted trial replay follows, and files only those that it makes too.
+    """
+    replay = run.replay
+    requests = list(run.requests.values())
+    if not replay.why_unreplayable or not replay.is_on:
+        return requests
+    repeated = [each for each in requests if call_id(each.key) in replay.journal.last_page.withheld]
+    if not repeated:
+        with replay.lock:
+            replay.journal.withheld = [call_id(each.key) for each in requests]
+            replay.journal.needs_saving = True
+    return repeated
+
+
 async def close_journal(run: RunState, error: BaseException | None) -> bool:
     """Save the journal. Return True if this attempt does not count, and the next one should start at once."""
     if error is None and not run.has_used_journal:
@@ -92,13 +112,13 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
         ending = decide_ending(_describe_attempt(run), failure)
         if run.facts.is_strict:
             asked = {call_id(each.effect): each.job_scope for each in list(run.requests.values())}
-            note_unfinished(replay.journal, () if failure is None else failure.ending | failure.uncaught, asked)
+            _note_unfinished(replay.journal, () if failure is None else failure.ending | failure.uncaught, asked)
         for owed, released in ending.releases.items():
             if released:
                 replay.journal.release(released, owed, run.path.with_other_arguments)
         for each in () if failure is None else failure.ending:
             if each.series and each.has_failed and not each.bound:
-                replay.journal.discard_error(each)  # No retry has overcome it, so it displaces no call.
+                replay.journal.discard_error(each)  # No retry has recovered from it, so it displaces no call.
         replay.journal.is_uncounted = not ending.counts
         # The next attempt reads the last page as this attempt's, so an existing journal always gets a new one.
         replay.journal.needs_saving |= replay.has_pages
@@ -135,7 +155,7 @@ def _list_replaced(run: RunState, *, has_raised_later: bool) -> frozenset[Entry]
     groups = fallbacks.find_replaced(has_raised_later=has_raised_later)
     journal = run.replay.journal
     # A success with the same key and other arguments may be a retry with a new client, or the next item of a batch.
-    by_key = journal.find_overcome().keys() - journal.find_overcome(needs_equal_arguments=True).keys()
+    by_key = journal.find_recovered().keys() - journal.find_recovered(needs_equal_arguments=True).keys()
     replaced = [each for each in run.replay.replayed if each.group in groups or each in by_key]
     is_allowed = any((Question.PATH, fallbacks.calls[each].key) in run.facts.accepted for each in replaced)
     return frozenset(each for each in replaced if not (is_allowed and run.facts.is_accepted(each.failed_token)))
@@ -148,7 +168,7 @@ def _describe_attempt(run: RunState) -> AttemptFacts[Entry]:
     doubts = set(map(call_id, run.facts.doubts))
     inside_doubts = frozenset(each for each in replayed if each.has_failed and doubts & _enclosing_calls(each))
     return AttemptFacts(
-        needs_rehearsal=needs_rehearsal(run),
+        needs_trial_replay=bool(replay.journal.withheld) and not last_page.withheld,
         is_interrupted=not run.valid or bool(run.requests or run.stopping.stopped_before),
         follows_uncounted=last_page.uncounted,
         is_retried_by_operator=run.message.retries > 0,
@@ -161,7 +181,7 @@ def _describe_attempt(run: RunState) -> AttemptFacts[Entry]:
         has_doubts=bool(doubts),
         replayed=replayed,
         outdated=frozenset(replay.outdated),
-        inside_doubts=inside_doubts - replay.overcome,
+        inside_doubts=inside_doubts - replay.recovered,
     )
 
 
@@ -186,8 +206,8 @@ def _describe_failure(run: RunState, error: BaseException) -> FailureFacts[Entry
         failed=failed,
         ending=frozenset(ending),
         uncaught=frozenset(uncaught),
-        collectors=frozenset(each for each in raised if each.call in enclosing),
-        overcome=frozenset(journal.find_overcome(needs_equal_arguments=run.facts.is_strict)),
+        batches=frozenset(each for each in raised if each.call in enclosing),
+        recovered=frozenset(journal.find_recovered(needs_equal_arguments=run.facts.is_strict)),
         bare=frozenset(each for each in functions if each.bare),
         without_fallback=failed.difference(replaced, journal.find_fallbacks(journal.list_own()).values()),
         replaced=replaced,
@@ -263,3 +283,30 @@ def _is_raised_again(replay: Replay, ending: set[Entry]) -> bool:
         if not is_in_except_block:
             return False
     return False
+
+
+def _note_unfinished(journal: Journal, uncaught: Container[Entry], asked: Mapping[str, bool]) -> None:
+    """Record the facts for Dropped effect. ``asked`` tells for each waiting call's id whether it has job scope."""
+    own = journal.list_own()
+    succeeded = {each.group for each in own if each.outcome == Outcome.RESULT}
+    # A bound error is raised again, so only the others can take the next attempt to another branch.
+    retried = [each for each in own if each.has_failed and not each.bound and each.group not in succeeded]
+    for entry in own:
+        if entry.call in asked:
+            entry.asked_token = journal.token
+            entry.job_scope = asked[entry.call]
+        # An inner call whose error has ended its enclosing call is already marked for a retry.
+        elif entry.has_failed or entry.outcome == Outcome.RETRY:
+            entry.uncaught = entry in uncaught
+            before = (each.group for each in retried[-FALLBACKS_MAX:] if each.ended < entry.started)
+            entry.after_errors = "/".join(before) if entry.uncaught else ""
+        else:
+            continue
+        journal.amend(entry)
+
+
+def _find_needless_fallbacks(journal: Journal) -> set[str]:
+    """Return the ids of the calls that followed the error of a call which has since succeeded."""
+    entries = journal.entries.values()
+    succeeded = {each.group for each in entries if each.outcome == Outcome.RESULT}
+    return {each.call for each in entries if not succeeded.isdisjoint(each.after_errors.split("/"))}

@@ -9,14 +9,13 @@ Like the decisions, this module has no lock, clock or I/O. Three kinds of name a
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
 
 from tenure._durable.journal.entries import Answer, Entry, Outcome, Owed
-from tenure._durable.journal.requests import UnreachedRequests
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_RETRYABLE, RECORD_STATE_UNKNOWN, Record
 
@@ -64,7 +63,7 @@ class FailedCall:
 
     is_rebuilt: bool  # True if this process can raise that error
     is_rejection: bool  # True if the error is an approver's rejection
-    is_overcome: bool  # True if the handler's own retry loop has repeated the call until it succeeded
+    is_recovered: bool  # True if the handler's own retry loop has repeated the call until it succeeded
     is_in_effect: bool  # True inside the function of an effect
     has_later_result: bool  # True if a framework has tried the call again, or has told the model of the error
 
@@ -83,6 +82,42 @@ class Question(StrEnum):
     PATH = "path"  # May the occurrence leave its recorded path?
     MERGE = "merge"  # Are the identical calls of one effect meant to happen once?
     STATE = "state"  # May the handler continue without the changes of one call?
+
+
+class UnreachedRequests:
+    """The recorded model requests that this attempt has not made, by id. Each counts as a lost step."""
+
+    def __init__(self) -> None:
+        self._ends: OrderedDict[str, int] = OrderedDict()  # positions in the journal, lowest first
+        self._starts: dict[str, int] = {}
+        self._first_end = math.inf
+        self.of_last_attempt: set[str] = set()
+
+    def expect(self, starts: dict[Entry, int], ends: dict[Entry, int], last_token: int) -> None:
+        """Read the positions of the journal. ``last_token`` is that of the run that wrote its last page."""
+        # Only a model request whose response the handler has seen can have led to an effect.
+        answered = {entry: at for entry, at in ends.items() if entry.answered}
+        if answered:
+            by_call = {entry.call: at for entry, at in answered.items()}
+            self._ends = OrderedDict(sorted(by_call.items(), key=lambda item: item[1]))
+            self._starts = {entry.call: at for entry, at in starts.items()}
+            self._find_first_end()
+            self.of_last_attempt = {each.call for each in answered if each.token == last_token}
+
+    def reach(self, request: str) -> None:
+        self.of_last_attempt.discard(request)
+        self._ends.pop(request, None)
+        self._find_first_end()
+
+    def _find_first_end(self) -> None:
+        self._first_end = next(iter(self._ends.values()), math.inf)
+
+    def precede(self, effect: str) -> bool:
+        """Return whether an unreached request was answered before an effect started.
+
+        An effect without an entry came after the last page.
+        """
+        return self._first_end < self._starts.get(effect, math.inf)
 
 
 class Facts:

@@ -20,7 +20,7 @@ from tenure._durable.calls import Call, call_id
 from tenure._durable.facts import Facts, enclosing_ids, may_have_happened
 from tenure._durable.journal.entries import Entry, Outcome
 from tenure._durable.journal.handling import list_handled, list_handled_in_task
-from tenure._durable.journal.trails import Trail
+from tenure._durable.journal.locations import TaskLocation
 
 __all__ = ["Fallbacks"]
 
@@ -44,13 +44,13 @@ class Fallbacks:
         self._first_starts: dict[object, int] = {}  # by task
         self.calls: dict[Entry, _Seen] = {}
 
-    def note_call(self, entry: Entry, call: Call, trail: Trail, started: int) -> None:
-        inherited = list(trail.handled)
-        for task in filter(None, (*trail.starters, trail.owner)):
+    def note_call(self, entry: Entry, call: Call, location: TaskLocation, started: int) -> None:
+        inherited = list(location.handled)
+        for task in filter(None, (*location.starters, location.owner)):
             inherited += list_handled_in_task(task())
-        first_start = self._first_starts.setdefault(trail.lineage[-1], started)
+        first_start = self._first_starts.setdefault(location.lineage[-1], started)
         # A task that was at work before an error is no fallback for it.
-        handled = {each for each in self._find(inherited) if each.ended < first_start or each.task == trail.task}
+        handled = {each for each in self._find(inherited) if each.ended < first_start or each.task == location.task}
         handled |= self._find(list_handled(sys.exception()))
         self.calls[entry] = _Seen(call.key, call.name, call.detail, (call.name, call.site), handled)
 
@@ -77,7 +77,7 @@ class Fallbacks:
         """Return the failed calls that look like items of a batch."""
         following = {entry.predecessor: entry for entry in self.calls}
         groups: dict[object, set[str]] = defaultdict(set)  # by line
-        sequels: dict[str, set[object]] = defaultdict(set)  # by the function's name
+        next_lines: dict[str, set[object]] = defaultdict(set)  # by the function's name
 
         def find_next_line(entry: Entry) -> object:
             later = following.get(entry.label)
@@ -89,7 +89,7 @@ class Fallbacks:
             if not call.handled:
                 groups[call.line].add(entry.group)
                 if entry.outcome == Outcome.RESULT:
-                    sequels[call.name].add(find_next_line(entry))
+                    next_lines[call.name].add(find_next_line(entry))
 
         has_keys = all(each.placement.key_definition for each in self._facts.list_possible())
 
@@ -97,8 +97,8 @@ class Fallbacks:
             line = self.calls[entry].line
             if entry.call in effects:
                 return len(groups[line]) > 1
-            if line in sequels[name] or (has_keys and line == find_next_line(entry)):
+            if line in next_lines[name] or (has_keys and line == find_next_line(entry)):
                 return has_keys  # It only collects results. If they change an effect, its key holds that in time.
-            return bool(sequels[name]) and find_next_line(entry) not in sequels[name]
+            return bool(next_lines[name]) and find_next_line(entry) not in next_lines[name]
 
         return {entry for entry, call in self.calls.items() if entry.has_failed and is_item(entry, call.name)}

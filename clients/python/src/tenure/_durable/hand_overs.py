@@ -27,7 +27,7 @@ from tenure._base.runtime.spawned import list_handler_tasks
 from tenure._durable.calls import Call
 from tenure._durable.codec.exceptions import decode_error
 from tenure._durable.journal.entries import Outcome, StoppedCall
-from tenure._durable.passages import Passage
+from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.path import POLL_S
 from tenure._durable.state import RunState
 from tenure._session.connection import causes
@@ -40,7 +40,7 @@ __all__ = ["check_may_start", "wait_for_cancellation"]
 CANCEL_WAIT_S = 1.0
 
 
-async def check_may_start(run: RunState, driver: Driver, call: Call, passage: Passage) -> None:
+async def check_may_start(run: RunState, driver: Driver, call: Call, journaled: JournaledCall) -> None:
     """Return if new work may start. Raises HandedOver or RunEnded."""
     stopping = run.stopping
     is_stopping = stopping.wants_hand_over or stopping.is_overdue
@@ -48,7 +48,7 @@ async def check_may_start(run: RunState, driver: Driver, call: Call, passage: Pa
         return
     is_already_handed_over = bool(stopping.stopped_before)
     if is_already_handed_over or (stopping.wants_hand_over and _can_continue_elsewhere(run, call)):
-        await _hand_over(run, driver, call, passage)
+        await _hand_over(run, driver, call, journaled)
     # The run is cancelled as soon as its begun effects have ended. Wait for that instead of starting more work.
     while stopping.is_overdue:
         if stopping.effects and _blocks_event_loop(driver):
@@ -79,18 +79,18 @@ def _blocks_event_loop(driver: Driver) -> bool:
     return driver is IN_THREAD and asyncio._get_running_loop() is not None
 
 
-async def _hand_over(run: RunState, driver: Driver, call: Call, passage: Passage) -> None:
+async def _hand_over(run: RunState, driver: Driver, call: Call, journaled: JournaledCall) -> None:
     """Raise HandedOver, unless it turns out that the run has to finish here."""
     stopping = run.stopping
     replay = run.replay
     # A task that has caught an earlier HandedOver may be in a branch that the next attempt does not take.
-    may_have_caught_stop = bool(stopping.stopped_before) and passage.may_follow(stopping.stopped_tasks)
+    may_have_caught_stop = bool(stopping.stopped_before) and journaled.may_follow(stopping.stopped_tasks)
     is_on_path = not may_have_caught_stop
 
     # Note the stop before the journal is saved. Then let the other calls finish.
     if is_on_path:
         with replay.lock:
-            replay.journal.note_stop(passage.entry.group, StoppedCall(run.token, str(call)))
+            replay.journal.note_stop(journaled.entry.group, StoppedCall(run.token, str(call)))
     try:
         is_busy = functools.partial(stopping.is_another_busy, current_owner())
         await run.path.wind_down(driver, call, run.active, is_busy)
@@ -98,18 +98,18 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, passage: Passage
             await replay.save(driver)  # If the store is full, this marks the run as unreplayable.
     except BaseException:
         # The handler's own timeout may have ended this wait. Make the hand-over final, so that no fallback starts.
-        _stop_before(run, call, passage, is_on_path=is_on_path)
+        _stop_before(run, call, journaled, is_on_path=is_on_path)
         raise
 
     # Those calls may have left a doubt or an unstored result, so decide again.
     is_at_rest = not stopping.effects and not stopping.streams
     if stopping.stopped_before or (is_at_rest and _can_continue_elsewhere(run, call)):
-        error = _stop_before(run, call, passage, is_on_path=is_on_path)
+        error = _stop_before(run, call, journaled, is_on_path=is_on_path)
         await _cancel_handler(run, driver)
         raise error
     # The run continues here after all, so take back the `note_stop`.
     with replay.lock:
-        replay.journal.note_reached(passage.entry.group)
+        replay.journal.note_reached(journaled.entry.group)
 
 
 async def _cancel_handler(run: RunState, driver: Driver) -> None:
@@ -130,14 +130,14 @@ async def _cancel_handler(run: RunState, driver: Driver) -> None:
         await driver.wait(Future(), CANCEL_WAIT_S)
 
 
-def _stop_before(run: RunState, call: Call, passage: Passage, *, is_on_path: bool) -> HandedOver:
+def _stop_before(run: RunState, call: Call, journaled: JournaledCall, *, is_on_path: bool) -> HandedOver:
     """Make the hand-over final, and return its exception. ``is_on_path`` means that a replay comes to this call."""
     stopping = run.stopping
     if not stopping.stopped_before:
         stopping.stopped_before = call.name
-    stopping.stopped_tasks.update(passage.lineage)
+    stopping.stopped_tasks.update(journaled.lineage)
     if is_on_path:
-        passage.bind_earlier_errors()
+        journaled.bind_earlier_errors()
     return run.reject(HandedOver(f"{call.name} has not started, because another replica continues the run"))
 
 
@@ -168,11 +168,11 @@ def _has_unrepeatable_error(run: RunState) -> bool:
         if any(each.outcome == Outcome.OPEN and not each.inside for each in replay.lineages):
             return True
         failed = [each for each in replay.journal.list_own() if each.outcome == Outcome.ERROR]
-        overcome = replay.journal.find_overcome() if failed else {}
+        recovered = replay.journal.find_recovered() if failed else {}
     for entry in failed:
         # A model request's error is not stored, which is harmless only if a later try has succeeded.
         if entry.request:
-            if entry not in overcome:
+            if entry not in recovered:
                 return True
         elif decode_error(entry.error) is None:
             return True

@@ -45,17 +45,17 @@ class Replay:
         self._is_full = False
         self._io_in_threads = threading.Lock()
         self._io = asyncio.Lock()
-        self.open_passages = 0
+        self.open_calls = 0
         self.open_below: Counter[object] = Counter()  # for each task, the open calls of the tasks that it has started
         self.last_outcome_at = 0.0
         # What the journal said when it was loaded.
         self.expected: list[Entry] = []
-        self.overcome: set[Entry] = set()
+        self.recovered: set[Entry] = set()
         # The remaining facts decide what the end of the attempt means for its errors (endings.py).
         self.raised: dict[object, list[Entry]] = {}  # by `identify_error`
         self.replayed: dict[Entry, str] = {}  # the errors that were raised again, with the names of their functions
         self.outdated: list[Entry] = []  # those of them that an operator has settled or retried
-        self.lineages: dict[Entry, tuple[object, ...]] = {}  # the `Trail.lineage` of each call that has raised
+        self.lineages: dict[Entry, tuple[object, ...]] = {}  # the `TaskLocation.lineage` of each call that has raised
         self.last_starts: dict[object, int] = {}  # when each task has started its last call
         self.last_fresh_start = 0  # when a new task made its first call while no other call was open
         self.fallbacks: Fallbacks | None = None
@@ -92,7 +92,7 @@ class Replay:
             journal.restore(pages, happened)
             self._copy_to_facts()
             self.expected = list(journal.list_expected())
-            self.overcome = set(journal.find_overcome())
+            self.recovered = set(journal.find_recovered())
             # A sequential handler repeats its order by itself.
             if journal.is_concurrent:
                 starts = {at: entry for entry, at in journal.start_positions.items()}

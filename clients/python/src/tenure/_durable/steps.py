@@ -1,10 +1,10 @@
 """The protocol of a step: work that is safe to repeat but expensive.
 
-Tenure's own steps have no ``kind``, and need no `Passage`. A result is *dropped* if this attempt cannot store it.
+Tenure's own steps have no ``kind``, and need no `JournaledCall`. A result is *dropped* if this attempt cannot store it.
 decisions.py defines a loss.
 
 Rules
-  * A result is committed before the call returns, with one commit. An exception goes into the journal (passages.py).
+  * A result is committed before the call returns, with one commit. An exception goes into the journal.
   * A result that cannot be stored still reaches the caller, with a warning. A later attempt repeats that step.
   * A stored result is final. So a step that runs again for its lost changes (changes/) stores under a further key.
   * Concurrent calls with one key wait for the first call.
@@ -31,17 +31,18 @@ from tenure._durable.changes.stored import detach
 from tenure._durable.codec import codec
 from tenure._durable.decisions import Action
 from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
-from tenure._durable.older_steps import load_from_record, save_as_record
-from tenure._durable.passages import Passage
+from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.state import RunState
 from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._jobs.waits import check_not_closing
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED, persist
-from tenure._session.connection.session import GET_STEP, SAVE_STEP, Kind
+from tenure._session.connection.session import GET_RECORD, GET_STEP, SAVE_STEP, Kind
 from tenure._session.older_sidecars import Feature
 from tenure._session.records.attempts import RESULT_BYTES_MAX
-from tenure.v1 import job_pb2
+from tenure._session.records.dedup import Attempt, state_of
+from tenure._session.records.records import Admission, begin_record
+from tenure.v1 import dedup_pb2, job_pb2
 
 __all__ = ["MISSING", "Step"]
 
@@ -74,24 +75,24 @@ class Step:
         # How the call is reported. Tenure's own steps have no kind.
         self.kind: job_pb2.CallKind.ValueType | None = job_pb2.CALL_KIND_STEP
         self.arguments: object = function
-        self.passage: Passage | None = None
+        self.journaled: JournaledCall | None = None
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
         """Return the stored result, or call the function and store its result.
 
         ``check`` is called once the earlier calls with this key have ended.
         """
-        if self.kind and self.passage is None:  # Otherwise `Passage.enter` has checked.
+        if self.kind and self.journaled is None:  # Otherwise `JournaledCall.enter` has checked.
             await check_not_closing(self._state.active, driver)
         try:
             with self._state.calling(self._call, self.kind, self.arguments):
                 if self.kind is None:  # Tenure's own steps bypass the journal.
                     return await self._load_or_perform(driver, check)
-                if self.passage is None:
-                    self.passage = await Passage(self._state, self._key).enter(driver)
-                self.passage.arguments = self._function
-                self.passage.is_step = True
-                return await self.passage.run(driver, self._call, lambda: self._load_or_perform(driver, check))
+                if self.journaled is None:
+                    self.journaled = await JournaledCall(self._state, self._key).enter(driver)
+                self.journaled.arguments = self._function
+                self.journaled.is_step = True
+                return await self.journaled.run(driver, self._call, lambda: self._load_or_perform(driver, check))
         finally:
             await wait_for_cancellation(self._state, driver, self._call)
 
@@ -161,21 +162,21 @@ class Step:
             name = self._call.name
             log.warning("the stored result of step %r cannot be read, so the step runs again: %s", name, error)
             return MISSING, ""
-        if self.passage is None:
+        if self.journaled is None:
             return value, ""
-        return value, await self.passage.changes.load(driver, changes)
+        return value, await self.journaled.changes.load(driver, changes)
 
     async def _load_repeat(self, driver: Driver, lost_ms: int, why: str) -> Any:
         """Move on to the step's next key, because the changes under the present one are lost.
 
         Return the result that an earlier repeat has stored under the new key, or MISSING.
         """
-        assert self.passage is not None
+        assert self.journaled is not None
         self._state.path.note_step_lost(lost_ms)
         self._repeats += 1
         self._stored_as = f"{self._key}-repeat-{self._repeats}"
-        self.passage.changes.store_as(self._stored_as)
-        self.passage.changes.forget()
+        self.journaled.changes.store_as(self._stored_as)
+        self.journaled.changes.forget()
         value = await self.load(driver)
         if value is MISSING:
             log.warning("step %r runs again, to repeat what it has changed in %s", self._call.name, why)
@@ -187,16 +188,16 @@ class Step:
         state.active.replayed_step = True
         state.account.note_replayed()
         state.facts.note_replay(self._key)
-        if self.passage is not None:
-            self.passage.note_stored(step.saved_ms, step.position)
+        if self.journaled is not None:
+            self.journaled.note_stored(step.saved_ms, step.position)
 
     async def _prepare(self, driver: Driver) -> None:
         """Return when the function may start. Raise if the run ends, waits or is stopped before this step."""
-        if self.passage is not None:
-            await self.passage.wait_for_state(driver, self._call)
+        if self.journaled is not None:
+            await self.journaled.wait_for_state(driver, self._call)
             # A tool that wraps a step or an effect leaves this check to that inner call, which may only be replayed.
             if not self._call.is_wrapper:
-                await check_may_start(self._state, driver, self._call, self.passage)
+                await check_may_start(self._state, driver, self._call, self.journaled)
         self._state.raise_if_cancelled()
         # The handler may have caught AwaitingApproval, and this step could rest on the missing result.
         if self._state.has_raised_wait:
@@ -205,9 +206,9 @@ class Step:
         if self._state.replay.outdated:
             self._state.check_not_stopped(self._call)
         # Only the journal can show a replay which of several identical calls this result belongs to.
-        if self.passage is not None and self.passage.may_be_confused:
+        if self.journaled is not None and self.journaled.may_be_confused:
             is_saved = await self._state.replay.save(driver) and self._state.replay.is_on
-            self._lacks_place = bool(self.passage.entry.stamp) and not is_saved
+            self._lacks_place = bool(self.journaled.entry.stamp) and not is_saved
 
     async def _perform(self, driver: Driver) -> Any:
         """Call the function, store its result and return it."""
@@ -216,9 +217,9 @@ class Step:
         started_at = time.monotonic()
         arguments = CallArguments(self._state, self._call, self._function)
         function: Callable[[], Any] = self._function
-        if self.passage is not None:
-            self.passage.changes.arguments = arguments
-            function = self.passage.changes.watch(function)
+        if self.journaled is not None:
+            self.journaled.changes.arguments = arguments
+            function = self.journaled.changes.watch(function)
         value, self._call.own_error, cancelled = await driver.call(function)
         # If Tenure has rejected an inner call, the step fails even if it caught that. Its replay would skip that call.
         failure = first_error(self._call.own_error, self._call.rejection)
@@ -231,7 +232,7 @@ class Step:
         if cancelled is None and not self._keeps(value):
             return value
         request = self._make_save_request(value, started_at)
-        if self.passage is not None and self.passage.changes.is_lost:
+        if self.journaled is not None and self.journaled.changes.is_lost:
             # A repeat whose changes are lost again is useless. Under the original key, it takes no further space.
             request.key = self._key
         if not self.is_dropped:
@@ -242,7 +243,7 @@ class Step:
         if raised is not None:
             raise raised
         # Only the journal tells a replay in which order to restore the changes of parallel calls.
-        if self.passage is not None and self.passage.changes.depends_on_order:
+        if self.journaled is not None and self.journaled.changes.depends_on_order:
             await self._state.replay.save(driver)
         return value
 
@@ -267,7 +268,7 @@ class Step:
         )
         try:
             result = codec.encode(value)
-            request.result = result if self.passage is None else self.passage.changes.attach_to(result)
+            request.result = result if self.journaled is None else self.journaled.changes.attach_to(result)
         except Exception as error:  # noqa: BLE001  the caller gets the value even if encoding it fails
             self._drop_result(request, errors.format_error(error))
         if self._lacks_place:
@@ -296,19 +297,19 @@ class Step:
         self._state.path.note_step_not_stored()
         self._state.replay.note_unreplayable(f"the result of {self._call} is not stored ({request.not_stored})")
         self.is_dropped = True
-        if self.passage is not None:
-            self.passage.changes.note_failure()
+        if self.journaled is not None:
+            self.journaled.changes.note_failure()
 
     # ---- on the I/O thread ---------------------------------------------------------------------------------------
 
     async def _load(self) -> job_pb2.GetStepResponse:
         request = job_pb2.GetStepRequest(run_id=self._message.run_id, key=self._stored_as)
-        return await self._persist(GET_STEP, request, load_from_record)
+        return await self._persist(GET_STEP, request, _load_from_record)
 
     async def _save(self, request: job_pb2.SaveStepRequest) -> None:
         await self._state.replay.save_bypassed(IN_LOOP, call_id(self._key))
         try:
-            await self._persist(SAVE_STEP, request, save_as_record)
+            await self._persist(SAVE_STEP, request, _save_as_record)
         except (errors.RunEnded, *UNANSWERED):
             raise
         except errors.TenureError as error:
@@ -328,3 +329,21 @@ class Step:
         supported = Feature.STEPS.is_in(self._message)
         send = functools.partial(state.ask, kind) if supported else functools.partial(fallback, state)
         return await persist(self._message, self._state.remaining, lambda: send(request))
+
+
+async def _load_from_record(run: RunState, request: job_pb2.GetStepRequest) -> job_pb2.GetStepResponse:
+    """Load a step from a cluster below feature level 3, which stores it as an idempotency record."""
+    try:
+        record: dedup_pb2.Record = (await run.ask(GET_RECORD, dedup_pb2.GetRecordRequest(key=request.key))).record
+    except errors.NotFound:
+        return job_pb2.GetStepResponse()
+    stored = record.state == dedup_pb2.RECORD_STATE_COMPLETED and not record.error
+    return job_pb2.GetStepResponse(result=record.result if stored else None)
+
+
+async def _save_as_record(run: RunState, request: job_pb2.SaveStepRequest) -> None:
+    if not request.not_stored:
+        begun = await begin_record(run.connection, request.key, admission=Admission(request.key))
+        if isinstance(begun, Attempt):
+            state_of(begun).persistent = True
+            await state_of(begun).keep(request.result)

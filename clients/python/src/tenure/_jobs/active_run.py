@@ -17,7 +17,7 @@ from tenure._jobs.activity import Activity
 from tenure._jobs.call_log import CallLog
 from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._jobs.handler_errors import is_deferred
-from tenure._jobs.origins import Origin, current_trail
+from tenure._jobs.origins import Origin, current_location
 from tenure._jobs.run_right import RunRight
 from tenure._jobs.stopping import Stopping
 from tenure._jobs.unawaited import Unawaited
@@ -157,7 +157,7 @@ class ActiveRun(RunRight):
             self.threads.add(threading.get_ident())
         else:
             task = self.stopping.handler_task = asyncio.current_task()
-        current_trail.set(Origin(self.attaching, None if task is None else ref(task)))
+        current_location.set(Origin(self.attaching, None if task is None else ref(task)))
         self.handler_thread = threading.current_thread()
         if not self.ended:
             _active[self.connection, self.message.idempotency_key] = self

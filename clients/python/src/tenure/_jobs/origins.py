@@ -22,7 +22,7 @@ class Origin:
     parent: Origin | None = None
     arguments: Sequence[object] = ()
     submitter: int | None = None
-    trail: Any = None
+    location: Any = None
 
     def for_pool(self, arguments: Sequence[object], submitter: int | None) -> Origin:
         return Origin(self.lock, None, self, arguments, submitter)
@@ -33,6 +33,6 @@ def _derive(value: Origin, arguments: Sequence[object]) -> object:
     return value.for_pool(arguments, threading.get_ident() if asyncio._get_running_loop() is None else None)
 
 
-# An `Origin`, until _durable/journal/trails.py replaces it with a `Trail`.
-current_trail: ContextVar[Any] = ContextVar("tenure_trail", default=None)
-pass_to_thread_pools(current_trail, _derive)
+# An `Origin`, until _durable/journal/locations.py replaces it with a `TaskLocation`.
+current_location: ContextVar[Any] = ContextVar("tenure_location", default=None)
+pass_to_thread_pools(current_location, _derive)

@@ -57,7 +57,7 @@ from tenure._session.connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_R
 from tenure._session.older_sidecars import Feature
 from tenure.v1 import job_pb2
 
-__all__ = ["REHEARSES", "Reports"]
+__all__ = ["TRIAL_REPLAY", "Reports"]
 
 log = logging.getLogger("tenure")
 
@@ -80,7 +80,7 @@ ONLY_REPLAYED = (
     "an attempt at job %s only replayed stored steps, and was deferred again. If it polls with a step, it will get the "
     "same result forever: poll with a plain function"
 )
-REHEARSES = "replays before it asks"
+TRIAL_REPLAY = "replays before it asks"
 NEEDED_FACTS = ("needed_usd_micros", "needed_tokens")
 NOT_ANSWERED = (errors.Unavailable, errors.Indefinite, errors.SessionLost, errors.SwitchStateUnknown)
 
@@ -185,13 +185,13 @@ class Reports:
         )
 
     async def _report_requests(self, run: ActiveRun) -> None:
-        """File the run's requests for approval. If they are withheld, ask for a rehearsal, or fail after one."""
+        """File the run's requests for approval. If they are withheld, ask for a trial replay, or fail after one."""
         requests, why = run.durable.choose_requests()
-        is_rehearsed_next = await run.durable.close_journal(errors.AwaitingApproval())
+        has_trial_replay = await run.durable.close_journal(errors.AwaitingApproval())
         if requests:
             await self._report_waiting(run, requests)
-        elif is_rehearsed_next:
-            await self._report_replayed(run, f"{REHEARSES}, because {why}")
+        elif has_trial_replay:
+            await self._report_replayed(run, f"{TRIAL_REPLAY}, because {why}")
         else:
             log.error("run %s of %s: %s", run.run_id, run.job, _explain_withheld(run, why))
             await self.report_failure(run, _explain_withheld(run, why))

@@ -14,10 +14,10 @@ from tenure._jobs.effect_durations import EffectDurations
 __all__ = ["Stopping"]
 
 
-class Call(Protocol):
+class NestedCall(Protocol):
     name: str
 
-    def with_parents(self) -> Iterator[Call]: ...
+    def with_parents(self) -> Iterator[NestedCall]: ...
 
 
 class Stopping:
@@ -31,15 +31,15 @@ class Stopping:
         self.is_unwinding = False  # True once a hand-over has stopped that task
         self.has_loop = False
         self.has_used_transaction = False  # True once an effect has ended inside one
-        self.effects: set[Call] = set()  # those whose records are begun and have no outcome yet
-        self.repeatable: dict[Call, asyncio.Task[Any]] = {}  # those that another attempt may try without a person
+        self.effects: set[NestedCall] = set()  # those whose records are begun and have no outcome yet
+        self.repeatable: dict[NestedCall, asyncio.Task[Any]] = {}  # those that another attempt may try without a person
         self.streams: dict[object, object] = {}  # the open streams of recorded requests, with their tasks or threads
         self.stopped_before = ""  # the name of the first call that was handed over
-        self.stopped_tasks: set[object] = set()  # the `Trail.lineage` of all such calls
+        self.stopped_tasks: set[object] = set()  # the `TaskLocation.lineage` of all such calls
         self._tasks_with_effects: WeakSet[asyncio.Task[Any]] = WeakSet()
 
     @contextmanager
-    def performing(self, call: Call, owner: object, *, is_repeatable: bool) -> Iterator[None]:
+    def performing(self, call: NestedCall, owner: object, *, is_repeatable: bool) -> Iterator[None]:
         """Enclose a begun effect. ``owner`` is its task or thread."""
         # Only a task can be cancelled, so an effect in a thread is never listed as repeatable.
         if isinstance(owner, asyncio.Task):
@@ -55,14 +55,14 @@ class Stopping:
             self.repeatable.pop(call, None)
             self.durations.end(call)
 
-    def note_next_effect(self, call: Call) -> None:
+    def note_next_effect(self, call: NestedCall) -> None:
         """Ask for the hand-over early if this new effect may not end in time."""
         if self.has_used_transaction:
             return  # A kill would cause a hold, which is better than a success after a rollback.
         if self.durations.may_outlast_replica(call.name) and not self.is_inside_effect(call):
             self.wants_hand_over = True
 
-    def is_inside_effect(self, call: Call) -> bool:
+    def is_inside_effect(self, call: NestedCall) -> bool:
         return any(each in self.effects for each in call.with_parents())
 
     def is_another_busy(self, own: object) -> bool:

@@ -26,7 +26,7 @@ export interface Page {
   /** For each effect that the run came to after an error: the run's count of events at that time. */
   effects: Record<string, number>;
   entries: Entry[];
-  /** The ids of the requests for approval that the run has withheld (durable/rehearsals.ts). */
+  /** The ids of the requests for approval that the run has withheld (durable/endings.ts). */
   withheld?: string[];
   /** The calls of hand-overs that no attempt has reached since, by their groups. Only the last page counts. */
   stopped_before?: Record<string, Stop>;
@@ -63,7 +63,7 @@ export function newEntry(label: string, group: string) {
     number: 0,
     /** As in `Placement`. */
     inside: "",
-    /** The label of its predecessor: the call whose outcome it followed (trails.ts). */
+    /** The label of its predecessor: the call whose outcome it followed (locations.ts). */
     after: "",
     /** The label of its prerequisite: the call that its task had started last, or else the enclosing call. */
     task: "",

@@ -10,7 +10,7 @@
  * Terms
  * - An *entry* records one call, and its *label* names it. Identical calls form a *group*. A *page* is one saved batch
  *   of changes. facts.ts defines tokens.
- * - A call *claims* the recorded entry that it continues. It finds that by its *place* (trails.ts): `after` is the call
+ * - A call *claims* the recorded entry that it continues. It finds that by its *place* (locations.ts): `after` is the call
  *   whose outcome it followed, `task` the call that its context started last, and `site` its line of code.
  * - An *item* is one element of the handler's work list. A *bare* step has no argument that names its item.
  * - A *stop* is a call before which an attempt was handed over.
@@ -28,7 +28,7 @@ import {
   type Page,
   type Stop,
 } from "./entries.js";
-import type { Trail } from "./trails.js";
+import type { TaskLocation } from "./locations.js";
 
 const NO_ENTRIES: ReadonlySet<Entry> = new Set();
 
@@ -164,8 +164,8 @@ export class Journal {
   /** Drops the unbound failures of a retry loop that has succeeded, so that a replay succeeds at its first try. */
   #dropUnboundTries(): void {
     // For the label of each dropped try, that of the success which takes its place.
-    const heirs = new Map<string, string>();
-    for (const [entry, success] of this.findOvercome({ needsEqualArguments: true })) {
+    const replacements = new Map<string, string>();
+    for (const [entry, success] of this.findRecovered({ needsEqualArguments: true })) {
       if (entry.bound) continue;
       // The success takes the failed try's place, so that the handler's first call finds it.
       success.after = entry.after;
@@ -174,10 +174,10 @@ export class Journal {
       success.late_ms = entry.late_ms;
       success.elapsed_ms = entry.elapsed_ms;
       if (success.token === entry.token) success.started = entry.started;
-      heirs.set(entry.label, success.label);
+      replacements.set(entry.label, success.label);
       this.entries.delete(entry.label);
     }
-    for (const entry of this.entries.values()) entry.task = heirs.get(entry.task) ?? entry.task;
+    for (const entry of this.entries.values()) entry.task = replacements.get(entry.task) ?? entry.task;
   }
 
   /**
@@ -187,7 +187,7 @@ export class Journal {
   #bindKeyedTries(pages: Page[], token: number): void {
     const times = pages.filter((page) => page.token === token).flatMap((page) => Object.values(page.effects));
     const lastEffectAt = times.reduce((last, at) => Math.max(last, at), 0);
-    for (const [entry, success] of this.findOvercome()) {
+    for (const [entry, success] of this.findRecovered()) {
       entry.bound ||= entry.series !== "" && success.token === token && success.ended < lastEffectAt;
     }
   }
@@ -212,74 +212,74 @@ export class Journal {
   }
 
   /** Returns the first unclaimed entry that was called at this place. */
-  find(group: string, trail: Trail): Entry | undefined {
-    const ofTask = this.#listUnclaimed(byPlaceInTask(group, trail.predecessorLabel, trail.prerequisiteLabel));
+  find(group: string, location: TaskLocation): Entry | undefined {
+    const ofTask = this.#listUnclaimed(byPlaceInTask(group, location.predecessorLabel, location.prerequisiteLabel));
     // Prefer the same line of code: a skipped try of a retry loop has the same predecessor as the call after the loop.
-    for (const entry of ofTask) if (entry.site === trail.site && !entry.displaced) return entry;
-    for (const entry of ofTask) if (this.#mayClaim(entry, trail)) return entry;
+    for (const entry of ofTask) if (entry.site === location.site && !entry.displaced) return entry;
+    for (const entry of ofTask) if (this.#mayClaim(entry, location)) return entry;
     // Last, accept the entry of another task, because the work list may have shrunk. That goes by the order of the
     // calls, which is reliable only if no plain `await` has delayed them.
-    if (trail.isLate) return undefined;
-    for (const entry of this.#listUnclaimed(byPlace(group, trail.predecessorLabel))) {
-      if (!entry.late_ms && this.#mayClaim(entry, trail)) return entry;
+    if (location.isLate) return undefined;
+    for (const entry of this.#listUnclaimed(byPlace(group, location.predecessorLabel))) {
+      if (!entry.late_ms && this.#mayClaim(entry, location)) return entry;
     }
     return undefined;
   }
 
   /** Returns an entry that followed an earlier call of this task, as when a deploy has inserted a call in between. */
-  findNearby(group: string, trail: Trail): Entry | undefined {
+  findNearby(group: string, location: TaskLocation): Entry | undefined {
     if (!this.#listUnclaimed(group).size) return undefined;
-    for (const earlier of trail.walkBack()) {
+    for (const earlier of location.walkBack()) {
       for (const entry of this.#listUnclaimed(byPlace(group, earlier.predecessorLabel))) {
-        if (this.#mayClaim(entry, trail)) return entry;
+        if (this.#mayClaim(entry, location)) return entry;
       }
     }
     // The task may have waited for another task than before, such as at a semaphore.
     return [...this.#listUnclaimed(group)].find(
-      (each) => each.task === trail.prerequisiteLabel && this.#mayClaim(each, trail),
+      (each) => each.task === location.prerequisiteLabel && this.#mayClaim(each, location),
     );
   }
 
   /** Returns whether a call may take the entry. An entry that is reserved for an item needs the same line of code. */
-  #mayClaim(entry: Entry, trail: Trail): boolean {
+  #mayClaim(entry: Entry, location: TaskLocation): boolean {
     if (this.#isWithheld(entry)) return false;
-    return entry.site === trail.site || !this.#isReservedForLaterItem(entry, trail);
+    return entry.site === location.site || !this.#isReservedForLaterItem(entry, location);
   }
 
   /** Returns the most likely entry for a call whose place has changed, with the code or with the work list. */
-  guess(group: string, trail: Trail): Entry | undefined {
-    const nearby = this.findNearby(group, trail);
+  guess(group: string, location: TaskLocation): Entry | undefined {
+    const nearby = this.findNearby(group, location);
     if (nearby) return nearby;
     for (const entry of this.#listUnclaimed(group)) {
       if (this.#isWithheld(entry)) continue;
-      if (!this.#isReservedForLaterItem(entry, trail)) return entry;
-      if (this.#hasComeToItem(entry, trail)) return entry;
+      if (!this.#isReservedForLaterItem(entry, location)) return entry;
+      if (this.#hasComeToItem(entry, location)) return entry;
     }
     return undefined;
   }
 
   /** Returns whether the call seems to be for the later item of the work list for which `entry` is reserved. */
-  #hasComeToItem(entry: Entry, trail: Trail): boolean {
+  #hasComeToItem(entry: Entry, location: TaskLocation): boolean {
     const recordedPredecessor = this.entries.get(entry.after);
     // For example, the item used to follow the previous item's fallback, which is no longer needed.
-    const isSameLine = entry.site === trail.site;
-    const followsOtherLine = recordedPredecessor?.site !== trail.predecessor?.site;
+    const isSameLine = entry.site === location.site;
+    const followsOtherLine = recordedPredecessor?.site !== location.predecessor?.site;
     if (isSameLine && followsOtherLine) return true;
 
     // In a pool of tasks, another task takes the item while the recorded task is busy with a retry.
     const isPredecessorReached = recordedPredecessor?.token === this.token;
-    return isPredecessorReached && !trail.isRetry;
+    return isPredecessorReached && !location.isRetry;
   }
 
   /**
    * Returns whether the entry is reserved for a later item of the work list. An item that is tried again may make new
    * calls of a step that all items share, and those must not get the later items' results.
    */
-  #isReservedForLaterItem(entry: Entry, trail: Trail): boolean {
-    const isRetriedCallItself = entry.outcome === "retry" && entry.after === trail.predecessorLabel;
+  #isReservedForLaterItem(entry: Entry, location: TaskLocation): boolean {
+    const isRetriedCallItself = entry.outcome === "retry" && entry.after === location.predecessorLabel;
     if (isRetriedCallItself) return false;
     // A task that retries must also leave alone the calls of other tasks, which only ran beside its error.
-    const owedMin = trail.isRetry ? Owed.BESIDE : Owed.CALL;
+    const owedMin = location.isRetry ? Owed.BESIDE : Owed.CALL;
     return this.#sharedByItems.has(entry.group) && entry.owed >= owedMin;
   }
 
@@ -317,10 +317,10 @@ export class Journal {
   }
 
   /** Returns whether a step that has led to this call has swapped results with an identical step since the recording. */
-  followsSwappedStep(entry: Entry, trail: Trail): boolean {
+  followsSwappedStep(entry: Entry, location: TaskLocation): boolean {
     // Walk back along the recorded calls and this attempt's calls together, for as long as they are identical.
     let recorded = this.recorded.get(entry);
-    for (const { entry: present } of trail.walkBack()) {
+    for (const { entry: present } of location.walkBack()) {
       if (!recorded || recorded.group !== present?.group) return false;
       if (recorded.number !== present.number && recorded.outcome === "result") return true;
       recorded = this.#findRecordedPredecessor(recorded);
@@ -341,10 +341,10 @@ export class Journal {
   }
 
   /** Records where a call starts, and returns the count of events. A recorded outcome keeps its order until `end`. */
-  start(entry: Entry, trail: Trail): number {
-    entry.after = trail.predecessorLabel;
-    entry.task = trail.prerequisiteLabel;
-    entry.site = trail.site;
+  start(entry: Entry, location: TaskLocation): number {
+    entry.after = location.predecessorLabel;
+    entry.task = location.prerequisiteLabel;
+    entry.site = location.site;
     if (!isNewWork(entry)) return ++this.events;
     // New work may be saved before it has an outcome. `end` gives it a provisional order, and queues it for saving.
     entry.outcome = "open";
@@ -421,8 +421,8 @@ export class Journal {
    * Returns the failed tries that the handler itself has repeated until they succeeded, each with that success.
    * An equal key is enough to keep an error, which protects the effects after a retry with a new client.
    */
-  findOvercome({ needsEqualArguments = false } = {}): Map<Entry, Entry> {
-    const overcome = new Map<Entry, Entry>();
+  findRecovered({ needsEqualArguments = false } = {}): Map<Entry, Entry> {
+    const recovered = new Map<Entry, Entry>();
     const nextTries = new Map<string, Entry>();
     // Going backwards lets each failed try inherit the success of the try after it.
     for (const entry of inOrder(this.entries.values(), "ended").reverse()) {
@@ -432,10 +432,10 @@ export class Journal {
       nextTries.set(byPlace(entry.group, entry.after), entry);
       const isRetriedFailure = later && hasFailed(entry) && !entry.doubt && this.#isNextTry(entry, later);
       if (!isRetriedFailure || (needsEqualArguments && later.series !== entry.series)) continue;
-      const lastTry = overcome.get(later) ?? later;
-      if (lastTry.outcome === "result") overcome.set(entry, lastTry);
+      const lastTry = recovered.get(later) ?? later;
+      if (lastTry.outcome === "result") recovered.set(entry, lastTry);
     }
-    return overcome;
+    return recovered;
   }
 
   /** Returns whether the identical call `later` retries `entry`, and is not concurrent or for another item. */

@@ -5,8 +5,8 @@
  * that they take the same branch. A replayed error never heals, so this file chooses the errors to release (journal.ts).
  * It has no lock, clock or I/O. endings.ts gathers the facts. clients/conformance/replay.json has cases of each rule.
  *
- * - Interrupted attempt. A stop by Tenure says nothing about the errors, so they stay. They also stay for a rehearsal,
- *   which must meet them again. The attempt before a rehearsal does not count.
+ * - Interrupted attempt. A stop by Tenure says nothing about the errors, so they stay. They also stay for a trial replay,
+ *   which must meet them again. The attempt before a trial replay does not count.
  * - Settled error. The errors that an operator has settled or retried are released alone, and use up no attempt.
  * - Uncaught error. The error that ended the attempt is released, or the occurrence could never recover.
  * - Own failure. If the handler fails or defers by itself, its caught errors are released, so a batch that collects
@@ -14,7 +14,7 @@
  * - Likely cause. That is narrowed to the errors like one that it has raised, or else to those without a fallback.
  * - Final fallback. Under `strict`, an error that a fallback has replaced stays unless the handler raises it, or both
  *   calls would happen. If an operator's retry fails too, and has nothing else to try, a person is asked.
- * - Overcome error. An error stays if the handler's own retry of the call has succeeded.
+ * - Recovered error. An error stays if the handler's own retry of the call has succeeded.
  * - Progress. Caught errors stay after progress. It can shrink the work list, which hides the calls that are owed.
  * - Inside a doubt. The errors inside an effect in doubt are released, or its next try would fail alike.
  * - Free attempt. An attempt that fails for errors which it has only replayed does not count.
@@ -24,7 +24,7 @@ import { Owed } from "./entries.js";
 
 /** Calls are only compared, so none of their state can affect the decision. */
 export type AttemptFacts<Call> = Readonly<{
-  needsRehearsal: boolean;
+  needsTrialReplay: boolean;
   isInterrupted: boolean; // The run has ended early, or waits for an approval.
   followsUncounted: boolean;
   isRetriedByOperator: boolean;
@@ -36,7 +36,7 @@ export type AttemptFacts<Call> = Readonly<{
   hasDoubts: boolean;
   replayed: ReadonlySet<Call>; // Their errors came from the journal.
   outdated: ReadonlySet<Call>; // Replayed, although an operator has settled or retried them.
-  insideDoubts: ReadonlySet<Call>; // Replayed inside an effect that is now in doubt, and not overcome.
+  insideDoubts: ReadonlySet<Call>; // Replayed inside an effect that is now in doubt, and not recovered from.
 }>;
 
 /** The handler's error, and the calls by the part that they played in it. The sets overlap. */
@@ -49,8 +49,8 @@ export type FailureFacts<Call> = Readonly<{
   failed: ReadonlySet<Call>; // The journal keeps their errors.
   ending: ReadonlySet<Call>; // Their errors are the handler's error, or its causes.
   uncaught: ReadonlySet<Call>; // No later call can have depended on their errors.
-  collectors: ReadonlySet<Call>; // They enclose replayed errors, like a step that runs a batch.
-  overcome: ReadonlySet<Call>;
+  batches: ReadonlySet<Call>; // They enclose replayed errors, like a step that runs a batch.
+  recovered: ReadonlySet<Call>;
   bare: ReadonlySet<Call>;
   withoutFallback: ReadonlySet<Call>; // They have failed, and are known to have no fallback.
   replaced: ReadonlySet<Call>; // As in fallbacks.ts, unless a person has allowed another try.
@@ -69,8 +69,8 @@ export interface Ending<Call> {
 /** Decides how the attempt ends. There is no `failure` if its handler has returned. */
 export function decideEnding<Call>(attempt: AttemptFacts<Call>, failure?: FailureFacts<Call>): Ending<Call> {
   let ending: Ending<Call>;
-  if (!failure || attempt.needsRehearsal || attempt.isInterrupted) {
-    ending = { releases: new Map(), counts: !attempt.needsRehearsal };
+  if (!failure || attempt.needsTrialReplay || attempt.isInterrupted) {
+    ending = { releases: new Map(), counts: !attempt.needsTrialReplay };
   } else if (attempt.outdated.size) {
     ending = { releases: new Map([[Owed.ARGUMENTS, [...attempt.outdated]]]), counts: false };
   } else {
@@ -83,7 +83,7 @@ export function decideEnding<Call>(attempt: AttemptFacts<Call>, failure?: Failur
 
 function decideFailure<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<Call>): Ending<Call> {
   const caught = listCaught(attempt, failure);
-  const fresh = except(except(failure.raised, attempt.replayed), failure.collectors);
+  const fresh = except(except(failure.raised, attempt.replayed), failure.batches);
   const isOwn = isOwnFailure(attempt, failure);
   const suspects = among([...caught, ...fresh], failure.withoutFallback);
   let released = caught;
@@ -107,19 +107,19 @@ function decideFailure<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<
   return { releases, counts: !isFree, kept, asks };
 }
 
-/** Returns the replayed errors that the handler has caught, except those that its own retry loop has overcome. */
+/** Returns the replayed errors that the handler has caught, except those that its own retry loop has recovered from. */
 function listCaught<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<Call>): Call[] {
   const replayed = except(attempt.replayed, failure.uncaught);
-  const overcome = new Set(except(failure.overcome, new Set(among(failure.bare, failure.replaced))));
-  const caught = replayed.filter((each) => !overcome.has(each) || failure.ending.has(each));
+  const recovered = new Set(except(failure.recovered, new Set(among(failure.bare, failure.replaced))));
+  const caught = replayed.filter((each) => !recovered.has(each) || failure.ending.has(each));
   // If each item of a batch starts with the same bare step, the next item's success only looks like a retry.
   if (!caught.length && attempt.isRetriedByOperator && !failure.isDeferral) return among(replayed, failure.bare);
   return caught;
 }
 
 function isOwnFailure<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<Call>): boolean {
-  // A collector's error only sums up the errors inside it, so it counts as the handler's own.
-  const passedOn = except(among(failure.ending, failure.uncaught), failure.collectors);
+  // A batch's error only sums up the errors inside it, so it counts as the handler's own.
+  const passedOn = except(among(failure.ending, failure.uncaught), failure.batches);
   // A call's own error is no stop, even if it is one of Tenure's errors.
   const isStop = failure.isForced || (failure.isTenureError && !among(failure.ending, failure.failed).length);
   return !(passedOn.length || failure.isRaisedAgain || isStop || attempt.hasDoubts);

@@ -6,7 +6,7 @@
  */
 
 import type { FirstValues } from "../../durable/changes/restorer.js";
-import { Passage } from "../../durable/passages.js";
+import { JournaledCall } from "../../durable/journaled-calls.js";
 import type { Scope } from "../../durable/state.js";
 import { DEPTH_MAX, plainValues } from "./identity.js";
 
@@ -24,8 +24,8 @@ export function noteFirstValues(firstValues: FirstValues, context: object): void
 }
 
 /** Returns the plain values by which `data` identifies a loop that starts in `scope`. */
-export function identifyData({ loop, passage }: Scope, data: unknown): unknown {
-  const caller = passage instanceof Passage ? passage.changes : undefined;
+export function identifyData({ loop, journaled }: Scope, data: unknown): unknown {
+  const caller = journaled instanceof JournaledCall ? journaled.changes : undefined;
   if (!loop || !caller) return plainValues(data);
   return plainValues(data, DEPTH_MAX, (part, depth, present) => {
     const first = loop.firstValues.get(part);

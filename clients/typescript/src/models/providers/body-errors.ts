@@ -16,8 +16,8 @@ const QUOTE_LENGTH_MIN = 10;
 export function findTemporaryCause(thrown: unknown): BodyError | undefined {
   const read = [...(currentMeteredRun()?.requests.bodyErrors.values() ?? [])];
   const chain = typeof thrown === "string" ? [thrown] : [...causesOf(thrown)];
-  const standing = read.filter((each) => !each.isOvertaken || chain.some((cause) => isShownBy(each, cause)));
-  return standing.every((each) => each.kind === "temporary") ? standing.at(-1) : undefined;
+  const relevant = read.filter((each) => !each.isOvertaken || chain.some((cause) => isShownBy(each, cause)));
+  return relevant.every((each) => each.kind === "temporary") ? relevant.at(-1) : undefined;
 }
 
 function isShownBy({ error }: BodyError, thrown: unknown): boolean {

@@ -1,1 +1,1 @@
-"""The journal of an occurrence: its entries, its pages, and the trails that tell identical calls apart."""
+"""The journal of an occurrence: its entries, its pages, and the locations that tell identical calls apart."""

@@ -35,8 +35,8 @@ class Entry:
     call: str = ""  # the `call_id` of its key
     number: int = 0  # among the identical calls of a step
     inside: str = ""  # as in `Placement`
-    after: str = ""  # the `Trail.place` at which it was called
-    task: str = ""  # the `Trail.task`
+    after: str = ""  # the `TaskLocation.place` at which it was called
+    task: str = ""  # the `TaskLocation.task`
     site: str = ""  # the `Site` of a step
     function: str = ""  # from the first failure on: a digest of its name, because a line can call several
     handling: bool = False  # True if it was called in an `except` block
@@ -118,7 +118,7 @@ class Page:
     # For each effect that the run came to after an error: the run's count of events at that time.
     effects: dict[str, int] = field(default_factory=dict)
     entries: list[Entry] = field(default_factory=list)
-    # The ids of the requests for approval that the run has withheld (_durable/rehearsals.py).
+    # The ids of the requests for approval that the run has withheld (_durable/endings.py).
     withheld: list[str] = field(default_factory=list)
     # By `Entry.group`: all such calls that no later attempt has reached. Only the last page counts.
     stopped_before: dict[str, StoppedCall] = field(default_factory=dict)

@@ -12,7 +12,7 @@ Terms (entries.py has the fields)
   * A call's *predecessor* is the call before it in its task. That and the task give its *place*. Its *site* is the line
     that has made it.
   * A group is *shared* if its arguments do not say which item a call is for. A *bare* step has no arguments at all.
-  * A *fallback* is a call in an `except` block. An error is *overcome* if the handler's own retry has succeeded.
+  * A *fallback* is a call in an `except` block. An error is *recovered* if the handler's own retry has succeeded.
 
 Rules
   * An error is *bound* once an effect that may have happened, or a request for approval, has followed it. Only a bound
@@ -20,7 +20,7 @@ Rules
   * To *release* a bound error lets its call be tried again. The handler may then take another branch, so the calls that
     followed the error are owed (decisions.py): the attempt has to come back to them. releases.py chooses what to
     release.
-  * A call *claims* the entry that was made at its place in its task (trails.py), so identical steps keep their results.
+  * A call *claims* the entry that was made at its place in its task (locations.py), so identical steps keep their results.
   * Each attempt records its own order. The entries that it has not reached yet stay behind those that it has.
 """
 
@@ -34,8 +34,8 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from typing import NamedTuple
 
 from tenure._durable.journal.entries import Answer, Entry, Outcome, Owed, Page, StoppedCall
+from tenure._durable.journal.locations import TaskLocation
 from tenure._durable.journal.sites import function_of
-from tenure._durable.journal.trails import Trail
 
 __all__ = ["Journal"]
 
@@ -223,7 +223,7 @@ class Journal:
 
         The success takes their place, so that a replay gets the stored result at its first try.
         """
-        for entry, success in self.find_overcome(needs_equal_arguments=True).items():
+        for entry, success in self.find_recovered(needs_equal_arguments=True).items():
             if not entry.bound:
                 success.after = entry.after
                 del self.entries[entry.label]
@@ -235,7 +235,7 @@ class Journal:
         """
         token = self.last_page.token
         last_effect_at = max((at for page in pages if page.token == token for at in page.effects.values()), default=0)
-        for entry, success in self.find_overcome().items():
+        for entry, success in self.find_recovered().items():
             entry.bound |= bool(entry.series) and success.token == token and success.ended < last_effect_at
 
     def _index(self, entry: Entry) -> None:
@@ -292,40 +292,40 @@ class Journal:
         is_code_unchanged = function_of(entry.site) in self._functions or site in self._recorded_sites
         return is_code_unchanged and entry.site != site
 
-    def guess(self, group: str, trail: Trail, site: str) -> Entry | None:
+    def guess(self, group: str, location: TaskLocation, site: str) -> Entry | None:
         """Return the most likely entry for a call whose place has changed, with the code or with the work list."""
         unclaimed = self._unclaimed.get(group)
         if not unclaimed:
             return None
         # Calls may have been inserted before this one, so try the earlier places of its task first.
-        for earlier in itertools.islice(trail.walk_back(), LOOK_BACK_MAX):
-            if earlier.task != trail.task:
+        for earlier in itertools.islice(location.walk_back(), LOOK_BACK_MAX):
+            if earlier.task != location.task:
                 break
             entry = self.find(group, earlier.place, site)
             if entry is not None:
                 return entry
 
-        return self._choose_spare(unclaimed, group, trail, site)
+        return self._choose_spare(unclaimed, group, location, site)
 
-    def _choose_spare(self, unclaimed: Iterable[Entry], group: str, trail: Trail, site: str) -> Entry | None:
+    def _choose_spare(self, unclaimed: Iterable[Entry], group: str, location: TaskLocation, site: str) -> Entry | None:
         """Return an unclaimed entry of the group that no other call is likely to come for, if there is one."""
         free = [
             each for each in unclaimed if not (self._is_withheld(each) or self._is_owed_to_another_line(each, site))
         ]
         if group in self._shared:
-            free = [each for each in free if not self._is_for_a_later_call(each, trail)]
+            free = [each for each in free if not self._is_for_a_later_call(each, location)]
         # Prefer an entry of the same task, and then one with the same predecessor.
-        predecessor = trail.predecessor
-        return max(free, key=lambda each: (each.task == trail.task, each.predecessor == predecessor), default=None)
+        predecessor = location.predecessor
+        return max(free, key=lambda each: (each.task == location.task, each.predecessor == predecessor), default=None)
 
-    def _is_for_a_later_call(self, entry: Entry, trail: Trail) -> bool:
-        """Return whether the call at ``trail`` must leave a recorded entry to a later, identical call.
+    def _is_for_a_later_call(self, entry: Entry, location: TaskLocation) -> bool:
+        """Return whether the call at ``location`` must leave a recorded entry to a later, identical call.
 
         For example, item 1 has failed early, and item 2 has then recorded a step. When the retry of item 1 comes to
         that step, it must not take the result of item 2.
         """
         # A retried task also leaves the entries of parallel tasks alone.
-        owed_min = Owed.BESIDE if trail.is_retry else Owed.CALL
+        owed_min = Owed.BESIDE if location.is_retry else Owed.CALL
         has_followed_released_error = entry.owed >= owed_min
         if not has_followed_released_error:
             return False
@@ -333,14 +333,14 @@ class Journal:
         before = self._find_before_fallback(entry)
         is_before_reached = before is not None and before.token == self.token
         has_followed_fallback = before is not None and before.label != entry.predecessor
-        if has_followed_fallback and entry.task == trail.task:
+        if has_followed_fallback and entry.task == location.task:
             # A successful retry skips the fallback, so the entry is due once the call before the fallback is reached.
             return not is_before_reached
-        if trail.is_retry:
+        if location.is_retry:
             return True  # The calls after a retry are the new work.
         if is_before_reached:
             return False  # Another worker has taken the next item, while the first one tries its call again.
-        return entry.predecessor != trail.predecessor
+        return entry.predecessor != location.predecessor
 
     def _find_before_fallback(self, entry: Entry) -> Entry | None:
         """Return the call before an entry, apart from those of `except` blocks that have ended in between."""
@@ -353,10 +353,10 @@ class Journal:
             before = self.entries.get(before.predecessor)
         return before
 
-    def follows_other_step(self, entry: Entry, trail: Trail) -> bool:
+    def follows_other_step(self, entry: Entry, location: TaskLocation) -> bool:
         """Return whether the call's predecessor is the same step as recorded, but another of its identical calls."""
         recorded = self.entries.get(entry.predecessor)
-        present = self.entries.get(trail.predecessor)
+        present = self.entries.get(location.predecessor)
         if recorded is None or present is None:
             return False
         return recorded.group == present.group and recorded.number != present.number
@@ -402,13 +402,13 @@ class Journal:
         self.entries[entry.label] = entry
         return entry
 
-    def start(self, entry: Entry, trail: Trail) -> int:
+    def start(self, entry: Entry, location: TaskLocation) -> int:
         """Record where a call starts, and return the count of events.
 
         An entry with a recorded outcome keeps its old position until `end`. Any other is queued for saving as open.
         """
-        entry.after = trail.place
-        entry.task = trail.task
+        entry.after = location.place
+        entry.task = location.task
         started = self._count_event()
         if entry.is_new_work:
             entry.outcome = Outcome.OPEN
@@ -472,12 +472,12 @@ class Journal:
         own = [each for each in self.entries.values() if each.token == self.token]
         return sorted(own, key=lambda each: each.ended)
 
-    def find_overcome(self, *, needs_equal_arguments: bool = False) -> dict[Entry, Entry]:
+    def find_recovered(self, *, needs_equal_arguments: bool = False) -> dict[Entry, Entry]:
         """Return the failed tries that the handler itself has repeated until they succeeded, each with that success.
 
         An equal key is enough to keep an error, which protects the effects after a retry with a new client.
         """
-        overcome: dict[Entry, Entry] = {}
+        recovered: dict[Entry, Entry] = {}
         next_tries: dict[tuple[str, str], Entry] = {}
         # Walk the order of `restore` backwards, so that the fate of each later try is already known.
         last_first = sorted(self.entries.values(), key=lambda each: (each.token, -each.ended))
@@ -489,11 +489,11 @@ class Journal:
                 continue
             if needs_equal_arguments and later.series != entry.series:
                 continue
-            if later in overcome:
-                overcome[entry] = overcome[later]
+            if later in recovered:
+                recovered[entry] = recovered[later]
             elif later.outcome == Outcome.RESULT:
-                overcome[entry] = later
-        return overcome
+                recovered[entry] = later
+        return recovered
 
     def _is_next_try(self, entry: Entry, later: Entry) -> bool:
         """Return whether an identical later call retries a failed one, rather than being parallel or other work."""

@@ -4,8 +4,8 @@ A handler that catches a call's error may then start other effects. Later attemp
 that they take the same branch. A replayed error never heals, so this file chooses the errors to release (journal.py).
 It has no lock, clock or I/O. endings.py gathers the facts, and clients/conformance/replay.json has cases of each rule.
 
-  * Interrupted attempt. A stop by Tenure says nothing about the errors, so they stay. They also stay for a rehearsal,
-    which must meet them again. The attempt before a rehearsal does not count.
+  * Interrupted attempt. A stop by Tenure says nothing about the errors, so they stay. They also stay for a trial replay,
+    which must meet them again. The attempt before a trial replay does not count.
   * Settled error. The errors that an operator has settled or retried are released alone, and use up no attempt.
   * Uncaught error. The error that ended the attempt is released, or the occurrence could never recover.
   * Own failure. If the handler fails or defers by itself, its caught errors are released, so a batch that collects
@@ -13,7 +13,7 @@ It has no lock, clock or I/O. endings.py gathers the facts, and clients/conforma
   * Likely cause. That is narrowed to the errors like one that it has raised, or else to those without a fallback.
   * Final fallback. Under ``strict``, an error that a fallback has replaced stays unless the handler raises it, or both
     calls would happen. If an operator's retry fails too, and has nothing else to try, a person is asked.
-  * Overcome error. An error stays if the handler's own retry of the call has succeeded.
+  * Recovered error. An error stays if the handler's own retry of the call has succeeded.
   * Progress. Caught errors stay after progress. It can shrink the work list, which hides the calls that are owed.
   * Inside a doubt. The errors inside an effect in doubt are released, or its next try would fail alike.
   * Free attempt. An attempt that fails for errors which it has only replayed does not count.
@@ -33,7 +33,7 @@ Call = TypeVar("Call")  # Calls are only compared, so none of their state can af
 
 @dataclass(frozen=True, kw_only=True)
 class AttemptFacts(Generic[Call]):
-    needs_rehearsal: bool
+    needs_trial_replay: bool
     is_interrupted: bool  # The run has ended early, or waits for an approval.
     follows_uncounted: bool
     is_retried_by_operator: bool
@@ -45,7 +45,7 @@ class AttemptFacts(Generic[Call]):
     has_doubts: bool
     replayed: frozenset[Call]  # Their errors came from the journal.
     outdated: frozenset[Call]  # Replayed, although an operator has settled or retried them.
-    inside_doubts: frozenset[Call]  # Replayed inside an effect that is now in doubt, and not overcome.
+    inside_doubts: frozenset[Call]  # Replayed inside an effect that is now in doubt, and not recovered from.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,8 +60,8 @@ class FailureFacts(Generic[Call]):
     failed: frozenset[Call]  # The journal keeps their errors.
     ending: frozenset[Call]  # Their errors are the handler's error, or its causes.
     uncaught: frozenset[Call]  # No later call can have depended on their errors.
-    collectors: frozenset[Call]  # They enclose replayed errors, like a step that runs a batch.
-    overcome: frozenset[Call]
+    batches: frozenset[Call]  # They enclose replayed errors, like a step that runs a batch.
+    recovered: frozenset[Call]
     bare: frozenset[Call]
     without_fallback: frozenset[Call]  # They have failed, and are known to have no fallback.
     replaced: frozenset[Call]  # as in fallbacks.py, unless a person has allowed another try
@@ -79,8 +79,8 @@ class Ending(Generic[Call]):
 def decide_ending(attempt: AttemptFacts[Call], failure: FailureFacts[Call] | None) -> Ending[Call]:
     """Decide how the attempt ends. ``failure`` is None if its handler has returned."""
     ending: Ending[Call]
-    if failure is None or attempt.needs_rehearsal or attempt.is_interrupted:
-        ending = Ending({}, counts=not attempt.needs_rehearsal)
+    if failure is None or attempt.needs_trial_replay or attempt.is_interrupted:
+        ending = Ending({}, counts=not attempt.needs_trial_replay)
     elif attempt.outdated:
         ending = Ending({Owed.ARGUMENTS: attempt.outdated}, counts=False)
     else:
@@ -92,7 +92,7 @@ def decide_ending(attempt: AttemptFacts[Call], failure: FailureFacts[Call] | Non
 
 def _decide_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) -> Ending[Call]:
     caught = _list_caught(attempt, failure)
-    new = failure.raised - attempt.replayed - failure.collectors
+    new = failure.raised - attempt.replayed - failure.batches
     is_own_failure = _is_own_failure(attempt, failure)
     if _has_progressed(attempt):
         released: frozenset[Call] = frozenset()
@@ -122,9 +122,9 @@ def _decide_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) ->
 
 
 def _list_caught(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) -> frozenset[Call]:
-    """Return the replayed errors that the handler has caught, except those that its own retry loop has overcome."""
+    """Return the replayed errors that the handler has caught, except those that its own retry loop has recovered from."""
     replayed = attempt.replayed - failure.uncaught
-    caught = replayed - (failure.overcome - failure.ending - (failure.bare & failure.replaced))
+    caught = replayed - (failure.recovered - failure.ending - (failure.bare & failure.replaced))
     if not caught and attempt.is_retried_by_operator and not failure.is_deferral:
         # If each item of a batch starts with the same bare step, the next item's success only looks like a retry.
         return replayed & failure.bare
@@ -132,8 +132,8 @@ def _list_caught(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) -> fr
 
 
 def _is_own_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) -> bool:
-    # A collector's error only sums up the errors inside it, so it counts as the handler's own.
-    is_from_a_call = failure.is_raised_again or (failure.ending & failure.uncaught) - failure.collectors
+    # A batch's error only sums up the errors inside it, so it counts as the handler's own.
+    is_from_a_call = failure.is_raised_again or (failure.ending & failure.uncaught) - failure.batches
     # A call's own error is no stop, even if it is one of Tenure's exceptions.
     is_stop = failure.is_forced or (failure.is_tenure_error and not failure.ending & failure.failed)
     return not (is_from_a_call or is_stop or attempt.has_doubts)

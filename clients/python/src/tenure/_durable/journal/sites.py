@@ -1,4 +1,4 @@
-"""Names the line from which a step is called. Like a trail, it only tells identical steps apart."""
+"""Names the line from which a step is called. Like a location, it only tells identical steps apart."""
 
 from __future__ import annotations
 

@@ -99,7 +99,7 @@ class StrictChanges:
         run = self._run
         call = self._call
         omitted = self._list_hidden(changes) + self._list_arguments(_list_argument_edits(changes), skips_present=False)
-        if omitted:  # A rehearsal then meets the hold before anybody approves a call that rests on this state.
+        if omitted:  # A trial replay then meets the hold before anybody approves a call that rests on this state.
             run.replay.note_unreplayable(f"{call.name} has changed {name_fields(omitted)}")
         for change, edit in self._list_edits(changes):
             if edit.operation == "lost":

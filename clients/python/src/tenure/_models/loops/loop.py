@@ -36,7 +36,7 @@ from tenure._durable.calls import Call, LoopScope, call_id, current_call
 from tenure._durable.changes.tracker import Root, Watch
 from tenure._durable.effects import FINGERPRINT_DIGITS
 from tenure._durable.identity.arguments import digest
-from tenure._durable.passages import Passage
+from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.restoring.strict_changes import hold_if_skipped, hold_unless_accepted
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
@@ -283,9 +283,9 @@ class Loop:
         step = Step(self._run, call, bind_work(driver, ask_model))
         step.kind = job_pb2.CALL_KIND_MODEL
         step.arguments = None
-        step.passage = await Passage(self._run, call.key).enter(driver)
-        step.passage.records_errors = True
-        step.passage.timed_since = self._started_at
+        step.journaled = await JournaledCall(self._run, call.key).enter(driver)
+        step.journaled.records_errors = True
+        step.journaled.timed_since = self._started_at
         return step
 
     async def discard_pending(self, driver: Driver) -> None:

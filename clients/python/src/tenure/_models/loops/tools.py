@@ -32,7 +32,7 @@ from tenure._durable.effects import FINGERPRINT_DIGITS, Effect
 from tenure._durable.error_policy import ProofPolicy
 from tenure._durable.idempotency import EffectOptions
 from tenure._durable.identity.arguments import summarize
-from tenure._durable.passages import Passage
+from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.state import RunState
 from tenure._durable.steps import Step
 from tenure._jobs.deferrals.wrapped_errors import unwrap
@@ -159,25 +159,25 @@ class ToolCall:
             kind = Kind.EFFECT
         self._call.is_wrapper = kind.is_wrapper
 
-        passage = await Passage(self._state, self._call.key).enter(driver)
-        passage.records_errors = kind is not Kind.DECORATED  # A decorator records its own errors.
-        passage.timed_since = since
+        journaled = await JournaledCall(self._state, self._call.key).enter(driver)
+        journaled.records_errors = kind is not Kind.DECORATED  # A decorator records its own errors.
+        journaled.timed_since = since
 
-        value = await self._make_step(driver, kind, passage, on_stop).run(driver)
+        value = await self._make_step(driver, kind, journaled, on_stop).run(driver)
         return Told(value[TOLD]) if _is_told(value) else value
 
     def _make_step(
-        self, driver: Driver, kind: Kind, passage: Passage, on_stop: Callable[[BaseException], None]
+        self, driver: Driver, kind: Kind, journaled: JournaledCall, on_stop: Callable[[BaseException], None]
     ) -> Step:
         # A step would watch the arguments of a partial for changes, so this is a closure.
         async def answer() -> Any:
             return await self._answer(driver, kind, on_stop)
 
-        keeps = functools.partial(_must_store, kind, passage)
+        keeps = functools.partial(_must_store, kind, journaled)
         step = Step(self._state, self._call, bind_work(driver, answer), keeps)
         step.kind = job_pb2.CALL_KIND_EFFECT if kind.is_effect else job_pb2.CALL_KIND_STEP
         step.arguments = self._arguments
-        step.passage = passage
+        step.journaled = journaled
         return step
 
     async def _answer(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None]) -> Any:
@@ -285,12 +285,12 @@ class ToolCall:
         return stop
 
 
-def _must_store(kind: Kind, passage: Passage, value: object) -> bool:
+def _must_store(kind: Kind, journaled: JournaledCall, value: object) -> bool:
     """Return whether the step around a tool call stores this result."""
     if kind is Kind.STEP:
         return True
     if kind is Kind.HOOK:
-        return passage.changes.has_changes
+        return journaled.changes.has_changes
     return _is_told(value)  # The inner effect or decorated function has stored any other result.
 
 

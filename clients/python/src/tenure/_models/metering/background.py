@@ -14,7 +14,7 @@ from typing import Any
 from tenure._base.notices import warn_once
 from tenure._durable.state import RunState
 from tenure._jobs.account import Account
-from tenure._models.metering.meter import Call, Meter
+from tenure._models.metering.meter import Meter, MeteredCall
 
 __all__ = ["Key", "count", "expect"]
 
@@ -30,10 +30,10 @@ class State(Enum):
 
 
 _lock = threading.RLock()
-_responses: OrderedDict[Key, Call | State] = OrderedDict()
+_responses: OrderedDict[Key, MeteredCall | State] = OrderedDict()
 
 
-def expect(key: Key, call: Call) -> None:
+def expect(key: Key, call: MeteredCall) -> None:
     """Keep the reservation of ``call`` open for the response that it has started."""
     with _lock:
         _store(key, call)
@@ -44,7 +44,7 @@ def count(key: Key, answer: dict[str, Any], meter: Meter, run: RunState | None, 
     """Count a response that ``run`` has received in a final state, unless it has been counted."""
     with _lock:
         known = _responses.get(key)
-        if isinstance(known, Call):  # The reservation of the request that started it is still open.
+        if isinstance(known, MeteredCall):  # The reservation of the request that started it is still open.
             known.finish(answer, complete=True)
             _store(key, State.COUNTED)
             return
@@ -69,14 +69,14 @@ def _give_up_all(account: Account) -> None:
     """Stop waiting for the responses of a run that ends. A later run may still count them."""
     with _lock:
         for key, known in list(_responses.items()):
-            if isinstance(known, Call) and known.run.account is account:
+            if isinstance(known, MeteredCall) and known.run.account is account:
                 _responses[key] = State.UNCOUNTED
                 _give_up(known)
 
 
-def _give_up(known: Call | State | None) -> None:
+def _give_up(known: MeteredCall | State | None) -> None:
     """End a reservation that still waits for its response, as an unconfirmed cost."""
-    if isinstance(known, Call) and known.is_open:
+    if isinstance(known, MeteredCall) and known.is_open:
         known.cause = "background"
         known.finish()
         warn_once(
@@ -86,7 +86,7 @@ def _give_up(known: Call | State | None) -> None:
         )
 
 
-def _store(key: Key, value: Call | State) -> None:
+def _store(key: Key, value: MeteredCall | State) -> None:
     """Remember a response's state. A reservation that this replaces or evicts is given up."""
     _give_up(_responses.pop(key, None))
     _responses[key] = value

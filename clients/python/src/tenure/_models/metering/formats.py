@@ -4,7 +4,7 @@ Providers use the same field names for different things: cached tokens may be in
 reasoning tokens inside the output count or beside it. `_reconcile` therefore checks each reading against the reported
 total. Tokens that only the total contains are still counted.
 
-A `Call` is the usage of one request. A `Fields` function, usually named ``get``, returns a field of a dict or an
+A `CallUsage` is the usage of one request. A `Fields` function, usually named ``get``, returns a field of a dict or an
 object, or None. A *long write* is a cache write that is kept for an hour or more. An *advisor* is a second model that
 the requested one consults.
 """
@@ -51,7 +51,7 @@ class UnreadableUsage(Exception):
 
 
 @dataclass(slots=True)
-class Call:
+class CallUsage:
     """The usage of one request. ``input`` includes all cached tokens, and ``output`` includes reasoning."""
 
     input: int = 0
@@ -82,7 +82,7 @@ class Call:
         return self.input + self.output + self.unexplained
 
 
-def read_calls(value: object, depth: int = 0) -> list[Call]:
+def read_calls(value: object, depth: int = 0) -> list[CallUsage]:
     """Return the requests that a usage object, response, final stream event or framework result accounts for."""
     if value is None or depth > DEPTH_MAX:
         raise UnreadableUsage("has no usage")
@@ -107,16 +107,16 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
     # A usage that has only a total, or only a cost.
     total = get("total_tokens")
     if total is not None and get("output_tokens") is None:
-        return [_reconcile(Call(reported=_reported_micros(get)), total)]
+        return [_reconcile(CallUsage(reported=_reported_micros(get)), total)]
     if reported := _reported_micros(get):
-        return [Call(reported=reported)]
+        return [CallUsage(reported=reported)]
     raise UnreadableUsage("has no usage")
 
 
 # ---- responses and events ----------------------------------------------------------------------------------------
 
 
-def _add_litellm_provider(calls: list[Call], response: object) -> None:
+def _add_litellm_provider(calls: list[CallUsage], response: object) -> None:
     """Add the provider, which LiteLLM strips from the model's name and keeps in a private attribute."""
     hidden = getattr(response, "_hidden_params", None)
     if isinstance(hidden, dict):
@@ -156,7 +156,7 @@ def _find_bedrock_usage(get: Fields) -> object:
     }
 
 
-def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
+def _add_response(calls: list[CallUsage], get: Fields, depth: int) -> list[CallUsage]:
     """Add what a response reports outside of its usage: the model, the provider, the service tier and hosted tools."""
     metadata = _fields(get("response_metadata") or get("provider_details"))  # LangChain, pydantic-ai
     calls = _prefer_original_usage(calls, metadata, depth)
@@ -177,7 +177,7 @@ def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
     return calls
 
 
-def _add_model_and_tier(calls: list[Call], get: Fields, metadata: Fields) -> None:
+def _add_model_and_tier(calls: list[CallUsage], get: Fields, metadata: Fields) -> None:
     """Fill in the facts that select a price. Providers and frameworks name them differently, so all names are tried."""
     model = get("model") or get("model_name") or get("modelVersion") or get("model_version")
     tier = get("service_tier") or metadata("service_tier") or get("serviceTier") or metadata("serviceTier")
@@ -190,7 +190,7 @@ def _add_model_and_tier(calls: list[Call], get: Fields, metadata: Fields) -> Non
     )
 
 
-def _prefer_original_usage(calls: list[Call], metadata: Fields, depth: int) -> list[Call]:
+def _prefer_original_usage(calls: list[CallUsage], metadata: Fields, depth: int) -> list[CallUsage]:
     """Return the provider's own usage if it has fields that LangChain drops, and covers as many tokens."""
     original = metadata("usage") or metadata("token_usage")
     if not original:
@@ -204,7 +204,7 @@ def _prefer_original_usage(calls: list[Call], metadata: Fields, depth: int) -> l
     return detailed if detailed and covers_all else calls
 
 
-def _check_anthropic_stream(call: Call, get: Fields, metadata: Fields) -> None:
+def _check_anthropic_stream(call: CallUsage, get: Fields, metadata: Fields) -> None:
     """Reject the end of an Anthropic stream that lacks the input. Warn if it may hide one-hour cache writes."""
     # LangChain reads only the last event of an Anthropic stream, in which some servers omit the input.
     if metadata("model_provider") == "anthropic" and call.output and not call.input:
@@ -215,7 +215,7 @@ def _check_anthropic_stream(call: Call, get: Fields, metadata: Fields) -> None:
         warn_once("the end of an Anthropic stream omits one-hour cache writes, so they count as five-minute ones")
 
 
-def _read_hosted_tools(call: Call, get: Fields) -> list[Call]:
+def _read_hosted_tools(call: CallUsage, get: Fields) -> list[CallUsage]:
     """Return the usage of the image tool, which runs another model. Note the tools that cannot be priced."""
     items = list(_entries(get("output") or get("content")))
     for item in items:
@@ -228,10 +228,10 @@ def _read_hosted_tools(call: Call, get: Fields) -> list[Call]:
     return _read_image_tool(call, get, items)
 
 
-def _read_image_tool(call: Call, get: Fields, items: list[Fields]) -> list[Call]:
+def _read_image_tool(call: CallUsage, get: Fields, items: list[Fields]) -> list[CallUsage]:
     """Return the image tool's usage, if any. Note on ``call`` if the tool has run without reporting a usage."""
     usage = _fields(_get_nested(get, "tool_usage", "image_gen"))
-    image = Call(_count(usage("input_tokens")), _count(usage("output_tokens")), is_part=True)
+    image = CallUsage(_count(usage("input_tokens")), _count(usage("output_tokens")), is_part=True)
     if not image.tokens:
         if any(item("type") == "image_generation_call" for item in items):
             call.unpriced += ("the tool image_generation",)
@@ -246,7 +246,7 @@ def _read_image_tool(call: Call, get: Fields, items: list[Fields]) -> list[Call]
     return [_reconcile(image, usage("total_tokens"))]
 
 
-def _add_grok_reasoning(call: Call, usage: Fields) -> None:
+def _add_grok_reasoning(call: CallUsage, usage: Fields) -> None:
     """Add Grok's reasoning tokens to the output, unless that has already been done.
 
     xAI reports them beside the output, and OpenAI inside it. Behind a proxy, pydantic-ai takes xAI for OpenAI, and
@@ -262,7 +262,7 @@ def _has_input(usage: object) -> bool:
     return get("input_tokens") is not None or get("prompt_tokens") is not None
 
 
-def _fill_missing(calls: list[Call], **facts: object) -> None:
+def _fill_missing(calls: list[CallUsage], **facts: object) -> None:
     """Give each call the facts that it lacks."""
     for name, value in facts.items():
         if value and isinstance(value, str):
@@ -271,7 +271,7 @@ def _fill_missing(calls: list[Call], **facts: object) -> None:
                     setattr(call, name, value)
 
 
-def _add_searches(call: Call, get: Fields, metadata: Fields) -> None:
+def _add_searches(call: CallUsage, get: Fields, metadata: Fields) -> None:
     """Count a response's web and file searches, which are billed apart from its tokens."""
     web = 0
     files = 0
@@ -297,7 +297,7 @@ def _add_searches(call: Call, get: Fields, metadata: Fields) -> None:
     _add_unit(call, "storage_searches", files)
 
 
-def _pydantic_ai_result(get: Fields, depth: int) -> list[Call]:
+def _pydantic_ai_result(get: Fields, depth: int) -> list[CallUsage]:
     """Read each response of an agent's run, because the model and the price tier can differ between them."""
     usage = get("usage")
     usage = usage() if callable(usage) else usage
@@ -312,11 +312,11 @@ def _pydantic_ai_result(get: Fields, depth: int) -> list[Call]:
     return calls or [whole]
 
 
-def _subtract_responses(whole: Call, calls: list[Call]) -> Call:
+def _subtract_responses(whole: CallUsage, calls: list[CallUsage]) -> CallUsage:
     """Return the usage beyond a run's own responses: that of sub-agents, and of tries that a fallback replaced."""
     own = [call for call in calls if call.advisor is None and call.image_model is None]
     names = ("input", "output", "cache_read", "cache_write", "long_write")
-    rest = Call()
+    rest = CallUsage()
     for name in names:
         counted = sum(getattr(call, name) for call in own)
         setattr(rest, name, max(0, getattr(whole, name) - counted))
@@ -334,9 +334,9 @@ def _subtract_responses(whole: Call, calls: list[Call]) -> Call:
 # ---- usage objects -----------------------------------------------------------------------------------------------
 
 
-def _chat(get: Fields) -> list[Call]:
+def _chat(get: Fields) -> list[CallUsage]:
     """Read OpenAI's chat completions and embeddings, and their imitations: xAI, vLLM, LiteLLM and others."""
-    call = Call(_count(get("prompt_tokens")), _count(get("completion_tokens")))
+    call = CallUsage(_count(get("prompt_tokens")), _count(get("completion_tokens")))
     _add_details(call, get, get("prompt_tokens_details"), get("completion_tokens_details"))
     _reconcile(call, get("total_tokens"))
     # LiteLLM's counts already include all of Anthropic's iterations.
@@ -345,11 +345,11 @@ def _chat(get: Fields) -> list[Call]:
     return [call]
 
 
-def _messages(get: Fields) -> list[Call]:
+def _messages(get: Fields) -> list[CallUsage]:
     """Read the formats that have ``input_tokens``: OpenAI's responses, Anthropic and the frameworks."""
     if get("cache_read_tokens") is not None:
         return _pydantic_ai(get)
-    call = Call(_count(get("input_tokens")), _count(get("output_tokens")))
+    call = CallUsage(_count(get("input_tokens")), _count(get("output_tokens")))
     inputs = get("input_tokens_details") or get("input_token_details")
     _add_details(call, get, inputs, get("output_tokens_details") or get("output_token_details"))
     _reconcile(call, get("total_tokens"))
@@ -362,10 +362,10 @@ def _messages(get: Fields) -> list[Call]:
     return [call]
 
 
-def _split_iterations(whole: Call, iterations: object) -> list[Call]:
+def _split_iterations(whole: CallUsage, iterations: object) -> list[CallUsage]:
     """Return the model calls within one request to Anthropic. The counts of ``whole`` include only the messages."""
-    included: list[Call] = []
-    billed_on_top: list[Call] = []
+    included: list[CallUsage] = []
+    billed_on_top: list[CallUsage] = []
     for entry in _entries(iterations):
         if entry("type") in ("message", "fallback_message"):
             included.append(_iteration(entry))
@@ -375,9 +375,9 @@ def _split_iterations(whole: Call, iterations: object) -> list[Call]:
     return _split(whole, included) + billed_on_top
 
 
-def _iteration(get: Fields) -> Call:
+def _iteration(get: Fields) -> CallUsage:
     """Read one of Anthropic's iterations: a model call that the provider has made within a single request."""
-    call = Call(_count(get("input_tokens")), _count(get("output_tokens")), is_part=True)
+    call = CallUsage(_count(get("input_tokens")), _count(get("output_tokens")), is_part=True)
     _add_details(call, get, input_details=None, output_details=None)
     model = _text(get("model"))
     if get("type") == "advisor_message":
@@ -387,7 +387,7 @@ def _iteration(get: Fields) -> Call:
     return _reconcile(call, reported_total=None)
 
 
-def _split(whole: Call, parts: list[Call]) -> list[Call]:
+def _split(whole: CallUsage, parts: list[CallUsage]) -> list[CallUsage]:
     """Return ``parts`` if they account for all tokens of ``whole``, and otherwise only ``whole``.
 
     The parts give a more exact cost, because long prompts are priced by the size of each request.
@@ -405,7 +405,7 @@ def _split(whole: Call, parts: list[Call]) -> list[Call]:
     return parts
 
 
-def _spread_long_writes(whole: Call, parts: list[Call]) -> None:
+def _spread_long_writes(whole: CallUsage, parts: list[CallUsage]) -> None:
     """Assign the long cache writes that only ``whole`` states to the parts that have written to the cache."""
     missing = whole.long_write - sum(part.long_write for part in parts)
     for part in parts:
@@ -415,7 +415,7 @@ def _spread_long_writes(whole: Call, parts: list[Call]) -> None:
         missing -= moved
 
 
-def _add_details(call: Call, get: Fields, input_details: object, output_details: object) -> None:
+def _add_details(call: CallUsage, get: Fields, input_details: object, output_details: object) -> None:
     """Add all but the two main counts to ``call``: cache use, reasoning, modalities, searches, tier and cost.
 
     Providers and frameworks name each of them differently, so several fields are tried in turn.
@@ -460,7 +460,7 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
     call.reported = _reported_micros(get)
 
 
-def _add_langchain_tier(call: Call, inputs: Fields) -> str:
+def _add_langchain_tier(call: CallUsage, inputs: Fields) -> str:
     """Set the service tier that LangChain has put into the names of its fields. Return their prefix, or ""."""
     prefix = ""
     for tier in ("priority", "flex"):
@@ -470,14 +470,14 @@ def _add_langchain_tier(call: Call, inputs: Fields) -> str:
     return prefix
 
 
-def _add_cache_counts(call: Call, inputs: Fields, tier_prefix: str) -> None:
+def _add_cache_counts(call: CallUsage, inputs: Fields, tier_prefix: str) -> None:
     if read := _first(inputs, "cached_tokens", f"{tier_prefix}cache_read"):
         call.cache_read = read
     if written := _first(inputs, "cache_write_tokens", "cache_creation_tokens", f"{tier_prefix}cache_creation"):
         call.cache_write = written
 
 
-def _add_long_writes(call: Call, retention: Fields) -> None:
+def _add_long_writes(call: CallUsage, retention: Fields) -> None:
     tokens = _sum(retention, "ephemeral_1h_input_tokens", "ephemeral_12h_input_tokens", "ttl_12h_tokens")
     call.long_write = min(tokens, call.cache_write)  # Long writes are a part of all writes.
 
@@ -500,16 +500,16 @@ def _reported_micros(get: Fields) -> float | None:
     return fee_micros + upstream_micros if has_own_key else charged_micros
 
 
-def _add_modalities(call: Call, key: str, details: Fields) -> None:
+def _add_modalities(call: CallUsage, key: str, details: Fields) -> None:
     """Add the audio, image and video tokens. ``key`` is the unit's name, with ``{}`` for the modality."""
     for modality in MODALITIES:
         if count := details(f"{modality}_tokens") or details(modality):
             _add_unit(call, key.format(modality), count)
 
 
-def _pydantic_ai(get: Fields) -> list[Call]:
+def _pydantic_ai(get: Fields) -> list[CallUsage]:
     """Read pydantic-ai's usage of one request or of a whole run. An advisor's work becomes a second call."""
-    call = Call(
+    call = CallUsage(
         input=_count(get("input_tokens")),
         output=_count(get("output_tokens")),
         cache_read=_count(get("cache_read_tokens")),
@@ -538,14 +538,14 @@ def _pydantic_ai(get: Fields) -> list[Call]:
     return calls
 
 
-def _gemini(fields: Fields) -> list[Call]:
+def _gemini(fields: Fields) -> list[CallUsage]:
     """Read Gemini's usage, which the API spells in camel case and the SDK in snake case."""
 
     def get(name: str) -> Any:
         first, *others = name.split("_")
         return fields(name) or fields(first + "".join(map(str.title, others)))
 
-    call = Call(
+    call = CallUsage(
         input=_sum(get, "prompt_token_count", "tool_use_prompt_token_count"),
         # Llama on Bedrock is read here too: it reports prompt_token_count and generation_token_count.
         output=_sum(get, "candidates_token_count", "response_token_count", "generation_token_count"),
@@ -568,8 +568,8 @@ def _gemini(fields: Fields) -> list[Call]:
     return [_reconcile(call, total)]
 
 
-def _gemini_interaction(get: Fields) -> list[Call]:
-    call = Call(
+def _gemini_interaction(get: Fields) -> list[CallUsage]:
+    call = CallUsage(
         input=_sum(get, "total_input_tokens", "total_tool_use_tokens"),
         output=_sum(get, "total_output_tokens", "total_thought_tokens"),
         cache_read=_count(get("total_cached_tokens")),
@@ -586,7 +586,7 @@ def _gemini_interaction(get: Fields) -> list[Call]:
     return [_reconcile(call, get("total_tokens"))]
 
 
-def _add_modality_list(call: Call, key: str, details: object) -> None:
+def _add_modality_list(call: CallUsage, key: str, details: object) -> None:
     """Like `_add_modalities`, for Gemini's list with one entry for each modality."""
     for entry in _entries(details):
         modality = (_name(entry("modality")) or "").replace("document", "image")
@@ -594,7 +594,7 @@ def _add_modality_list(call: Call, key: str, details: object) -> None:
             _add_unit(call, key.format(modality), _first(entry, "tokenCount", "token_count", "tokens"))
 
 
-def _bedrock(get: Fields) -> list[Call]:
+def _bedrock(get: Fields) -> list[CallUsage]:
     """Read Bedrock's Converse, the metrics of InvokeModel, and the bodies of Amazon's own models."""
     read = _first(get, "cacheReadInputTokens", "cacheReadInputTokenCount")
     written = _first(get, "cacheWriteInputTokens", "cacheWriteInputTokenCount")
@@ -602,7 +602,7 @@ def _bedrock(get: Fields) -> list[Call]:
     output = _first(get, "outputTokens", "outputTokenCount", "totalOutputTextTokenCount")
     output += sum(_count(result("tokenCount")) for result in _entries(get("results")))
     long = sum(_count(entry("inputTokens")) for entry in _entries(get("cacheDetails")) if entry("ttl") == "1h")
-    call = Call(
+    call = CallUsage(
         input=uncached + read + written,
         output=output,
         cache_read=read,
@@ -614,7 +614,7 @@ def _bedrock(get: Fields) -> list[Call]:
 
 
 # Each format is recognized by one field.
-_FORMATS: tuple[tuple[str, Callable[[Fields], list[Call]]], ...] = (
+_FORMATS: tuple[tuple[str, Callable[[Fields], list[CallUsage]]], ...] = (
     ("prompt_tokens", _chat),
     ("input_tokens", _messages),
     ("promptTokenCount", _gemini),
@@ -628,7 +628,7 @@ _FORMATS: tuple[tuple[str, Callable[[Fields], list[Call]]], ...] = (
 )
 
 
-def _reconcile(call: Call, reported_total: object) -> Call:
+def _reconcile(call: CallUsage, reported_total: object) -> CallUsage:
     """Correct a call so that its input includes the cached tokens, and its output includes reasoning.
 
     Some providers count those tokens separately, which shows as a gap between the counts and the reported total.
@@ -651,7 +651,7 @@ def _reconcile(call: Call, reported_total: object) -> Call:
     return call
 
 
-def _is_reasoning_separate(call: Call, *, missing: int, cached: int) -> bool:
+def _is_reasoning_separate(call: CallUsage, *, missing: int, cached: int) -> bool:
     """Return whether the output count leaves reasoning out. ``missing`` tokens appear only in the reported total."""
     if call.reasoning > call.output:
         return True
@@ -723,7 +723,7 @@ def _sum(get: Fields, *names: str) -> int:
     return sum(_count(get(name)) for name in names)
 
 
-def _add_unit(call: Call, key: str, count: object) -> None:
+def _add_unit(call: CallUsage, key: str, count: object) -> None:
     if count:
         call.units[key] = call.units.get(key, 0) + _count(count)
 

@@ -38,7 +38,7 @@ from tenure._models.metering.usage import Price, max_cost, read_usage
 from tenure.durations import Seconds, seconds
 from tenure.v1 import job_pb2
 
-__all__ = ["Call", "LimitUse", "Meter", "notice_websocket"]
+__all__ = ["LimitUse", "Meter", "MeteredCall", "notice_websocket"]
 
 log = logging.getLogger("tenure")
 
@@ -82,7 +82,7 @@ class Meter:
         # The API URLs that reject `stream_options`.
         self.without_stream_options: set[str] = set()
 
-    def prepare(self, url: str, path: str, content: bytes) -> Call | None:
+    def prepare(self, url: str, path: str, content: bytes) -> MeteredCall | None:
         """Return the call to account for, or None if the request is allowed to go uncounted."""
         run = current_run()
         if run is not None:
@@ -93,7 +93,7 @@ class Meter:
                     "so the request was not sent. Remove the reservation, or move this call out of its block"
                 )
             request = read_request(path, content, self._assumed, self._sizes.get, self._models)
-            return Call(self, run, request, url)
+            return MeteredCall(self, run, request, url)
         if self._strict:
             raise errors.InvalidArgument(
                 f"a metered client was asked to call {path} outside a run, so no budget could be charged and the "
@@ -201,7 +201,7 @@ class Meter:
             self.without_stream_options.add(url)
 
 
-class Call:
+class MeteredCall:
     """One paid request of one run. The first of `free` and `finish` ends it, and later calls do nothing."""
 
     def __init__(self, meter: Meter, run: RunState, request: ModelRequest, url: str) -> None:

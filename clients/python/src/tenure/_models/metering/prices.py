@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from tenure._base.notices import warn_once
 from tenure._models.metering.fees import VARIANT
-from tenure._models.metering.formats import MODALITIES, Call
+from tenure._models.metering.formats import MODALITIES, CallUsage
 
 # Anthropic and OpenAI bill cache writes at these multiples of the input price.
 CACHE_WRITE_FACTOR = 1.25
@@ -46,7 +46,7 @@ class Listing(NamedTuple):
         return list(self.model.price_variants or ()) if is_own else []
 
 
-def cost_of(call: Call, model: str | None, provider: str | None) -> float | None:
+def cost_of(call: CallUsage, model: str | None, provider: str | None) -> float | None:
     """Return the cost of a call, or None with a warning. ``model`` and ``provider`` are those of the request."""
     if call.billed is not None:
         return call.billed
@@ -57,7 +57,7 @@ def cost_of(call: Call, model: str | None, provider: str | None) -> float | None
     return call.estimated
 
 
-def image_cost(call: Call) -> float | None:
+def image_cost(call: CallUsage) -> float | None:
     """Return the cost of the image tool's tokens, or None if there is no price list."""
     listing = find(call.image_model, requested=None, provider=None, hint=None)
     if listing is None:
@@ -69,7 +69,7 @@ def image_cost(call: Call) -> float | None:
     return listed_cost(call, listing)
 
 
-def listed_cost(call: Call, listing: Listing) -> float:
+def listed_cost(call: CallUsage, listing: Listing) -> float:
     """Return the cost of a call's tokens and searches at the listed prices."""
     prices = _prices_for(call, listing)
     counts = {
@@ -101,7 +101,7 @@ def listed_cost(call: Call, listing: Listing) -> float:
     return micros + search_fees(call, listing)
 
 
-def search_fees(call: Call, listing: Listing | None) -> float:
+def search_fees(call: CallUsage, listing: Listing | None) -> float:
     """Return the cost of a call's searches. An unknown fee counts as 0."""
     micros = 0.0
     for key in SEARCHES:
@@ -142,7 +142,7 @@ def highest_rates(model: str | None, provider: str | None, input_tokens: int) ->
     return max(inputs), max(outputs), max(fees)
 
 
-def _prices_for(call: Call, listing: Listing) -> Any:
+def _prices_for(call: CallUsage, listing: Listing) -> Any:
     """Return the model's prices for the call's service tier and speed, or the standard ones if none are listed."""
     context = {}
     if call.tier == "batch":
@@ -290,7 +290,7 @@ def _provider(name: str | None) -> Any:
     return library().find_provider_by_id(providers, name.removesuffix("_ai"))
 
 
-def extract(response: object, provider: str | None) -> Call | None:
+def extract(response: object, provider: str | None) -> CallUsage | None:
     """Read a response in a format that only genai-prices knows, such as Cohere's."""
     if not isinstance(response, dict) or not provider or library() is None:
         return None
@@ -302,7 +302,7 @@ def extract(response: object, provider: str | None) -> Call | None:
             model, usage = extractor.extract(response)
         except ValueError:
             continue
-        call = Call(
+        call = CallUsage(
             input=int(usage.reported_value("input_tokens")),
             output=int(usage.reported_value("output_tokens")),
             cache_read=int(usage.reported_value("cache_read_tokens")),

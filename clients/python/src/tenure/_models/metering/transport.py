@@ -3,7 +3,7 @@
 The two libraries have the same interface but reject each other's objects, and either may be missing. `bind` therefore
 adds the library's base class to the classes here.
 
-An `Exchange` is one HTTP request with its response, and a `Call` (meter.py) is its accounting.
+An `Exchange` is one HTTP request with its response, and a `MeteredCall` (meter.py) is its accounting.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tenure._jobs.library_errors.provider_errors import LEFT_LIMIT, is_own_error
 from tenure._jobs.library_errors.rejections import carried
 from tenure._models.metering import background
 from tenure._models.metering.backoff import Try
-from tenure._models.metering.meter import Call, Meter
+from tenure._models.metering.meter import Meter, MeteredCall
 from tenure._models.metering.requests import fetched_id, kind_of, parse_json
 from tenure._models.metering.responses import COST_HEADER, ResponseReader
 from tenure._models.providers.body_errors import BodyError
@@ -59,15 +59,15 @@ class Exchange:
         self._asked_for_usage = False
         self._has_noted_error = False
         self._reader: ResponseReader | None = None
-        self._call: Call | None = None
+        self._call: MeteredCall | None = None
         self._run = current_run()
         self._background_key: background.Key | None = None  # set if the response's cost may arrive with another request
 
-    def prepare(self, content: bytes) -> Call | None:
+    def prepare(self, content: bytes) -> MeteredCall | None:
         self._call = self._meter.prepare(self._url, self._request.url.path, content)
         return self._call
 
-    async def admit(self, call: Call, driver: Driver) -> Any:
+    async def admit(self, call: MeteredCall, driver: Driver) -> Any:
         """Wait for the budget and the limit. Return the caller's response if the request is withheld, or else None."""
         await call.admit(driver)
         model = call.request.alias or call.request.model or ""
@@ -84,7 +84,7 @@ class Exchange:
         call.free()
         return self._try.withheld_response(self._library)
 
-    def outgoing(self, call: Call) -> Any:
+    def outgoing(self, call: MeteredCall) -> Any:
         """Return the request to send. A stream also asks for its usage, unless a new body would break a signature."""
         request = self._request
         body = call.request.body_with_usage
@@ -100,7 +100,7 @@ class Exchange:
             headers["content-length"] = str(len(body))
         return self._library.Request(request.method, request.url, headers=headers, stream=stream, extensions=extensions)
 
-    def fail(self, call: Call, error: BaseException) -> None:
+    def fail(self, call: MeteredCall, error: BaseException) -> None:
         """End the call after the transport has raised ``error``."""
         call.report(error)
         outcome = outcome_of(error, handled=self._handled)
@@ -113,7 +113,7 @@ class Exchange:
         else:
             self._try.cancel()
 
-    def receive(self, call: Call, response: Any) -> bool:
+    def receive(self, call: MeteredCall, response: Any) -> bool:
         """Read the response's status and headers. Return whether it is an error whose body must be examined."""
         status = response.status_code
         if response.is_success:
@@ -124,7 +124,7 @@ class Exchange:
         may_ask_for_pause = self._meter.limit is not None and (status >= 429 or status == 402)
         return self._may_reject_usage_option(status) or may_ask_for_pause
 
-    def _end_with_error_status(self, call: Call, response: Any) -> None:
+    def _end_with_error_status(self, call: MeteredCall, response: Any) -> None:
         status = response.status_code
         call.report(f"HTTP {status} {response.reason_phrase}")
         # The provider's own 500 is not billed. Behind a gateway's error, the model may have worked.
@@ -228,7 +228,7 @@ class Exchange:
         elif call is not None:
             call.finish(reader.latest, complete=reader.complete)
 
-    def _report_end(self, call: Call, reader: ResponseReader, error: BaseException | None) -> None:
+    def _report_end(self, call: MeteredCall, reader: ResponseReader, error: BaseException | None) -> None:
         if error is not None:
             call.report(error)
         elif reader.error is not None:
@@ -259,7 +259,7 @@ class Exchange:
             self._call.abandon(self._reader.latest, complete=self._reader.complete)
 
 
-def _end(call: Call, outcome: Outcome | None) -> None:
+def _end(call: MeteredCall, outcome: Outcome | None) -> None:
     """End a call that has no usage. Only a clear rejection frees its reservation."""
     if outcome == NOT_DONE:
         call.free()

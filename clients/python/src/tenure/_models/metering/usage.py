@@ -12,7 +12,7 @@ from tenure._base.amounts import AMOUNT_MAX, NOTHING, Cost, Dollars
 from tenure._base.forwarding import publish_as
 from tenure._base.notices import warn_once
 from tenure._models.metering import prices
-from tenure._models.metering.formats import Call, UnreadableUsage, read_calls
+from tenure._models.metering.formats import CallUsage, UnreadableUsage, read_calls
 
 __all__ = [
     "AMOUNT_MAX",
@@ -147,9 +147,9 @@ def read_usage(
     return _round_up(usd_micros), tokens
 
 
-def _group_by_response(calls: list[Call]) -> list[list[Call]]:
+def _group_by_response(calls: list[CallUsage]) -> list[list[CallUsage]]:
     """Group the calls by response. A call with ``is_part``, such as a generated image, joins the previous call's."""
-    responses: list[list[Call]] = []
+    responses: list[list[CallUsage]] = []
     for call in calls:
         if not call.is_part:
             responses.append([])
@@ -162,7 +162,7 @@ def read_tokens(usage: object) -> int:
     return sum(call.tokens for call in _read(usage, None))
 
 
-def _read(usage: object, provider: str | None) -> list[Call]:
+def _read(usage: object, provider: str | None) -> list[CallUsage]:
     """Return the calls in a usage. A format that Tenure does not know is tried with genai-prices."""
     try:
         return read_calls(usage)
@@ -179,7 +179,7 @@ def _read(usage: object, provider: str | None) -> list[Call]:
         ) from error
 
 
-def _cost(call: Call, price: Price | None, model: str | None, provider: str | None) -> float | None:
+def _cost(call: CallUsage, price: Price | None, model: str | None, provider: str | None) -> float | None:
     """Return one call's cost in millionths of a dollar, by ``price`` or else the price list, or None if unknown.
 
     Fees that cannot be counted are added to ``call.unpriced``.

@@ -43,15 +43,15 @@ class BodyError(Exception):
 
 def find_temporary_cause(error: BaseException, read: Sequence[BodyError]) -> BodyError | None:
     """Return the latest error that stands for an exception, or None unless only temporary ones stand for all of it."""
-    standing: list[BodyError] = []
+    relevant: list[BodyError] = []
     for member in errors.flatten_group(error):
         try:
-            standing = [each for each in read if each.stands_for(member)]
-            if not standing or any(each.kind != "temporary" for each in standing) or _has_own_meaning(member):
+            relevant = [each for each in read if each.stands_for(member)]
+            if not relevant or any(each.kind != "temporary" for each in relevant) or _has_own_meaning(member):
                 return None
         except Exception:  # noqa: BLE001 - a malformed error must not replace the original one
             return None
-    return standing[-1]
+    return relevant[-1]
 
 
 def _has_own_meaning(error: BaseException) -> bool:

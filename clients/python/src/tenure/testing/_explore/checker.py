@@ -16,7 +16,7 @@ from typing import Any
 from tenure.testing._explore.references import References
 from tenure.testing._explore.result import Problem
 from tenure.testing._explore.scenario import Finding, Line, Plan, Scenario, WorldEvent
-from tenure.testing._explore.world import Call
+from tenure.testing._explore.world import MockCall
 
 FIELD_DEPTH_MAX = 4
 FULL_STORY_LINES_MAX = 12
@@ -114,7 +114,7 @@ class Expectation:
         """Return the instance that an event belongs to, by the test's key function or by the identifying fields."""
         value = event.value
         if self._key is not None:
-            if isinstance(value, Call):  # the arguments of a mock
+            if isinstance(value, MockCall):  # the arguments of a mock
                 return repr(self._key(*value.args, **value.kwargs))
             return repr(self._key(value))
         fields = self._fields_of(event)

@@ -28,7 +28,7 @@ from tenure._durable.definitions import Caller
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.handler_specs import is_strict
 from tenure._jobs.leftovers import may_be_replayed
-from tenure._jobs.reports import REHEARSES, Reports
+from tenure._jobs.reports import TRIAL_REPLAY, Reports
 from tenure._jobs.views import enter, make_asynchronous
 from tenure._jobs.waits import Wait
 from tenure._session.connection import causes
@@ -219,7 +219,7 @@ class Occurrence:
                 "The handler returns." if attempt.in_doubt else "The handler returns, and the occurrence succeeds."
             )
             self._scenario.add_sentence(sentence, essential=True)
-        elif attempt.only_replayed and REHEARSES in attempt.failure.error:
+        elif attempt.only_replayed and TRIAL_REPLAY in attempt.failure.error:
             self._scenario.add_sentence(f"The run {shorten(attempt.failure.error)}", essential=True)
         elif attempt.only_replayed:
             self._scenario.add_sentence("It only replays caught errors, so those are tried again.", essential=True)

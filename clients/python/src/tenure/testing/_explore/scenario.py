@@ -22,7 +22,7 @@ from tenure._durable.calls import current_call
 from tenure._stored_response import ErrorResponse, StoredResponse
 from tenure.testing._explore.result import ProblemKind
 from tenure.testing._explore.tripwire import Tripwire
-from tenure.testing._explore.world import Call, World
+from tenure.testing._explore.world import MockCall, World
 
 Fault = Literal[
     "crash", "timeout", "deferral", "shutdown", "hand_over", "kill", "rejection", "unreadable", "missing_result",
@@ -351,7 +351,7 @@ class Scenario:
         self.story.append(Line(event))
         effect = running_effect()
         visit = len(self.events[source])
-        can_stop_before = isinstance(value, Call) or source in self._world.lists.values()  # a mock or a list
+        can_stop_before = isinstance(value, MockCall) or source in self._world.lists.values()  # a mock or a list
         # A rejection after an effect's first real-world effect would only show again that the effect can be partial.
         is_first = effect is None or not effect.events
         if can_stop_before and is_first:

@@ -170,9 +170,9 @@ class World:
                 yield
             except Exception as error:
                 if outcome_of(error, handled=error.__context__) == "in_doubt":
-                    observer.after_call(name, Call(args, kwargs))
+                    observer.after_call(name, MockCall(args, kwargs))
                 raise
-            observer.after_call(name, Call(args, kwargs))
+            observer.after_call(name, MockCall(args, kwargs))
 
         def call(mock: Any, /, *args: Any, **kwargs: Any) -> Any:
             with observe_call(args, kwargs):
@@ -185,7 +185,7 @@ class World:
         return call_async if is_async else call
 
 
-class Call:
+class MockCall:
     """The arguments of one call of a mock."""
 
     def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

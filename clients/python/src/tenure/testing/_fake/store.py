@@ -265,14 +265,6 @@ class Store:
         for record in self.effects(occurrence):
             del self.records[record.key]
 
-    def drop_steps(self, occurrence: str, first_key: str) -> None:
-        """Remove a step and those that were saved after it, as ``job retry --from-step`` does."""
-        first = self._step_revisions[occurrence, first_key]
-        self._require_effects_after(occurrence, first)
-        steps = self.steps[occurrence]
-        for key in [key for key in steps if self._step_revisions[occurrence, key] >= first]:
-            del steps[key]
-
     def _require_effects_after(self, occurrence: str, lost_revision: int) -> None:
         """Put effects on the path, because the steps from ``lost_revision`` on are being removed.
 

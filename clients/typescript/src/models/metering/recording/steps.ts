@@ -16,11 +16,10 @@ import { quoted } from "../../../base/descriptions.js";
 import { RecordUnknown } from "../../../base/errors.js";
 import { CallKind, CallNotice } from "../../../base/generated/tenure/v1/job_pb.js";
 import type { DurableRun } from "../../../durable/attachment.js";
-import type { Call } from "../../../durable/calls.js";
-import { TakenNumbers } from "../../../durable/journal/taken-numbers.js";
-import { Passage } from "../../../durable/passages.js";
+import { type Call, TakenNumbers } from "../../../durable/calls.js";
+import { JournaledCall } from "../../../durable/journaled-calls.js";
 import type { RunState } from "../../../durable/state.js";
-import { loadStep, performInPassage, performStep } from "../../../durable/steps.js";
+import { loadStep, performJournaled, performStep } from "../../../durable/steps.js";
 import type { Entry } from "../../../jobs/reporting/call-log.js";
 import type { MeteredRun } from "../../current.js";
 import { fields, parse } from "../../providers/json.js";
@@ -61,7 +60,7 @@ export class RequestStep {
   key = "";
   shown!: Entry;
   readonly #detail: string;
-  #passage!: Passage;
+  #journaled!: JournaledCall;
   #takenNumbers = new TakenNumbers();
   #ticketNumber = 0;
   #isReached = false;
@@ -96,16 +95,16 @@ export class RequestStep {
     // With `isWrapper`, the step uses this entry without ending it.
     this.shown = context.callLog.start({ ...call.description, ...call.shown });
     this.shown.isWrapper = true;
-    const perform = () => performInPassage(state, call, this.key, this.#passage);
+    const perform = () => performJournaled(state, call, this.key, this.#journaled);
     const stored = await context.callLog.inside(this.shown, perform).catch((error) => {
       this.#freeNumber();
       this.shown.end();
       throw error;
     });
 
-    // The handler may now act on this answer, so later attempts must reach the request (journal/requests.ts).
-    this.#passage.entry.answered = true;
-    state.replay.journal.amend(this.#passage.entry);
+    // The handler may now act on this answer, so later attempts must reach the request (durable/facts.ts).
+    this.#journaled.entry.answered = true;
+    state.replay.journal.amend(this.#journaled.entry);
     if (stored && !wasSent) this.#noteReplay(stored);
     else if (!this.#isReached) this.#noticeChangedRequest();
     return stored;
@@ -117,12 +116,12 @@ export class RequestStep {
     const group = await this.#chooseGroup();
     this.#takenNumbers = state.scope.taken.get(group) ?? this.#takenNumbers;
     state.scope.taken.set(group, this.#takenNumbers);
-    this.#passage = new Passage(state, call, group);
+    this.#journaled = new JournaledCall(state, call, group);
     const mayHaveOtherTimes = this.times.clocks && this.run.context.message.mayHaveSteps;
-    if (mayHaveOtherTimes) this.#passage.foreignNumbers = await this.#findForeignNumbers(group);
-    await this.#passage.enter({ taken: this.#takenNumbers, isBare: false });
-    this.#passage.entry.request = true;
-    this.key = `${group}-${this.#passage.entry.number}`;
+    if (mayHaveOtherTimes) this.#journaled.foreignNumbers = await this.#findForeignNumbers(group);
+    await this.#journaled.enter({ taken: this.#takenNumbers, isBare: false });
+    this.#journaled.entry.request = true;
+    this.key = `${group}-${this.#journaled.entry.number}`;
   }
 
   /** Notes that the caller gets an earlier attempt's answer. Adds a notice unless that was for the same times. */
@@ -215,15 +214,15 @@ export class RequestStep {
     const key = `${this.key}-end`;
     const save = async () => stored && this.save(stored);
     const call = this.#describeCall(save);
-    const passage = new Passage(state, call, key);
-    await passage.enter();
-    await state.watch(call, CallKind.STEP, key, passage, save);
+    const journaled = new JournaledCall(state, call, key);
+    await journaled.enter();
+    await state.watch(call, CallKind.STEP, key, journaled, save);
   }
 
   /** Lets the caller's next try take the place of a response that has failed after it began. */
   fail(error: unknown): void {
-    this.#passage.entry.outcome = "error";
-    this.run.state.replay.journal.amend(this.#passage.entry);
+    this.#journaled.entry.outcome = "error";
+    this.run.state.replay.journal.amend(this.#journaled.entry);
     this.#freeNumber();
     this.shown.fail(error);
     this.shown.end();
@@ -236,8 +235,8 @@ export class RequestStep {
 
   /** Releases the request's number, so that the next identical request gets the same key. */
   #freeNumber(): void {
-    if (this.#passage.hasNumber) this.#takenNumbers.delete(this.#passage.entry.number);
-    this.#passage.hasNumber = false;
+    if (this.#journaled.hasNumber) this.#takenNumbers.delete(this.#journaled.entry.number);
+    this.#journaled.hasNumber = false;
   }
 
   /** Returns the ID and the times of the last background response that this request has started, if any. */

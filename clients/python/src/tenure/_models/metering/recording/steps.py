@@ -25,7 +25,7 @@ from tenure._base import errors
 from tenure._base.runtime.drivers import Driver, bind_work
 from tenure._durable.calls import Call, call_id
 from tenure._durable.journal.entries import Outcome
-from tenure._durable.passages import Passage
+from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
 from tenure._jobs.account import Account
@@ -92,12 +92,12 @@ class RequestStep:
         """
         run = self.run
         self._group = await self._choose_group(driver)
-        self._passage = Passage(run, self._group, is_decorated=True)
-        self._passage.foreign_numbers = await self._find_foreign_numbers(driver)
-        await self._passage.enter(driver)
-        entry = self._passage.entry
+        self._journaled = JournaledCall(run, self._group, is_decorated=True)
+        self._journaled.foreign_numbers = await self._find_foreign_numbers(driver)
+        await self._journaled.enter(driver)
+        entry = self._journaled.entry
         entry.request = True
-        self.key = f"{self._group}-{self._passage.take_number(run.root.numbers, self._group)}"
+        self.key = f"{self._group}-{self._journaled.take_number(run.root.numbers, self._group)}"
         was_sent = False
 
         async def perform() -> Stored | None:
@@ -116,7 +116,7 @@ class RequestStep:
         call = Call(self.key, NAME, self._detail)
         step = Step(run, call, bind_work(driver, perform), keeps=lambda result: result is not None)
         step.kind = job_pb2.CALL_KIND_MODEL
-        step.passage = self._passage
+        step.journaled = self._journaled
         # The entry in the call log is started here and not by the step, because a stream continues after its step.
         self.shown = run.calls.start(step.kind, NAME, self._detail)
         self.shown.is_wrapper = True
@@ -250,15 +250,15 @@ class RequestStep:
                 await self.save(driver, stored)
 
         call = Call(f"{self.key}-end")
-        passage = await Passage(self.run, call.key).enter(driver, is_new_call=False)
+        journaled = await JournaledCall(self.run, call.key).enter(driver, is_new_call=False)
         with self.run.calling(call, kind=None, arguments=None):
-            await passage.run(driver, call, save)
+            await journaled.run(driver, call, save)
 
     def fail(self, error: BaseException | str) -> None:
         """Record that a stream or a background response has failed. A retry of the request then gets the same key."""
         with self.run.replay.lock:
-            self._passage.entry.outcome = Outcome.ERROR
-            self.run.replay.journal.amend(self._passage.entry)
+            self._journaled.entry.outcome = Outcome.ERROR
+            self.run.replay.journal.amend(self._journaled.entry)
         self._free_number()
         self.shown.fail(error)
         self.shown.end()
@@ -268,9 +268,9 @@ class RequestStep:
 
     def _free_number(self) -> None:
         """Release the request's number, so that the next identical request gets the same key."""
-        if self._passage.has_number:
-            self._passage.has_number = False
-            self.run.root.numbers.release(self._group, self._passage.entry.number)
+        if self._journaled.has_number:
+            self._journaled.has_number = False
+            self.run.root.numbers.release(self._group, self._journaled.entry.number)
 
     async def load_ticket(self, driver: Driver) -> tuple[str, Times] | None:
         """Return the ID and the times of the last background response that this request has started, if any."""

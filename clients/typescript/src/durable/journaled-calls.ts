@@ -15,15 +15,14 @@ import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
 import { listCauses } from "../base/stacks.js";
 import { digestSite } from "../jobs/reporting/sites.js";
 import { Recording } from "./call-changes.js";
-import type { Call, OpenCall } from "./calls.js";
+import type { Call, OpenCall, TakenNumbers } from "./calls.js";
 import { OMITTED } from "./changes/arguments.js";
 import { decideFailedCall, isOutdated, isStillInDoubt } from "./decisions.js";
 import { show } from "./facts.js";
 import { holdPath } from "./holds.js";
 import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome } from "./journal/entries.js";
 import type { Journal } from "./journal/journal.js";
-import type { TakenNumbers } from "./journal/taken-numbers.js";
-import { Trail } from "./journal/trails.js";
+import { TaskLocation } from "./journal/locations.js";
 import type { KeyedTry } from "./keyed-tries.js";
 import { type Position, positionOf, Rank } from "./order.js";
 import { holdError } from "./path.js";
@@ -34,8 +33,8 @@ import { StrictChanges } from "./strict-changes.js";
 type Ending<T> = { value: T } | { error: unknown };
 
 /** Create this before the call's first `await`. The errors of `run.step` and `run.once` are not recorded. */
-export class Passage implements OpenCall {
-  readonly trail: Trail;
+export class JournaledCall implements OpenCall {
+  readonly location: TaskLocation;
   entry!: Entry;
   /** The errors that are the call's own answer, as opposed to Tenure's rejections of it. */
   readonly ownErrors = new Set<unknown>();
@@ -54,7 +53,7 @@ export class Passage implements OpenCall {
   readonly #journal: Journal;
   readonly #scope: Scope;
   readonly #group: string;
-  readonly #ancestors: Passage[];
+  readonly #ancestors: JournaledCall[];
   #key: string;
   #position: Position = [Rank.NEW];
   #children: Entry[] = [];
@@ -77,9 +76,9 @@ export class Passage implements OpenCall {
     this.#scope = state.scope;
     this.#key = identity;
     this.#group = callId(identity);
-    const parent = this.#scope.passage instanceof Passage ? this.#scope.passage : undefined;
+    const parent = this.#scope.journaled instanceof JournaledCall ? this.#scope.journaled : undefined;
     this.#ancestors = parent ? [parent, ...parent.#ancestors] : [];
-    this.trail = new Trail(this.#scope, parent?.trail, digestSite(call.name, call.shown?.site));
+    this.location = new TaskLocation(this.#scope, parent?.location, digestSite(call.name, call.shown?.site));
   }
 
   /** Finds the call's entry, or adds one. A numbered step passes `numbering`. */
@@ -91,15 +90,15 @@ export class Passage implements OpenCall {
     });
     if (this.state.context.valid) journal.reachStop(this.#group);
 
-    const exact = journal.find(this.#group, this.trail) ?? (this.keyed && journal.findStamped(this.#group, this.keyed));
+    const exact = journal.find(this.#group, this.location) ?? (this.keyed && journal.findStamped(this.#group, this.keyed));
     // Before guessing among identical steps, wait for the other tasks. One of them may match the entry exactly.
-    const mayHaveRivals = numbering !== undefined && journal.isConcurrent;
-    if (!exact && mayHaveRivals && journal.guess(this.#group, this.trail)) {
-      const waiting = this.#replay.order.waitUntilNext([Rank.GUESS], journal.findNearby(this.#group, this.trail));
+    const mayRace = numbering !== undefined && journal.isConcurrent;
+    if (!exact && mayRace && journal.guess(this.#group, this.location)) {
+      const waiting = this.#replay.order.waitUntilNext([Rank.GUESS], journal.findNearby(this.#group, this.location));
       await this.state.path.whileBlocked(this.#scope.inside, waiting);
     }
 
-    this.#claim(this.#replaceIfForeign(exact ?? journal.guess(this.#group, this.trail)));
+    this.#claim(this.#replaceIfForeign(exact ?? journal.guess(this.#group, this.location)));
     this.#open();
     if (hasFailed(this.entry)) this.#decideAboutError();
     this.entry.bare = numbering?.isBare ?? false;
@@ -125,13 +124,13 @@ export class Passage implements OpenCall {
     this.keyed?.mark(entry);
     entry.keyed = this.keyed !== undefined && this.#replay.thrown.size > 0;
     this.#journal.needsSaving ||= entry.keyed;
-    this.trail.entry = entry;
-    this.trail.isRetry ||= entry.outcome === "retry";
+    this.location.entry = entry;
+    this.location.isRetry ||= entry.outcome === "retry";
     this.#replay.hasRetried ||= entry.outcome === "retry";
     this.#hasRecordedOutcome = !isNewWork(entry);
     this.#hasRecordedNumber = recorded !== undefined && holdsNumber(entry);
     this.#position = this.#hasRecordedOutcome ? positionOf(entry) : this.#newPosition;
-    this.#startEvent = this.#journal.start(entry, this.trail);
+    this.#startEvent = this.#journal.start(entry, this.location);
   }
 
   /** The position of new work. A nested call shares its parent's, because later outcomes wait for that parent. */
@@ -142,16 +141,16 @@ export class Passage implements OpenCall {
 
   /** Registers the call as open, and records whether it overlaps another call. */
   #open(): void {
-    const { entry, trail } = this;
+    const { entry, location } = this;
     const overlapMs = this.#measureOverlapMs();
     if (overlapMs !== undefined) this.#journal.isConcurrent = true;
     this.#journal.needsSaving ||= this.#journal.isConcurrent;
     this.#replay.open.set(entry, now());
 
     // A recorded delay stays, because a replay is faster than the first attempt. 0 would mean "not late".
-    if (trail.isLate) entry.late_ms ||= Math.max(overlapMs ?? 0, 1);
+    if (location.isLate) entry.late_ms ||= Math.max(overlapMs ?? 0, 1);
     else entry.late_ms = 0;
-    if (trail.isLate && overlapMs !== undefined) {
+    if (location.isLate && overlapMs !== undefined) {
       entry.elapsed_ms = Math.max(entry.elapsed_ms, Math.round(now() - this.state.context.receivedAt));
     }
     entry.inside = this.#scope.inside.join("/");
@@ -176,7 +175,7 @@ export class Passage implements OpenCall {
       isRebuilt: rebuilt !== undefined,
       lacksParts: !rebuilt?.isComplete,
       isRejection: rebuilt?.error instanceof ApprovalRejected,
-      isOvercome: this.#replay.overcome.has(entry),
+      isRecovered: this.#replay.recovered.has(entry),
       isInEffect: state.approvals.hasBegun(this.#scope.inside),
     });
     // For "hold", `#rebuiltError` stays unset, and `#failAgain` holds the occurrence.
@@ -325,7 +324,7 @@ export class Passage implements OpenCall {
       hasValue,
     });
     this.changes?.end();
-    this.trail.end();
+    this.location.end();
   }
 
   /** Calls the user's function inside this call. */
@@ -371,8 +370,8 @@ export class Passage implements OpenCall {
     this.#replaysError = true;
     state.facts.noteFailure([entry, ...this.#children].map((each) => each.call));
     this.#replay.replayedErrors.add(entry);
-    const isOvercome = this.#replay.overcome.has(entry);
-    if (isOutdated(state.facts, entry, { isOvercome })) this.#replay.outdatedErrors.add(entry);
+    const isRecovered = this.#replay.recovered.has(entry);
+    if (isOutdated(state.facts, entry, { isRecovered })) this.#replay.outdatedErrors.add(entry);
     this.ownErrors.add(this.#rebuiltError.error);
     throw this.#rebuiltError.error;
   }
@@ -401,7 +400,7 @@ export class Passage implements OpenCall {
       entry.doubt = hasFailed(entry) && this.isInDoubt;
       entry.failed_token = hasFailed(entry) ? this.#journal.token : 0;
     }
-    entry.task = this.trail.prerequisiteLabel; // The task's previous call may have had no entry when this call started.
+    entry.task = this.location.prerequisiteLabel; // The task's previous call may have had no entry when this call started.
     for (const child of this.#children) this.#journal.endChild(child, entry);
     const { owed } = entry;
     this.#journal.end(entry, this.#startEvent);

@@ -2,8 +2,6 @@
 
 A task's place is the call that it finished last. A new task has not finished any, so its place is that of its parent
 plus a digest of its own plain arguments. A place only breaks ties (journal.py), and is no part of any key.
-
-A *trail* is a task's present place, linked to its earlier ones.
 """
 
 from __future__ import annotations
@@ -25,10 +23,10 @@ from tenure._base.runtime.host_process.inspection import task_arguments
 from tenure._durable.calls import call_id
 from tenure._durable.identity.arguments import name_mapped_row, stored_fields
 from tenure._durable.journal.handling import list_handled
-from tenure._jobs.origins import Origin, current_trail
+from tenure._jobs.origins import Origin, current_location
 from tenure._jobs.proxies import is_proxy
 
-__all__ = ["Trail", "find_trail"]
+__all__ = ["TaskLocation", "find_location"]
 
 # Tasks often share a large argument, so only the start of each one counts.
 ITEMS_MAX = 12
@@ -39,15 +37,17 @@ NEVER_SAMPLED = frozenset({NoneType, float, list, set})
 
 
 @dataclass(eq=False, slots=True, repr=False)
-class Trail:
+class TaskLocation:
+    """A task's present place, linked to its earlier ones."""
+
     place: str
     task: str  # the digests of this task and of those that started it, outermost first
     owner: ref[object] | None  # the asyncio task, or None in a thread
-    before: Trail | None = None
+    before: TaskLocation | None = None
     is_retry: bool = False  # True after a call that an earlier attempt saw fail
     submitters: tuple[int, ...] = ()  # the ids of the threads that gave this task and its parents to pools
     lineage: tuple[object, ...] = (None,)  # like ``task``, but it also differs between tasks with equal arguments
-    starters: tuple[ref[object] | None, ...] = ()  # the owners of the trails that have started this one
+    starters: tuple[ref[object] | None, ...] = ()  # the owners of the locations that have started this one
     handled: tuple[object, ...] = ()  # the errors in whose `except` blocks it was given to a pool
     submitted: Counter[str] | None = None
 
@@ -56,24 +56,24 @@ class Trail:
         """The label of the last call, of this task or of the one that started it."""
         return self.place.partition("/")[0]
 
-    def walk_back(self) -> Iterator[Trail]:
-        each: Trail | None = self
+    def walk_back(self) -> Iterator[TaskLocation]:
+        each: TaskLocation | None = self
         while each is not None:
             yield each
             each = each.before
 
-    def advance(self, place: str, *, is_retry: bool = False) -> Trail:
-        """Return the trail of the same task after one more call."""
+    def advance(self, place: str, *, is_retry: bool = False) -> TaskLocation:
+        """Return the location of the same task after one more call."""
         descent = self.submitters, self.lineage, self.starters, self.handled
-        return Trail(place, self.task, self.owner, self, self.is_retry or is_retry, *descent)
+        return TaskLocation(place, self.task, self.owner, self, self.is_retry or is_retry, *descent)
 
-    def branch(self, name: str, owner: ref[object] | None) -> Trail:
-        """Return the trail of a new task or thread that starts here."""
+    def branch(self, name: str, owner: ref[object] | None) -> TaskLocation:
+        """Return the location of a new task or thread that starts here."""
         descent = (), (*self.lineage, object()), (*self.starters, self.owner), self.handled
-        return Trail(f"{self.place}/{name}", f"{self.task}{name}/", owner, self, self.is_retry, *descent)
+        return TaskLocation(f"{self.place}/{name}", f"{self.task}{name}/", owner, self, self.is_retry, *descent)
 
-    def for_pool(self, arguments: Sequence[object], submitter: int | None) -> Trail:
-        """Return the trail of a function that is submitted to a thread pool.
+    def for_pool(self, arguments: Sequence[object], submitter: int | None) -> TaskLocation:
+        """Return the location of a function that is submitted to a thread pool.
 
         Threads reach their first calls in any order, so equal submissions are numbered here.
         """
@@ -88,29 +88,29 @@ class Trail:
         return branch
 
 
-def _convert(origin: Origin) -> Trail:
-    """Return the one trail that starts at an origin."""
+def _convert(origin: Origin) -> TaskLocation:
+    """Return the one location that starts at an origin."""
     with origin.lock:
-        if origin.trail is None and origin.parent is not None:
-            origin.trail = _convert(origin.parent).for_pool(origin.arguments, origin.submitter)
-        trail = origin.trail = origin.trail or Trail(place="", task="", owner=origin.task)
-    return trail
+        if origin.location is None and origin.parent is not None:
+            origin.location = _convert(origin.parent).for_pool(origin.arguments, origin.submitter)
+        location = origin.location = origin.location or TaskLocation(place="", task="", owner=origin.task)
+    return location
 
 
-def find_trail() -> Trail:
-    """Return the trail of the calling task. A new task has inherited that of its parent, and gets its own here."""
-    trail: Trail | Origin = current_trail.get() or Trail(place="", task="", owner=None)
-    if isinstance(trail, Origin):
-        trail = _convert(trail)
-        current_trail.set(trail)
+def find_location() -> TaskLocation:
+    """Return the location of the calling task. A new task has inherited that of its parent, and gets its own here."""
+    location: TaskLocation | Origin = current_location.get() or TaskLocation(place="", task="", owner=None)
+    if isinstance(location, Origin):
+        location = _convert(location)
+        current_location.set(location)
     task = _current_task()
     if task is None:
-        return trail
-    is_inherited = trail.owner is None or trail.owner() is not task
+        return location
+    is_inherited = location.owner is None or location.owner() is not task
     if is_inherited:
-        trail = trail.branch(_digest(task_arguments(task)), ref(task))
-        current_trail.set(trail)
-    return trail
+        location = location.branch(_digest(task_arguments(task)), ref(task))
+        current_location.set(location)
+    return location
 
 
 def _current_task() -> asyncio.Task[object] | None:

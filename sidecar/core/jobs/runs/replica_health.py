@@ -1,4 +1,4 @@
-"""Standings: how each replica has fared at each of its handlers. backoff.py judges them.
+"""ReplicaHealth: how each replica has fared at each of its handlers. backoff.py judges them.
 
 Rules
   * A replica is *failing* at a handler once ``FAILURES_MIN`` different occurrences in a row have failed or timed out
@@ -30,18 +30,18 @@ from sidecar.core.kernel.part import EndedSession
 from sidecar.core.kernel.snapshot import Saved, Table
 
 FAILURES_MIN = 3
-# A session can poll for any number of names. Beyond this many, its oldest standing is forgotten.
+# A session can poll for any number of names. Beyond this many, its oldest row is forgotten.
 HANDLERS_MAX = 1_000
-WHOLE_REPLICA = ""  # the handler of the standing that counts all runs of a replica
+WHOLE_REPLICA = ""  # the handler of the row that counts all runs of a replica
 
 
-class Standing(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class HandlerHealth(msgspec.Struct, frozen=True, array_like=True, gc=False):
     session: str
     tenant: str
     handler: str
     polled_ms: int = 0  # when it claimed its latest run, or 0 if that run was assigned
     has_succeeded: bool = False
-    # The latest occurrences that have failed since the last success, as (job, due_ms, sequence). The standing of a
+    # The latest occurrences that have failed since the last success, as (job, due_ms, sequence). The row of a
     # whole replica has (handler, 0, 0).
     failed: tuple[tuple[str, int, int], ...] = ()
     since_ms: int = 0  # when the current series of failures, or of successes, began
@@ -59,22 +59,22 @@ class Standing(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.failed[-1][0]
 
 
-STANDINGS = Table(44, list[Standing], since=Feature.REPLICA_BACKOFF)
+REPLICA_HEALTH = Table(44, list[HandlerHealth], since=Feature.REPLICA_BACKOFF)
 
 
-class Standings(JobListener):
+class ReplicaHealth(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._runs = context.part(Runs)
-        self.table: dict[str, dict[str, Standing]] = {}  # by session and handler
+        self.table: dict[str, dict[str, HandlerHealth]] = {}  # by session and handler
         # Derived: each row is in one of these, by (tenant, handler) and session.
-        self.failing: dict[Key, dict[str, Standing]] = {}
-        self.sound: dict[Key, dict[str, Standing]] = {}
-        for row in context.stored.rows(STANDINGS):
+        self.failing: dict[Key, dict[str, HandlerHealth]] = {}
+        self.healthy: dict[Key, dict[str, HandlerHealth]] = {}
+        for row in context.stored.rows(REPLICA_HEALTH):
             self._put(row)
 
     def collect_state(self) -> Saved:
-        return {STANDINGS: [row for rows in self.table.values() for row in rows.values()]}
+        return {REPLICA_HEALTH: [row for rows in self.table.values() for row in rows.values()]}
 
     def end_session(self, ended: EndedSession) -> None:
         for row in self.table.pop(ended.session, {}).values():
@@ -85,11 +85,11 @@ class Standings(JobListener):
             return
         rows = self.table.get(run.session, {})
         if WHOLE_REPLICA not in rows and self._keeps_evidence:
-            self._put(Standing(run.session, run.tenant, WHOLE_REPLICA))
+            self._put(HandlerHealth(run.session, run.tenant, WHOLE_REPLICA))
         row = rows.get(run.handler)
         polled_ms = run.started_ms if run.claimed else 0
         if row is None:
-            self._put(Standing(run.session, run.tenant, run.handler, polled_ms))
+            self._put(HandlerHealth(run.session, run.tenant, run.handler, polled_ms))
         elif row.polled_ms != polled_ms:
             self._put(replace(row, polled_ms=polled_ms))
 
@@ -109,11 +109,11 @@ class Standings(JobListener):
     def count_success(self, run: Run) -> None:
         now_ms = self._context.now_ms
         for row in self._of_handler(run.session, run.handler):
-            sound = Standing(row.session, row.tenant, row.handler, row.polled_ms, has_succeeded=True)
+            healthy = HandlerHealth(row.session, row.tenant, row.handler, row.polled_ms, has_succeeded=True)
             if self._keeps_evidence:
                 since_ms = now_ms if row.failed else row.since_ms
-                sound = replace(sound, since_ms=since_ms, failed_ms=row.failed_ms, succeeded_ms=now_ms)
-            self._put(sound)
+                healthy = replace(healthy, since_ms=since_ms, failed_ms=row.failed_ms, succeeded_ms=now_ms)
+            self._put(healthy)
         if self._keeps_evidence and run.attempt > 1:
             self._mark_redone(run)
 
@@ -123,8 +123,8 @@ class Standings(JobListener):
                 if row.failed and row.since_ms <= entry.cluster_ms:
                     self._put(replace(row, redone=True))
 
-    def count_failure(self, run: Run, error: str, next_delay_ms: Callable[[Standing, Run], int]) -> None:
-        """Count a failure. ``next_delay_ms`` gets each failing standing, still with its previous ``failed_ms``."""
+    def count_failure(self, run: Run, error: str, next_delay_ms: Callable[[HandlerHealth, Run], int]) -> None:
+        """Count a failure. ``next_delay_ms`` gets each failing row, still with its previous ``failed_ms``."""
         now_ms = self._context.now_ms
         for before in self._of_handler(run.session, run.handler):
             work = (run.handler, 0, 0) if before.handler == WHOLE_REPLICA else (run.job, run.due_ms, run.sequence)
@@ -141,21 +141,21 @@ class Standings(JobListener):
     def _keeps_evidence(self) -> bool:
         return self._context.has(Feature.BACKOFF_EVIDENCE)
 
-    def failing_at(self, tenant: str, handler: str) -> list[Standing]:
-        """Return the standings that can hold back the handler."""
+    def failing_at(self, tenant: str, handler: str) -> list[HandlerHealth]:
+        """Return the rows that can hold back the handler."""
         rows = list(self.failing.get((tenant, handler), {}).values())
         wholes = self.failing.get((tenant, WHOLE_REPLICA), {}).values()
         return rows + [row for row in wholes if self._has_failed(row.session, handler)]
 
-    def by_handler(self, row: Standing) -> list[Standing]:
-        """Return the standing itself, or for a whole replica those of the handlers that have failed in its series."""
+    def by_handler(self, row: HandlerHealth) -> list[HandlerHealth]:
+        """Return the row itself, or for a whole replica those of the handlers that have failed in its series."""
         if row.handler != WHOLE_REPLICA:
             return [row]
         rows = self.table[row.session].values()
         return [each for each in rows if each is not row and each.failed and each.failed_ms >= row.since_ms]
 
-    def against(self, session: str, handler: str) -> list[Standing]:
-        """Return the replica's standings that can hold back the handler. That of the whole replica comes last."""
+    def against(self, session: str, handler: str) -> list[HandlerHealth]:
+        """Return the replica's rows that can hold back the handler. That of the whole replica comes last."""
         rows = self.table.get(session, {})
         own = rows.get(handler)
         if own is None or not own.failed:
@@ -168,8 +168,8 @@ class Standings(JobListener):
         as_whole = self.failing.get((tenant, WHOLE_REPLICA), {})
         return (name for name in sessions if name not in at_handler and name not in as_whole)
 
-    def of_failing(self, tenant: str, handler: str) -> list[Standing]:
-        """Return the standing at the handler of each replica that is failing there or as a whole."""
+    def of_failing(self, tenant: str, handler: str) -> list[HandlerHealth]:
+        """Return the row at the handler of each replica that is failing there or as a whole."""
         names = self.failing.get((tenant, handler), {}) | self.failing.get((tenant, WHOLE_REPLICA), {})
         return [row for name in names if (row := self.table[name].get(handler))]
 
@@ -177,7 +177,7 @@ class Standings(JobListener):
         row = self.table[session].get(handler)
         return row is not None and bool(row.failed)
 
-    def is_running(self, row: Standing) -> bool:
+    def is_running(self, row: HandlerHealth) -> bool:
         """Return whether the replica runs the handler. For a whole replica, that is any handler that has failed."""
         runs = self._runs.of_session(row.session)
         if row.handler == WHOLE_REPLICA:
@@ -186,21 +186,21 @@ class Standings(JobListener):
 
     # ---- the table -----------------------------------------------------------------------------------------------
 
-    def _of_handler(self, session: str, handler: str) -> list[Standing]:
-        """Return the replica's standing at the handler and as a whole, as far as it has them."""
+    def _of_handler(self, session: str, handler: str) -> list[HandlerHealth]:
+        """Return the replica's row at the handler and as a whole, as far as it has them."""
         rows = self.table.get(session, {}) if handler else {}
         return [rows[name] for name in (handler, WHOLE_REPLICA) if name in rows]
 
-    def _put(self, row: Standing) -> None:
+    def _put(self, row: HandlerHealth) -> None:
         rows = self.table.setdefault(row.session, {})
         if row.handler in rows and rows[row.handler].delay_ms != row.delay_ms:
             self._unindex(rows[row.handler])
         rows[row.handler] = row
-        index = self.failing if row.delay_ms else self.sound
+        index = self.failing if row.delay_ms else self.healthy
         index.setdefault((row.tenant, row.handler), {})[row.session] = row
 
-    def _unindex(self, row: Standing) -> None:
-        unindex(self.failing if row.delay_ms else self.sound, (row.tenant, row.handler), row.session)
+    def _unindex(self, row: HandlerHealth) -> None:
+        unindex(self.failing if row.delay_ms else self.healthy, (row.tenant, row.handler), row.session)
 
 
 def list_failures(row: Occurrence) -> list[TimelineEntry]:

@@ -14,7 +14,7 @@ test("a request that a replay would not repeat is never filed", async () => {
   }
 });
 
-test("a request that its rehearsal repeats is filed", async () => {
+test("a request that its trial replay repeats is filed", async () => {
   const ended = await runHandler((run) => draft(run).then(() => send("fixed")));
   assert.deepEqual([ended.state, ended.attempts, ended.approvalRequests.length], ["succeeded", 3, 1]);
 });
@@ -26,7 +26,7 @@ test("nobody is asked after an effect without a stored result", async () => {
   assert.match(ended.error, /ResultNotKept/);
 });
 
-test("a subclass of String is stored, and needs no rehearsal", async () => {
+test("a subclass of String is stored, and needs no trial replay", async () => {
   const write = step("write", (run: Run) => new (class extends String {})(`draft ${run.attempt}`));
   const ended = await runHandler(async (run) => send(`${await write(run)}`));
   assert.deepEqual([ended.result, ended.attempts], ["draft 1", 2]);

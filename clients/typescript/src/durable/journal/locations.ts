@@ -15,32 +15,32 @@ import type { Entry } from "./entries.js";
 /** How many of its task's earlier calls are searched for the predecessor of a call. */
 const LOOK_BACK_MAX = 1_000;
 
-const lastStarted = new AsyncLocalStorage<Trail | undefined>();
+const lastStarted = new AsyncLocalStorage<TaskLocation | undefined>();
 /** Lasts until the queue of microtasks is empty. */
-let moment: { cause: Trail | undefined } | undefined;
+let moment: { cause: TaskLocation | undefined } | undefined;
 
 /** The place of one call. Create it before the call's first `await`, while the caller's context is still current. */
-export class Trail {
+export class TaskLocation {
   entry: Entry | undefined;
   /** True if a plain `await` may have delayed the call, so that nothing shows when it comes in a replay. */
   readonly isLate: boolean;
   /** True if the call, or one that has led to it, failed in an earlier attempt. */
   isRetry: boolean;
   /** The call whose outcome this call follows. In `await a(); b(); c()`, that is `a` for both `b` and `c`. */
-  readonly predecessor: Trail | undefined;
+  readonly predecessor: TaskLocation | undefined;
   /** The call that the same task started last, even if it still runs. In that example, it is `b` for `c`. */
-  readonly #lastStartedInTask: Trail | undefined;
+  readonly #lastStartedInTask: TaskLocation | undefined;
   readonly #moment = moment ?? openMoment(undefined);
   #hasEnded = false;
 
   /** `scope` stands for the handler, or for one invocation of the function of `parent`. */
   constructor(
     private readonly scope: object,
-    private readonly parent: Trail | undefined,
+    private readonly parent: TaskLocation | undefined,
     /** From `digestSite`. It changes with most deploys. */
     readonly site: string,
   ) {
-    const inScope = (trail: Trail | undefined) => (trail?.scope === scope ? trail : undefined);
+    const inScope = (location: TaskLocation | undefined) => (location?.scope === scope ? location : undefined);
     const cause = inScope(this.#moment.cause);
     const last = inScope(lastStarted.getStore());
     this.#lastStartedInTask = last;
@@ -52,7 +52,7 @@ export class Trail {
   }
 
   /** This call once it has ended. Until then, a new call runs beside it, and shares its predecessor. */
-  private get latestEnded(): Trail | undefined {
+  private get latestEnded(): TaskLocation | undefined {
     return this.#hasEnded ? this : this.predecessor;
   }
 
@@ -69,8 +69,8 @@ export class Trail {
   }
 
   /** Yields this call, and those that have led to it. */
-  *walkBack(): Generator<Trail> {
-    let each: Trail | undefined = this;
+  *walkBack(): Generator<TaskLocation> {
+    let each: TaskLocation | undefined = this;
     for (let count = 0; each && count < LOOK_BACK_MAX; count++) {
       yield each;
       each = each.predecessor ?? each.parent;
@@ -85,7 +85,7 @@ export class Trail {
 }
 
 /** Starts a period in which new calls count as caused by `cause`. It ends with the queue of microtasks. */
-function openMoment(cause: Trail | undefined): { cause: Trail | undefined } {
+function openMoment(cause: TaskLocation | undefined): { cause: TaskLocation | undefined } {
   const opened = { cause };
   const close = (): void => {
     if (moment === opened) moment = undefined;

@@ -25,16 +25,16 @@ from tenure._durable.codec.exceptions import decode_error, encode_error
 from tenure._durable.decisions import Action
 from tenure._durable.facts import FailedCall
 from tenure._durable.journal.entries import Entry, Outcome
-from tenure._durable.journal.trails import find_trail
+from tenure._durable.journal.locations import find_location
 from tenure._durable.keyed_tries import KeyedTry
 from tenure._durable.order import Position, Rank
 from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_changes import CallChanges
 from tenure._durable.state import RunState
-from tenure._jobs.origins import current_trail
+from tenure._jobs.origins import current_location
 from tenure._jobs.waits import check_not_closing
 
-__all__ = ["Passage"]
+__all__ = ["JournaledCall"]
 
 # A call that the handler had cancelled waits to be cancelled again: for twice as long as then, plus this many seconds.
 CANCEL_MARGIN_S = 1.0
@@ -42,7 +42,7 @@ CANCEL_MARGIN_S = 1.0
 REACTION_S = 0.05
 
 
-class Passage:
+class JournaledCall:
     """One call's way through the journal. ``identity`` is equal for identical calls.
 
     The older forms have no errors recorded.
@@ -58,10 +58,10 @@ class Passage:
         parent = current_call.get()
         self._is_in_loop = parent is not None and parent.loop.stand_in is not None
         self._is_in_effect = parent is not None and any(each.has_begun for each in parent.with_parents())
-        self._trail = find_trail()
-        *self._parent_tasks, self._task = self._trail.lineage
-        # `Trail.branch` adds "/NAME" to the place of a new task, until that task finishes a call.
-        self._is_first_of_task = "/" in self._trail.place
+        self._location = find_location()
+        *self._parent_tasks, self._task = self._location.lineage
+        # `TaskLocation.branch` adds "/NAME" to the place of a new task, until that task finishes a call.
+        self._is_first_of_task = "/" in self._location.place
         self._position: Position = (Rank.NEW,)
         self._children: list[Entry] = []
         self._is_retry = False
@@ -80,7 +80,7 @@ class Passage:
 
     # ---- before the call -----------------------------------------------------------------------------------------
 
-    async def enter(self, driver: Driver, *, is_new_call: bool = True) -> Passage:
+    async def enter(self, driver: Driver, *, is_new_call: bool = True) -> JournaledCall:
         """Find the call's entry, or add one."""
         if is_new_call:
             await check_not_closing(self._run.active, driver)
@@ -90,11 +90,11 @@ class Passage:
             raise self._run.reject(error) from None
         # The order has to know the handler's plain threads, to see whether any of them can still run.
         if driver is IN_THREAD and asyncio._get_running_loop() is None:
-            self._replay.order.threads.update(self._trail.submitters, [threading.get_ident()])
+            self._replay.order.threads.update(self._location.submitters, [threading.get_ident()])
         # Concurrent tasks can make identical decorated calls, so a guess waits until the others have claimed their
         # exact entries. Any other call has a unique key.
-        has_rivals = self._is_decorated and self._journal.is_concurrent and not self._is_in_loop
-        is_claimed = self._claim(may_guess=not has_rivals)
+        may_race = self._is_decorated and self._journal.is_concurrent and not self._is_in_loop
+        is_claimed = self._claim(may_guess=not may_race)
         if not is_claimed:
             with self._run.path.blocked(current_call.get()):
                 guess = functools.partial(self._claim, may_guess=True)
@@ -109,11 +109,11 @@ class Passage:
             # If an earlier attempt was handed over before this call, its item is no longer half done.
             journal.note_reached(self._group, before=journal.token)
             # Prefer the entry from exactly this place, then the most likely one, and else add a new one.
-            entry = journal.find(self._group, self._trail.place, self._site)
+            entry = journal.find(self._group, self._location.place, self._site)
             if entry is None and self.keyed is not None:
                 entry = journal.find_stamped(self._group, self.keyed.digest)
             if entry is None:
-                entry = journal.guess(self._group, self._trail, self._site)
+                entry = journal.guess(self._group, self._location, self._site)
                 if entry is not None and not may_guess:
                     return False
             if entry is not None and entry.holds_number and entry.number in self.foreign_numbers:
@@ -123,7 +123,7 @@ class Passage:
                 entry = journal.add(self._group)
             else:
                 journal.claim(entry)
-                if journal.follows_other_step(entry, self._trail):
+                if journal.follows_other_step(entry, self._location):
                     self._run.path.has_swapped_steps = True
 
             self.entry = entry
@@ -135,7 +135,7 @@ class Passage:
             self._is_retry = entry.outcome == Outcome.RETRY
             self._is_recorded = not entry.is_new_work
             self._owns_number = entry in journal.positions and entry.holds_number
-            self._started = journal.start(entry, self._trail)
+            self._started = journal.start(entry, self._location)
 
         # The call has started, so no outcome has to wait for that any longer.
         self._replay.order.forget(journal.start_positions.get(entry))
@@ -174,7 +174,7 @@ class Passage:
 
     @property
     def lineage(self) -> tuple[object, ...]:
-        return self._trail.lineage
+        return self._location.lineage
 
     def may_follow(self, tasks: set[object]) -> bool:
         """Return whether one of these tasks makes the call, or a new task that one of them may have started."""
@@ -187,7 +187,7 @@ class Passage:
         return decisions.must_try_again(self._run.facts, self.entry, self._describe_failure())
 
     def _is_outdated(self) -> bool:
-        return decisions.is_outdated(self._run.facts, self.entry, is_overcome=self.entry in self._replay.overcome)
+        return decisions.is_outdated(self._run.facts, self.entry, is_recovered=self.entry in self._replay.recovered)
 
     def _describe_failure(self) -> FailedCall:
         """Rebuild the recorded error, and return the facts about it."""
@@ -198,7 +198,7 @@ class Passage:
         return FailedCall(
             is_rebuilt=self._rebuilt_error is not None,
             is_rejection=isinstance(self._rebuilt_error, errors.ApprovalRejected),
-            is_overcome=self.entry in self._replay.overcome,
+            is_recovered=self.entry in self._replay.recovered,
             is_in_effect=self._is_in_effect,
             has_later_result=any(each.outcome == Outcome.RESULT for each in later_tries),
         )
@@ -211,7 +211,7 @@ class Passage:
         self.changes.open()
         self._open(call)
         # The place ">LABEL" is inside this call, and "LABEL" is after it.
-        current_trail.set(self._trail.advance(f">{self.entry.label}", is_retry=self._is_retry))
+        current_location.set(self._location.advance(f">{self.entry.label}", is_retry=self._is_retry))
         try:
             try:
                 if self.entry.has_failed:
@@ -239,18 +239,18 @@ class Passage:
         finally:
             self.changes.close()
             self._replay.order.forget(self._journal.positions.get(self.entry))
-            current_trail.set(self._trail.advance(self.entry.label, is_retry=self._is_retry))
+            current_location.set(self._location.advance(self.entry.label, is_retry=self._is_retry))
             with self._replay.lock:
-                self._replay.open_passages -= 1
+                self._replay.open_calls -= 1
                 self._replay.open_below.subtract(self._parent_tasks)
         return value
 
     def _open(self, call: Call) -> None:
         """Count the call as open, and record in its entry the circumstances in which it starts."""
         replay = self._replay
-        call.is_retry = self._is_retry or self._trail.is_retry
-        call.has_passage = True
-        if replay.order.in_use == self._trail.place:
+        call.is_retry = self._is_retry or self._location.is_retry
+        call.has_entry = True
+        if replay.order.in_use == self._location.place:
             # The task that got the last outcome has come to its next call.
             replay.order.in_use = ""
         self._delivered_before = replay.order.delivered
@@ -262,7 +262,7 @@ class Passage:
             self.entry.function = call_id(call.name)[:6] if replay.raised else ""
             self.entry.handling = sys.exception() is not None
             if replay.fallbacks is not None:
-                replay.fallbacks.note_call(self.entry, call, self._trail, self._started)
+                replay.fallbacks.note_call(self.entry, call, self._location, self._started)
             was_woken_by_outcome = self._opened_at - replay.last_outcome_at <= REACTION_S
             has_open_subtasks = replay.open_below[self._task] > 0
             if has_open_subtasks and not was_woken_by_outcome:
@@ -271,9 +271,9 @@ class Passage:
             replay.open_below.update(self._parent_tasks)
             self.entry.inside = call.inside
             replay.has_retried |= self._is_retry
-            replay.open_passages += 1
+            replay.open_calls += 1
             # Any open call other than this one and those around it runs in parallel.
-            overlaps = replay.open_passages > sum(each.has_passage for each in call.with_parents())
+            overlaps = replay.open_calls > sum(each.has_entry for each in call.with_parents())
             if overlaps and not was_woken_by_outcome:
                 self._note_elapsed()
             self._note_concurrency(overlaps)
@@ -290,7 +290,7 @@ class Passage:
             self._journal.is_concurrent |= overlaps
         elif self._is_decorated:
             # A call outside the handler's first task can race with others, even if none is open right now.
-            self._journal.is_concurrent |= overlaps or bool(self._trail.task)
+            self._journal.is_concurrent |= overlaps or bool(self._location.task)
         self._journal.needs_saving |= self._journal.is_concurrent
         # _durable/endings.py uses these times to tell whether any call has followed an error.
         if not overlaps and self._is_first_of_task:
@@ -418,7 +418,7 @@ class Passage:
         else:
             with self._run.path.blocked(call):
                 await order.deliver(
-                    driver, self._position, record, self._patience_s, self._trail.submitters, self._delivered_before
+                    driver, self._position, record, self._patience_s, self._location.submitters, self._delivered_before
                 )
         # `_record` has restored the call's changes, but cannot await a hold.
         await self.changes.hold_if_incomplete(driver, self._why_not_restored)
@@ -464,7 +464,7 @@ class Passage:
             entry.owed = owed
         if error is not None:
             self._replay.raised.setdefault(identify_error(error), []).append(entry)
-            self._replay.lineages[entry] = self._trail.lineage
+            self._replay.lineages[entry] = self._location.lineage
             if self.keyed is not None:
                 self.keyed.note_failure(entry)
 
@@ -508,7 +508,7 @@ class Passage:
 
         This call's error stands for them, so they are tried again whenever it is.
         """
-        last_call = self._journal.entries.get(find_trail().place)
+        last_call = self._journal.entries.get(find_location().place)
         for cause in list_causes(error):
             for inner in self._replay.raised.get(identify_error(cause), ()):
                 # If the function made another call after the error, that call may rest on it, so the error stays.

@@ -6,7 +6,7 @@ import pytest
 
 from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
-from sidecar.core.jobs.runs import standings
+from sidecar.core.jobs.runs import replica_health
 from sidecar.core.jobs.specification import Overlap, Retry, Schedule, ScheduleKind
 from tests.core.job_world import EPOCH_MS, WHO, World
 
@@ -242,8 +242,8 @@ def test_polling_replicas_back_off_and_substitute():
     assert fleet.claim(fleet.good)
 
 
-def test_oldest_standing_is_forgotten(monkeypatch):
-    monkeypatch.setattr(standings, "HANDLERS_MAX", 1)
+def test_oldest_handler_is_forgotten(monkeypatch):
+    monkeypatch.setattr(replica_health, "HANDLERS_MAX", 1)
     fleet = Fleet().sicken()
     fleet.add()
     fleet.add("other")
