@@ -1,12 +1,14 @@
 """A second attempt does what the guides predict, also in the variants that they describe only in words."""
 
 import asyncio
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 import tenure
 from tenure import testing
 
+from tests.client.durable.support import triggered
 from tests.docs.page import block
 from tests.docs.snippet import as_strict_job, execute
 
@@ -63,3 +65,49 @@ async def test_idempotent_charge_is_never_repeated(strict):
 def test_renamed_effect_needs_name_and_key(removed, printed, capsys):
     exec(block("guide/changing-handlers.md", "def send_reminder").replace(removed, ""), {"__name__": __name__})
     assert capsys.readouterr().out.splitlines() == ["7 Pay now", *printed]
+
+
+async def load_fulfil():
+    """Return the design page's program, and the list of the functions that it has called."""
+    called = []
+
+    def service(name, first_error=None):
+        def function(*_):
+            called.append(name)
+            if first_error and called.count(name) == 1:
+                raise first_error
+
+        return SimpleNamespace(**{name: function})
+
+    services = {"carrier": service("ship", ConnectionRefusedError), "bank": service("refund")}
+    services |= {"model": service("draft"), "mail": service("send", TimeoutError)}
+    return await execute(block("design/replay.md", "def fulfil"), tenure=tenure, **services), called
+
+
+async def test_design_handler_is_held_after_crash():
+    program, called = await load_fulfil()
+    ended = await asyncio.to_thread(testing.run, as_strict_job(program.fulfil), crash_after=1, attempts=3)
+    assert (ended.state, ended.attempts, ended.in_doubt) == ("held", 2, ("send",))
+    assert called == ["ship", "refund", "draft", "send"]
+
+
+@pytest.mark.process
+async def test_settled_design_handler_only_replays():
+    program, called = await load_fulfil()
+    with testing.sidecar() as sidecar:
+        async with triggered(sidecar.address, program.fulfil, strict=True) as job:
+            await job.settle(happened=True)
+            assert (await job.reaches("SUCCEEDED")).attempt == 2
+    assert called == ["ship", "refund", "draft", "send"]
+
+
+async def test_design_handler_holds_a_replaced_refund():
+    program, called = await load_fulfil()
+
+    def deploy(run):
+        if run.attempt == 2:
+            program.fulfil.__globals__["refund"] = tenure.effect(lambda order: called.append("voucher"), name="voucher")
+        program.fulfil(run)
+
+    ended = await asyncio.to_thread(testing.run, as_strict_job(deploy), crash_after=1, attempts=2)
+    assert (ended.state, called) == ("held", ["ship", "refund", "draft"])

@@ -232,9 +232,9 @@ for (const [rule, cases] of Object.entries(RULES)) {
   }
 }
 
-test("the table has every rule of the header", () => {
-  const rules = read("../../src/durable/decisions.ts").match(/(?<=^ \* - )[\w -]+/gm);
-  assert.deepEqual(rules, Object.keys(RULES));
+test("the table has every rule of the code", () => {
+  const rules = read("../../src/durable/decisions.ts").match(/(?<=\/\/ Rule ")[^"]+/g);
+  assert.deepEqual(rules?.sort(), Object.keys(RULES).sort());
 });
 
 test("new effects check each earlier one once", (t) => {

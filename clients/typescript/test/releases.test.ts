@@ -42,7 +42,7 @@ for (const [rule, cases] of Object.entries(RULES)) {
   }
 }
 
-test("the table has every rule of the header", () => {
-  const rules = read("../../src/durable/journal/releases.ts").match(/(?<=^ \* - )[\w -]+/gm);
-  assert.deepEqual(rules, Object.keys(RULES));
+test("the table has every rule of the code", () => {
+  const rules = read("../../src/durable/journal/releases.ts").match(/(?<=\/\/ Rule ")[^"]+/g);
+  assert.deepEqual(rules?.sort(), Object.keys(RULES).sort());
 });

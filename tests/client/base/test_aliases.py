@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import dataclasses
 import pickle
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from tenure import testing
 from tenure._base.aliases import ALIASES
 from tenure._base.stored_modules import CURRENT_MODULES
 from tenure._durable.codec.loaded_classes import find_loaded, reference_to
+from tenure._durable.journal import entries
 
 from chaos.sim import releases
 from tests.client.base.released_names import list_public_names, read_names
@@ -240,3 +242,33 @@ def test_unknown_modules_and_names_still_fail() -> None:
         import_module("tenure.no_such_module")
     for module in ("tenure", "tenure.work", "tenure.sync"):
         assert not hasattr(import_module(module), "no_such_name")
+
+
+def test_package_lists_only_public_names() -> None:
+    assert {*tenure.__all__, "testing"} < set(dir(tenure))
+    for name in set(dir(tenure)) - {*tenure.__all__, "__version__"}:
+        assert not name.startswith("_")
+        assert getattr(tenure, name) is import_module(f"tenure.{name}")
+
+
+def test_public_modules_list_only_their_exports() -> None:
+    files = (each.relative_to(PACKAGE).with_suffix("") for each in PACKAGE.rglob("*.py"))
+    names = {".".join(each.parts).removesuffix(".__init__") for each in files}
+    public = {name for name in names if "._" not in f".{name}" and not name.startswith("v1")}
+    # Two of these import nothing, and pytest finds the plugin's fixtures with `dir`.
+    for name in filter(is_importable, public - {"frameworks", "version", "testing.plugin"}):
+        module = import_module(f"tenure.{name}")
+        assert dir(module) == sorted(module.__all__), name
+
+
+def test_journal_keeps_its_released_field_names() -> None:
+    released = {
+        "Entry": "label group call number inside after task site handling timed_out elapsed_ms bare request answered "
+        "token started ended outcome error changes failed_token duration_ms doubt bound owed uncaught "
+        "after_errors asked_token job_scope",
+        "StoppedCall": "token call",
+        "Answer": "call stands_for token cleared",
+        "Page": "token concurrent uncounted effects entries withheld stopped_before answers bypassed",
+    }
+    for name, stored in released.items():
+        assert set(stored.split()) <= {each.name for each in dataclasses.fields(getattr(entries, name))}

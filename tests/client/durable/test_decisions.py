@@ -225,8 +225,10 @@ def test_ending_matches_the_table(case: Fields) -> None:
 
 
 @pytest.mark.parametrize(("module", "part"), [(decisions, "rules"), (releases, "endings")])
-def test_table_has_every_rule_of_the_header(module: object, part: str) -> None:
-    assert re.findall(r"^ *\* ([\w -]+)\.", module.__doc__ or "", re.MULTILINE) == list(TABLE[part])
+def test_code_and_design_page_state_every_rule(module: Any, part: str) -> None:
+    assert sorted(re.findall(r'# Rule "(.*?)"', Path(module.__file__).read_text())) == sorted(TABLE[part])
+    page = (Path(__file__).parents[3] / "docs/design/replay.md").read_text()
+    assert [rule for rule in TABLE[part] if f"| {rule} |" not in page and f"rule {rule}" not in page] == []
 
 
 def test_new_effects_check_each_earlier_one_once() -> None:

@@ -96,4 +96,5 @@ else:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_HOMES})
+    submodules = [name for name in list(globals()) if not name.startswith("_") and f"tenure.{name}" in sys.modules]
+    return sorted({*_HOMES, *submodules, "__version__"})

@@ -15,6 +15,7 @@ from typing import Any, get_origin
 from uuid import UUID
 
 __all__ = ["fingerprint"]
+__dir__ = __all__.copy
 
 _EXACT_FLOAT_MAX = 2**53
 # Types whose `str()` describes the value completely.

@@ -31,6 +31,7 @@ from tenure._models.metering.usage import Price
 from tenure.durations import Seconds, seconds
 
 __all__ = ["Options", "async_client", "async_transport", "client", "rejection_in", "transport"]
+__dir__ = __all__.copy
 
 ASSUMED = {"assumed_input_tokens": 100_000, "assumed_output_tokens": 8_192}
 LIBRARIES = ("httpx2", "httpx")

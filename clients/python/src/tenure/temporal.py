@@ -38,6 +38,7 @@ except ModuleNotFoundError as missing:
     raise ModuleNotFoundError(message, name=missing.name) from missing
 
 __all__ = ["activity_key", "execute", "lease", "start", "workflow_key"]
+__dir__ = __all__.copy
 
 log = logging.getLogger("tenure")
 

@@ -23,6 +23,7 @@ from tenure.v1 import lease_pb2, lease_pb2_grpc, watch_pb2, watch_pb2_grpc
 from tenure.values import Event, LeaseInfo, event, lease_info
 
 __all__ = ["Watch", "observe"]
+__dir__ = __all__.copy
 
 log = logging.getLogger("tenure")
 

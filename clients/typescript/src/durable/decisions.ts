@@ -1,77 +1,13 @@
 /**
- * The decisions of replay: the facts and a call go in, and replay, run, wait, hold or stop comes out.
+ * Decides whether each call of a handler replays, runs, waits, holds or stops, and whether its return succeeds.
  *
- * Every attempt runs the handler from its start. This module decides what each of its calls does, and whether its
- * return is a success. It has no clock or I/O. The driver (journaled-calls.ts, steps.ts, effects.ts, approvals.ts and path.ts)
- * gathers the facts and carries the decisions out. clients/conformance/replay.json has examples of each rule.
+ * For example, attempt 1 calls the effect `refund(7)` and crashes. Attempt 2 runs the handler from its start. Its
+ * `refund(7)` finds a record, and is replayed. The attempt has now reached that effect, so the new effect `send(7)`
+ * runs. Had a deploy replaced `refund(7)` with `voucher(7)`, that new effect would wait for another task to reach the
+ * refund. Then it would be held for review, because the customer might be compensated twice.
  *
- * Steps
- * - Stored step. A step with a usable result is replayed, or it would be paid for again and might answer otherwise.
- *   Any other step runs. If it had finished before, that is a *loss*: the handler may now get another answer.
- *
- * Errors. The journal keeps a caught error only if an effect, a request for approval or a hand-over has followed it.
- * - Caught error. Such an error is thrown again, or the call could succeed after its fallback has happened. If it
- *   cannot be rebuilt, the occurrence is held until an operator allows another try.
- * - Outdated error. An error that an operator has settled or retried is thrown once more, in an attempt that is
- *   stopped and does not count. Without that, nobody would know which calls the next attempt owes.
- *
- * Effects
- * - Recorded effect. An effect that is done, failed, running or in doubt gets the answer of its record, or it would
- *   happen twice. One without a record, or whose record allows another try, is *new*.
- * - Recorded path. A new effect starts only when the attempt has *reached* every earlier effect that may have
- *   happened, because it could be one of them in another form. It waits for other tasks to reach them, and is then
- *   held. This covers all effects of an occurrence, once one of them is decorated.
- * - Reaching. A call reaches its own effect, a replayed call everything inside it, and loading the checkpoint
- *   everything that finished before it. Otherwise code that is rightly skipped would cause a hold.
- * - Keys. An effect with a key need not be reached, and may be called with other arguments, so a work list can
- *   shrink. That ends if its function is gone or its key is defined otherwise: the same work might have another key.
- * - Loss. The effects after a loss must be reached with their recorded arguments, before a new effect and before a
- *   success, whatever their keys. Otherwise one occurrence would act on two different answers. A recorded model
- *   request that the attempt has not made counts as a loss.
- * - Swapped steps. A key does not excuse other arguments once a step may have got the result of another, identical
- *   call. The handler would continue one item with the answer for another.
- * - Owed effects. When a caught error is tried again, the effects that followed it are *owed*. New effects do not wait
- *   for them, or a batch could never recover. A success needs them, or a fallback could go unnoticed.
- * - Another try. An effect that may be tried again after a doubt does not wait for the effects of the attempts that
- *   have passed it, and no effect waits for those inside it. They come later, so it would always be held.
- * - One hold. An attempt records one hold, so a person answers one question. It *stands for* the most similar effect
- *   that was not reached. Settled as completed, it is that effect. Settled for a retry, it may start, but excuses no
- *   other call. Only an operator who accepts the new path *clears* the earlier effects.
- * - Doubt. An attempt is *stopped* if it meets the doubt of an earlier attempt, or seems to retry its own in another
- *   form. No new effect starts then, because it may be a fallback for work that has happened.
- *   An open hold of the whole path stops every later attempt from its start.
- * - Lookup. Before another try, a lookup's result is the effect's result, and "not found" lets it run. An answer that
- *   could mean either is held, because a wrong guess would repeat or lose the effect.
- * - Approval. A verdict covers exactly the arguments that the approver saw. After a person's verdict, other arguments
- *   always ask, or a smaller amount would get around it. No new effect starts while a request is open, because it
- *   might rest on the missing result.
- * - Lost turn. A model turn without a stored response is held if effects followed it, because the model may choose
- *   the same work in another form.
- *
- * Success. A handler that returns has not succeeded if one of its calls was held, stopped or left waiting, and the
- * cluster holds any occurrence with a doubt. A return is also held by the rules Loss and Owed effects, and by these:
- * - Half-done item. It has skipped both an effect and the call before which an earlier attempt was handed over. A live
- *   work list may have dropped an item between its two effects.
- * - Abandoned try. It has skipped an effect whose last try has an unknown outcome. Nobody else would find that out.
- *
- * Strict. These rules apply only to a strict agent, because each also stops a correct twin of the fault that it finds.
- * - Merge. A second identical call of an effect without a key is held. Accepting that excuses only this effect.
- * - Unrestored state. A replayed call is held if one of its recorded changes is missing, with the same narrow excuse.
- * - Same path. No key excuses an unreached effect at the return. Before a new effect it does only if calls have
- *   overlapped or were cancelled, because items may then come in any order, and never for a new effect with the same
- *   value, which may be the other branch. So no success depends on a wait. A call or a checkpoint that was stored
- *   without having reached an effect does not reach it later.
- * - Dropped effect. A return is held if it has never called an approved effect, or one that was not done and whose
- *   error the handler is not known to have caught. Another occurrence may take over an effect with job scope, and a
- *   fallback is not needed once the call that failed before it has succeeded.
- * - Hidden doubt. A step that has caught the error of an effect in doubt stops the attempt instead of returning. Its
- *   stored result would hide the person's answer, and a model that reads it would ask for the effect again.
- * - Key in a step. A key that a replayed call has used excuses no other arguments. Without the replay, they would throw.
- *   An identical step is exempt, because the handler's own retry loop repeats it for the same work.
- * - One answer. An accepted path also covers the attempt that was held, and "new work" the effect that it stood for.
- * A merge by key stays a notice: the key is its author's word. So do other arguments, which any reloaded row has.
- *
- * facts.ts defines key, id and token. *Decorated* means made by `effect()` or an agent loop, and not by `run.once`.
+ * This module has no clock or I/O. Its callers, such as effects.ts, gather the facts (facts.ts) and act.
+ * docs/design/replay.md introduces the rules, and clients/conformance/replay.json has cases of each.
  */
 
 import { type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
@@ -131,6 +67,8 @@ export function isStillInDoubt(facts: Facts, entry: Entry, key: string): boolean
 
 /** Decides whether a call that is not still in doubt throws its recorded error again. */
 export function decideFailedCall(facts: Facts, entry: Entry, call: FailedCall): Decision {
+  // Rule "Caught error": an error that the journal has kept is thrown again, or the call could succeed after its
+  // fallback has happened. If it cannot be rebuilt, the occurrence is held until an operator allows another try.
   if (mustTryAgain(facts, entry, call)) return RUN;
   if (!call.isRebuilt) return { action: "hold", why: "", holdsPath: true };
   // A retry may give the calls after it new arguments, which an approver's rejection does not cover.
@@ -149,11 +87,10 @@ function mustTryAgain(facts: Facts, entry: Entry, call: FailedCall): boolean {
   return isAllowed && !isFullyRebuilt;
 }
 
-/**
- * Returns whether an operator has settled the error's doubt, or has retried an occurrence
- * that succeeded despite it.
- */
+/** Returns whether an operator has settled the error's doubt, or has retried a success that had the error. */
 export function isOutdated(facts: Facts, entry: Entry, call: { isRecovered: boolean }): boolean {
+  // Rule "Outdated error": such an error is thrown once more, in an attempt that is stopped and does not count. That
+  // shows which calls follow the error, and so which ones the next attempt must come back to.
   if (entry.doubt) return true; // Callers have checked `isStillInDoubt`, so this doubt is settled.
   const precedesRetriedSuccess = entry.failed_token <= facts.run.succeededToken;
   return precedesRetriedSuccess && !call.isRecovered;
@@ -163,12 +100,15 @@ export function isOutdated(facts: Facts, entry: Entry, call: { isRecovered: bool
 
 /** Decides whether a step runs. A saved result is not usable if it is evicted, dropped, too large or unreadable. */
 export function decideStep(step: { wasSaved: boolean; isUsable: boolean }): Decision {
+  // Rule "Stored step": a usable result is replayed, or it would be paid for again and might differ.
   if (step.isUsable) return REPLAY;
   return step.wasSaved ? { ...RUN, isLoss: true } : RUN;
 }
 
-/** Decides whether a step whose function has returned may store its result and return it. See Hidden doubt. */
+/** Decides whether a step whose function has returned may store its result and return it. */
 export function decideStepResult(facts: Facts, stepId: string, given: { isInEffect: boolean }): Decision {
+  // Rule "Hidden doubt": under `strict`, a step that has caught the error of an effect in doubt stops the attempt. Its
+  // stored result would hide the person's answer, and a model that reads it would ask for the effect again.
   const doubt = [...facts.doubts.values()].find(
     (it) => it.inside.includes(stepId) && !facts.finishedEffects.has(it.key),
   );
@@ -194,7 +134,10 @@ export function decideOtherArguments(facts: Facts, call: EffectCall, given: { ha
   let cause: string;
   if (followsLoss(facts, record)) cause = explanations.explainLoss(facts, record);
   else if (facts.owes(record) === Owed.ARGUMENTS) cause = explanations.AFTER_RETRY;
+  // Rule "Swapped steps": if identical steps may have swapped results, this call may have the data of another item.
   else if (given.hasSwappedSteps) cause = explanations.AFTER_SWAP;
+  // Rule "Key in a step": a replayed step has used this key, and without the replay other arguments would be an error.
+  // An identical step is exempt, because the handler's own retry loop repeats it for the same work.
   else if (facts.isStrict && isUsedByOtherCall(facts, record, call)) cause = explanations.AFTER_USE;
   else return REPLAY;
   let why = `${cause}, and the effect ${show(call)} is now called with other arguments than when it happened`;
@@ -227,12 +170,16 @@ export function mayRepeatDoubt(facts: Facts, call: EffectCall): boolean {
 
 /** Decides whether a stop covers a new call. An effect that has begun may finish, or it would be left in doubt. */
 export function decideAfterStop(facts: Facts, call: { isInEffect: boolean }): Decision {
+  // Rule "Doubt": an attempt is stopped by an earlier attempt's doubt or open hold of the path, or if it seems to retry
+  // its own doubt. No new effect starts then, because it may be a fallback for work that has happened.
   if (facts.whyNoEffects && !call.isInEffect) return { action: "stop", why: facts.whyNoEffects };
   return RUN;
 }
 
 /** Returns whether an effect needs a verdict. `isRequired` is the answer of its own `approval` option. */
 export function needsApproval(key: string, verdicts: ActionDecision[], call: { isRequired: boolean }): boolean {
+  // Rule "Approval": a verdict covers exactly the arguments that the approver saw. After a person's verdict, other
+  // arguments always ask, or a smaller amount would get around it.
   return call.isRequired || verdicts.some((each) => each.effect === key && isFromAPerson(each));
 }
 
@@ -249,17 +196,23 @@ export function decideApproval(verdict: ActionDecision | undefined, call: { isNe
 
 /** Decides whether a new call waits for other calls' approvals. An effect that does not wait itself may finish. */
 export function decideBesideRequests(given: { hasRequests: boolean; isInEffect: boolean }): Decision {
+  // The new call might depend on the result that the waiting one has not returned (Approval).
   return given.hasRequests && !given.isInEffect ? WAIT : RUN;
 }
 
 /** Decides by the recorded path. `mayWait` is false once no other task is expected to reach anything. */
 export function decideEffect(facts: Facts, call: EffectCall, given: { mayWait: boolean }): Decision {
+  // Rule "Recorded effect": a record that is done, failed, running or in doubt answers, or the effect would repeat.
   if (facts.hasAnswer(call.key)) return REPLAY;
+  // Rule "Recorded path": a new effect starts only once the attempt has reached every earlier one that may have
+  // happened, because it could be one of them in another form. Handlers with only `run.once` have no path.
   if (!facts.hasPath || !facts.effects.size) return RUN;
   // Waiting effects poll this, so only the first record is computed until a hold needs them all.
   const unreached = iterateUnreached(facts, call);
   const first = unreached.next();
   if (first.done) return RUN;
+  // Rule "One hold": a person answers one question, about the most similar unreached effect. Settled as completed, the
+  // held call is that effect. Settled for a retry, it alone starts. An accepted path excuses all earlier effects.
   if (facts.hold) return { action: "stop", why: `${show(call)} did not start either: ${facts.hold}` };
   if (given.mayWait) return WAIT;
   return holdNewEffect(facts, call, [first.value, ...unreached]);
@@ -274,6 +227,7 @@ export function isEarlierDoubt(facts: Facts, call: EffectCall): boolean {
 
 /** Decides by the answer of an effect's `inDoubt` function whether try number `tryNumber` runs. */
 export function decideLookup(facts: Facts, call: EffectCall, answer: Lookup, tryNumber: number): Decision {
+  // Rule "Lookup": an unclear answer is held, because a wrong guess would repeat or lose the effect.
   if (answer === "not_found") return RUN;
   if (answer === "found") return REPLAY;
   const record = facts.effects.get(call.key);
@@ -284,8 +238,9 @@ export function decideLookup(facts: Facts, call: EffectCall, answer: Lookup, try
   return call.decorated ? { action: "hold", why: "" } : REPLAY;
 }
 
-/** Decides whether an effect that has happened answers this call. `wasCalled` is true for a repeat. See Merge. */
+/** Decides whether an effect that has happened answers this call. `wasCalled` is true for a repeat. */
 export function decideMerge(facts: Facts, call: EffectCall, given: { wasCalled: boolean }): Decision {
+  // Rule "Merge": under `strict`, a second identical call is held. Accepting that excuses only this effect.
   // A key is its author's word that the calls are one. So is the name of an older form.
   if (!facts.isStrict || call.keyDefinition || !call.isWrapped) return REPLAY;
   const record = facts.effects.get(call.key);
@@ -294,8 +249,9 @@ export function decideMerge(facts: Facts, call: EffectCall, given: { wasCalled: 
   return { action: "hold", why: explanations.explainMerge(call) };
 }
 
-/** Decides whether a replayed call continues although one of its recorded changes is missing. See Unrestored state. */
+/** Decides whether a replayed call continues although one of its recorded changes is missing. */
 export function decideUnrestored(facts: Facts, key: string): Decision {
+  // Rule "Unrestored state": under `strict`, it is held. Accepting that excuses only this call.
   return !facts.isStrict || facts.accepted.has(`state ${key}`) ? REPLAY : { action: "hold", why: "" };
 }
 
@@ -303,6 +259,7 @@ export function decideUnrestored(facts: Facts, key: string): Decision {
 
 /** Decides whether a turn without a stored response asks the model. `lostMs` is when it was saved, or 0. */
 export function decideLostTurn(facts: Facts, turn: Named, loopId: string, lostMs: bigint): Decision {
+  // Rule "Lost turn": if effects followed it, it is held, because the model may choose the same work in another form.
   const earlierHold = facts.effects.get(turn.key);
   if (earlierHold && earlierHold.state !== RecordState.UNKNOWN) return RUN; // An operator has settled it.
   for (const record of facts.listPossible()) {
@@ -322,27 +279,31 @@ export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
   const unreached = listSkipped(facts);
   // A person may have let the attempt make another effect in place of one of them. See One answer.
   const skipped = unreached.filter((record) => !facts.listAnsweredHolds(record).some((each) => isReached(facts, each)));
-  // The rules Owed effects and Loss.
+  // Rule "Owed effects": `ship()` fails, so the handler calls `refund()`. On a retry, `ship()` succeeds and `refund()`
+  // is skipped. Both have happened, so hold. New effects do not wait for it, or no batch could recover.
   for (const record of skipped) {
     if (facts.owes(record) >= Owed.CALL) return [holdMissing(record, explanations.AFTER_RETRY)];
     if (followsLoss(facts, record)) return [holdMissing(record, explanations.explainLoss(facts, record))];
   }
 
-  // The rule Half-done item.
+  // Rule "Half-done item": a shutdown came between `send(bob)` and `bill(bob)`, and this attempt has skipped both. The
+  // work list may have dropped bob. The last effect before the hand-over is the likeliest to be his.
   for (const handOver of handOvers) {
     const before = skipped.findLast((each) => each.runToken <= handOver.token);
     if (before) return [holdPath(before, explanations.explainHalfDone(before, handOver))];
   }
 
-  // The rule Abandoned try. A record with a fingerprint belongs to an idempotent function, and is left alone.
+  // Rule "Abandoned try": nobody else would find out how a skipped effect's last try has ended. A record with a
+  // fingerprint belongs to an idempotent function, and cannot be held.
   const abandoned = unreached.filter((each) => each.state === RecordState.RETRYABLE && !each.fingerprint.length);
   const holds = abandoned.map((about): Hold => ({ action: "hold", why: explanations.explainAbandoned(about), about }));
   // Both questions are asked together. Otherwise the answer about an abandoned try would only lead to the next hold.
   return facts.isStrict ? [...holds, ...listStrictHolds(facts, skipped).slice(0, 1)] : holds;
 }
 
-/** Returns a hold for each effect that a strict agent's return lacks. See Same path, Dropped effect and One answer. */
+/** Returns a hold for each effect that a strict agent's return lacks. */
 function listStrictHolds(facts: Facts, skipped: Record[]): Hold[] {
+  // Rule "Same path": the handler may have taken another branch, so not even a key excuses an unreached effect.
   const missing = skipped.filter((each) => !facts.isAccepted(each.runToken));
   return [
     ...missing.map((each) => holdPath(each, explanations.explainOtherPath(each))),
@@ -352,6 +313,8 @@ function listStrictHolds(facts: Facts, skipped: Record[]): Hold[] {
 
 /** Returns the effects that an earlier attempt meant to make, and that this one has not called. */
 export function listDropped(facts: Facts): Record[] {
+  // Rule "Dropped effect": under `strict`, a success needs each approved effect, and each undone one whose error is not
+  // known to be caught. endings.ts exempts needless fallbacks, and effects that another occurrence took over.
   const notDone = [...facts.effects.values()].filter((each) => isLeftUndone(facts, each));
   const due = [...notDone, ...facts.listApproved()].filter((each) => !facts.isAccepted(each.runToken));
   return due.filter((each) => !wasCalled(facts, each));
@@ -428,6 +391,7 @@ function getBlockers(facts: Facts, call: EffectCall): Set<Record> {
 
 /** Returns whether the attempt has called the effect, replayed a call around it, or loaded a later checkpoint. */
 function isReached(facts: Facts, record: Record): boolean {
+  // Rule "Reaching": all three count, or code that is rightly skipped would cause a hold.
   if (facts.reached.has(record.key)) return true;
   // Its enclosing call has since succeeded without it, so replaying that call does not cover it.
   if (facts.leftOut.size && facts.leftOut.has(facts.idOf(record.key))) return false;
@@ -454,15 +418,18 @@ function isOwed(facts: Facts, record: Record, call: EffectCall): boolean {
 
 /** Returns whether a key can excuse the record before a new effect at all. See Same path and One answer. */
 function trustsKey(facts: Facts, record: Record): boolean {
+  // After calls have overlapped or were cancelled, items may come in any order. The return still checks them all.
   return !facts.isStrict || facts.mayChangeOrder || isAnswered(facts, record);
 }
 
 function isAnswered(facts: Facts, record: Record): boolean {
+  // Rule "One answer": an accepted path also covers the held attempt, and "new work" the effect it was held for.
   return facts.isAccepted(record.runToken) || facts.listAnsweredHolds(record).length > 0;
 }
 
 /** Returns whether the present code would give the record's work the same key, so that it cannot be repeated. */
 function isKnownByKey(facts: Facts, record: Record, call: EffectCall): boolean {
+  // Rule "Keys": such an effect need not be reached, so a work list can shrink. Its arguments may change too.
   if (!facts.hasDecoratedCall) return false;
   // By the rule Loss, a key excuses nothing after a loss. After an earlier attempt's loss, `definition` below is "".
   if (record.begunMs >= facts.lostStepMs || facts.followsUnreachedRequest(record)) return false;
@@ -472,11 +439,10 @@ function isKnownByKey(facts: Facts, record: Record, call: EffectCall): boolean {
   return facts.isDefined(record.name, definition);
 }
 
-/**
- * Returns whether the handler may call the effect of `record` only after the effect that it now tries again, whose
- * record is `lastTry`. Waiting for `record` would then always end in a hold. See the rule Another try.
- */
+/** Returns whether the handler may come to `record` only after `lastTry`, the effect that it now tries again. */
 function mayComeAfterRetry(facts: Facts, record: Record, lastTry: Record): boolean {
+  // Rule "Another try": an attempt may have continued past a try with an unknown outcome. The effects that it then made
+  // come later in the handler, so waiting for them would always end in a hold.
   if (mayHavePassed(record.runToken, lastTry) && !mustPrecedeRetry(facts, record, lastTry)) return true;
   // Two enclosing effects that are tried again would otherwise wait for the calls inside each other.
   return wasPerformed(lastTry) && enclosingIds(record).some((id) => facts.isTriedAgain(id));
@@ -500,8 +466,10 @@ function wasPerformed(record: Record): boolean {
   return !isHold && record.begunMs > 0n;
 }
 
-/** Returns whether the effect may rest on an answer that this attempt lacks. See the rule Loss. */
+/** Returns whether the effect may rest on an answer that this attempt lacks. */
 function followsLoss(facts: Facts, record: Record): boolean {
+  // Rule "Loss": a step that runs again may answer otherwise. So the effects after it must be reached with their
+  // recorded arguments, whatever their keys, before any new effect and before a success.
   const followsLostStep = record.placement?.afterLoss || record.begunMs >= facts.lostStepMs;
   return followsLostStep || facts.followsUnreachedRequest(record);
 }

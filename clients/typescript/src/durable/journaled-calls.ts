@@ -1,8 +1,6 @@
 /**
  * Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome.
- *
- * journal/journal.ts defines entry, group, claim, bound and owed. Identical steps are told apart by a *number*, which
- * is part of their keys.
+ * Identical steps are told apart by a number, which is part of their keys. journal/journal.ts has an example.
  */
 
 import { now } from "../base/clock.js";

@@ -1,13 +1,8 @@
-"""ReplicaHealth: how each replica has fared at each of its handlers. backoff.py judges them.
+"""Counts each replica's failures at each of its handlers. backoff.py decides from them which replicas must wait.
 
-Rules
-  * A replica is *failing* at a handler once ``FAILURES_MIN`` different occurrences in a row have failed or timed out
-    there. Its next success at the handler ends that. ends.py decides which ends count.
-  * It is failing as a whole once as many different handlers in a row have failed. That holds back only the handlers
-    whose latest run has failed there, and any success ends it.
-
-Terms
-  * A *replica* is a session. A *handler* is the job name, or else the longest pattern, under which it got the run.
+For example, a replica with a wrong password serves the pattern `mail-*`. Three different occurrences fail there in a
+row, so its row for `mail-*` moves from `healthy` to `failing`, and other replicas get that work first. It still gets
+`report`, which has a row of its own. Its next success at `mail-*` moves the row back.
 """
 
 from __future__ import annotations
@@ -36,9 +31,9 @@ WHOLE_REPLICA = ""  # the handler of the row that counts all runs of a replica
 
 
 class HandlerHealth(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    session: str
+    session: str  # the replica
     tenant: str
-    handler: str
+    handler: str  # the job name, or else the longest pattern, under which it got the run
     polled_ms: int = 0  # when it claimed its latest run, or 0 if that run was assigned
     has_succeeded: bool = False
     # The latest occurrences that have failed since the last success, as (job, due_ms, sequence). The row of a
@@ -107,6 +102,7 @@ class ReplicaHealth(JobListener):
                 self._put(replace(row, error=""))
 
     def count_success(self, run: Run) -> None:
+        """Make the replica healthy again, both at this handler and as a whole."""
         now_ms = self._context.now_ms
         for row in self._of_handler(run.session, run.handler):
             healthy = HandlerHealth(row.session, row.tenant, row.handler, row.polled_ms, has_succeeded=True)
@@ -132,6 +128,8 @@ class ReplicaHealth(JobListener):
             row = replace(before, failed=failed, since_ms=before.since_ms if before.failed else now_ms, error=error)
             if self._keeps_evidence:
                 row = replace(row, failures_ms=(*row.failures_ms, now_ms)[-FAILURES_MIN:])
+            # A replica is failing at a handler after FAILURES_MIN different occurrences in a row, and as a whole after
+            # as many different handlers. ends.py decides which failures and timeouts count.
             delay_ms = next_delay_ms(row, run) if len(failed) == FAILURES_MIN else 0
             self._put(replace(row, failed_ms=now_ms, delay_ms=delay_ms))
 
@@ -158,6 +156,7 @@ class ReplicaHealth(JobListener):
         """Return the replica's rows that can hold back the handler. That of the whole replica comes last."""
         rows = self.table.get(session, {})
         own = rows.get(handler)
+        # Failing as a whole holds back only the handlers whose latest run has failed there.
         if own is None or not own.failed:
             return []
         return [row for row in (own, rows.get(WHOLE_REPLICA)) if row is not None and row.delay_ms]

@@ -59,6 +59,9 @@ class _ForwardingModule(ModuleType):
             return getattr(*target)
         raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}", name=name, obj=self)
 
+    def __dir__(self) -> list[str]:
+        return list(vars(self)["__all__"])
+
     def __setattr__(self, name: str, value: object) -> None:
         if target := _locate(self, name):
             if hasattr(*target):

@@ -1,75 +1,12 @@
-"""The decisions of replay: the facts and a call go in, and replay, run, wait, hold or stop comes out.
+"""Decides whether each call of a handler replays, runs, waits, holds or stops, and whether its return succeeds.
 
-Every attempt runs the handler from its start. This module decides what each of its calls does, and whether its return
-is a success. It has no lock, clock or I/O. The driver (journaled_calls.py, steps.py, effects.py, approvals.py and path.py)
-gathers the facts and carries the decisions out. clients/conformance/replay.json has examples of each rule, by its name.
-These rules meet requirement 17 of docs/reference/protocol.md.
+For example, attempt 1 calls the effect `refund(7)` and crashes. Attempt 2 runs the handler from its start. Its
+`refund(7)` finds a record, and is replayed. The attempt has now reached that effect, so the new effect `send(7)` runs.
+Had a deploy replaced `refund(7)` with `voucher(7)`, that new effect would wait for another task to reach the refund.
+Then it would be held for review, because the customer might be compensated twice.
 
-Steps
-  * Stored step. A step with a usable result is replayed, or it would be paid for again and might answer otherwise.
-    Any other step runs. If it had finished before, that is a *loss*: the handler may now get another answer.
-
-Errors. The journal keeps a caught error only if an effect, a request for approval or a hand-over has followed it.
-  * Caught error. Such an error is raised again, or the call could succeed after its fallback has happened. If it
-    cannot be rebuilt, the occurrence is held until an operator allows another try.
-  * Outdated error. An error that an operator has settled or retried is raised once more, in an attempt that is
-    stopped and does not count. Without that, nobody would know which calls the next attempt owes.
-
-Effects
-  * Recorded effect. An effect that is done, failed, running or in doubt gets the answer of its record, or it would
-    happen twice. One without a record, or whose record allows another try, is *new*.
-  * Recorded path. A new effect starts only when the attempt has *reached* every earlier effect that may have
-    happened, because it could be one of them in another form. It waits for other tasks to reach them, and is then
-    held. This covers all effects of an occurrence, once one of them is decorated.
-  * Reaching. A call reaches its own effect, a replayed call everything inside it, and loading the checkpoint
-    everything that finished before it. Otherwise code that is rightly skipped would cause a hold.
-  * Keys. An effect with a key need not be reached, and may be called with other arguments, so a work list can
-    shrink. That ends if its function is gone or its key is defined otherwise: the same work might have another key.
-  * Loss. The effects after a loss must be reached with their recorded arguments, before a new effect and before a
-    success, whatever their keys. Otherwise one occurrence would act on two different answers. A recorded model
-    request that the attempt has not made counts as a loss.
-  * Swapped steps. A key does not excuse other arguments once a step may have got the result of another, identical
-    call. The handler would continue one item with the answer for another.
-  * Owed effects. When a caught error is tried again, the effects that followed it are *owed*. New effects do not wait
-    for them, or a batch could never recover. A success needs them, or a fallback could go unnoticed.
-  * Another try. An effect that may be tried again after a doubt does not wait for the effects of the attempts that
-    have passed it, and no effect waits for those inside it. They come later, so it would always be held.
-  * One hold. An attempt records one hold, so a person answers one question. It *stands for* the most similar effect
-    that was not reached. Settled as completed, it is that effect. Settled for a retry, it may start, but excuses no
-    other call. Only an operator who accepts the new path *clears* the earlier effects.
-  * Doubt. An attempt is *stopped* if it meets the doubt of an earlier attempt, or seems to retry its own in another
-    form. No new effect starts then, because it may be a fallback for work that has happened.
-    An open hold of the whole path stops every later attempt from its start.
-  * Lookup. Before another try, a lookup's result is the effect's result, and "not found" lets it run. An answer that
-    could mean either is held, because a wrong guess would repeat or lose the effect.
-  * Approval. A verdict covers exactly the arguments that the approver saw. After a person's verdict, other arguments
-    always ask, or a smaller amount would get around it. No new effect starts while a request is open, because it
-    might rest on the missing result.
-  * Lost turn. A model turn without a stored response is held if effects followed it, because the model may choose
-    the same work in another form.
-
-Success. A handler that returns has not succeeded if one of its calls was held, stopped or left waiting, and the cluster
-holds any occurrence with an effect in doubt. A return is also held by the rules Loss and Owed effects, and by these:
-  * Half-done item. It has skipped both an effect and the call before which an earlier attempt was handed over. A live
-    work list may have dropped an item between its two effects.
-  * Abandoned try. It has skipped an effect whose last try has an unknown outcome. Nobody else would find that out.
-
-Strict. These rules apply only to a strict agent, because each also stops a correct twin of the fault that it finds.
-  * Merge. A second identical call of an effect without a key is held. Accepting that excuses only this effect.
-  * Unrestored state. A replayed call is held if one of its recorded changes is missing, with the same narrow excuse.
-  * Same path. No key excuses an unreached effect at the return. Before a new effect it does only if calls have
-    overlapped or were cancelled, because items may then come in any order, and never for a new effect with the same
-    value, which may be the other branch. So no success depends on a wait. A call or a checkpoint that was stored
-    without having reached an effect does not reach it later.
-  * Dropped effect. A return is held if it has never called an approved effect, or one that was not done and whose
-    error the handler is not known to have caught. Another occurrence may take over an effect with job scope, and a
-    fallback is not needed once the call that failed before it has succeeded.
-  * Hidden doubt. A step that has caught the error of an effect in doubt stops the attempt instead of returning. Its
-    stored result would hide the person's answer, and a model that reads it would ask for the effect again.
-  * Key in a step. A key that a replayed call has used excuses no other arguments. Without the replay, they would raise.
-    An identical step is exempt, because the handler's own retry loop repeats it for the same work.
-  * One answer. An accepted path also covers the attempt that was held, and "new work" the effect that it stood for.
-A merge by key stays a notice, because the key is its author's word. So do other arguments, which any reloaded row has.
+This module has no lock, clock or I/O. Its callers, such as effects.py, gather the facts (facts.py) and act.
+docs/design/replay.md introduces the rules, and clients/conformance/replay.json has cases of each.
 """
 
 from __future__ import annotations
@@ -152,11 +89,12 @@ def is_still_in_doubt(facts: Facts, entry: Entry, key: str) -> bool:
 
 def decide_failed_call(facts: Facts, entry: Entry, call: FailedCall) -> Decision:
     """Decide whether a call that is not still in doubt raises its recorded error again."""
+    # Rule "Caught error": an error that the journal has kept is raised again, or the call could succeed after its
+    # fallback has happened. If it cannot be rebuilt, the occurrence is held until an operator allows another try.
     if must_try_again(facts, entry, call):
         return _RUN
     if entry.outcome == Outcome.CANCELLED:
         return _WAIT  # The handler's own timeout is expected to cancel it again. If not, it runs.
-    # The error cannot be raised, and running the call could add its work to that of its fallback (Caught error).
     if not call.is_rebuilt:
         return Decision(Action.HOLD, holds_path=True)
     follows_retried_call = entry.owed >= Owed.CALL
@@ -177,7 +115,9 @@ def must_try_again(facts: Facts, entry: Entry, call: FailedCall) -> bool:
 
 
 def is_outdated(facts: Facts, entry: Entry, *, is_recovered: bool) -> bool:
-    """Return whether an operator's action has made a recorded error obsolete (Outdated error)."""
+    """Return whether an operator's action has made a recorded error obsolete."""
+    # Rule "Outdated error": such an error is raised once more, in an attempt that is stopped and does not count. That
+    # shows which calls follow the error, and so which ones the next attempt must come back to.
     if entry.doubt:
         return True  # The doubt has been settled. `is_still_in_doubt` handles a doubt that is still open.
     # The occurrence has succeeded despite the error, and an operator has then retried it.
@@ -191,13 +131,16 @@ def is_outdated(facts: Facts, entry: Entry, *, is_recovered: bool) -> bool:
 
 def decide_step(*, was_saved: bool, is_usable: bool) -> Decision:
     """Decide whether a step runs. A saved result is not usable if it is evicted, dropped, too large or unreadable."""
+    # Rule "Stored step": a usable result is replayed, or it would be paid for again and might differ.
     if is_usable:
         return _REPLAY
     return Decision(Action.RUN, is_loss=True) if was_saved else _RUN
 
 
 def decide_step_result(facts: Facts, step_id: str, *, is_in_effect: bool) -> Decision:
-    """Decide whether a step whose function has returned may store its result and return it (Hidden doubt)."""
+    """Decide whether a step whose function has returned may store its result and return it."""
+    # Rule "Hidden doubt": under `strict`, a step that has caught the error of an effect in doubt stops the attempt. Its
+    # stored result would hide the person's answer, and a model that reads it would ask for the effect again.
     if not facts.is_strict or is_in_effect:  # An enclosing effect may finish, or it would be left in doubt too.
         return _RUN
     for doubt in list(facts.doubts.values()):
@@ -228,10 +171,13 @@ def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps:
         return _REPLAY
     if _follows_loss(facts, record):
         cause = explain_loss(facts, record)
+    # Rule "Swapped steps": if identical steps may have swapped results, this call may have the data of another item.
     elif has_swapped_steps:
         cause = AFTER_SWAP
     elif facts.owes(record) == Owed.ARGUMENTS:
         cause = AFTER_RETRY
+    # Rule "Key in a step": a replayed step has used this key, and without the replay other arguments would be an error.
+    # An identical step is exempt, because the handler's own retry loop repeats it for the same work.
     elif facts.is_strict and _is_inside_replayed_call(facts, record) and not _repeats_step(facts, record, call):
         cause = AFTER_USE
     else:
@@ -267,6 +213,8 @@ def may_repeat_doubt(facts: Facts, call: EffectCall) -> bool:
 
 def decide_after_stop(facts: Facts, *, is_in_effect: bool) -> Decision:
     """Decide whether a stop covers a new call. An effect that has begun may finish, or it would be left in doubt."""
+    # Rule "Doubt": an attempt is stopped by an earlier attempt's doubt or open hold of the path, or if it seems to
+    # retry its own doubt. No new effect starts then, because it may be a fallback for work that has happened.
     is_stopped = bool(facts.why_no_effects)
     if is_stopped and not is_in_effect:
         return Decision(Action.STOP, facts.why_no_effects)
@@ -277,7 +225,8 @@ def needs_approval(key: str, verdicts: Iterable[ActionDecision], *, is_required:
     """Return whether an effect needs a verdict. ``is_required`` is the answer of its own ``approval`` option."""
     if is_required:
         return True
-    # Once a person has decided about this effect, other arguments need a verdict too (Approval).
+    # Rule "Approval": a verdict covers exactly the arguments that the approver saw. After a person's verdict, other
+    # arguments always ask, or a smaller amount would get around it.
     return any(each.effect == key and is_from_a_person(each) for each in verdicts)
 
 
@@ -295,20 +244,25 @@ def decide_approval(verdict: ActionDecision | None, *, is_needed: bool) -> Decis
 
 def decide_beside_requests(*, has_requests: bool, is_in_effect: bool) -> Decision:
     """Decide whether a new call waits for other calls' approvals. A call inside a running effect does not wait."""
+    # The new call might depend on the result that the waiting one has not returned (Approval).
     return _WAIT if has_requests and not is_in_effect else _RUN
 
 
 def decide_effect(facts: Facts, call: EffectCall, *, may_wait: bool) -> Decision:
     """Decide by the recorded path. ``may_wait`` is False once no other task is expected to reach anything."""
+    # Rule "Recorded effect": a record that is done, failed, running or in doubt answers, or the effect would repeat.
     if facts.has_answer(call.key):
         return _REPLAY
+    # Rule "Recorded path": a new effect starts only once the attempt has reached every earlier one that may have
+    # happened, because it could be one of them in another form. Handlers with only `run.once` have no path.
     if not facts.has_path or not facts.effects:
         return _RUN
     unreached = _iterate_unreached(facts, call)
     first = next(unreached, None)
     if first is None:
         return _RUN
-    # An attempt records only one hold (One hold).
+    # Rule "One hold": a person answers one question, about the most similar unreached effect. Settled as completed, the
+    # held call is that effect. Settled for a retry, it alone starts. An accepted path excuses all earlier effects.
     if facts.hold:
         return Decision(Action.STOP, f"{show(call)} did not start either: {facts.hold}")
     if may_wait:
@@ -327,12 +281,12 @@ def is_earlier_doubt(facts: Facts, call: EffectCall) -> bool:
 
 
 def decide_lookup(facts: Facts, call: EffectCall, answer: Lookup, try_number: int) -> Decision:
-    """Decide by the answer of an effect's ``in_doubt`` function whether it is tried again (Lookup)."""
+    """Decide by the answer of an effect's ``in_doubt`` function whether it is tried again."""
+    # Rule "Lookup": an unclear answer is held, because a wrong guess would repeat or lose the effect.
     if answer is Lookup.NOT_FOUND:
         return _RUN
     if answer is Lookup.FOUND:
         return _REPLAY
-    # The answer is unclear, so a person has to decide, unless one has already done so.
     record = facts.effects.get(call.key)
     is_last_try_settled = record is not None and record.resolved and record.attempt == try_number - 1
     if is_last_try_settled:
@@ -341,7 +295,8 @@ def decide_lookup(facts: Facts, call: EffectCall, answer: Lookup, try_number: in
 
 
 def decide_merge(facts: Facts, call: EffectCall, *, was_called: bool) -> Decision:
-    """Decide whether an effect that has happened answers this call. ``was_called`` is True for a repeat (Merge)."""
+    """Decide whether an effect that has happened answers this call. ``was_called`` is True for a repeat."""
+    # Rule "Merge": under `strict`, a second identical call is held. Accepting that excuses only this effect.
     # A key is its author's word that the calls are one. So is the name of an older form, which has no arguments.
     if not facts.is_strict or call.key_definition or not call.arguments:
         return _REPLAY
@@ -353,7 +308,8 @@ def decide_merge(facts: Facts, call: EffectCall, *, was_called: bool) -> Decisio
 
 
 def decide_unrestored(facts: Facts, key: str) -> Decision:
-    """Decide whether a replayed call continues although one of its recorded changes is missing (Unrestored state)."""
+    """Decide whether a replayed call continues although one of its recorded changes is missing."""
+    # Rule "Unrestored state": under `strict`, it is held. Accepting that excuses only this call.
     if not facts.is_strict or (Question.STATE, key) in facts.accepted:
         return _REPLAY
     return Decision(Action.HOLD)
@@ -364,6 +320,7 @@ def decide_unrestored(facts: Facts, key: str) -> Decision:
 
 def decide_lost_turn(facts: Facts, turn: Named, loop_id: str, lost_ms: int) -> Decision:
     """Decide whether a turn without a stored response asks the model. ``lost_ms`` is when it was saved, or 0."""
+    # Rule "Lost turn": if effects followed it, it is held, because the model may choose the same work in another form.
     earlier_hold = facts.effects.get(turn.key)
     if earlier_hold is not None and earlier_hold.state != RECORD_STATE_UNKNOWN:
         return _RUN  # An operator has settled it.
@@ -387,20 +344,23 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
     unreached = list_skipped(facts)
     skipped = [each for each in unreached if not _is_replaced(facts, each)]
 
-    # The rules Owed effects and Loss.
+    # Rule "Owed effects": `ship()` fails, so the handler calls `refund()`. On a retry, `ship()` succeeds and `refund()`
+    # is skipped. Both have happened, so hold. New effects do not wait for it, or no batch could recover.
     for record in skipped:
         if facts.owes(record) >= Owed.CALL:
             return [_hold_path(record, explain_missing(record, AFTER_RETRY))]
         if _follows_loss(facts, record):
             return [_hold_path(record, explain_missing(record, explain_loss(facts, record)))]
 
-    # The rule Half-done item. The last effect before the hand-over is the likeliest to belong to that item.
+    # Rule "Half-done item": a shutdown came between `send(bob)` and `bill(bob)`, and this attempt has skipped both. The
+    # work list may have dropped bob. The last effect before the hand-over is the likeliest to be his.
     for hand_over in hand_overs:
         before = [each for each in skipped if each.run_token <= hand_over.token]
         if before:
             return [_hold_path(before[-1], explain_half_done(before[-1], hand_over))]
 
-    # The rule Abandoned try. A record with a fingerprint cannot be held, because the hold's request has no fingerprint.
+    # Rule "Abandoned try": nobody else would find out how a skipped effect's last try has ended. A record with a
+    # fingerprint belongs to an idempotent function, and cannot be held.
     abandoned = [each for each in unreached if each.state == RECORD_STATE_RETRYABLE and not each.fingerprint]
     holds = [Decision(Action.HOLD, explain_abandoned(each), each) for each in abandoned]
     # Both questions are asked together. Otherwise the answer about an abandoned try would only lead to the next hold.
@@ -408,7 +368,8 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
 
 
 def _list_strict_holds(facts: Facts, skipped: list[Record]) -> list[Decision]:
-    """Return a hold for each effect that a strict agent's return lacks (Same path, Dropped effect, One answer)."""
+    """Return a hold for each effect that a strict agent's return lacks."""
+    # Rule "Same path": the handler may have taken another branch, so not even a key excuses an unreached effect.
     missing = [each for each in skipped if not facts.is_accepted(each.run_token)]
     holds = [_hold_path(each, explain_other_path(each)) for each in missing]
     return holds + [_hold_path(each, explain_dropped(each)) for each in list_dropped(facts)]
@@ -420,7 +381,9 @@ def _is_replaced(facts: Facts, record: Record) -> bool:
 
 
 def list_dropped(facts: Facts) -> list[Record]:
-    """Return the effects that an earlier attempt meant to make, and that this one has not called (Dropped effect)."""
+    """Return the effects that an earlier attempt meant to make, and that this one has not called."""
+    # Rule "Dropped effect": under `strict`, a success needs each approved effect, and each undone one whose error is
+    # not known to be caught. endings.py exempts needless fallbacks, and effects that another occurrence took over.
     not_done = [each for each in facts.effects.values() if _is_left_undone(facts, each)]
     due = [each for each in not_done + facts.list_approved() if not facts.is_accepted(each.run_token)]
     return [each for each in due if not _was_called(facts, each)]
@@ -492,6 +455,7 @@ def _list_same_key_value(facts: Facts, call: EffectCall) -> list[Record]:
 
 def _is_reached(facts: Facts, record: Record) -> bool:
     """Return whether the attempt has called an effect, replayed a call around it, or loaded a later checkpoint."""
+    # Rule "Reaching": all three count, or code that is rightly skipped would cause a hold.
     if record.key in facts.reached:
         return True
     # The enclosing call has since succeeded without this effect, so replaying that call does not reach it.
@@ -523,15 +487,18 @@ def _is_owed(facts: Facts, record: Record, call: EffectCall) -> bool:
 
 def _trusts_key(facts: Facts, record: Record) -> bool:
     """Return whether a key can excuse the record before a new effect at all (Same path, One answer)."""
+    # After calls have overlapped or were cancelled, items may come in any order. The return still checks them all.
     return not facts.is_strict or facts.may_change_order or _is_answered(facts, record)
 
 
 def _is_answered(facts: Facts, record: Record) -> bool:
+    # Rule "One answer": an accepted path also covers the held attempt, and "new work" the effect it was held for.
     return facts.is_accepted(record.run_token) or bool(facts.list_answered_holds(record))
 
 
 def _is_known_by_key(facts: Facts, record: Record, call: EffectCall) -> bool:
     """Return whether the present code would give the record's work the same key, so that it cannot be repeated."""
+    # Rule "Keys": such an effect need not be reached, so a work list can shrink. Its arguments may change too.
     if not facts.has_decorated_call:
         return False
     # After a loss, the same work may get another key (Loss). A record with ``after_loss`` needs no check here, because
@@ -551,8 +518,8 @@ def _is_after_try(facts: Facts, record: Record, last_try: Record) -> bool:
     ``last_try`` is the record of the effect that is tried again.
     """
     was_tried = not last_try.placement.stands_for  # A hold has a record, but has never started.
-    # An attempt may have continued past a try with an unknown outcome, and made later effects (Another try). That
-    # covers all attempts up to that of the last try, or none if the try was clearly rejected.
+    # Rule "Another try": an attempt may have continued past a try with an unknown outcome. The effects that it then
+    # made come later in the handler, so waiting for them would always end in a hold.
     passed_token = 0 if last_try.rejected else last_try.run_token
     if record.run_token <= passed_token:
         # After a loss, the effects before this one have to show that the handler still has the same answers.
@@ -567,6 +534,8 @@ def _is_after_try(facts: Facts, record: Record, last_try: Record) -> bool:
 
 def _follows_loss(facts: Facts, record: Record) -> bool:
     """Return whether an effect came after a lost step, or after a model request that this attempt has not made."""
+    # Rule "Loss": a step that runs again may answer otherwise. So the effects after it must be reached with their
+    # recorded arguments, whatever their keys, before any new effect and before a success.
     follows_lost_step = record.placement.after_loss or record.begun_ms >= facts.lost_step_ms
     return follows_lost_step or facts.follows_unreached_request(record)
 

@@ -1,6 +1,6 @@
 """Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome.
 
-A call is *recorded* if its entry has an outcome to replay. journal/journal.py defines the other terms.
+journal/journal.py has an example.
 """
 
 from __future__ import annotations

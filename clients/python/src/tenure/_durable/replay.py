@@ -1,7 +1,4 @@
-"""Loads and saves the journal, and holds the state that the calls of one attempt share to follow it.
-
-journal/journal.py defines the terms.
-"""
+"""Loads and saves the journal, and holds the state that the calls of one attempt share to follow it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """The protocol of a step: work that is safe to repeat but expensive.
 
 Tenure's own steps have no ``kind``, and need no `JournaledCall`. A result is *dropped* if this attempt cannot store it.
-decisions.py defines a loss.
 
 Rules
   * A result is committed before the call returns, with one commit. An exception goes into the journal.

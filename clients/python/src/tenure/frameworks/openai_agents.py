@@ -45,6 +45,7 @@ except ImportError as error:
     raise ImportError(f"{__name__} cannot load ({error}): {remedy}") from error
 
 __all__ = ["Runner"]
+__dir__ = __all__.copy
 
 
 class _InvalidArguments(agents.ModelBehaviorError):

@@ -60,6 +60,7 @@ except ImportError as error:
     raise ImportError(f"{__name__} cannot load ({error}): {remedy}") from error
 
 __all__ = ["TenureDurability"]
+__dir__ = __all__.copy
 
 # The exceptions with which a tool answers, and the attributes from which a replay builds them again.
 ANSWERS = {

@@ -33,6 +33,7 @@ __all__ = [
     "once_sync",
     "sql",
 ]
+__dir__ = __all__.copy
 
 
 def sql() -> str:

@@ -18,3 +18,4 @@ from tenure.redis.fence import once, once_sync, write, write_sync
 from tenure.redis.lock import AsyncLock, Lock
 
 __all__ = ["AsyncLock", "ChangeOver", "Lock", "once", "once_sync", "write", "write_sync"]
+__dir__ = __all__.copy

@@ -20,6 +20,7 @@ from tenure._fencing import run_without_loop
 from tenure.redis.clients import script, text
 
 __all__ = ["LOCKS", "LOCKS_MAX", "ChangeOver", "change_overs", "note", "watch"]
+__dir__ = __all__.copy
 
 # A Redis hash with one field for each lock or pattern. All times in it come from the Redis server's clock.
 LOCKS = "tenure:locks"

@@ -16,6 +16,7 @@ from tenure.redis.command_keys import find_keys
 from tenure.redis.integers import CALL_EXACTLY, correct
 
 __all__ = ["Command", "once", "once_sync", "write", "write_sync"]
+__dir__ = __all__.copy
 
 Command = Sequence[str | bytes | int | float]
 

@@ -11,6 +11,7 @@ import logging
 from typing import Any
 
 __all__ = ["CALL_EXACTLY", "correct"]
+__dir__ = __all__.copy
 
 log = logging.getLogger("tenure")
 

@@ -31,6 +31,7 @@ from tenure.redis.change_over import LOCKS, ChangeOver, note
 from tenure.redis.clients import require_client, script, text
 
 __all__ = ["AsyncLock", "Lock"]
+__dir__ = __all__.copy
 
 log = logging.getLogger("tenure")
 

@@ -38,3 +38,4 @@ __all__ = [
     "run_leader",
     "sidecar",
 ]
+__dir__ = __all__.copy

@@ -42,6 +42,7 @@ from tenure.testing.pretend import PretendSidecar, until
 from tenure.v1 import job_pb2
 
 __all__ = ["Ended", "Given", "run"]
+__dir__ = __all__.copy
 
 T = TypeVar("T")
 

@@ -19,6 +19,7 @@ from tenure._base import errors
 from tenure._session.connection.addresses import require_unix_sockets
 
 __all__ = ["Sidecar", "sidecar"]
+__dir__ = __all__.copy
 
 START_S = 60.0
 TRY_S = 1.0

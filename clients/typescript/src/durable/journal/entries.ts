@@ -96,6 +96,7 @@ export function newEntry(label: string, group: string) {
     failed_token: 0,
     /** True if the failure left the effect in doubt. */
     doubt: false,
+    /** True if replays throw its error again (`Journal.bind`). */
     bound: false,
     owed: Owed.NO,
     /** True if its error has ended an attempt. Only a strict agent records this and the following fields. */

@@ -1,19 +1,12 @@
 /**
- * The journal of an occurrence: what its handler has seen, beyond the results of its steps and effects. That is the
- * errors that it caught, the order of concurrent calls, and which task got which of several identical steps.
+ * The journal of an occurrence: the errors that its handler has caught, and the order and location of its calls.
  *
- * An error is *bound* once an effect that may have happened, or a request for approval, has followed it. Only a bound
- * error is thrown again. To *release* it lets its call be tried again. The calls that followed it are then owed
- * (decisions.ts). Each attempt records its own order, and the entries that it has not reached stay behind. This file
- * has no clock or I/O.
+ * For example, `ship(7)` fails, and the handler catches that and calls `refund(7)`. Each call gets an entry (`add`,
+ * `start`, `end`). Before the refund begins, the changed entries are saved as one page. The process then crashes. In
+ * the next attempt, `restore` sees that an effect has followed the error, and marks the error as bound. `ship(7)` takes
+ * its entry (`find`, `claim`) and throws the error again, so no parcel follows the refund.
  *
- * Terms
- * - An *entry* records one call, and its *label* names it. Identical calls form a *group*. A *page* is one saved batch
- *   of changes. facts.ts defines tokens.
- * - A call *claims* the recorded entry that it continues. It finds that by its *place* (locations.ts): `after` is the call
- *   whose outcome it followed, `task` the call that its context started last, and `site` its line of code.
- * - An *item* is one element of the handler's work list. A *bare* step has no argument that names its item.
- * - A *stop* is a call before which an attempt was handed over.
+ * This module has no clock or I/O. journaled-calls.ts calls it, and entries.ts describes the stored fields.
  */
 
 import {
@@ -213,6 +206,7 @@ export class Journal {
 
   /** Returns the first unclaimed entry that was called at this place. */
   find(group: string, location: TaskLocation): Entry | undefined {
+    // Two tasks may both call `draft()`. Each gets its own result back, by the call that came before it.
     const ofTask = this.#listUnclaimed(byPlaceInTask(group, location.predecessorLabel, location.prerequisiteLabel));
     // Prefer the same line of code: a skipped try of a retry loop has the same predecessor as the call after the loop.
     for (const entry of ofTask) if (entry.site === location.site && !entry.displaced) return entry;
@@ -403,6 +397,8 @@ export class Journal {
 
   /** Binds the errors that the handler got before this count of events. */
   bind(before: number): void {
+    // An effect, a request for approval or a hand-over now depends on them, so replays repeat them until `release`.
+    // Nothing outside depends on any other error, so its call is tried again.
     for (const entry of this.#unbound) {
       if (entry.ended >= before) return; // The set is in the order of the calls' ends.
       entry.bound = true;

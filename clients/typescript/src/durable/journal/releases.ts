@@ -1,23 +1,12 @@
 /**
  * Decides how an attempt ends: which failed calls the next one tries again, and whether this one counts.
  *
- * A handler that catches a call's error may then start other effects. Later attempts get the same error replayed, so
- * that they take the same branch. A replayed error never heals, so this file chooses the errors to release (journal.ts).
- * It has no lock, clock or I/O. endings.ts gathers the facts. clients/conformance/replay.json has cases of each rule.
+ * For example, a batch catches the error of `send(ann)`, completes `send(bob)`, and then throws "1 email failed". An
+ * effect has followed the error, so attempt 2 gets it replayed, and fails alike. That would never heal, so this module
+ * releases the error. Attempt 2 does not count, and attempt 3 runs `send(ann)` again. It owes the call that followed:
+ * it must come back to `send(bob)` to succeed.
  *
- * - Interrupted attempt. A stop by Tenure says nothing about the errors, so they stay. They also stay for a trial replay,
- *   which must meet them again. The attempt before a trial replay does not count.
- * - Settled error. The errors that an operator has settled or retried are released alone, and use up no attempt.
- * - Uncaught error. The error that ended the attempt is released, or the occurrence could never recover.
- * - Own failure. If the handler fails or defers by itself, its caught errors are released, so a batch that collects
- *   its failures recovers. Otherwise only those that it has raised after all are released.
- * - Likely cause. That is narrowed to the errors like one that it has raised, or else to those without a fallback.
- * - Final fallback. Under `strict`, an error that a fallback has replaced stays unless the handler raises it, or both
- *   calls would happen. If an operator's retry fails too, and has nothing else to try, a person is asked.
- * - Recovered error. An error stays if the handler's own retry of the call has succeeded.
- * - Progress. Caught errors stay after progress. It can shrink the work list, which hides the calls that are owed.
- * - Inside a doubt. The errors inside an effect in doubt are released, or its next try would fail alike.
- * - Free attempt. An attempt that fails for errors which it has only replayed does not count.
+ * This module has no clock or I/O. endings.ts gathers the facts, and clients/conformance/replay.json has cases.
  */
 
 import { Owed } from "./entries.js";
@@ -51,7 +40,7 @@ export type FailureFacts<Call> = Readonly<{
   uncaught: ReadonlySet<Call>; // No later call can have depended on their errors.
   batches: ReadonlySet<Call>; // They enclose replayed errors, like a step that runs a batch.
   recovered: ReadonlySet<Call>;
-  bare: ReadonlySet<Call>;
+  bare: ReadonlySet<Call>; // Steps without arguments.
   withoutFallback: ReadonlySet<Call>; // They have failed, and are known to have no fallback.
   replaced: ReadonlySet<Call>; // As in fallbacks.ts, unless a person has allowed another try.
   likeRaised: ReadonlySet<Call> | undefined; // If the handler has raised a caught error later: the errors of that kind.
@@ -69,14 +58,17 @@ export interface Ending<Call> {
 /** Decides how the attempt ends. There is no `failure` if its handler has returned. */
 export function decideEnding<Call>(attempt: AttemptFacts<Call>, failure?: FailureFacts<Call>): Ending<Call> {
   let ending: Ending<Call>;
+  // Rule "Interrupted attempt": a stop by Tenure says nothing about the errors, and a trial replay needs them again.
   if (!failure || attempt.needsTrialReplay || attempt.isInterrupted) {
     ending = { releases: new Map(), counts: !attempt.needsTrialReplay };
   } else if (attempt.outdated.size) {
+    // Rule "Settled error": those that an operator has settled or retried are released alone, at no cost.
     ending = { releases: new Map([[Owed.ARGUMENTS, [...attempt.outdated]]]), counts: false };
   } else {
     ending = decideFailure(attempt, failure);
   }
   const released = new Set([...ending.releases.values()].flat());
+  // Rule "Inside a doubt": the errors inside an effect in doubt are released, or its next try would fail alike.
   if (!hasProgressed(attempt)) ending.releases.set(Owed.CALL, except(attempt.insideDoubts, released));
   return ending;
 }
@@ -87,29 +79,38 @@ function decideFailure<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<
   const isOwn = isOwnFailure(attempt, failure);
   const suspects = among([...caught, ...fresh], failure.withoutFallback);
   let released = caught;
+  // Rule "Progress": caught errors stay, because progress can shrink the work list, which hides the owed calls.
   if (hasProgressed(attempt)) released = [];
+  // Rule "Own failure": a handler that fails or defers by itself gets its caught errors released, so that a batch
+  // recovers. After any other failure, that applies only to those that it has thrown after all.
   else if (!isOwn) released = among(caught, failure.ending);
+  // Rule "Likely cause": prefer the errors like one that it has thrown, and then those without a fallback.
   else if (failure.likeRaised) released = among(caught, failure.likeRaised);
   // The suspects may fail forever without being the cause, so an operator's retry releases the others too.
   else if (suspects.length && !attempt.isRetriedByOperator) released = among(caught, failure.withoutFallback);
+  // Rule "Final fallback": under `strict`, an error that a fallback has replaced stays unless the handler throws it, or
+  // both calls would happen. If an operator's retry fails too, with nothing else to try, a person is asked.
   const kept = except(among(released, failure.replaced), failure.ending);
   released = except(released, new Set(kept));
 
+  // Rule "Free attempt": an attempt that fails for errors which it has only replayed does not count.
   let isFree = released.length > 0 || among(attempt.replayed, failure.ending).length > 0;
   // Calls that keep failing must use up the attempts.
   if (attempt.followsUncounted) isFree &&= !fresh.length;
   // A batch first retries its last failures, because no effect has followed them. The others still need a try.
   else isFree ||= isOwn && caught.length > 0 && attempt.hasRetried && !failure.isDeferral;
 
-  // The calls after an uncaught error have only run beside it. Those after a caught one may depend on it.
+  // Rule "Uncaught error": it is released, or the occurrence could never recover. The calls after it have only run
+  // beside it, whereas those after a caught error may depend on that.
   const releases = new Map([[Owed.BESIDE, among(failure.uncaught, failure.failed)]]).set(Owed.ARGUMENTS, released);
   const asks = kept.length > 0 && attempt.isRetriedByOperator && !failure.isDeferral && !isFree;
   return { releases, counts: !isFree, kept, asks };
 }
 
-/** Returns the replayed errors that the handler has caught, except those that its own retry loop has recovered from. */
+/** Returns the replayed errors that the handler has caught, and that may be released. */
 function listCaught<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<Call>): Call[] {
   const replayed = except(attempt.replayed, failure.uncaught);
+  // Rule "Recovered error": it stays if the handler's own retry of the call has succeeded.
   const recovered = new Set(except(failure.recovered, new Set(among(failure.bare, failure.replaced))));
   const caught = replayed.filter((each) => !recovered.has(each) || failure.ending.has(each));
   // If each item of a batch starts with the same bare step, the next item's success only looks like a retry.

@@ -62,7 +62,7 @@ class Entry:
     failed_token: int = 0  # the run in which it failed
     duration_ms: int = 0  # until it was cancelled
     doubt: bool = False  # True if the failure left the effect in doubt
-    bound: bool = False
+    bound: bool = False  # True if replays raise its error again (`Journal.bind`)
     owed: Owed = Owed.NO
     # Only a strict agent records these, at the end of an attempt.
     uncaught: bool = False  # True if its error has ended that attempt

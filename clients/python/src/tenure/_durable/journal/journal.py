@@ -1,27 +1,11 @@
-"""The journal of an occurrence: what its handler has seen, beyond the results of its steps and effects.
+"""The journal of an occurrence: the errors that its handler has caught, and the order and location of its calls.
 
-Stored results alone do not bring a handler to the same place again. It also depends on the errors that it caught, on
-the order in which concurrent calls ended, and on which task got which of several identical steps. This module holds
-those facts and the decisions that follow from them. It has no lock, clock or I/O.
+For example, `ship(7)` fails, and the handler catches that and calls `refund(7)`. Each call gets an entry (`add`,
+`start`, `end`). Before the refund begins, the changed entries are saved as one page. The process then crashes. In the
+next attempt, `restore` sees that an effect has followed the error, and marks the error as bound. `ship(7)` takes its
+entry (`find`, `claim`) and raises the error again, so no parcel follows the refund.
 
-Terms (entries.py has the fields)
-  * An *entry* is one call, and its *label* is unique. Identical calls form a *group*, in which steps are numbered.
-  * A *page* is one saved batch of changed entries.
-  * Each attempt counts its *events*, such as the starts and ends of calls. ``started`` and ``ended`` are such counts,
-    so they can be compared only within one token (facts.py).
-  * A call's *predecessor* is the call before it in its task. That and the task give its *place*. Its *site* is the line
-    that has made it.
-  * A group is *shared* if its arguments do not say which item a call is for. A *bare* step has no arguments at all.
-  * A *fallback* is a call in an `except` block. An error is *recovered* if the handler's own retry has succeeded.
-
-Rules
-  * An error is *bound* once an effect that may have happened, or a request for approval, has followed it. Only a bound
-    error is raised again. Nothing outside depends on any other error, so its call is tried again.
-  * To *release* a bound error lets its call be tried again. The handler may then take another branch, so the calls that
-    followed the error are owed (decisions.py): the attempt has to come back to them. releases.py chooses what to
-    release.
-  * A call *claims* the entry that was made at its place in its task (locations.py), so identical steps keep their results.
-  * Each attempt records its own order. The entries that it has not reached yet stay behind those that it has.
+This module has no lock, clock or I/O. journaled_calls.py calls it, and entries.py describes the stored fields.
 """
 
 from __future__ import annotations
@@ -67,7 +51,7 @@ class Journal:
         self.stopped_before: dict[str, StoppedCall] = {}
         # True if a replay would need one of the unsaved changes. Most sequential handlers never write a page.
         self.needs_saving = False
-        self._count_event = itertools.count(1).__next__
+        self._count_event = itertools.count(1).__next__  # Counts starts and ends, from 1 in each attempt.
         self._unclaimed: dict[str, dict[Entry, None]] = {}  # by group
         self._functions: set[str] = set()  # those that have called a step in this attempt
         self._recorded_sites: set[str] = set()
@@ -277,6 +261,7 @@ class Journal:
 
     def find(self, group: str, place: str, site: str) -> Entry | None:
         """Return the first unclaimed entry that was called at exactly this place."""
+        # Two tasks may both call `draft()`. Each gets its own result back, by the call that came before it.
         entries = (each for each in self._by_place.get((group, place), ()) if not each.displaced)
         return next((each for each in entries if not self._is_owed_to_another_line(each, site)), None)
 
@@ -460,6 +445,8 @@ class Journal:
 
     def bind(self, before: int) -> None:
         """Bind the errors that the handler got before this count of events."""
+        # An effect, a request for approval or a hand-over now depends on them, so replays repeat them until `release`.
+        # Nothing outside depends on any other error, so its call is tried again.
         for entry in self._unbound:
             if entry.ended < before:
                 entry.bound = True

@@ -1,22 +1,11 @@
 """Decides how an attempt ends: which failed calls the next one tries again, and whether this one counts.
 
-A handler that catches a call's error may then start other effects. Later attempts get the same error replayed, so
-that they take the same branch. A replayed error never heals, so this file chooses the errors to release (journal.py).
-It has no lock, clock or I/O. endings.py gathers the facts, and clients/conformance/replay.json has cases of each rule.
+For example, a batch catches the error of `send(ann)`, completes `send(bob)`, and then raises "1 email failed". An
+effect has followed the error, so attempt 2 gets it replayed, and fails alike. That would never heal, so this module
+releases the error. Attempt 2 does not count, and attempt 3 runs `send(ann)` again. It owes the call that followed: it
+must come back to `send(bob)` to succeed.
 
-  * Interrupted attempt. A stop by Tenure says nothing about the errors, so they stay. They also stay for a trial replay,
-    which must meet them again. The attempt before a trial replay does not count.
-  * Settled error. The errors that an operator has settled or retried are released alone, and use up no attempt.
-  * Uncaught error. The error that ended the attempt is released, or the occurrence could never recover.
-  * Own failure. If the handler fails or defers by itself, its caught errors are released, so a batch that collects
-    its failures recovers. Otherwise only those that it has raised after all are released.
-  * Likely cause. That is narrowed to the errors like one that it has raised, or else to those without a fallback.
-  * Final fallback. Under ``strict``, an error that a fallback has replaced stays unless the handler raises it, or both
-    calls would happen. If an operator's retry fails too, and has nothing else to try, a person is asked.
-  * Recovered error. An error stays if the handler's own retry of the call has succeeded.
-  * Progress. Caught errors stay after progress. It can shrink the work list, which hides the calls that are owed.
-  * Inside a doubt. The errors inside an effect in doubt are released, or its next try would fail alike.
-  * Free attempt. An attempt that fails for errors which it has only replayed does not count.
+This module has no lock, clock or I/O. endings.py gathers the facts, and clients/conformance/replay.json has cases.
 """
 
 from __future__ import annotations
@@ -62,7 +51,7 @@ class FailureFacts(Generic[Call]):
     uncaught: frozenset[Call]  # No later call can have depended on their errors.
     batches: frozenset[Call]  # They enclose replayed errors, like a step that runs a batch.
     recovered: frozenset[Call]
-    bare: frozenset[Call]
+    bare: frozenset[Call]  # Steps without arguments.
     without_fallback: frozenset[Call]  # They have failed, and are known to have no fallback.
     replaced: frozenset[Call]  # as in fallbacks.py, unless a person has allowed another try
     like_raised: frozenset[Call] | None  # If the handler has raised a caught error later: the errors of that kind.
@@ -79,12 +68,15 @@ class Ending(Generic[Call]):
 def decide_ending(attempt: AttemptFacts[Call], failure: FailureFacts[Call] | None) -> Ending[Call]:
     """Decide how the attempt ends. ``failure`` is None if its handler has returned."""
     ending: Ending[Call]
+    # Rule "Interrupted attempt": a stop by Tenure says nothing about the errors, and a trial replay needs them again.
     if failure is None or attempt.needs_trial_replay or attempt.is_interrupted:
         ending = Ending({}, counts=not attempt.needs_trial_replay)
     elif attempt.outdated:
+        # Rule "Settled error": those that an operator has settled or retried are released alone, at no cost.
         ending = Ending({Owed.ARGUMENTS: attempt.outdated}, counts=False)
     else:
         ending = _decide_failure(attempt, failure)
+    # Rule "Inside a doubt": the errors inside an effect in doubt are released, or its next try would fail alike.
     if not _has_progressed(attempt):
         ending.releases[Owed.CALL] = attempt.inside_doubts.difference(*ending.releases.values())
     return ending
@@ -94,10 +86,14 @@ def _decide_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) ->
     caught = _list_caught(attempt, failure)
     new = failure.raised - attempt.replayed - failure.batches
     is_own_failure = _is_own_failure(attempt, failure)
+    # Rule "Progress": caught errors stay, because progress can shrink the work list, which hides the owed calls.
     if _has_progressed(attempt):
         released: frozenset[Call] = frozenset()
+    # Rule "Own failure": a handler that fails or defers by itself gets its caught errors released, so that a batch
+    # recovers. After any other failure, that applies only to those that it has raised after all.
     elif not is_own_failure:
         released = caught & failure.ending
+    # Rule "Likely cause": prefer the errors like one that it has raised, and then those without a fallback.
     elif failure.like_raised is not None:
         released = caught & failure.like_raised
     # These may fail forever without being the cause, so an operator's retry releases the others too.
@@ -105,9 +101,12 @@ def _decide_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) ->
         released = caught & failure.without_fallback
     else:
         released = caught
+    # Rule "Final fallback": under `strict`, an error that a fallback has replaced stays unless the handler raises it,
+    # or both calls would happen. If an operator's retry fails too, with nothing else to try, a person is asked.
     kept = (released & failure.replaced) - failure.ending
     released -= kept
 
+    # Rule "Free attempt": an attempt that fails for errors which it has only replayed does not count.
     retries_replayed = bool(released or attempt.replayed & failure.ending)
     if attempt.follows_uncounted:
         is_free = retries_replayed and not new  # Calls that keep failing must use up the attempts.
@@ -115,15 +114,17 @@ def _decide_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) ->
         # A batch first retries its last failures, because no effect has followed them. The others still need a try.
         is_partly_retried = is_own_failure and bool(caught) and attempt.has_retried
         is_free = retries_replayed or (is_partly_retried and not failure.is_deferral)
-    # The calls after an uncaught error have only run beside it. Those after a caught one may depend on it.
+    # Rule "Uncaught error": it is released, or the occurrence could never recover. The calls after it have only run
+    # beside it, whereas those after a caught error may depend on that.
     releases = {Owed.BESIDE: failure.uncaught & failure.failed, Owed.ARGUMENTS: released}
     asks = bool(kept) and attempt.is_retried_by_operator and not (failure.is_deferral or is_free)
     return Ending(releases, not is_free, kept, asks)
 
 
 def _list_caught(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) -> frozenset[Call]:
-    """Return the replayed errors that the handler has caught, except those that its own retry loop has recovered from."""
+    """Return the replayed errors that the handler has caught, and that may be released."""
     replayed = attempt.replayed - failure.uncaught
+    # Rule "Recovered error": it stays if the handler's own retry of the call has succeeded.
     caught = replayed - (failure.recovered - failure.ending - (failure.bare & failure.replaced))
     if not caught and attempt.is_retried_by_operator and not failure.is_deferral:
         # If each item of a batch starts with the same bare step, the next item's success only looks like a retry.
