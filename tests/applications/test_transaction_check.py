@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from tenure import testing
 from tenure.frameworks.pydantic_ai import TenureDurability
 
-from tests.client.durable.test_transaction_check import strict
+from tests.client.durable.support import strict
 
 READ = "select count(*) from bookings"
 WRITE = "insert into bookings values (1)"

@@ -11,7 +11,7 @@ import tenure
 @pytest.mark.parametrize(
     "options",
     [
-        {"ttl_ms": 25_000, "keep_alive_ms": 300_000},  # L19
+        {"ttl_ms": 25_000, "keep_alive_ms": 300_000},
         {"ttl_ms": 15_000, "keep_alive_ms": 5_001},
         {"ttl_ms": 15_000, "keep_alive_ms": 0},
         {"ttl_ms": 0},

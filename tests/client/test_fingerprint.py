@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 
 def test_fingerprint_ignores_key_order_but_not_values() -> None:
-    """I03."""
+    """Rules out that equal payloads have different hashes."""
     same = tenure.fingerprint
     assert same({"a": 1, "b": [2, 3]}) == same({"b": [2, 3], "a": 1})
     assert same({"x": {"a": 1, "b": 2}}) == same({"x": {"b": 2, "a": 1}})

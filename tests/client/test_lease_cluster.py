@@ -21,7 +21,10 @@ def address(node: Process) -> str:
 
 @pytest.mark.quick
 async def test_next_holder_starts_after_stalled_holder_stops(nodes: list[Process]) -> None:
-    """L01, L09: the holder's sidecar takes everything and answers nothing; the rest of the cluster goes on."""
+    """Rules out that renewals hang, and the holder works on; a sidecar without quorum keeps confirming requests.
+
+    The holder's sidecar takes everything and answers nothing; the rest of the cluster goes on.
+    """
     lost: list[tenure.Lease] = []
     async with tenure.connect(address(nodes[0]), ttl_ms=2_000) as one, tenure.connect(address(nodes[1])) as two:
         first = await one.acquire("job")
@@ -51,7 +54,10 @@ async def test_next_holder_starts_after_stalled_holder_stops(nodes: list[Process
 
 @pytest.mark.gate
 async def test_leases_survive_a_leaderless_period(nodes: list[Process]) -> None:
-    """L08: until the majority is back every renewal fails, and then all of them go on under their tokens."""
+    """Rules out that one Raft election costs every holder its lease.
+
+    Until the majority is back every renewal fails, and then all of them go on under their tokens.
+    """
     lost: list[tenure.Lease] = []
     leader = nodes[0].get("readyz")[1]["leader"]
     stays, *rest = sorted(nodes, key=lambda node: node.node == leader)

@@ -33,7 +33,7 @@ async def test_lease_is_acquired_inspected_and_released(sidecar: Process) -> Non
         assert not await client.check("job", lease.token)
         async with client.lease("job") as again:
             assert again.token > lease.token
-            # L14: the name of the holder is the same, the token decides.
+            # The name of the holder is the same, the token decides.
             assert not await client.check("job", lease.token)
             assert await client.check("job", again.token)
 
@@ -162,7 +162,10 @@ async def test_graceful_sidecar_stop_keeps_leases(sidecar: Process) -> None:
 
 
 async def test_frozen_sidecar_makes_lease_expire_in_time(sidecar: Process) -> None:
-    """L01 with a real process: SIGSTOP, so that it accepts bytes and never answers."""
+    """Rules out that renewals hang, and the holder works on.
+
+    With a real process: SIGSTOP, so that it accepts bytes and never answers.
+    """
     async with tenure.connect(sidecar.address, ttl_ms=1_500, cancel_margin_ms=300) as client:
         try:
             with pytest.raises(tenure.LeaseLost):
@@ -180,7 +183,7 @@ async def test_frozen_sidecar_makes_lease_expire_in_time(sidecar: Process) -> No
 
 
 async def test_random_cancellations_leave_nothing_behind(sidecar: Process) -> None:
-    """L12."""
+    """Rules out that a cancelled acquire or release leaves a ghost."""
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     rng = random.Random(seed)

@@ -68,7 +68,6 @@ async def test_close_during_call_raises_indefinite(server: Double) -> None:
 
 
 def test_switch_state_has_no_truth_value() -> None:
-    """K03."""
     for state in SwitchState:
         with pytest.raises(TypeError, match="no truth value"):
             bool(state)
@@ -104,7 +103,7 @@ async def test_strongest_applicable_switch_wins(server: Double) -> None:
 
 
 async def test_unknown_switch_mode_or_scope_counts_as_kill(server: Double) -> None:
-    """K03: what cannot be judged is judged as a kill."""
+    """What cannot be judged is judged as a kill."""
     async with connected(server) as client:
         for mode, scope in ((99, 2), (3, 99)):
             switch = switch_pb2.Switch(
@@ -162,7 +161,6 @@ async def test_messages_of_superseded_stream_are_ignored(server: Double) -> None
 
 
 async def test_switch_state_age_counts_from_keepalive_send(server: Double) -> None:
-    """K02."""
     clock = Clock()
     async with connected(server, clock, ttl_ms=60_000, switch_staleness=5.0) as client:
         async with client.guard():

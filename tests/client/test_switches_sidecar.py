@@ -19,7 +19,6 @@ pytestmark = pytest.mark.process
 
 
 async def test_fleet_kill_stops_work_but_lets_open_records_finish(sidecar: Process) -> None:
-    """K01."""
     async with tenure.connect(sidecar.address) as client, tenure.connect(sidecar.address) as operator:
         runs: list[tenure.Run] = []
         ended: list[str] = []

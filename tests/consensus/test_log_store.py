@@ -156,7 +156,10 @@ def test_legacy_store_gets_a_stable_store_id(tmp_path: Path) -> None:
 
 
 def test_used_store_rejects_different_voters(tmp_path: Path) -> None:
-    """R03: a node of three that is started with a list of its own would be a majority by itself."""
+    """Rules out that stored membership contradicts the configuration.
+
+    A node of three that is started with a list of its own would be a majority by itself.
+    """
     three = ("n1", "n2", "n3")
     alone = ("n1",)
 

@@ -13,7 +13,10 @@ from tests.support.proposing import ProposingCluster
 @pytest.mark.gate
 @pytest.mark.parametrize(("link_bytes_per_s", "entry_bytes"), [(320 << 10, 40 << 10), (14 << 10, 5 << 10)])
 def test_a_big_snapshot_over_a_narrow_link_arrives_once(link_bytes_per_s: int, entry_bytes: int) -> None:
-    """R09, smaller: several megabytes, and then a link on which each chunk takes longer than an election."""
+    """Rules out that a big snapshot never arrives, or starts again from nothing.
+
+    Smaller: several megabytes, and then a link on which each chunk takes longer than an election.
+    """
     cluster = Cluster(
         3,
         compact_bytes=20 * entry_bytes,
@@ -55,7 +58,7 @@ def test_a_big_snapshot_over_a_narrow_link_arrives_once(link_bytes_per_s: int, e
 
 @pytest.mark.gate
 def test_a_restart_replays_no_more_than_the_log_that_is_kept() -> None:
-    """R10: however many entries there have been."""
+    """Rules out that each restart takes longer than the one before. However many entries there have been."""
     cluster = Cluster(1, compact_entries=100)
     host = cluster.leader()
     for number in range(2_000):
@@ -69,7 +72,11 @@ def test_a_restart_replays_no_more_than_the_log_that_is_kept() -> None:
 
 
 def test_long_replay_does_not_block_node() -> None:
-    """R10, R11: what it applies in one cycle is bounded by size, too, and between two cycles it answers."""
+    """Rules out that each restart takes longer than the one before; a slow disk or a pause causes one election after
+    the other.
+
+    What it applies in one cycle is bounded by size, too, and between two cycles it answers.
+    """
     cluster = Cluster(1)
     host = cluster.leader()
     for _ in range(40):
@@ -86,7 +93,10 @@ def test_long_replay_does_not_block_node() -> None:
 
 @pytest.mark.gate
 def test_stalled_leader_costs_one_election_and_no_lease() -> None:
-    """R11: for two seconds, ten times, with work going on at the other nodes."""
+    """Rules out that a slow disk or a pause causes one election after the other.
+
+    For two seconds, ten times, with work going on at the other nodes.
+    """
     cluster = ProposingCluster(3)
     agents = {host: cluster.open_session(host, host.name) for host in cluster.proposing.values()}
     tokens = {host: cluster.acquire(host, session, host.name) for host, session in agents.items()}

@@ -6,8 +6,7 @@ from unittest.mock import Mock
 import pytest
 from tenure import testing
 
-from tests.client.durable.support import fail_first, triggered
-from tests.client.durable.test_approvals import approve_all
+from tests.client.durable.support import approve_all, fail_first, triggered
 from tests.docs.page import block
 from tests.docs.snippet import execute
 

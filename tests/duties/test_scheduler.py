@@ -44,7 +44,6 @@ def test_each_minute_is_due_once_and_on_time(cluster: SchedulingCluster) -> None
 
 @pytest.mark.gate
 def test_leader_death_before_due_time_loses_no_occurrence(cluster: SchedulingCluster) -> None:
-    """C17."""
     names = [f"job-{number}" for number in range(100)]
     definitions = tuple(JobDefinition(tenant="default", name=name, spec=every_minute()) for name in names)
     cluster.await_call(cluster.lead().submit(ApplyJobs(jobs=definitions, actor="a person")))
@@ -94,7 +93,7 @@ def test_a_clock_that_steps_back_fires_nothing_twice(cluster: SchedulingCluster)
 def test_hour_long_stall_applies_misfire_policy(
     cluster: SchedulingCluster, misfire: Misfire, caught_up: list[int]
 ) -> None:
-    """C19: the same outcome as a restart, see below; the minutes of the gap are one row, or are run."""
+    """The same outcome as a restart, see below; the minutes of the gap are one row, or are run."""
     cluster.apply("report", every_minute(misfire=misfire, catch_up_max=10 if misfire is Misfire.ALL else 0))
     first_ms = cluster.next_minute()
     cluster.until_wall(first_ms - 30_000)
@@ -316,7 +315,7 @@ def test_small_tenant_does_not_wait_behind_busy_tenants(cluster, monkeypatch) ->
 
 
 def test_edit_waits_for_occurrences_due_under_old_schedule(cluster: SchedulingCluster) -> None:
-    """C15. The leader's scheduler is held off, so that the edit comes between the due time and its settlement."""
+    """The leader's scheduler is held off, so that the edit comes between the due time and its settlement."""
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
     cluster.until_wall(first_ms - 500)
@@ -342,7 +341,6 @@ def test_edit_waits_for_occurrences_due_under_old_schedule(cluster: SchedulingCl
 def test_tzdata_change_recomputes_due_times_without_refiring(
     cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """C11."""
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
     cluster.until_wall(first_ms + 500)

@@ -36,7 +36,7 @@ def restore_logging() -> Iterator[None]:
 
 
 def test_untrusted_method_names_do_not_add_series() -> None:
-    """M01: hostile method names end up in one series, and the exposition stays parseable."""
+    """Hostile method names end up in one series, and the exposition stays parseable."""
     metrics = Metrics()
     for number in range(10_000):
         metrics.request_done("LeaseService", f'Acquire{number}\n{{}}"\\', "OK", 0.001)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from tenure._durable.codec.exceptions import decode_error, encode_error
 
-from tests.client.durable.codec.test_exceptions import describe, replayed
+from tests.client.durable.codec.round_trips import describe, replayed
 from tests.client.failing_servers import (
     PATIENCE,
     TIMEOUT,

@@ -18,7 +18,7 @@ import tenure
 from tenure import testing
 from tenure._durable.library_errors.error_outcomes import outcome_of, outcome_of_response
 
-from tests.client.durable.library_errors.test_error_outcomes import post
+from tests.client.durable.library_errors.real_errors import post
 from tests.client.durable.test_once_and_steps import triggered
 from tests.client.failing_servers import (
     PATIENCE,

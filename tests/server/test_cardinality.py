@@ -1,4 +1,4 @@
-"""M01: what a sidecar shows in ``/metrics`` does not grow with what it is asked for."""
+"""What a sidecar shows in ``/metrics`` does not grow with what it is asked for."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""G09: a batch pod ends although it has a sidecar, and takes no vote from agents that are still at work."""
+"""A batch pod ends although it has a sidecar, and takes no vote from agents that are still at work."""
 
 from __future__ import annotations
 

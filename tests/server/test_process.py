@@ -150,7 +150,10 @@ async def test_second_sidecar_does_not_displace_running_one(folder: Path, starte
 @pytest.mark.process
 @pytest.mark.gate
 async def test_full_disk_exits_without_losing_acknowledged_writes(folder: Path, started: list[Process]) -> None:
-    """R08: a limit on file sizes stands in for it, which needs no rights."""
+    """Rules out that a full disk spoils the log, and the node does not start again.
+
+    A limit on file sizes stands in for it, which needs no rights.
+    """
     node = one(folder)
     started.append(node)
     node.start()
@@ -191,8 +194,12 @@ async def test_store_of_another_cluster_is_rejected(folder: Path, started: list[
 
 @pytest.mark.process
 async def test_changed_voter_list_is_rejected_at_restart(folder: Path, started: list[Process]) -> None:
-    """R03, G11: with another list two majorities could form, each without the other; and what began as two clusters
-    never becomes one."""
+    """Rules out that stored membership contradicts the configuration; the first node waits for the second, which waits
+    for the first.
+
+    With another list two majorities could form, each without the other; and what began as two clusters never becomes
+    one.
+    """
     node = one(folder)
     started.append(node)
     node.start()
@@ -300,8 +307,11 @@ else:
 @pytest.mark.process
 @pytest.mark.parametrize(("uid", "gid", "came_to"), [(2_000, 3_000, "connected"), (4_000, 4_000, "refused")])
 def test_socket_admits_only_its_group(folder: Path, uid: int, gid: int, came_to: str) -> None:
-    """G07: an agent of another user, in the group and not. Only root can be others: anybody else is the owner, and for
-    the second agent the owner has no rights."""
+    """Rules out that the socket is for nobody, or for everybody.
+
+    An agent of another user, in the group and not. Only root can be others: anybody else is the owner, and for the
+    second agent the owner has no rights.
+    """
     folder.chmod(0o755)
     is_root = os.geteuid() == 0
     mode = 0o660 if is_root or came_to == "connected" else 0o060
@@ -335,7 +345,7 @@ async def test_three_nodes_fail_over_until_quorum_is_lost(folder: Path, started:
     for name, certificate in zip(nodes, issued, strict=True):
         nodes[name].settings |= {"peer_tls_cert": certificate.certificate, "peer_tls_key": certificate.key}
         started.append(nodes[name])
-    # G11: one alone is alive and not ready, and says so in time.
+    # One alone is alive and not ready, and says so in time.
     nodes["n1"].start()
     await eventually(lambda: nodes["n1"].get("healthz")[0] == 200, 30)
     status, body = nodes["n1"].get("readyz")
@@ -448,7 +458,10 @@ class Agent:
 
 @pytest.mark.process
 async def test_drain_serves_agents_until_they_disconnect(folder: Path, started: list[Process]) -> None:
-    """G08: SIGTERM to both; the agent needs a while, and its release and its goodbye still work."""
+    """Rules out that the sidecar stops before its agent.
+
+    SIGTERM to both; the agent needs a while, and its release and its goodbye still work.
+    """
     node = one(folder, drain_timeout_ms=60_000)
     started.append(node)
     node.start()
@@ -517,7 +530,10 @@ def settings(folder: Path, **changes: Any) -> Settings:
 async def test_a_failure_of_the_replicated_core_ends_the_process(
     folder: Path, where: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """R06: whatever raises, the sidecar does not go on without consensus."""
+    """Rules out that the consensus thread is dead, but the process still responds.
+
+    Whatever raises, the sidecar does not go on without consensus.
+    """
     sidecar = Sidecar(settings(folder))
     await sidecar.start()
     try:
@@ -558,7 +574,10 @@ async def test_a_defect_of_the_scheduler_ends_the_process(folder: Path, monkeypa
 async def test_a_snapshot_that_cannot_be_encoded_ends_the_process(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """R06: else the log would grow until the disk is full."""
+    """Rules out that the consensus thread is dead, but the process still responds.
+
+    Else the log would grow until the disk is full.
+    """
     sidecar = Sidecar(settings(folder))
     await sidecar.start()
     try:
@@ -724,7 +743,7 @@ async def test_renewed_certificates_are_used_without_a_restart(folder: Path) -> 
 
 @pytest.mark.process
 async def test_job_outcomes_appear_in_metrics(folder: Path, started: list[Process]) -> None:
-    """M02: that nothing runs can be seen, and why."""
+    """That nothing runs can be seen, and why."""
     node = one(folder)
     started.append(node)
     node.start()

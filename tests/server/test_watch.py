@@ -123,7 +123,10 @@ async def test_history_and_live_events_have_no_gap() -> None:
 
 
 async def test_watch_starts_at_first_retained_revision_but_not_before() -> None:
-    """W02: the first revision still held is delivered, the one before is gone, the next to come is nothing yet."""
+    """Rules out that an event at the edge of what is kept is lost.
+
+    The first revision still held is delivered, the one before is gone, the next to come is nothing yet.
+    """
     source = Source(events_max=10)
     source.write(25)
     hub = source.hub()

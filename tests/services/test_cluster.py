@@ -168,8 +168,11 @@ async def test_health_service_follows_readiness(shared: Cluster) -> None:
 
 
 async def test_clients_may_ping_every_ten_seconds() -> None:
-    """G01: with gRPC's defaults, a client that pings a quiet stream oftener than every five minutes is told to go away.
-    And this end finds a dead client within half a minute."""
+    """Rules out that pings on a quiet connection get it closed.
+
+    With gRPC's defaults, a client that pings a quiet stream oftener than every five minutes is told to go away. And
+    this end finds a dead client within half a minute.
+    """
     options = dict(SERVER_OPTIONS)
     assert options["grpc.keepalive_permit_without_calls"] == 1
     assert options["grpc.http2.min_ping_interval_without_data_ms"] <= 10_000 / 2

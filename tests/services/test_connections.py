@@ -1,4 +1,4 @@
-"""G01: connections that are quiet stay, and those whose other end is dead are noticed: HTTP/2, frame by frame."""
+"""Connections that are quiet stay, and those whose other end is dead are noticed: HTTP/2, frame by frame."""
 
 from __future__ import annotations
 

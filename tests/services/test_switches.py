@@ -252,7 +252,7 @@ async def test_kill_interrupts_runs_and_reports_progress(shared: Cluster) -> Non
 @pytest.mark.gate
 @pytest.mark.asyncio(loop_scope="function")
 async def test_a_kill_is_in_force_on_every_node_at_once(trio: Cluster) -> None:
-    """K01: nothing is answered from what a node remembers; settling goes on; other scopes do not notice."""
+    """Nothing is answered from what a node remembers; settling goes on; other scopes do not notice."""
     every = [trio.stubs(sidecar) for sidecar in trio.sidecars]
     stubs = every[0]
     await apply(stubs, definition("stop"), definition("go", tenant="other"))
@@ -354,7 +354,6 @@ async def test_an_expired_switch_ends_by_itself(shared: Cluster) -> None:
 @pytest.mark.asyncio(loop_scope="function")
 @pytest.mark.gate
 async def test_a_kill_outlives_a_restart_and_nothing_is_replayed(trio: Cluster) -> None:
-    """K05."""
     stubs = trio.stubs()
     await apply(stubs, definition("ticks", schedule={"interval": {"every_ms": 1_000}}, timeout_ms=1_000))
     row = await set_switch(stubs, TENANT, KILL, tenant="default")

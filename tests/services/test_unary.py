@@ -142,7 +142,10 @@ async def test_lease_is_reacquired_after_release(shared: Cluster) -> None:
 @pytest.mark.asyncio(loop_scope="function")
 @pytest.mark.gate
 async def test_concurrent_acquires_grant_exactly_one(trio: Cluster) -> None:
-    """L17: through different sidecars; each time one is granted it, and the other is told who."""
+    """Rules out that two processes of one name both win.
+
+    Through different sidecars; each time one is granted it, and the other is told who.
+    """
     two = [trio.stubs(sidecar) for sidecar in trio.sidecars[:2]]
     sessions = [await open_session(stubs, info={"agent": "worker"}, ttl_ms=600_000) for stubs in two]
     tokens: list[int] = []
@@ -248,8 +251,11 @@ async def test_random_cancellations_leave_no_holder_or_waiter(shared: Cluster) -
 
 @pytest.mark.gate
 async def test_grant_to_cancelled_call_is_released(shared: Cluster) -> None:
-    """L12: cancelled at any moment, on its way, in line, or with the grant on its way back. A grant stays only if its
-    answer had left before the sidecar could hear of the cancellation; then the repeat gives the same token."""
+    """Rules out that a cancelled acquire or release leaves a ghost.
+
+    Cancelled at any moment, on its way, in line, or with the grant on its way back. A grant stays only if its answer
+    had left before the sidecar could hear of the cancellation; then the repeat gives the same token.
+    """
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     rng = random.Random(seed)

@@ -19,7 +19,7 @@ from sidecar.core.kernel.results import Reason
 from tests.core.budget_world import BudgetWorld
 from tests.core.coordination.campaign import Campaign
 from tests.core.job_world import EPOCH_MS, WHO, World
-from tests.core.jobs.test_replica_health import Fleet
+from tests.core.jobs.fleet import Fleet
 
 PAGER = f"https://events.pagerduty.com/v2/enqueue?routing_key={'0' * 32}"
 

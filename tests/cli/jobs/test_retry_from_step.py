@@ -9,7 +9,7 @@ import pytest
 import tenure
 
 from tests.client.durable.support import OPTIONS, Async, serving, triggered
-from tests.client.models.loops.test_loop import Agent
+from tests.client.models.loops.framework import Agent
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process

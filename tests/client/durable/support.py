@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import http.server
 import inspect
+import json
 import threading
 import uuid
 
@@ -204,3 +205,41 @@ class Sync(Async):
 def fail_first(run):
     if run.attempt == 1:
         raise ValueError("a later failure")
+
+
+async def asked(job):
+    async def is_waiting():
+        found = await job.occurrence()
+        assert found.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED, (found.reason, found.error)
+        return await job.client.list_approvals(job.name)
+
+    await eventually(is_waiting, 60, "the run asks for an approval")
+    return await job.client.list_approvals(job.name)
+
+
+async def approve_all(job):
+    found = await asked(job)
+    for request in found:
+        await job.client.decide_approval(request, approve=True)
+    return [json.loads(each.arguments) for each in found]
+
+
+async def retry(job, **options):
+    found = await job.ended()
+    which = {"job": job.name, "due_wall_ms": found.due_wall_ms, "sequence": found.sequence}
+    request = job_pb2.RetryOccurrenceRequest(tenant="default", actor="ann", reason="again", **which, **options)
+    await job.stub.RetryOccurrence(request, timeout=10)
+
+
+async def wait_for_successes(job, count):
+    async def have_succeeded():
+        found = await job.stub.ListOccurrences(
+            job_pb2.ListOccurrencesRequest(tenant="default", job=job.name), timeout=10
+        )
+        return sum(each.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED for each in found.occurrences) == count
+
+    await eventually(have_succeeded, 60)
+
+
+def strict(handler):
+    return tenure.Agent("shop", strict=True).job("book")(handler)

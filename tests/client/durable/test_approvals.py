@@ -14,20 +14,10 @@ import tenure
 from tenure._durable.identity.arguments import digest
 from tenure.v1 import job_pb2
 
-from tests.client.durable.support import fail_first, serving, triggered
+from tests.client.durable.support import approve_all, asked, fail_first, serving, triggered
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
-
-
-async def asked(job):
-    async def is_waiting():
-        found = await job.occurrence()
-        assert found.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED, (found.reason, found.error)
-        return await job.client.list_approvals(job.name)
-
-    await eventually(is_waiting, 60, "the run asks for an approval")
-    return await job.client.list_approvals(job.name)
 
 
 def without_self(mail):
@@ -37,13 +27,6 @@ def without_self(mail):
         return mail.send(to)
 
     return send
-
-
-async def approve_all(job):
-    found = await asked(job)
-    for request in found:
-        await job.client.decide_approval(request, approve=True)
-    return [json.loads(each.arguments) for each in found]
 
 
 @dataclasses.dataclass

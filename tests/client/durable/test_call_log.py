@@ -17,7 +17,7 @@ from tenure.metering import async_client
 from tenure.v1 import job_pb2, limit_pb2, limit_pb2_grpc, story_pb2, story_pb2_grpc
 
 from tests.client.durable.support import fail_first, triggered
-from tests.client.models.loops.test_loop import Agent, as_tool
+from tests.client.models.loops.framework import Agent, as_tool
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process

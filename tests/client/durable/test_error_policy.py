@@ -2,55 +2,16 @@
 
 import contextlib
 import dataclasses
-import inspect
 import sys
 
 import pytest
 import requests
 import tenure
-from tenure import testing
 from tenure.effects import current
 
-from tests.client.failing_servers import PATIENCE, Http, serving
-from tests.client.models.loops.test_loop import Agent, TryAgain, as_tool
-
-REMEDY = "If it makes only one write, pass one_write="
-
-
-class ChatError(Exception):
-    """The error of a library that Tenure does not know."""
-
-
-def request(server, method="POST", headers=None):
-    with requests.Session() as session:
-        session.trust_env = False
-        return session.request(method, server.url, headers=headers, timeout=PATIENCE)
-
-
-def post(server):
-    request(server).raise_for_status()
-
-
-def chat(server, method="POST"):
-    if not request(server, method).ok:
-        raise ChatError("x" * 10_000)
-
-
-def post_with_retry(server, method="POST", headers=None):
-    with contextlib.suppress(requests.RequestException):
-        request(server, method, headers).raise_for_status()
-        return
-    request(server, method, headers).raise_for_status()
-
-
-async def run(style, work, *, strict=True, **given):
-    async def body(run):
-        return await work()
-
-    handler = style.handler(body)
-    tenure.Agent("shop", strict=strict).job("test")(handler)
-    ended = testing.run(handler, **{"attempts": 3} | given)
-    return await ended if inspect.isawaitable(ended) else ended
+from tests.client.durable.failing_effects import REMEDY, ChatError, chat, post, post_with_retry, request, run
+from tests.client.failing_servers import Http, serving
+from tests.client.models.loops.framework import Agent, TryAgain, as_tool
 
 
 async def run_effect(style, send, script, *, strict=True, **options):

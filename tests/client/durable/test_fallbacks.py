@@ -8,8 +8,7 @@ import pytest
 import tenure
 from tenure.v1 import overview_pb2, overview_pb2_grpc
 
-from tests.client.durable.support import triggered
-from tests.client.durable.test_replay import retry
+from tests.client.durable.support import retry, triggered
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process

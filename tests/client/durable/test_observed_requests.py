@@ -4,35 +4,16 @@ import contextlib
 import subprocess
 import sys
 
-import aiohttp
-import httpx2
 import pytest
 import requests
 import tenure
 from tenure import testing
 
+from tests.client.durable.http_libraries import every_library, run_effect, with_requests
 from tests.client.durable.support import Async
-from tests.client.failing_servers import PATIENCE, Http, refusing, serving
-from tests.client.models.loops.test_loop import Agent, TryAgain
+from tests.client.failing_servers import Http, refusing, serving
+from tests.client.models.loops.framework import Agent, TryAgain
 
-
-async def with_requests(method, url, body=b"", headers=None):
-    with requests.Session() as session:
-        session.trust_env = False
-        return session.request(method, url, data=body, headers=headers, timeout=PATIENCE)
-
-
-async def with_httpx(method, url, body=b"", headers=None):
-    async with httpx2.AsyncClient(trust_env=False, timeout=PATIENCE) as client:
-        return await client.request(method, url, content=body, headers=headers)
-
-
-async def with_aiohttp(method, url, body=b"", headers=None):
-    async with aiohttp.ClientSession() as session, session.request(method, url, data=body, headers=headers) as response:
-        return response
-
-
-every_library = pytest.mark.parametrize("send", [with_requests, with_httpx, with_aiohttp])
 OTHER_REQUESTS = {
     "lookup": ("GET", "/orders/7"),
     "login": ("POST", "/oauth/token"),
@@ -45,13 +26,6 @@ OTHER_REQUESTS = {
 async def send_others(send, server, names=OTHER_REQUESTS):
     for method, path, *rest in map(OTHER_REQUESTS.get, names):
         await send(method, server.url + path, *rest)
-
-
-async def run_effect(function):
-    async def handler(run):
-        await tenure.effect(function)()
-
-    return (await testing.run(handler, attempts=2)).state
 
 
 @pytest.mark.gate

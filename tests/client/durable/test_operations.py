@@ -10,22 +10,13 @@ import sys
 import pytest
 import tenure
 
+from tests.client.durable.own_sidecar import running
 from tests.client.durable.support import OPTIONS, fail_first, serving, triggered
 from tests.end_to_end.test_backup import command
 from tests.support import sidecars
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
-
-
-@contextlib.asynccontextmanager
-async def running(node):
-    node.start()
-    try:
-        await node.ready()
-        yield node.address
-    finally:
-        node.kill()
 
 
 async def test_in_doubt_lookup_is_called_after_restore(folder, style, mail):

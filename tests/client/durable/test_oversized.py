@@ -8,8 +8,7 @@ import tenure
 from tenure import testing
 from tenure.v1 import job_pb2
 
-from tests.client.durable.support import OPTIONS, fail_first, serving, triggered
-from tests.client.durable.test_approvals import approve_all
+from tests.client.durable.support import OPTIONS, approve_all, fail_first, serving, triggered
 from tests.client.test_budgets_sidecar import set_budget
 from tests.support.waiting import eventually
 

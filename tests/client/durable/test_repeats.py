@@ -6,8 +6,8 @@ import shlex
 import pytest
 import tenure
 
+from tests.client.durable.own_sidecar import running
 from tests.client.durable.support import OPTIONS, Async, serving
-from tests.client.durable.test_operations import running
 from tests.end_to_end.test_backup import command
 from tests.support import sidecars
 from tests.support.waiting import eventually

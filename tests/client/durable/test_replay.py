@@ -10,9 +10,8 @@ import uuid
 import pytest
 import requests
 import tenure
-from tenure.v1 import job_pb2
 
-from tests.client.durable.support import fail_first, triggered
+from tests.client.durable.support import fail_first, retry, triggered
 
 pytestmark = pytest.mark.process
 
@@ -26,13 +25,6 @@ class Overloaded(Exception):
     def __init__(self, *, model):
         super().__init__(f"{model} is overloaded")
         self.model = model
-
-
-async def retry(job, **options):
-    found = await job.ended()
-    which = {"job": job.name, "due_wall_ms": found.due_wall_ms, "sequence": found.sequence}
-    request = job_pb2.RetryOccurrenceRequest(tenant="default", actor="ann", reason="again", **which, **options)
-    await job.stub.RetryOccurrence(request, timeout=10)
 
 
 async def charge_either(charge):

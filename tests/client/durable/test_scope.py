@@ -4,23 +4,10 @@ import contextlib
 
 import pytest
 import tenure
-from tenure.v1 import job_pb2
 
-from tests.client.durable.support import fail_first
-from tests.client.durable.test_approvals import asked
-from tests.support.waiting import eventually
+from tests.client.durable.support import asked, fail_first, wait_for_successes
 
 pytestmark = pytest.mark.process
-
-
-async def wait_for_successes(job, count):
-    async def have_succeeded():
-        found = await job.stub.ListOccurrences(
-            job_pb2.ListOccurrencesRequest(tenant="default", job=job.name), timeout=10
-        )
-        return sum(each.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED for each in found.occurrences) == count
-
-    await eventually(have_succeeded, 60)
 
 
 @pytest.mark.parametrize("options", [{"scope": "job"}, {"scope": "day", "key": "to"}])

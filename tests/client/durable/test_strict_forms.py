@@ -12,8 +12,8 @@ import tenure
 from tenure.effects import current
 
 from tests.client.durable import support
-from tests.client.durable.test_approvals import asked
-from tests.client.durable.test_error_policy import REMEDY, ChatError, chat, post, post_with_retry, request, run
+from tests.client.durable.failing_effects import REMEDY, ChatError, chat, post, post_with_retry, request, run
+from tests.client.durable.support import asked
 from tests.client.failing_servers import Http, serving
 from tests.client.sidecar_helpers import working
 

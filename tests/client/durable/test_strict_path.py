@@ -9,9 +9,7 @@ import tenure
 from tenure._durable.journal.journal_pages import JournalPages
 from tenure.run import state_of
 
-from tests.client.durable.support import fail_first, triggered
-from tests.client.durable.test_approvals import asked
-from tests.client.durable.test_scope import wait_for_successes
+from tests.client.durable.support import asked, fail_first, triggered, wait_for_successes
 
 pytestmark = pytest.mark.process
 

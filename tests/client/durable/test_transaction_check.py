@@ -11,6 +11,8 @@ import pytest
 import tenure
 from tenure import testing
 
+from tests.client.durable.support import strict
+
 INSERT = "insert into bookings values (?)"
 every_policy = pytest.mark.parametrize("in_doubt", ["raise", "repeat", lambda *_: None])
 
@@ -25,10 +27,6 @@ def connect():
 def db():
     with closing(connect()) as connection:
         yield connection
-
-
-def strict(handler):
-    return tenure.Agent("shop", strict=True).job("book")(handler)
 
 
 def list_committed(db):

@@ -4,8 +4,7 @@ import itertools
 
 import pytest
 
-from tests.client.durable.support import Async, Sync, triggered
-from tests.client.durable.test_approvals import approve_all
+from tests.client.durable.support import Async, Sync, approve_all, triggered
 
 pytestmark = [pytest.mark.process, pytest.mark.parametrize("style", [Async(), Sync()], ids=["async", "sync"])]
 

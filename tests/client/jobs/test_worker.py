@@ -826,7 +826,7 @@ async def test_deadline_is_enforced_without_an_interrupt(server: Double) -> None
 
 
 async def test_runs_stop_when_switch_state_is_stale(server: Double) -> None:
-    """K02: the link is silent for longer than the staleness that was asked for."""
+    """The link is silent for longer than the staleness that was asked for."""
     clock = Clock()
     async with connected(server, clock, switch_staleness=5.0) as client:
         handler = Handler(client)

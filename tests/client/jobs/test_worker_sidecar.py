@@ -53,7 +53,6 @@ async def test_three_clients_at_three_sidecars_run_each_due_time_once(nodes: lis
 
 
 async def test_forked_workers_share_one_schedule(sidecar: Process, folder: Path) -> None:
-    """C24."""
     file = folder / "runs"
     async with AsyncExitStack() as stack:
         pods = [
@@ -189,8 +188,9 @@ async def test_a_timeout_interrupts_and_the_next_attempt_is_another_run(sidecar:
 
 @pytest.mark.parametrize("finishes", [False, True])
 async def test_hung_sidecar_stops_run_and_accepts_report_later(sidecar: Process, finishes: bool) -> None:
-    """K02: guarded work stops when nothing is known for longer than the staleness. The session lives on: its holder's
-    word about its run counts, be it that it has stopped, or that it was done."""
+    """Guarded work stops when nothing is known for longer than the staleness. The session lives on: its holder's word
+    about its run counts, be it that it has stopped, or that it was done.
+    """
     async with tenure.connect(sidecar.address, ttl_ms=60_000, switch_staleness=1.0) as client:
         causes: list[str | None] = []
         attempts: list[int] = []

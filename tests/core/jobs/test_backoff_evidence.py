@@ -5,7 +5,7 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.jobs.specification import Retry
 from sidecar.services.translate.replica_views import list_sick
-from tests.core.jobs.test_replica_health import BLOCKED, Fleet
+from tests.core.jobs.fleet import BLOCKED, Fleet
 
 
 def beside_an_export(level=7, attempts=2):

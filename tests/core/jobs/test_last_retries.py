@@ -7,8 +7,8 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.jobs.runs.assignment import Assignment
 from sidecar.core.jobs.specification import Retry
+from tests.core.jobs.fleet import BLOCKED, Fleet
 from tests.core.jobs.test_backoff_evidence import beside_an_export
-from tests.core.jobs.test_replica_health import BLOCKED, Fleet
 
 
 def in_second_pause():

@@ -7,7 +7,7 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.jobs.runs.backoff import Backoff
 from sidecar.core.jobs.specification import Retry
-from tests.core.jobs.test_replica_health import Fleet
+from tests.core.jobs.fleet import Fleet
 
 HANDLERS = ("a", "b", "c")
 

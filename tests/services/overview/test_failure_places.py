@@ -5,7 +5,7 @@ from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.services.overview import failure_places
 from sidecar.services.overview.health import JobHealth
-from tests.core.jobs.test_replica_health import Fleet
+from tests.core.jobs.fleet import Fleet
 
 
 def describe(fleet):

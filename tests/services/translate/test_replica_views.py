@@ -3,7 +3,7 @@
 from sidecar.core import commands as c
 from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.translate.replica_views import ENDED_STALL_SHOWN_MS, explain_other_sick, explain_sick, list_sick
-from tests.core.jobs.test_replica_health import BLOCKED, Fleet
+from tests.core.jobs.fleet import BLOCKED, Fleet
 
 
 def test_stuck_replica_is_named_for_its_work_and_tenant():

@@ -280,7 +280,7 @@ export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
   // A person may have let the attempt make another effect in place of one of them. See One answer.
   const skipped = unreached.filter((record) => !facts.listAnsweredHolds(record).some((each) => isReached(facts, each)));
   // Rule "Owed effects": `ship()` fails, so the handler calls `refund()`. On a retry, `ship()` succeeds and `refund()`
-  // is skipped. Both have happened, so hold. New effects do not wait for it, or no batch could recover.
+  // is skipped. Both have happened, so hold. New effects still start, or no batch could recover.
   for (const record of skipped) {
     if (facts.owes(record) >= Owed.CALL) return [holdMissing(record, explanations.AFTER_RETRY)];
     if (followsLoss(facts, record)) return [holdMissing(record, explanations.explainLoss(facts, record))];

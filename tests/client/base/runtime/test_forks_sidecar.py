@@ -50,7 +50,7 @@ async def output(process: asyncio.subprocess.Process, timeout: float = 60.0) -> 
 
 @pytest.mark.parametrize("kind", ["fork-sync", "fork-async", "fork-uvloop"])
 async def test_forked_children_cannot_use_or_disturb_the_client(sidecar: Process, kind: str) -> None:
-    """G02."""
+    """Rules out that a forked child hangs on the parent's channel, or disturbs it."""
     async with tenure.connect(sidecar.address, session=False) as observer:
         watch = observer.watch(kinds=[tenure.EventKind.SESSION_DETACHED, tenure.EventKind.LEASE_RELEASED])
         seen: list[tenure.Event] = []

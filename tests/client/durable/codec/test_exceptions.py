@@ -20,26 +20,16 @@ import tenure
 import urllib3
 from tenure import errors
 from tenure._durable.codec.exceptions import STORED_BYTES_MAX, decode_error, encode_error
-from tenure._durable.library_errors.error_outcomes import list_outcomes, outcome_of
+from tenure._durable.library_errors.error_outcomes import outcome_of
 from tenure._jobs.library_errors.provider_errors import classify
 from tenure._stored_response import error_for
 from tenure.v1 import error_pb2
 
-from tests.client.durable.library_errors.test_error_outcomes import call_grpc, linked
+from tests.client.durable.codec.round_trips import replayed
+from tests.client.durable.library_errors.real_errors import call_grpc, linked
 from tests.client.failing_servers import PATIENCE, Http, Smtp, error_of, refusing, serving
 
 SECRET = "hunter2-0123"
-
-
-def describe(error):
-    return [type(error).__module__, type(error).__qualname__, str(error), list_outcomes(error), classify(error)]
-
-
-def replayed(error):
-    rebuilt = decode_error(encode_error(error))
-    assert type(rebuilt) is type(error)
-    assert describe(rebuilt) == describe(error)
-    return rebuilt
 
 
 def response_with(body, status=429):

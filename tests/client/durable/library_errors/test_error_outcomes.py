@@ -9,8 +9,6 @@ import ssl
 import subprocess
 import sys
 import threading
-import urllib.error
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -23,6 +21,7 @@ from tenure._durable.library_errors.error_outcomes import ERRORS_MAX, outcome_of
 from tenure._stored_response import ErrorResponse, StoredResponse
 
 from sidecar.tls.issue import write_development_certificates
+from tests.client.durable.library_errors.real_errors import call_grpc, linked, post
 from tests.client.failing_servers import (
     PATIENCE,
     TIMEOUT,
@@ -36,22 +35,6 @@ from tests.client.failing_servers import (
     serving,
     timeout_for,
 )
-
-
-def post(url: str, timeout: float = PATIENCE, tls: ssl.SSLContext | None = None) -> None:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
-    try:
-        with opener.open(url, b"{}", timeout) as response:
-            response.read()
-    except urllib.error.HTTPError as error:
-        error.close()
-        raise
-
-
-def linked(error: BaseException, **links: BaseException) -> BaseException:
-    for name, other in links.items():
-        setattr(error, f"__{name}__", other)
-    return error
 
 
 @pytest.mark.parametrize(
@@ -228,12 +211,6 @@ def test_an_email_that_some_recipients_got_is_in_doubt() -> None:
 
     with serving(Smtp, "message 250") as server:
         assert outcome_of(error_of(send)) == "in_doubt"
-
-
-def call_grpc(port: int, request: str = "", timeout: float = PATIENCE) -> None:
-    options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", 100)]
-    with grpc.insecure_channel(f"127.0.0.1:{port}", options) as channel:
-        channel.unary_unary("/shop/Pay")(request.encode(), timeout=timeout)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from tenure._models.loops.loop import Loop
 from tenure._models.loops.tools import Kind
 
 from tests.client.durable.support import fail_first
-from tests.client.models.loops.test_loop import FRAMEWORK
+from tests.client.models.loops.framework import FRAMEWORK
 
 
 def reraise(error):

@@ -3,10 +3,9 @@
 import pytest
 import tenure
 
-from tests.client.durable.support import OPTIONS, fail_first, serving, triggered
-from tests.client.durable.test_approvals import approve_all, asked
-from tests.client.durable.test_operations import running
-from tests.client.models.loops.test_loop import Agent, as_tool
+from tests.client.durable.own_sidecar import running
+from tests.client.durable.support import OPTIONS, approve_all, asked, fail_first, serving, triggered
+from tests.client.models.loops.framework import Agent, as_tool
 from tests.end_to_end.test_backup import command
 from tests.support import sidecars
 

@@ -23,8 +23,8 @@ from tenure._models.loops.loop import Loop
 from tenure._models.loops.tools import Kind, Told, kind_of
 
 from tests.client.durable.support import fail_first, triggered
+from tests.client.models.loops.framework import FRAMEWORK, Context, TryAgain
 from tests.client.models.loops.test_errors import reraise
-from tests.client.models.loops.test_loop import FRAMEWORK, Context, TryAgain
 
 NOTICE = "a replay does not restore"
 KINDS = pytest.mark.parametrize("kind", [Kind.EFFECT, Kind.STEP], ids=["effect", "step"])

@@ -15,9 +15,8 @@ from tenure._durable.changes.stored import detach
 from tenure._models.loops.loop import Loop
 from tenure._models.loops.tools import Kind
 
-from tests.client.durable.support import fail_first, triggered
-from tests.client.durable.test_approvals import asked
-from tests.client.models.loops.test_loop import FRAMEWORK, TryAgain
+from tests.client.durable.support import asked, fail_first, triggered
+from tests.client.models.loops.framework import FRAMEWORK, TryAgain
 from tests.client.models.loops.test_state import (
     CHANGES,
     KINDS,

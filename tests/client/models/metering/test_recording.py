@@ -14,8 +14,7 @@ from tenure import testing
 from tenure._models.metering.recording import steps
 
 from tests.client.durable.conftest import start, style  # noqa: F401
-from tests.client.durable.support import Async, Sync, fail_first, triggered
-from tests.client.durable.test_approvals import approve_all
+from tests.client.durable.support import Async, Sync, approve_all, fail_first, triggered
 from tests.support.waiting import eventually
 
 # ruff: noqa: F811

@@ -19,7 +19,6 @@ from tests.support.waiting import eventually
 
 
 def test_jitter_only_lengthens_delay() -> None:
-    """B07."""
     delays = [positive_jitter(60.0) for _ in range(300)]
     assert all(60 <= delay <= 72 for delay in delays)
     assert max(delays) - min(delays) > 6

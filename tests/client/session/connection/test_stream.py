@@ -108,7 +108,10 @@ async def test_session_and_token_survive_sidecar_restart(server: Double) -> None
 
 
 async def test_client_reconnects_quickly_after_long_outage(server: Double, monkeypatch: pytest.MonkeyPatch) -> None:
-    """G04: the pause between two tries does not grow with their number. It is a hundredth here."""
+    """Rules out that the client needs minutes to come back after its sidecar.
+
+    The pause between two tries does not grow with their number. It is a hundredth here.
+    """
     longest_ms = dict(addresses.CHANNEL_OPTIONS)["grpc.max_reconnect_backoff_ms"]
     assert connection.BACKOFF_MAX <= 1 and int(longest_ms) <= 1_000
     monkeypatch.setattr(connection, "BACKOFF_MAX", connection.BACKOFF_MAX / 100)
@@ -167,7 +170,7 @@ async def test_attach_sends_socket_id_and_keepalive_follows_reconnect(server: Do
 
 @pytest.mark.gate
 async def test_a_silent_sidecar_makes_the_handle_invalid_in_time(server: Double) -> None:
-    """L01: it accepts bytes and never answers."""
+    """Rules out that renewals hang, and the holder works on. It accepts bytes and never answers."""
     ended_at: list[float] = []
     async with tenure.connect(server.address, ttl_ms=1_500, cancel_margin_ms=300) as client:
         lost: list[tenure.Lease] = []
@@ -206,7 +209,7 @@ async def test_lease_expires_without_waiting_for_a_tick(server: Double) -> None:
 
 
 async def test_on_lost_is_called_once_and_the_handle_stays_invalid(server: Double) -> None:
-    """L02."""
+    """Rules out that the holder is not notified of its loss."""
     async with tenure.connect(server.address) as client:
         lost: list[tenure.Lease] = []
         lease = await client.acquire("job")
@@ -325,7 +328,10 @@ async def test_block_error_is_kept_when_lease_is_also_lost(server: Double) -> No
 
 @pytest.mark.gate
 async def test_lease_is_released_only_after_block_exits(server: Double) -> None:
-    """L04: however long the body takes to stop, its lease is renewed until it has."""
+    """Rules out that the lease is given up while the work still runs.
+
+    However long the body takes to stop, its lease is renewed until it has.
+    """
     clock = Clock()
     async with connected(server, clock) as client:
         begun = asyncio.Event()
@@ -383,7 +389,7 @@ async def test_close_inside_lease_block_is_rejected(server: Double) -> None:
 
 
 async def test_cancelled_acquire_leaves_the_queue(server: Double) -> None:
-    """L12."""
+    """Rules out that a cancelled acquire or release leaves a ghost."""
     server.last_token += 1
     server.leases["job"] = Held(server.last_token, "another")
     async with tenure.connect(server.address) as client:
@@ -396,7 +402,10 @@ async def test_cancelled_acquire_leaves_the_queue(server: Double) -> None:
 
 
 async def test_acquire_cancelled_after_grant_releases_lease(server: Double) -> None:
-    """L12: the answer was lost, the caller gave up, and the sidecar is back only then."""
+    """Rules out that a cancelled acquire or release leaves a ghost.
+
+    The answer was lost, the caller gave up, and the sidecar is back only then.
+    """
     async with tenure.connect(server.address) as client:
         server.drop_answers = True
         acquiring = asyncio.create_task(client.acquire("job"))
@@ -441,7 +450,7 @@ async def test_cancelled_release_still_completes(server: Double) -> None:
 
 @pytest.mark.gate
 async def test_random_cancellations_leave_nothing_behind(server: Double) -> None:
-    """L12."""
+    """Rules out that a cancelled acquire or release leaves a ghost."""
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     rng = random.Random(seed)
@@ -480,7 +489,7 @@ async def test_only_one_task_per_client_holds_a_lease(server: Double) -> None:
 
 @pytest.mark.gate
 async def test_many_acquires_and_releases_leave_no_renewal_behind(server: Double) -> None:
-    """L13."""
+    """Rules out that the renewal outlives the release."""
     rng = random.Random(7)
     async with tenure.connect(server.address) as client:
         for _ in range(200):
@@ -504,7 +513,6 @@ async def test_lease_held_error_names_the_holder(server: Double) -> None:
 
 
 async def test_definite_rejection_is_retried_after_its_delay(server: Double) -> None:
-    """B07."""
     times: list[float] = []
 
     def shed(operation: session_pb2.Operation) -> object:
@@ -619,7 +627,7 @@ async def test_unsent_operation_fails_definitely(server: Double) -> None:
         await eventually(lambda: not client.node_id)
         with pytest.raises(tenure.Unavailable) as caught:
             async with client.lease("job", timeout=0.2):
-                pytest.fail("L19: a body without its lease")
+                pytest.fail("a body without its lease")
         assert isinstance(caught.value, tenure.Definite)
         assert not client._connection.session.in_flight
         await server.start()

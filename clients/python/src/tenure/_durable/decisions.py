@@ -345,7 +345,7 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
     skipped = [each for each in unreached if not _is_replaced(facts, each)]
 
     # Rule "Owed effects": `ship()` fails, so the handler calls `refund()`. On a retry, `ship()` succeeds and `refund()`
-    # is skipped. Both have happened, so hold. New effects do not wait for it, or no batch could recover.
+    # is skipped. Both have happened, so hold. New effects still start, or no batch could recover.
     for record in skipped:
         if facts.owes(record) >= Owed.CALL:
             return [_hold_path(record, explain_missing(record, AFTER_RETRY))]
