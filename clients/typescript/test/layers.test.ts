@@ -78,9 +78,7 @@ test("files and directories form no import cycle", () => {
 });
 
 test("the decisions of replay are pure", () => {
-  const pure = ["decisions", "explanations", "facts", "journal/entries"].map(
-    (name) => `durable/${name}.ts`,
-  );
+  const pure = ["decisions", "explanations", "facts", "journal/entries"].map((name) => `durable/${name}.ts`);
   const impure =
     /(from|import) "[^.]|\b(async|await|Promise|Date|performance|process|globalThis|console|fetch|random|require|set(Timeout|Interval|Immediate))\b/;
   for (const file of pure) {

@@ -5,10 +5,9 @@ import { RecordUnknown } from "../base/errors.js";
 import type { RunContext } from "../jobs/context.js";
 import { type CurrentRun, currentRun } from "../jobs/current.js";
 import type { Durable, Suspension } from "../jobs/extensions.js";
-import { checkSuccess, closeJournal } from "./endings.js";
+import { checkSuccess, chooseRequests, closeJournal, explainWithheld } from "./endings.js";
 import { CHECKPOINT } from "./facts.js";
 import { giveUp } from "./oversized.js";
-import { chooseRequests, explainWithheld } from "./endings.js";
 import { RunState } from "./state.js";
 
 export interface DurableRun extends CurrentRun {

@@ -35,8 +35,8 @@ import {
 import { REPEATED_TOOL } from "./explanations.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
 import { holdPath } from "./holds.js";
-import { explainNotKept } from "./oversized.js";
 import { JournaledCall } from "./journaled-calls.js";
+import { explainNotKept } from "./oversized.js";
 import { type Admission, holdError } from "./path.js";
 import type { RunState } from "./state.js";
 

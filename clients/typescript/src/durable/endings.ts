@@ -1,6 +1,5 @@
 /** Ends an attempt: gathers the facts for `decideReturn` and `decideEnding`, and carries their decisions out. */
 
-import type { Journal } from "./journal/journal.js";
 import { callId } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
 import { RecordInProgress, TenureError } from "../base/errors.js";
@@ -15,6 +14,7 @@ import { explainKept } from "./explanations.js";
 import { findReplaced } from "./fallbacks.js";
 import { holdPath, holdTry } from "./holds.js";
 import { type Entry, hasFailed, isNewWork, lineOf } from "./journal/entries.js";
+import type { Journal } from "./journal/journal.js";
 import { type AttemptFacts, decideEnding, type Ending, type FailureFacts } from "./journal/releases.js";
 import type { Replay } from "./replay.js";
 import type { RunState } from "./state.js";

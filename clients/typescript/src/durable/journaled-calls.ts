@@ -88,7 +88,8 @@ export class JournaledCall implements OpenCall {
     });
     if (this.state.context.valid) journal.reachStop(this.#group);
 
-    const exact = journal.find(this.#group, this.location) ?? (this.keyed && journal.findStamped(this.#group, this.keyed));
+    const exact =
+      journal.find(this.#group, this.location) ?? (this.keyed && journal.findStamped(this.#group, this.keyed));
     // Before guessing among identical steps, wait for the other tasks. One of them may match the entry exactly.
     const mayRace = numbering !== undefined && journal.isConcurrent;
     if (!exact && mayRace && journal.guess(this.#group, this.location)) {

@@ -5,11 +5,11 @@
  * A `JournaledCall` takes the call through the journal (journaled-calls.ts). Identical calls are numbered.
  */
 
-import { BeginOutcome, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { callId, numberedStepSuffix, runKey } from "../base/codec/keys.js";
 import { readChanges, readResult, storeResult } from "../base/codec/results.js";
 import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
 import { NotFound, RecordUnknown, RunEnded } from "../base/errors.js";
+import { BeginOutcome, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { persistInRun, type RunContext } from "../jobs/context.js";
 import { awaitUserFunction } from "../jobs/races.js";
@@ -20,8 +20,8 @@ import { type Call, type Callee, type RunUserCode, TakenNumbers } from "./calls.
 import { OMITTED, watchArguments } from "./changes/arguments.js";
 import { decideStep, decideStepResult } from "./decisions.js";
 import { show } from "./facts.js";
-import type { KeyedTry } from "./keyed-tries.js";
 import { JournaledCall } from "./journaled-calls.js";
+import type { KeyedTry } from "./keyed-tries.js";
 import type { Stored } from "./read-ahead.js";
 import type { RunState } from "./state.js";
 
