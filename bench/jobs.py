@@ -59,6 +59,21 @@ SINGLE_JOBS = 3
 STARTED_WITHIN_S = 180.0
 # The wait after the last start. It lets the product record its results, and a duplicate run appear.
 SETTLE_S = 1.0
+# Tenure's rows in each case, by the end of their names.
+SETUPS = {
+    "burst": {
+        ", 1 slot": partial(Tenure, slots=1),
+        ", 8 slots": partial(Tenure, slots=8),
+        ", 64 slots": partial(Tenure, slots=64),
+        ", one node": partial(Tenure, slots=1, nodes=1),
+    },
+    "steps": {
+        ", at the leader": partial(Tenure, workers=AT_LEADER, slots=1),
+        ", at a follower": partial(Tenure, workers=AT_FOLLOWER, slots=1),
+        ", one node": partial(Tenure, workers=AT_LEADER, slots=1, nodes=1),
+    },
+    "takeover": {"": partial(Tenure, slots=1), ", one node": partial(Tenure, slots=1, nodes=1)},
+}
 Contender = tuple[str, Callable[[Path], Scheduler]]
 S = TypeVar("S", bound=Scheduler)
 
@@ -144,14 +159,9 @@ class Comparison:
         return [(name, make) for name, make in contenders if name == REFERENCE or self.options.rows.search(name)]
 
     def contenders(self, case: str) -> Iterator[Contender]:
-        variants = {
-            "burst": [(", 64 slots", WORKERS, 64), (", 1 slot", WORKERS, 1)],
-            "steps": [(", at the leader", AT_LEADER, 1), (", at a follower", AT_FOLLOWER, 1)],
-            "takeover": [("", WORKERS, 1)],
-        }
-        for suffix, workers, slots in variants[case] if "tenure" in self.options.products else ():
+        for suffix, make in SETUPS[case].items() if "tenure" in self.options.products else ():
             for name, folder in self.checkouts():
-                yield name + suffix, partial(Tenure, workers=workers, slots=slots, checkout=folder)
+                yield name + suffix, partial(make, checkout=folder)
         peers: list[tuple[str, type[peer_jobs.Peer], tuple[str, ...]]] = [
             ("dbos", peer_jobs.Dbos, CASES),
             ("dbos", peer_jobs.DbosWithStandby, ("steps",)),

@@ -1,8 +1,9 @@
-"""Tenure for ``bench.jobs``: three sidecars with mutual TLS, fsync and the shipped limits, and an agent beside each."""
+"""Tenure for ``bench.jobs``: sidecars with mutual TLS, fsync and the shipped limits, and agents spread over them."""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import sys
 import time
 import uuid
@@ -40,9 +41,11 @@ class Tenure(Scheduler):
         slots: int = 64,
         checkout: Path | None = None,
         python: str = sys.executable,
+        nodes: int = 3,
     ) -> None:
         super().__init__(folder, workers, python)
         self.slots = slots
+        self.nodes = nodes
         self.checkout = checkout
         self.settings: dict[str, str] = {}  # environment variables for the sidecars
 
@@ -50,7 +53,7 @@ class Tenure(Scheduler):
         folder = StateDir(self.folder / "cluster")
         folder.open(keep=False)
         cleanup.callback(folder.close, keep=False)
-        cluster = self.cluster = clusters.Tenure(folder, settings=self.settings, checkout=self.checkout)
+        cluster = self.cluster = clusters.Tenure(folder, self.nodes, settings=self.settings, checkout=self.checkout)
         self.name = cluster.name
         self.servers = list(cluster.nodes.values())
         self.variables |= {**cluster.client_variables, work.OPTION: str(self.slots)}
@@ -58,7 +61,8 @@ class Tenure(Scheduler):
         await cluster.start()
         leader = await cluster.wait_until_healthy()
         self.address = cluster.addresses[leader]
-        for worker, node in zip(WORKERS, sorted(cluster.names, key=lambda node: node != leader), strict=True):
+        leader_first = sorted(cluster.names, key=lambda node: node != leader)
+        for worker, node in zip(WORKERS, itertools.cycle(leader_first)):
             if worker in self.worker_names:
                 await self.launch_worker(cleanup, worker, **{work.ADDRESS: cluster.addresses[node]})
         for worker in self.worker_names:
