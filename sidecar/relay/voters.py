@@ -124,7 +124,9 @@ class Voter:
         return HealthCheckResponse.FromString(answer).status == HealthCheckResponse.SERVING
 
     async def get_status(self, timeout_s: float) -> GetStatusResponse:
-        """Fetch the voter's status. Raise AioRpcError if the call fails."""
+        """Fetch the voter's status. Raise AioRpcError if the call fails, or if the relay has left this voter."""
+        if self.left.done():  # Its channel may be closed.
+            raise grpc.aio.AioRpcError(Code.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
         answer = await self.call("unary_unary", "/tenure.v1.ClusterService/GetStatus", b"", timeout_s)
         return GetStatusResponse.FromString(answer)
 
@@ -249,7 +251,8 @@ class Voters:
                 pause_s = CHECK_EVERY_S
             self._overdue.clear()
             if self.current is not None and not self.trouble:
-                await self._leave_if_lagging(self.current)
+                # A failover may cancel the comparison's call, which must not end this task too.
+                await asyncio.wait([self._background.create_task(self._leave_if_lagging(self.current))])
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, COMPARISON_PAUSE_MAX_S)
 

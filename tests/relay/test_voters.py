@@ -29,6 +29,10 @@ class Channel:
         return grpc.ChannelConnectivity["CONNECTING" if self.calls <= self.host.slow_calls else "READY"]
 
     def unary_unary(self, method):
+        if self not in self.host.open:
+            raise grpc.aio.UsageError("Channel is closed.")
+        if vars(self.host).pop("hangs_next_call", False):
+            return lambda *_, **__: asyncio.get_running_loop().create_future()
         return lambda *_, **__: asyncio.create_task(self._answer(method))
 
     async def _answer(self, method):
@@ -85,6 +89,32 @@ async def test_overdue_renewal_moves_only_to_a_voter_that_is_ahead(hosts, case):
         other.closed = 0
         await eventually(lambda: chooser.report_overdue(own) or chooser.moves or other.closed >= 2)
         assert (chooser.current is not own) == (case == "ahead")
+
+
+@pytest.mark.parametrize("is_call_open", [False, True])
+async def test_comparisons_continue_after_a_failover_during_one(hosts, monkeypatch, is_call_open):
+    comparisons = []
+
+    async def compare_while_own_voter_fails(read_own, _):
+        comparisons.append(chooser.current)
+        if chooser.current is own:
+            host.is_down = True
+            if is_call_open:
+                host.hangs_next_call = True
+            else:
+                await eventually(lambda: own._channel not in host.open)
+            await read_own()
+        return False
+
+    monkeypatch.setattr(voters, "CLOSE_DELAY_S", 0)
+    monkeypatch.setattr(lag, "lags_behind", compare_while_own_voter_fails)
+    async with choosing(hosts) as chooser:
+        own = await chooser.wait_for_voter(30)
+        host = hosts[own.address]
+        chooser.report_overdue(own)
+        await eventually(lambda: own._channel not in host.open)
+        host.is_down = False
+        await eventually(lambda: chooser.report_overdue(chooser.current) or len(comparisons) > 1)
 
 
 @pytest.mark.parametrize(("behind", "lags"), [(0, False), (lag.LAG_SAMPLES, False), (lag.LAG_SAMPLES + 1, True)])
