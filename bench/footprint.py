@@ -1,4 +1,4 @@
-"""Compare what a program with one leader loads and costs, in this checkout's Python client and in another's."""
+"""Measure what a program with one leader loads and costs in the Python client, and optionally in another one."""
 
 from __future__ import annotations
 
@@ -25,15 +25,20 @@ TIMEOUT_S = 120
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench footprint", description=__doc__)
-    parser.add_argument("--beside", type=checkout, required=True, metavar="FOLDER", help="a checkout of 0.5.0")
+    parser.add_argument("--beside", type=checkout, metavar="FOLDER", help="a checkout of 0.5.0")
     parser.add_argument("--rounds", type=at_least(1), default=9, help="rounds, whose medians are shown [9]")
     options = parser.parse_args(arguments)
-    clients = (ROOT / CLIENT, options.beside / CLIENT)
+    clients = [folder / CLIENT for folder in (ROOT, options.beside) if folder]
     for client in clients:
         compileall.compile_dir(client, quiet=2)
     with testing.sidecar() as sidecar:
         rounds = [[_measure(client, sidecar.address) for client in clients] for _ in range(options.rounds)]
-    ours, theirs = map(_compute_medians, zip(*rounds, strict=True))
+    ours, *others = map(_compute_medians, zip(*rounds, strict=True))
+    if not others:
+        print("\n".join(format_plain([[name, f"{value:,.0f}"] for name, value in ours.items()])))
+        return 0
+
+    (theirs,) = others
     rows = [[name, f"{ours[name]:,.0f}", f"{theirs[name]:,.0f}", f"{ours[name] / theirs[name]:.2f}"] for name in ours]
     print("\n".join(format_plain([["", "this", "beside", "ratio"], *rows])))
     is_met = ours["lines"] <= LINES_RATIO_MAX * theirs["lines"]

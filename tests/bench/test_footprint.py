@@ -14,3 +14,9 @@ def test_exit_status_follows_the_ratio_of_lines(is_release, capsys):
     assert footprint.main(["--beside", str(other), "--rounds", "1"]) == (0 if is_release else 1)
     output = capsys.readouterr().out
     assert all(each in output for each in ("memory", "until it leads", "model turn"))
+
+
+@pytest.mark.process
+def test_footprint_needs_no_other_checkout(capsys) -> None:
+    assert footprint.main(["--rounds", "1"]) == 0
+    assert "lines with the stubs" in capsys.readouterr().out

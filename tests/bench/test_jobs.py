@@ -128,6 +128,14 @@ async def test_tenure_benchmark_runs_each_job_once_and_times_steps(tmp_path: Pat
 
 
 @pytest.mark.process
+async def test_one_node_serves_all_workers(tmp_path: Path) -> None:
+    async with run_scheduler(tenure := jobs.SETUPS["burst"][", one node"](tmp_path)):
+        await tenure.apply({"a": tenure_jobs.now()})
+        assert await tenure.wait_for(lambda: "a" in tenure.notes("start"), WAIT_S)
+        assert (len(tenure.servers), len(tenure.workers)) == (1, 3)
+
+
+@pytest.mark.process
 async def test_loops_count_only_if_every_turn_is_stored(tmp_path: Path, monkeypatch) -> None:
     tenure = loops.Tenure(tmp_path, tenure_jobs.AT_FOLLOWER).planned(Plan(PLAIN, per_worker=2, turns=4))
     async with run_scheduler(tenure):
