@@ -65,9 +65,9 @@ async def retry(
 ) -> None:
     """Continue occurrences that did not succeed, without repeating their completed steps and effects.
 
-    An occurrence keeps its idempotency key, payload and checkpoint, and gets new attempts. With a pattern, --all or
-    --from-step, the command shows a preview and asks for confirmation. It exits with status 1 if any occurrence cannot
-    be retried.
+    An occurrence keeps its idempotency key, checkpoint and any payload of its own, and gets new attempts. With a
+    pattern, --all or --from-step, the command shows a preview and asks for confirmation. It exits with status 1 if any
+    occurrence cannot be retried.
 
     A success with effects not done can be retried too. Give its TIME, or use --state not-done.
 
@@ -200,7 +200,7 @@ async def retry_one(
         target,
         response,
         f"{headline} It was {format_outcome(occurrence)}.",
-        f"It keeps its key, payload and checkpoint. {kept} are not repeated.",
+        f"It keeps its key, checkpoint and any payload of its own. {kept} are not repeated.",
         *notes,
     )
     if not target.json and not template.dry_run:

@@ -400,6 +400,7 @@ async def test_jobs_get_revisions_and_can_be_deleted(client: tenure.Client, name
     with rejected(tenure.JobConflict, "JOB_REVISION_MISMATCH"):
         await client.apply_job(name, **JOB, expected_revision=1)
     assert await client.apply_job(name, **JOB, expected_revision=2) == (await client.get_job(name)).revision == 3
+    assert await client.apply_job(name, **JOB, expected_revision=2) == 3, "a repeat changes nothing"
     states = [(await client.trigger_job(name, payload=payload)).state for payload in (None, None, "order")]
     assert states == ["pending", "skipped", "pending"]
     assert (await client.get_job(name)).pending == 2

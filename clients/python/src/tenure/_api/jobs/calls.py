@@ -574,10 +574,10 @@ class JobCalls:
     ) -> OccurrenceInfo:
         """Continue one occurrence that ended without success, and return it without waiting for it to finish.
 
-        The occurrence gets new attempts. It keeps its idempotency key, payload, checkpoint, steps and effects, so
-        finished work is not repeated. ``job`` is an occurrence or a job name. With a name, this retries the job's
-        occurrence at ``due``, or by default its latest unsuccessful occurrence. ``dry_run`` makes all checks and
-        changes nothing.
+        The occurrence gets new attempts. It keeps its idempotency key, checkpoint, steps and effects, so finished work
+        is not repeated. It takes the job's current payload, unless a trigger or one-shot job gave it its own.
+        ``job`` is an occurrence or a job name. With a name, this retries the job's occurrence at ``due``, or by default
+        its latest unsuccessful occurrence. ``dry_run`` makes all checks and changes nothing.
 
         Agents may retry failed and missed occurrences. Retrying any other outcome requires the operator role. These two
         options require it too:

@@ -90,10 +90,10 @@ class FakeJobs(FakeRuns):
         is_changed = known is None or with_defaults(known) != with_defaults(wanted.spec)
         revision = 0 if known is None else self._revisions.get(name, 1)
         # Code may replace a definition from code, whatever its revision, but not one that `apply_job` has set.
-        if wanted.HasField("expected_revision") and wanted.expected_revision != revision:
+        if is_changed and wanted.HasField("expected_revision") and wanted.expected_revision != revision:
             if not request.from_code:
                 raise conflict("JOB_REVISION_MISMATCH", f"job {name} has revision {revision}", job=name)
-            if is_changed and name not in self._from_code:
+            if name not in self._from_code:
                 raise conflict("JOB_REVISION_MISMATCH", f"job {name} was changed by apply_job", job=name)
 
         change = job_pb2.JOB_CHANGE_UNCHANGED
