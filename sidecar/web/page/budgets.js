@@ -180,6 +180,7 @@ export function show(
           "Budgets",
           h("a", { href: "#/oncall/a-budget-is-exhausted" }, "What to do"),
           rows.length ? foldedList(rows, search ? rows.length : budgetsTotal) : noBudget,
+          isPartial && none("To list them all, run ", "tenure budget ls --all-tenants"),
         ),
         lost.length > 0 &&
           section(

@@ -148,7 +148,7 @@ export function searchBox(label, value, urlOf) {
 
 // Render an error in a list. A long one loses its middle, because the cause can be at either end.
 export const briefError = (error) =>
-  h("p", { class: "brief", title: error }, error.replace(/^(.{200}).{5,}(.{100})$/su, "$1 ... $2"));
+  h("p", { class: "brief", title: error }, error.replace(/^(.{140}).{5,}(.{70})$/su, "$1 ... $2"));
 
 export const facts = (values) =>
   h(
