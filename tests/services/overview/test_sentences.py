@@ -22,7 +22,7 @@ def test_every_cause_of_doubt_has_words():
         ("500 for 'https://a:b@x.test/v1?k=1'\nFor more information check: https://docs.test/500", "500 for 'x.test'"),
         ("locked\n(Background on this error at: https://docs.test/e)", "locked"),
         ("interrupted (Timeout: 5 s)", "Timeout: 5 s"),
-        ("word " * 100, "word " * 19 + "..."),
+        ("word " * 100, "word " * 25 + "..." + " word" * 13),
     ],
     ids=["request", "link", "wrapped", "long"],
 )
