@@ -53,7 +53,7 @@ from chaos.live.user_agents import Program
 from chaos.live.workload import Workload
 from sidecar.dev.errors import DevError
 from sidecar.files import formats, yaml_nodes
-from sidecar.files.times import parse_duration, write_duration
+from sidecar.text.durations import parse_duration, write_duration
 
 SCENARIOS = Path(__file__).with_name("scenarios")
 LISTS = ("election", "failover", "regression", "exploratory", "single", "smoke", "against")

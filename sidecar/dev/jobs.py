@@ -135,7 +135,7 @@ class Jobs:
 
 def definitions_of(file: Path, tenant: str = TENANT) -> list[job_pb2.JobDefinition]:
     """Load the definitions in a job file. Raise the same errors as ``tenure job apply``."""
-    return [located.definition for located in job_files.load([str(file)], tenant)]
+    return [located.definition for located in job_files.load([str(file)], tenant).jobs]
 
 
 def state_of(occurrence: job_pb2.Occurrence) -> str:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.kernel.costs import AMOUNT_MAX, MICROS, Unit
 from sidecar.files.job_fields import Fields, Report, format_enum, suggest_key
-from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node, as_list
+from sidecar.files.yaml_nodes import Entry, Mapping, Node, as_list
 
 if TYPE_CHECKING:
     from tenure.v1 import budget_pb2
@@ -54,13 +54,10 @@ def write_amount(unit: Unit, amount: int) -> str:
     return str(amount)
 
 
-def read(node: Node, tenant: str, report: Report) -> list[tuple[budget_pb2.Budget, int]]:
+def read(items: list[Node], tenant: str, report: Report) -> list[tuple[budget_pb2.Budget, int]]:
     """Return each budget, with defaults filled in, and its line number. Add errors to ``report``."""
-    if not isinstance(node, Items):
-        report.add(node.line, "budgets must be a list: each budget starts with '- name: ...'")
-        return []
     found = []
-    for item in node.items:
+    for item in items:
         # A budget needs a name and at least one cap.
         if isinstance(item, Mapping) and "name" in item.entries and UNITS.keys() & item.entries.keys():
             found.append((_read_budget(item, tenant, report), item.line))

@@ -12,8 +12,8 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from sidecar.files import times, yaml_nodes
-from sidecar.files.yaml_nodes import Entry, Items, Text, as_list
-from sidecar.text import decoding
+from sidecar.files.yaml_nodes import Entry, Items, Text, as_list, is_null
+from sidecar.text import decoding, durations
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
@@ -201,7 +201,7 @@ class Fields:
             found = "list" if isinstance(node, Items) else "mapping"
             self._report.add(entry.line, f"{key} is a {found}; it must be {wanted}")
             return None
-        if node.plain and node.text.lower() in ("", "~", "null"):
+        if is_null(node):
             self._report.add(entry.line, f"{key} has no value; omit the key to use the default")
             return None
         # YAML does not strip typographic quotes. They are probably a pasting mistake, except in a description.
@@ -247,7 +247,7 @@ class Fields:
     def duration(self, entry: Entry, key: str) -> int | None:
         text = self.plain(entry, key, "a duration")
         try:
-            return None if text is None else times.parse_duration(_without_exponent(text))
+            return None if text is None else durations.parse_duration(_without_exponent(text))
         except ValueError as error:
             self._report.add(entry.line, f"{key}: {error}")
             return None

@@ -1,6 +1,6 @@
 """Parses job files in YAML, JSON or TOML. All errors are reported together, each with its file and line.
 
-A document has a list of ``jobs``, and optionally ``limits``, ``budgets`` and a default ``tenant``. Keys that start with
+A document has any of the lists ``jobs``, ``limits`` and ``budgets``, and a default ``tenant``. Keys that start with
 ``x-`` are ignored, so that they can hold YAML anchors. A job uses the API's field names of ``JobSpec``, with these
 additions:
 
@@ -30,14 +30,12 @@ from sidecar.files import budgets, formats, shared_limits, times, yaml_nodes
 from sidecar.files.errors import FileError
 from sidecar.files.job_fields import Fields, Problem, Report, forms_of, join_names, suggest_key
 from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node, Text, YamlError, as_list
-from sidecar.text import display
-from sidecar.text.durations import AS_MS, AS_WALL_MS
+from sidecar.text import display, durations
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
     from tenure.v1 import budget_pb2, job_pb2, limit_pb2
 
-    from sidecar.core.jobs.specification import Schedule
     from sidecar.scheduling.schedules import Problem as ScheduleProblem
 
 STDIN = "-"
@@ -50,7 +48,8 @@ PROBLEMS_SHOWN_MAX = 50
 PAYLOADS = ("payload", "payload_json", "payload_file", "payload_base64")
 OWN_KEYS = ("tenant", "name", "expected_revision")
 REQUIRED = ("owner", "runbook_url", "schedule")
-DOCUMENT_KEYS = ("jobs", "limits", "budgets", "tenant")
+SECTIONS = ("jobs", "limits", "budgets")
+DOCUMENT_KEYS = (*SECTIONS, "tenant")
 # Interval keys that may be written directly under ``schedule``, without a nested ``interval``.
 FLAT_INTERVAL = ("every", "every_ms", "anchor", "anchor_wall_ms")
 # Keys of ``schedule`` and ``retry`` that may also be written at the top level of a job, as in the Python client.
@@ -97,16 +96,20 @@ class Located:
         return f"{self.file}:{self.line_of(path)}"
 
 
-def load(files: Sequence[str], tenant: str) -> list[Located]:
-    """Load the jobs from files, where ``-`` is standard input. Raise FileError with a list of all errors."""
-    jobs, _, _ = load_all(files, tenant)
-    return jobs
+@dataclass
+class Contents:
+    jobs: list[Located]
+    limits: list[limit_pb2.Limit]
+    budgets: list[budget_pb2.Budget]
+    tenants: set[str]  # the default tenants that documents name
 
 
-def load_all(files: Sequence[str], tenant: str) -> tuple[list[Located], list[limit_pb2.Limit], list[budget_pb2.Budget]]:
-    """Load the jobs, limits and budgets from files."""
+def load(files: Sequence[str], tenant: str) -> Contents:
+    """Load job files, where ``-`` is standard input. Raise FileError with a list of all errors."""
     found: list[Located] = []
     limits: list[limit_pb2.Limit] = []
+    tenants: set[str] = set()
+    has_document = False
     budgets_by_name: dict[tuple[str, str], budget_pb2.Budget] = {}
     problems: list[Problem] = []
     if files.count(STDIN) > 1:
@@ -121,6 +124,8 @@ def load_all(files: Sequence[str], tenant: str) -> tuple[list[Located], list[lim
             raise FileError(f"{file}: there is not enough memory to read it", reason="JOB_FILE", todo=todo) from None
         problems += reader.problems
         limits += reader.limits
+        tenants |= reader.tenants
+        has_document |= reader.has_document
         for budget, line in reader.budgets:
             first_definition = budgets_by_name.setdefault((budget.tenant, budget.name), budget)
             if first_definition is not budget:
@@ -129,10 +134,10 @@ def load_all(files: Sequence[str], tenant: str) -> tuple[list[Located], list[lim
     problems += find_duplicates(found)
     if problems:
         raise_problems(problems, files)
-    if not (found or limits or budgets_by_name):
+    if not has_document:  # Unlike "jobs: []", this may be the output of a command that has failed.
         todo = "a file of jobs has 'jobs:', a list; 'tenure job show JOB -o yaml' prints one"
         raise FileError(f"no jobs in {join_names(files)}", reason="JOB_FILE", todo=todo)
-    return found, limits, list(budgets_by_name.values())
+    return Contents(found, limits, list(budgets_by_name.values()), tenants)
 
 
 def parts_of(jobs: Sequence[Located], beside_bytes: int) -> list[list[Located]]:
@@ -201,6 +206,8 @@ class Reader:
         self._directory = Path() if file == STDIN else Path(file).parent
         self.limits: list[limit_pb2.Limit] = []
         self.budgets: list[tuple[budget_pb2.Budget, int]] = []  # each budget with its line number
+        self.tenants: set[str] = set()
+        self.has_document = False
 
     @property
     def problems(self) -> list[Problem]:
@@ -208,6 +215,7 @@ class Reader:
 
     def read(self, content: bytes) -> list[Located]:
         documents, parse_errors = formats.documents(content, self._report.file)
+        self.has_document = bool(documents)
         for error in parse_errors:
             self._report.add(error.line, str(error))
         jobs = [job for document in documents for job in self._read_document(document)]
@@ -221,8 +229,8 @@ class Reader:
     def _read_document(self, document: Node) -> list[Located]:
         """Return the jobs of one document, and add its limits and budgets to this reader's."""
         add_problem = self._report.add
-        if not isinstance(document, Mapping) or not {"jobs", "budgets"} & document.entries.keys():
-            add_problem(document.line, "a document is a mapping with 'jobs:', a list of jobs")
+        if not isinstance(document, Mapping) or document.entries.keys().isdisjoint(SECTIONS):
+            add_problem(document.line, "a document is a mapping with 'jobs:', 'limits:' or 'budgets:', each a list")
             return []
         for key, entry in document.entries.items():
             if key not in DOCUMENT_KEYS and not key.startswith("x-"):
@@ -231,19 +239,20 @@ class Reader:
         tenant = self._tenant
         if "tenant" in document.entries:
             tenant = Fields(self._report, {}).text(document.entries["tenant"], "tenant") or tenant
-        if "limits" in document.entries:
-            self.limits += shared_limits.read(document.entries["limits"].value, tenant, self._report)
-        if "budgets" in document.entries:
-            self.budgets += budgets.read(document.entries["budgets"].value, tenant, self._report)
-
-        if "jobs" not in document.entries:
-            return []
-        jobs = document.entries["jobs"].value
-        if not isinstance(jobs, Items):
-            add_problem(jobs.line, "jobs must be a list: each job starts with '- name: ...'")
-            return []
-        parsed = [self._read_job(each, tenant) for each in jobs.items]
+            self.tenants.add(tenant)
+        self.limits += shared_limits.read(self._read_section(document, "limits"), tenant, self._report)
+        self.budgets += budgets.read(self._read_section(document, "budgets"), tenant, self._report)
+        parsed = [self._read_job(each, tenant) for each in self._read_section(document, "jobs")]
         return [job for job in parsed if job is not None]
+
+    def _read_section(self, document: Mapping, key: str) -> list[Node]:
+        entry = document.entries.get(key)
+        if entry is None or yaml_nodes.is_null(entry.value):
+            return []
+        if not isinstance(entry.value, Items):
+            self._report.add(entry.value.line, f"{key} must be a list: each item starts with '- name: ...'")
+            return []
+        return entry.value.items
 
     def _read_job(self, node: Node, tenant: str) -> Located | None:
         """Read and validate one job. Return None only if the node is not a mapping.
@@ -392,6 +401,12 @@ class Reader:
             self._read_schedule_shorthand(job, entry)
             self._fill_schedule(job, beside, interval={})
 
+        schedule = job.definition.spec.schedule
+        if every := durations.EVERY.fullmatch(schedule.cron.strip()):
+            line = job.lines["schedule.interval"] = job.line_of("schedule.cron")
+            every_ms = Fields(self._report, {}).duration(Entry(line, Text(line, text=every[1])), "every")
+            schedule.interval.every_ms = every_ms or 0  # None means an invalid duration, which was just reported.
+
     def _read_schedule_shorthand(self, job: Located, entry: Entry) -> None:
         """Read a schedule that is written as text: "manual", "every 10m", or else a cron expression."""
         fields = Fields(self._report, job.lines)
@@ -399,14 +414,10 @@ class Reader:
         text = fields.plain(entry, "schedule", "a cron expression, 'every 10m', 'manual' or a mapping")
         if text is None:
             return
-        first, _, rest = text.strip().partition(" ")
-        if times.is_duration(text.strip()):
+        if durations.is_duration(text.strip()):
             self._report.add(entry.line, f"schedule is {text!r}; did you mean 'every {text.strip()}'?")
         elif text.strip() == "manual":
             schedule.manual.SetInParent()
-        elif first == "every":
-            every = fields.duration(Entry(entry.line, Text(entry.line, text=rest.strip())), "every")
-            schedule.interval.every_ms = every or 0  # None means an invalid duration, which was just reported.
         else:
             schedule.cron = text
 
@@ -452,6 +463,7 @@ class Reader:
         from sidecar.scheduling.schedules import problems
         from sidecar.services.calls.errors import ApiError
         from sidecar.services.calls.fields import job_name
+        from sidecar.services.translate.job_specs import unchecked_schedule
 
         try:
             # A missing name was already reported, so check a valid stand-in.
@@ -462,7 +474,7 @@ class Reader:
         scratch = job_pb2.JobSpec()
         scratch.CopyFrom(job.definition.spec)
         kind = scratch.schedule.WhichOneof("kind")
-        schedule_problems = problems(as_schedule(scratch.schedule)) if kind else []
+        schedule_problems = problems(unchecked_schedule(scratch.schedule)) if kind else []
         for each in schedule_problems:
             self._report_schedule_problem(job, each, known)
         # Substitute a valid schedule, so that the other fields can still be checked.
@@ -554,13 +566,13 @@ def _format_milliseconds(text: str) -> str:
     subject = _MS.match(text)
     if subject is None:
         return text
-    write = format_moment if subject["wall"] else times.write_duration
+    write = format_moment if subject["wall"] else durations.write_duration
     rest = _NUMBER.sub(lambda number: write(int(number[0])), text[subject.end() :])
-    return subject[0] + rest.replace(AS_WALL_MS, "").replace(AS_MS, "")
+    return subject[0] + rest.replace(durations.AS_WALL_MS, "").replace(durations.AS_MS, "")
 
 
 def format_moment(ms: int) -> str:
-    return times.rfc3339(ms) if 0 < ms <= times.MS_MAX else str(ms)
+    return times.rfc3339(ms) if 0 < ms <= durations.MS_MAX else str(ms)
 
 
 @cache
@@ -582,26 +594,3 @@ def nested_keys() -> dict[str, str]:
 
 def compact_json(value: object) -> bytes:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
-
-
-def as_schedule(given: job_pb2.Schedule) -> Schedule:
-    """Convert a schedule from the API's message to the core's type."""
-    from sidecar.core.jobs.specification import DstPolicy, Schedule, ScheduleKind
-
-    kinds = {
-        "cron": ScheduleKind.CRON, "interval": ScheduleKind.INTERVAL, "once_wall_ms": ScheduleKind.ONCE,
-        "once_after_ms": ScheduleKind.ONCE, "manual": ScheduleKind.MANUAL,
-    }  # fmt: skip
-    return Schedule(
-        kind=kinds[given.WhichOneof("kind") or "manual"],
-        cron=given.cron,
-        interval_ms=given.interval.every_ms,
-        anchor_ms=given.interval.anchor_wall_ms,
-        at_ms=given.once_wall_ms,
-        zone=given.zone or "UTC",
-        dst=DstPolicy(given.dst_policy or DstPolicy.VIXIE),
-        start_ms=given.start_wall_ms,
-        end_ms=given.end_wall_ms,
-        exclude=tuple(given.exclude),
-        after_ms=given.once_after_ms if given.HasField("once_after_ms") else -1,  # -1 means no delay is set
-    )

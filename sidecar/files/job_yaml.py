@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from sidecar.files import budgets, shared_limits, times, yaml_nodes
 from sidecar.files.job_fields import format_enum
-from sidecar.text import decoding
+from sidecar.text import decoding, durations
 from sidecar.text.redacted import HIDDEN, HIDDEN_CHANGED, hide_url, is_placeholder
 
 if TYPE_CHECKING:
@@ -156,7 +156,7 @@ def field_of(message: Message, described: FieldDescriptor) -> dict[str, Any]:
     if name.endswith("_wall_ms"):
         return {name.removesuffix("_wall_ms"): times.rfc3339(value)} if value > 0 else {name: value}
     if name.endswith("_ms"):
-        return {name.removesuffix("_ms"): times.write_duration(value)} if value >= 0 else {name: value}
+        return {name.removesuffix("_ms"): durations.write_duration(value)} if value >= 0 else {name: value}
     return {name: value}
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from sidecar.files.job_fields import Fields, Report
-from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node, as_list
+from sidecar.files.yaml_nodes import Entry, Mapping, Node, as_list
 
 if TYPE_CHECKING:
     from tenure.v1 import limit_pb2
@@ -18,13 +18,10 @@ if TYPE_CHECKING:
 SHOULD_BE = "a limit is a mapping: name, and runs_at_once or starts_per_minute"
 
 
-def read(node: Node, tenant: str, report: Report) -> list[limit_pb2.Limit]:
+def read(items: list[Node], tenant: str, report: Report) -> list[limit_pb2.Limit]:
     """Return the limits in a ``limits`` section. Add errors to ``report``."""
     limits: list[limit_pb2.Limit] = []
-    if not isinstance(node, Items):
-        report.add(node.line, "limits must be a list: each limit starts with '- name: ...'")
-        return []
-    for item in node.items:
+    for item in items:
         if not isinstance(item, Mapping) or "name" not in item.entries:
             report.add(item.line, SHOULD_BE)
             continue

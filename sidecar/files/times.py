@@ -1,28 +1,17 @@
-"""Parses and formats durations (``10m``, ``1h30m``) and times (RFC 3339, or a local time in a given zone)."""
+"""Parses and formats times: RFC 3339, or a local time in a given zone."""
 
 from __future__ import annotations
 
 import re
 from datetime import UTC, datetime, timedelta
 
-UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-UNIT_WORDS = {
-    "sec": "s", "secs": "s", "second": "s", "seconds": "s", "min": "m", "mins": "m", "minute": "m", "minutes": "m",
-    "hr": "h", "hrs": "h", "hour": "h", "hours": "h", "day": "d", "days": "d",
-}  # fmt: skip
+from sidecar.text.durations import MS_MAX, UNITS_MS, parse_duration
+
 DAY_MS = UNITS_MS["d"]
 SECONDS_DIGITS = 10
 MILLIS_DIGITS = 13
-# The latest time that the API supports, which is also the longest duration.
-MS_MAX = 253_370_764_799_999
-DURATION_FORM = "a number with its unit: ms, s, m, h or d, as in 90s, 10m, 1h30m or 1d; or a number of seconds"
 MOMENT_FORM = "RFC 3339, as in 2026-03-29T09:00:00+02:00 or 2026-03-29T07:00:00Z"
 
-_DURATION = re.compile(r"(?:\d{1,15}(?:ms|s|m|h|d))+")
-_SECONDS = re.compile(r"[0-9]{1,15}")
-_PART = re.compile(r"(\d+)(ms|s|m|h|d)")
-_FRACTION = re.compile(r"(\d{1,9}\.\d{1,6})(ms|s|m|h|d)")
-_ISO_DURATION = re.compile(r"p(\d+d)?(?:t(\d+h)?(\d+m)?(\d+s)?)?")
 _MOMENT = re.compile(
     r"(?P<day>\d{4}-\d\d-\d\d)(?:[Tt ](?P<hour>\d{1,2})(?P<rest>:\d\d(?::\d\d)?)(?P<fraction>\.\d{1,9})?)?"
     # A zone name after the offset is ignored. Tenure itself prints times that way: '+01:00 CET'.
@@ -56,46 +45,6 @@ class TimeFormError(ValueError):
 def problem_of(error: ValueError) -> str:
     """Return what is wrong with a time, for a caller that gives its own advice."""
     return error.problem if isinstance(error, TimeFormError) else str(error)
-
-
-def parse_duration(text: str) -> int:
-    """Parse a duration into milliseconds. A bare number means seconds. Raise ValueError if the text is invalid."""
-    if _SECONDS.fullmatch(text):
-        text = f"{text}s"
-    if not is_duration(text):
-        suggestion = _suggest_duration(text)
-        raise ValueError(f"{text!r} is not {DURATION_FORM}" + (f"; did you mean {suggestion}?" if suggestion else ""))
-    total = sum(int(amount) * UNITS_MS[unit] for amount, unit in _PART.findall(text))
-    if total > MS_MAX:
-        raise ValueError(f"{text!r} is longer than the maximum duration")
-    return total
-
-
-def is_duration(text: str) -> bool:
-    return _DURATION.fullmatch(text) is not None
-
-
-def _suggest_duration(text: str) -> str:
-    """Suggest a valid spelling of a duration, such as ``5m`` for ``5 min``. Return "" if there is no suggestion."""
-    plain = "".join(text.lower().split())
-    iso = _ISO_DURATION.fullmatch(plain)
-    if iso:
-        plain = "".join(filter(None, iso.groups()))  # "pt1h30m" becomes "1h30m"
-    short = re.sub(r"[a-z]+", lambda word: UNIT_WORDS.get(word[0], word[0]), plain)  # "5min" becomes "5m"
-    if is_duration(short):
-        return short
-    fraction = _FRACTION.fullmatch(short)  # such as "1.5h"
-    if fraction is None:
-        return ""
-    amount, unit = fraction.groups()
-    ms = round(float(amount) * UNITS_MS[unit])
-    return write_duration(ms) if ms else ""
-
-
-def write_duration(ms: int) -> str:
-    """Format a duration in the largest single unit that is exact. ``parse_duration`` can read the result."""
-    unit = next(unit for unit in reversed(UNITS_MS) if ms % UNITS_MS[unit] == 0)
-    return f"{ms // UNITS_MS[unit]}{unit}" if ms else "0s"
 
 
 def parse_moment(text: str, zone: str | None) -> int:

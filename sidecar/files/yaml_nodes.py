@@ -87,6 +87,10 @@ def as_list(node: Node) -> list[Node]:
     return node.items if isinstance(node, Items) else [node]
 
 
+def is_null(node: Node) -> bool:
+    return isinstance(node, Text) and node.plain and node.text.lower() in ("", "~", "null")
+
+
 def decode(content: bytes) -> str:
     """Return the text of a file. Raise YamlError if it is too large or not text."""
     if len(content) > BYTES_MAX:
@@ -143,7 +147,7 @@ class _Composer:
                 self._anchors = {}
                 self._root = None
             elif isinstance(event, yaml.DocumentEndEvent):
-                if self._root is not None and not _is_empty(self._root):
+                if self._root is not None and not is_null(self._root):
                     yield self._root
             elif isinstance(event, yaml.NodeEvent):
                 self._node(event)
@@ -243,10 +247,6 @@ class _Composer:
                     parent.entries[name] = Entry(entry.line, entry.value, merged=True)
 
 
-def _is_empty(node: Node) -> bool:
-    return isinstance(node, Text) and node.plain and not node.text
-
-
 def value(node: Node) -> Any:
     """Convert a node to a JSON value.
 
@@ -264,7 +264,7 @@ def value(node: Node) -> Any:
 def _parse_scalar(node: Text) -> Any:
     """Interpret an unquoted scalar by the YAML 1.2 core schema, in which ``no`` is text."""
     folded = node.text.lower()
-    if folded in ("", "~", "null"):
+    if is_null(node):
         return None
     if folded in ("true", "false"):
         return folded == "true"

@@ -11,7 +11,7 @@ from sidecar.files import formats, job_yaml, times, yaml_nodes
 from sidecar.files.errors import FileError
 from sidecar.files.yaml_nodes import YamlError
 from sidecar.migrate import duplicate_keys
-from sidecar.migrate.imported import Imported, Report, valid_name
+from sidecar.migrate.imported import Imported, Report, set_schedule, valid_name
 from sidecar.migrate.worker_line import build_container_command, expand_references
 
 if TYPE_CHECKING:
@@ -35,7 +35,6 @@ GRACE_MAX_S = 600
 TIMEOUT_MAX_S = 7 * 86_400
 ATTEMPTS_MAX = 100
 _ZONE = re.compile(r"(?:CRON_)?TZ=(\S+)\s+(.*)", re.DOTALL)
-_EVERY = re.compile(r"@every\s+((?:\d+(?:h|m|s))+)")
 
 # The keys of each object that are either imported or irrelevant here. Any other key is reported as not carried over.
 OF_SPEC = {
@@ -184,13 +183,9 @@ def import_schedule(target: job_pb2.Schedule, spec: Mapping[str, Any], zone: str
     if not target.zone:
         report.note(place, "it has no timeZone: Kubernetes used its controller's zone, usually UTC; this job uses UTC")
 
-    every = _EVERY.fullmatch(text)
-    if every is not None:
-        target.interval.every_ms = times.parse_duration(every[1])
-        report.note(place, "@every counts from 1970 here, so it is due at round times; set anchor to shift them")
-    else:
-        # Kubernetes accepts "?" as another spelling of "*".
-        target.cron = " ".join(text.replace("?", "*").split())
+    # Kubernetes accepts "?" as another spelling of "*".
+    set_schedule(target, " ".join(text.replace("?", "*").split()), place, report)
+    if target.HasField("cron"):
         converted = convert_day_fields(target.cron)
         if converted != target.cron:
             report.note(place, f"{target.cron!r} matches either day field in Kubernetes, so it becomes {converted!r}")

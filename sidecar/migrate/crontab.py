@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from sidecar.files import times
 from sidecar.files.errors import FileError
 from sidecar.migrate import accounts
-from sidecar.migrate.imported import Imported, Report, valid_name
+from sidecar.migrate.imported import Imported, Report, set_schedule, valid_name
 from sidecar.migrate.worker_line import build_cron_command
 from sidecar.text import decoding, display
 
@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 # The field separators. Cron treats only these two characters as whitespace, in any combination.
 BLANKS = " \t"
 _SETTING = re.compile(r"""([A-Za-z_][\w.-]*|"\w[^"=]*"|'\w[^'=]*')[ \t]*=[ \t]*(.*)""", re.DOTALL)
-_ENTRY = re.compile(r"(@[^ \t]+|(?:[^ \t]+[ \t]+){4}[^ \t]+)[ \t]+(.*)", re.DOTALL)
+# In "@every 1h 30m", the second duration is a mistake in the schedule, and not the command.
+_ALIAS = r"(?i:@every)[ \t]+[^ \t]+(?:[ \t]+\d+[hms]\b)*|@[^ \t]+"
+_ENTRY = re.compile(rf"((?>{_ALIAS})|(?:[^ \t]+[ \t]+){{4}}[^ \t]+)[ \t]+(.*)", re.DOTALL)
 _USER = re.compile(r"[A-Za-z0-9_][\w.@:+\\-]*\$?")
 # A word that looks like a time field and cannot be a program: '*', '*/5', '?', '7', '1-5', 'mon-fri', '5L'.
 _DAY = r"(?:sun|mon|tue|wed|thu|fri|sat|jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)"
@@ -215,7 +217,7 @@ def import_entry(
     if stdin is not None:
         report.note(place, "input after '%': the printed worker gives it to the command; it is in the payload's stdin")
 
-    spec.schedule.cron = re.sub(r"[ \t]+", " ", when)
+    set_schedule(spec.schedule, re.sub(r"[ \t]+", " ", when), place, report)
     _report_dialects(spec.schedule.cron, command, place, report)
     spec.schedule.zone = settings.environment.get("CRON_TZ") or settings.zone
     spec.jitter_ms = settings.jitter_ms

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from sidecar.files import job_files, job_yaml
+from sidecar.text import durations
 
 if TYPE_CHECKING:
     from tenure.v1 import job_pb2
@@ -27,7 +29,7 @@ class Imported:
     definition: job_pb2.JobDefinition
     place: str
     comments: list[str] = field(default_factory=list)
-    # The shell command that the job's worker should run.
+    # The shell command that the job's worker should run, as one printable line.
     command: str = ""
     # Whether processes may outlive the command, as they do under cron but not in a container.
     keeps_background: bool = False
@@ -55,6 +57,15 @@ class Report:
     def differ(self, *texts: str) -> None:
         """Add to ``differences``, without duplicates."""
         self.differences += [text for text in texts if text not in self.differences]
+
+
+def set_schedule(schedule: job_pb2.Schedule, text: str, place: str, report: Report) -> None:
+    """Set a cron expression, or the interval of "@every 5m". ``validate_jobs`` reports an invalid one."""
+    schedule.cron = text
+    if every := durations.EVERY.fullmatch(text):
+        with suppress(ValueError):
+            schedule.interval.every_ms = durations.parse_duration(every[1])
+            report.note(place, "@every counts from 1970 here, so it is due at round times; set anchor to shift them")
 
 
 def assign_names(found: list[Imported], prefix: str, report: Report) -> list[Imported]:
@@ -96,6 +107,9 @@ def validate_jobs(found: list[Imported], report: Report) -> list[Imported]:
     """Return the jobs that 'apply' would accept, and report why it would reject the others."""
     kept = []
     for each in found:
+        if "\0" in each.command:
+            report.lose(each.place, "its worker command: no program can receive its NUL character. Remove that")
+            each.command = ""
         each.text = job_yaml.dump([job_yaml.fields_of(each.definition)])
         reader = job_files.Reader("import", each.definition.tenant)
         reader.read(f"jobs:\n{each.text}".encode())
@@ -112,7 +126,9 @@ def file_of(found: list[Imported]) -> str:
     for each in found:
         lines += [f"  # {format_comment(text)}" for text in each.comments]
         if each.command:
-            lines.append(f"  # {format_worker_hint(each)}")
+            name = f"{each.definition.tenant}/{each.definition.name}"
+            flag = " --keep-background" if each.keeps_background else ""
+            lines.append(f"  # its worker: tenure worker --job {name}{flag} -- {each.command}")
         lines += [f"  {line}" if line else "" for line in each.text.splitlines()]
     return "\n".join(lines) + "\n"
 
@@ -121,18 +137,6 @@ def format_comment(text: str) -> str:
     """Reduce any text to one printable line of limited length."""
     display = "".join(c if c.isprintable() else " " for c in text)
     return display if len(display) <= COMMENT_CHARS_MAX else display[:COMMENT_CHARS_MAX] + "..."
-
-
-def format_worker_hint(job: Imported) -> str:
-    """Return the comment that shows how to start the job's worker.
-
-    The command must be safe to paste, so it is either shown in full or replaced by a placeholder.
-    """
-    flag = " --keep-background" if job.keeps_background else ""
-    start = f"its worker: tenure worker --job {job.definition.tenant}/{job.definition.name}{flag} -- "
-    if all(c.isprintable() or c in "\t\xa0" for c in job.command):
-        return start + job.command
-    return f"{start}COMMAND   # the command has control characters, so it is only in the payload"
 
 
 def valid_name(text: str) -> str:

@@ -9,6 +9,8 @@ from pathlib import PurePosixPath
 
 # Shells in which 'exec </dev/null' redirects standard input for all following commands.
 POSIX_SHELLS = {"sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "busybox"}
+# A shell would silently drop a NUL, so it stays for ``validate_jobs`` to report.
+_ESCAPES = {"\\": r"\\", "\n": r"\n", "\t": r"\t", "\0": "\0"}
 _REFERENCE = re.compile(r"\$\$|\$\(([A-Za-z_][\w.-]*)\)")
 
 
@@ -34,7 +36,21 @@ def build_cron_command(command: str, text: str | None, environment: Mapping[str,
         outer = "/bin/sh"
         script = f"exec {_in_shell(shell, command)} </dev/null"
     # Like cronie, run nothing if HOME is missing. Relative paths would otherwise reach the worker's files.
-    return f"{env} {_in_shell(outer, f'cd || exit; {script}')}"
+    line = f"{env} {_in_shell(outer, f'cd || exit; {script}')}"
+    return line if line.isprintable() else _on_one_line(f"exec {line}")
+
+
+def _on_one_line(script: str) -> str:
+    """Return a printable command that runs ``script``. printf restores its newlines, because dash lacks $'...'."""
+    if script.isprintable():
+        return _in_shell("/bin/sh", script)
+    return shlex.join(["/bin/sh", "-c", 'eval "$(printf %b "$0")"', "".join(map(_escape, script))])
+
+
+def _escape(character: str) -> str:
+    if character in _ESCAPES:
+        return _ESCAPES[character]
+    return character if character.isprintable() else "".join(f"\\0{byte:03o}" for byte in character.encode())
 
 
 def _in_shell(shell: str, script: str) -> str:
@@ -52,7 +68,7 @@ def build_container_command(
     env = ["env", *(f"{shlex.quote(name)}={values[name]}" for name in own)] if own else []
     program = " ".join([*env, *(expand_references(word, values) for word in command)])
     start = f"cd {shlex.quote(directory)} && " if directory else ""
-    return _in_shell("/bin/sh", f"{start}exec {program} </dev/null")
+    return _on_one_line(f"{start}exec {program} </dev/null")
 
 
 def expand_references(text: str, values: Mapping[str, str]) -> str:

@@ -303,9 +303,7 @@ def _explain_alias(alias: str) -> tuple[str, str]:
     known = f"one of {', '.join(ALIASES)}"
     if alias == "@reboot":
         return f"{known}, or a manual schedule and a trigger", "a cluster has no boot event"
-    if alias.startswith("@every"):
-        return f"{known}; or an interval", "an interval is a separate kind of schedule, not a cron expression"
-    return known, ""
+    return f"{known}, or an interval such as @every 5m", ""
 
 
 def _explain_character(text: str) -> str:
@@ -316,8 +314,8 @@ def _explain_character(text: str) -> str:
 
 
 def _explain_field_count(text: str, count: int) -> str:
-    if re.match(r"every\b|\d+\s*[a-z]+$", text, re.IGNORECASE):
-        return "an interval is a separate kind of schedule, not a cron expression"
+    if re.match(r"\d+\s*[a-z]+$", text, re.IGNORECASE):
+        return "write an interval as '@every 5m'"
     if count > len(FIELDS):
         return f"it has {count} fields, but seconds and years are not supported"
     return f"it has {count} field{'s' if count > 1 else ''}"

@@ -31,6 +31,7 @@ MISTAKES = (
     ("YAML JSON TOML", r"^ *(```|~~~)", "is a Markdown code fence; delete it"),
     ("YAML JSON TOML", r"^(<{7}|={7}|>{7})(\s|$)", "marks a merge conflict; resolve it"),
     ("YAML JSON TOML", r"\{[{%]", "is part of a template, which must be rendered first"),
+    ("YAML", r"\b(schedule|cron): +[@*]", "has a schedule that starts with @ or *; quote it"),
     ("JSON TOML", r"\$[{A-Z]", "has a variable, which must be replaced first"),
     ("JSON", r"(?<!\w:)//|/\*|#", "has a comment, and JSON allows none; delete it"),
     ("YAML TOML", r"^\s*(//|/\*|;)", "has a comment that does not start with #; use #"),

@@ -45,7 +45,7 @@ jobs:
 def load(tmp_path):
     def load_text(text, name="jobs", encoding="utf-8"):
         (tmp_path / name).write_text(text, encoding=encoding)
-        return [job.definition for job in job_files.load([str(tmp_path / name)], "default")]
+        return [job.definition for job in job_files.load([str(tmp_path / name)], "default").jobs]
 
     return load_text
 

@@ -19,6 +19,7 @@ from sidecar.files.errors import FileError
 from sidecar.files.job_fields import Problem
 from sidecar.files.job_files import Located, Reader
 from sidecar.services.translate.job_specs import spec_message, spec_of
+from sidecar.text import durations
 
 MINIMAL = "owner: a, runbook_url: 'https://example.org/r'"
 Write = Callable[[str], Path]
@@ -135,7 +136,7 @@ def test_payload_file_is_relative_to_job_file(tmp_path: Path) -> None:
     (tmp_path / "big.bin").write_bytes(bytes(70_000))
     file = tmp_path / "jobs.yaml"
     file.write_text(f"jobs: [{{name: n, schedule: manual, payload_file: p.bin, {MINIMAL}}}]")
-    assert job_files.load([str(file)], "default")[0].definition.spec.payload == b"\x00payload"
+    assert job_files.load([str(file)], "default").jobs[0].definition.spec.payload == b"\x00payload"
     for name, said in (("gone.bin", "No such file"), ("big.bin", "at most 65536")):
         file.write_text(f"jobs: [{{name: n, schedule: manual, payload_file: {name}, {MINIMAL}}}]")
         with pytest.raises(FileError, match=said):
@@ -248,6 +249,9 @@ def test_different_errors_are_each_reported_once(fields: str, mistakes: list[int
         ("jobs: {}", "jobs must be a list"),
         ("- a", "a document is a mapping with 'jobs:'"),
         ("jobs: []\njbos: []", "'jbos' is not a key of a document; did you mean jobs?"),
+        ("jobs:\n- schedule: @every 3s", "line 2 has a schedule .* quote it"),
+        ("limits: 1", "limits must be a list"),
+        ("tenant: acme\n---\njobs: []", "a document is a mapping with"),
         ("a: [", "not YAML"),
         ("jobs:\n\t- name: n", "line 2 is indented with a tab, and YAML allows only spaces"),
         ("```yaml\njobs: []\n```", "line 1 is a Markdown code fence; delete it"),
@@ -382,7 +386,7 @@ def test_a_diff_shows_what_changed() -> None:
 
 @given(ms=st.integers(0, 10**13))
 def test_durations_and_timestamps_round_trip(ms: int) -> None:
-    assert times.parse_duration(times.write_duration(ms)) == ms
+    assert durations.parse_duration(durations.write_duration(ms)) == ms
     if ms:
         assert times.parse_moment(times.rfc3339(ms), None) == ms
         assert times.parse_moment(times.rfc3339(ms, "America/St_Johns"), None) == ms
@@ -434,7 +438,7 @@ def test_file_accepts_python_option_names() -> None:
 @pytest.mark.gate
 @given(text=st.from_regex(r"([0-9]{1,4}(ms|s|m|h|d)){1,3}|[0-9]{1,6}", fullmatch=True))
 def test_python_client_parses_durations_identically(text: str) -> None:
-    assert milliseconds(text, "time", 366 * times.DAY_MS) == min(times.parse_duration(text), 366 * times.DAY_MS)
+    assert milliseconds(text, "time", 366 * times.DAY_MS) == min(durations.parse_duration(text), 366 * times.DAY_MS)
 
 
 def test_invalid_zone_is_reported_once() -> None:

@@ -60,22 +60,9 @@ def test_printed_times_can_be_parsed(ms: int, zone: str) -> None:
 @given(text=st.text(alphabet="0123456789-:+TZ. CE", max_size=30))
 def test_parsers_raise_only_value_error(text: str) -> None:
     with contextlib.suppress(ValueError):
-        assert 0 < times.parse_when(text, BERLIN, NINE) <= times.MS_MAX
+        assert 0 < times.parse_when(text, BERLIN, NINE) <= durations.MS_MAX
     with contextlib.suppress(ValueError):
-        assert 0 <= times.parse_duration(text) <= times.MS_MAX
-
-
-@pytest.mark.parametrize(
-    ("text", "meant"),
-    [
-        ("1.5h", "90m"), ("0.5 s", "500ms"), ("PT5M", "5m"), ("PT1H30M", "1h30m"), ("P1DT2H", "1d2h"), ("5 min", "5m"),
-        ("P1M", ""), ("P", ""), ("1.5", ""), ("soon", ""),
-    ],
-)  # fmt: skip
-def test_foreign_duration_format_gets_suggestion(text: str, meant: str) -> None:
-    with pytest.raises(ValueError, match="is not a number with its unit") as caught:
-        times.parse_duration(text)
-    assert str(caught.value).partition("; did you mean ")[2] == (f"{meant}?" if meant else "")
+        assert 0 <= durations.parse_duration(text) <= durations.MS_MAX
 
 
 @pytest.mark.gate

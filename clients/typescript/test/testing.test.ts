@@ -162,6 +162,15 @@ test("an option is rejected only where it would change the outcome", async (t) =
   await assert.rejects(runHandler(late, { attempts: 2 }), /startingDeadline/);
 });
 
+test("@every needs a valid interval", async (t) => {
+  const agent = new Agent("reporter");
+  t.after(() => agent.close());
+  const run = async (name: string, schedule: string) => runHandler(agent.job(name, { ...JOB, schedule }, () => {}));
+  assert.equal((await run("good", "@every 3s")).state, "succeeded");
+  await assert.rejects(run("bad", "@every soon"), /schedule.*1h30m.*soon/);
+  await assert.rejects(run("short", "@every 10ms"), /schedule.*1s/);
+});
+
 test("fakeJobs uses the job's attempts, and rejects a trigger of a paused job", async (t) => {
   const agent = new Agent("reporter");
   t.after(() => agent.close());

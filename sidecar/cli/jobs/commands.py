@@ -65,13 +65,14 @@ async def apply(
 ) -> None:
     """Create or update the jobs, budgets and limits in files, all or nothing. Unchanged ones are left alone.
 
-    A file contains a list under 'jobs:'. docs/reference/job-files.md describes the keys, and
+    A file contains lists of jobs, budgets or limits. docs/reference/job-files.md describes the keys, and
     'tenure job show JOB -o yaml' prints an example. An edit never repeats or loses an occurrence. Errors are reported
     with their file and line.
     """
     from sidecar.files import crowds, job_files
 
-    located, wanted_limits, budgets = job_files.load_all(file, target.tenant)
+    contents = job_files.load(file, target.tenant)
+    located, wanted_limits, budgets = contents.jobs, contents.limits, contents.budgets
     # Record the file of each definition, so that 'job prune -f' can tell what has left it.
     for each in located:
         each.definition.source = source_label(each.file)
@@ -107,9 +108,11 @@ async def apply(
         # ``growth`` only serves to check a file in several parts.
         target.print({key: value for key, value in calls.as_dict(done).items() if key != "growth"} | extra)
     elif output is OutputFormat.MARKDOWN:
-        from sidecar.cli.jobs.markdown import markdown
+        from sidecar.cli.jobs.markdown import format_inline_code, markdown
 
         print(markdown(done.jobs, changes, dry_run=dry_run), *(f"* Warning: {each}" for each in warnings), sep="\n")
+        for _, line in limit_changes:
+            print(f"* {format_inline_code(line)}")
     else:
         budget_lines = [line for change in changes for line in change.lines(dry_run=dry_run)]
         budget_lines += [f"warning: {each}" for each in warnings]
@@ -532,9 +535,10 @@ def collect_schedules(
     if not cron:
         if not files:
             return []
-        return [
-            (each.name, each.definition.spec.schedule, each.definition) for each in job_files.load(files, target.tenant)
-        ]
+        jobs = job_files.load(files, target.tenant).jobs
+        if not jobs:
+            target.print_notice(f"no jobs to preview in {', '.join(files)}")
+        return [(each.name, each.definition.spec.schedule, each.definition) for each in jobs]
     policies = words_of(job_pb2.DstPolicy.DESCRIPTOR)
     if dst and dst not in policies:
         raise UsageError(f"--dst-policy is {dst!r}; it must be one of {', '.join(policies)}")

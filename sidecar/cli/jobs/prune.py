@@ -26,17 +26,6 @@ _FLEET = ""  # the tenant of a limit or budget that belongs to the fleet
 
 
 @dataclass(frozen=True)
-class _Files:
-    """The job files given with -f, and the names that they define now."""
-
-    paths: Sequence[str]
-    tenants: Sequence[str]
-    job_names: set[str]  # TENANT/NAME
-    limit_keys: set[tuple[str, str]]  # (tenant, name)
-    budget_keys: set[tuple[str, str]]
-
-
-@dataclass(frozen=True)
 class _Removed:
     """The definitions that have left the code or the files, and that the cluster still stores."""
 
@@ -74,12 +63,11 @@ async def prune(
     cancels its waiting occurrences. Protected jobs are deleted only with -f, by an operator. A scheduled job that
     an agent still serves but no longer defines is listed, and never deleted.
     """
-    files = _read_files(file, target.tenant) if file else None
     async with target.channel() as channel:
-        if files is None:
-            removed = await _find_removed_from_code(target, channel)
+        if file:
+            removed = await _find_removed_from_files(target, channel, file)
         else:
-            removed = await _find_removed_from_files(target, channel, files)
+            removed = await _find_removed_from_code(target, channel)
         _print_removed(removed, is_preview=dry_run or not yes)
         _print_kept(target, removed.kept)
 
@@ -92,20 +80,6 @@ async def prune(
             return
         responses = await _delete(target, channel, removed, actor)
     _report_deleted_jobs(target, responses)
-
-
-def _read_files(paths: Sequence[str], default_tenant: str) -> _Files:
-    from sidecar.files import job_files
-
-    jobs, shared_limits, budgets = job_files.load_all(paths, default_tenant)
-    named_tenants = {job.definition.tenant for job in jobs} | {limit.tenant for limit in shared_limits}
-    return _Files(
-        paths=paths,
-        tenants=sorted(named_tenants - {_FLEET}) or [default_tenant],
-        job_names={job.name for job in jobs},
-        limit_keys={(limit.tenant, limit.name) for limit in shared_limits},
-        budget_keys={(budget.tenant, budget.name) for budget in budgets},
-    )
 
 
 async def _fetch_jobs(target: Target, channel: Channel, tenants: Sequence[str]) -> list[job_pb2.Job]:
@@ -128,27 +102,37 @@ async def _find_removed_from_code(target: Target, channel: Channel) -> _Removed:
     )
 
 
-async def _find_removed_from_files(target: Target, channel: Channel, files: _Files) -> _Removed:
-    jobs = await _fetch_jobs(target, channel, files.tenants)
-    sources = {source_label(path) for path in files.paths}
+async def _find_removed_from_files(target: Target, channel: Channel, paths: Sequence[str]) -> _Removed:
+    from sidecar.files import job_files
+
+    files = job_files.load(paths, target.tenant)
+    job_keys = {(job.definition.tenant, job.definition.name) for job in files.jobs}
+    limit_keys = {(limit.tenant, limit.name) for limit in files.limits}
+    budget_keys = {(budget.tenant, budget.name) for budget in files.budgets}
+    named_tenants = files.tenants | {tenant for tenant, _ in job_keys | limit_keys}
+    tenants = sorted(named_tenants - {_FLEET}) or [target.tenant]
+    # Standard input has the empty label, like everything that came from no file.
+    sources = {source_label(path) for path in paths} - {""}
+
+    jobs = await _fetch_jobs(target, channel, tenants)
+    stored_limits = await limits.fetch_limits(target, channel, tenants)
     # Children first, because a budget cannot be deleted while it is a parent.
     budgets = budget_changes.parents_first(await budget_changes.fetch_budgets(target, channel))[::-1]
-    known_sources = sorted(({job.source for job in jobs} | {budget.source for budget in budgets}) - {""})
-    if sources.isdisjoint(known_sources):
+    known_sources = sorted({each.source for kind in (jobs, budgets, stored_limits.values()) for each in kind} - {""})
+    if sources.isdisjoint(known_sources) and (job_keys or limit_keys or budget_keys):
         todo = f"name the file as 'tenure job apply' did: {', '.join(known_sources)}" if known_sources else ""
-        raise CliError(f"no job was applied from {', '.join(files.paths)}", reason="NOT_FOUND", todo=todo)
+        raise CliError(f"nothing was applied from {', '.join(paths)}", reason="NOT_FOUND", todo=todo)
 
-    stored_limits = await limits.fetch_limits(target, channel, files.tenants)
-    budget_tenants = {_FLEET, *files.tenants, *(tenant for tenant, _ in files.budget_keys)}
+    budget_tenants = {_FLEET, *tenants, *(tenant for tenant, _ in budget_keys)}
     applied_budgets = [each for each in budgets if each.source in sources and each.tenant in budget_tenants]
     return _Removed(
-        reason=f"it has left {', '.join(files.paths)}",
-        jobs=[job for job in jobs if job.source in sources and f"{job.tenant}/{job.name}" not in files.job_names],
-        limits=[each for key, each in stored_limits.items() if each.source in sources and key not in files.limit_keys],
+        reason=f"it has left {', '.join(paths)}",
+        jobs=[job for job in jobs if job.source in sources and (job.tenant, job.name) not in job_keys],
+        limits=[each for key, each in stored_limits.items() if each.source in sources and key not in limit_keys],
         budgets=[
             budget_changes.with_spec(each, None)
             for each in applied_budgets
-            if (each.tenant, each.name) not in files.budget_keys
+            if (each.tenant, each.name) not in budget_keys
         ],
     )
 

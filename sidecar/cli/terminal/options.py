@@ -9,7 +9,7 @@ from typing import Annotated, Any, Generic, TypeVar
 
 from sidecar.cli.terminal.commands import Option
 from sidecar.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
-from sidecar.files import times
+from sidecar.text import durations
 
 E = TypeVar("E", bound=StrEnum)
 
@@ -59,9 +59,9 @@ def duration(
         try:
             value = float(text)
         except ValueError:
-            value = times.parse_duration(text) / 1_000
+            value = durations.parse_duration(text) / 1_000
         if not least <= value <= most:
-            limits = (times.write_duration(round(limit * 1_000)) for limit in (least, most))
+            limits = (durations.write_duration(round(limit * 1_000)) for limit in (least, most))
             raise ValueError(f"{text!r} is not allowed: {' to '.join(limits)}")
         return value
 

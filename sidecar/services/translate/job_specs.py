@@ -221,35 +221,43 @@ SCHEDULE_FIELDS = {
 
 
 def schedule_of(message: job_pb2.Schedule, at: str) -> Schedule:
-    kind = message.WhichOneof("kind")
-    if kind is None:
+    if message.WhichOneof("kind") is None:
         allowed = "one of cron, interval, once_wall_ms, once_after_ms and manual"
         raise problem(Problem.FIELD_REQUIRED, f"{at} needs {allowed}", field=at, allowed=allowed)
     check.text(message.cron, f"{at}.cron", s.TEXT_BYTES_MAX)
-    schedule = Schedule(
-        kind=_KINDS[kind],
-        cron=message.cron.strip() if kind == "cron" else "",
-        interval_ms=message.interval.every_ms,
-        anchor_ms=message.interval.anchor_wall_ms,
-        at_ms=message.once_wall_ms,
-        zone=check.text(message.zone, f"{at}.zone", s.TEXT_BYTES_MAX) or "UTC",
-        dst=s.DstPolicy(
-            _choice(message.dst_policy, f"{at}.dst_policy", job_pb2.DstPolicy.DESCRIPTOR) or s.DstPolicy.VIXIE
-        ),
-        start_ms=message.start_wall_ms,
-        end_ms=message.end_wall_ms,
-        exclude=_exclude(message.exclude, f"{at}.exclude"),
-        after_ms=message.once_after_ms if kind == "once_after_ms" else -1,
-    )
+    check.text(message.zone, f"{at}.zone", s.TEXT_BYTES_MAX)
+    _choice(message.dst_policy, f"{at}.dst_policy", job_pb2.DstPolicy.DESCRIPTOR)
+    check.number(len(message.exclude), f"{at}.exclude", 0, s.EXCLUDE_MAX)
+    for index, text in enumerate(message.exclude):
+        check.text(text, f"{at}.exclude[{index}]", s.EXCLUDE_BYTES_MAX)
+
+    schedule = unchecked_schedule(message)
+    if every := durations.EVERY.fullmatch(schedule.cron):
+        try:
+            interval_ms = durations.parse_duration(every[1])
+        except ValueError as error:
+            raise _cron_error(schedule, schedules.Problem("cron", schedule.cron, "", str(error)), at) from None
+        schedule = replace(schedule, kind=ScheduleKind.INTERVAL, cron="", interval_ms=interval_ms)
     wrong = schedules.problems(schedule)
     if wrong:
         raise _schedule_error(schedule, wrong[0], at)
     return schedule
 
 
-def _exclude(texts: Sequence[str], field: str) -> tuple[str, ...]:
-    check.number(len(texts), field, 0, s.EXCLUDE_MAX)
-    return tuple(check.text(text, f"{field}[{index}]", s.EXCLUDE_BYTES_MAX) for index, text in enumerate(texts))
+def unchecked_schedule(message: job_pb2.Schedule) -> Schedule:
+    return Schedule(
+        kind=_KINDS[message.WhichOneof("kind") or "manual"],
+        cron=message.cron.strip(),
+        interval_ms=message.interval.every_ms,
+        anchor_ms=message.interval.anchor_wall_ms,
+        at_ms=message.once_wall_ms,
+        zone=message.zone or "UTC",
+        dst=s.DstPolicy(message.dst_policy or s.DstPolicy.VIXIE),
+        start_ms=message.start_wall_ms,
+        end_ms=message.end_wall_ms,
+        exclude=tuple(message.exclude),
+        after_ms=message.once_after_ms if message.HasField("once_after_ms") else -1,
+    )
 
 
 _KINDS = {

@@ -34,7 +34,7 @@ def test_export_includes_limits_and_lists_omissions(terminal: Terminal) -> None:
     ):
         assert left_out in exported.err
     Path("all.yaml").write_text(exported.out)
-    _, limits, _ = job_files.load_all(["all.yaml"], "default")
+    limits = job_files.load(["all.yaml"], "default").limits
     found = [(each.tenant, each.name, each.bounds.runs_at_once, each.bounds.starts_per_minute) for each in limits]
     assert sorted(found) == [("", "smtp", 0, 9), ("acme", "model", 2, 0)]
     terminal.ok("job apply -f all.yaml")

@@ -46,3 +46,10 @@ def test_attempt_after_the_starting_deadline_is_rejected() -> None:
         testing.run(handler, attempts=2)
     with pytest.raises(tenure.TenureError, match="starting_deadline"):
         testing.explore(handler, effects={"email": []})
+
+
+def test_at_every_needs_a_valid_interval() -> None:
+    assert testing.run(job(lambda run: None, schedule="@every 3s")).state == "succeeded"
+    for bad, advice in (("@every", "1h30m"), ("@every soon", "1h30m"), ("@every 10ms", "an interval from 1s")):
+        with pytest.raises(tenure.InvalidArgument, match=advice):
+            testing.run(job(lambda run: None, schedule=bad))

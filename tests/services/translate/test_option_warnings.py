@@ -107,7 +107,7 @@ def test_healthy_job_has_no_warning(options):
 
 def test_example_files_have_no_warning():
     paths = [path for path in (Path(__file__).parents[3] / "examples").glob("*.yaml") if path.name != "compose.yaml"]
-    jobs = [each for path in paths for each in job_files.load([str(path)], "default")]
+    jobs = [each for path in paths for each in job_files.load([str(path)], "default").jobs]
     assert jobs
     assert [text for each in jobs for text in warnings(spec_of(each.definition.spec, "spec"))] == []
 

@@ -70,7 +70,7 @@ const dollars: Convert = (value, option) => {
 const schedule: Convert = (value, option): JsonObject => {
   if (value instanceof Date) return { once_wall_ms: time(value, option) };
   if (typeof value !== "string") throw wrongValue(option, 'a cron expression, "every 10m" or a Date', value);
-  const every = /^every +(.*)$/is.exec(value.trim());
+  const every = /^@?every\b\s*(.*)$/is.exec(value.trim());
   if (every) return { interval: { every_ms: duration("schedule.interval.every_ms")(every[1], option) } };
   return value === "manual" ? { manual: {} } : { cron: value };
 };

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -386,9 +387,8 @@ def _set_schedule_kind(schedule: job_pb2.Schedule, options: JobOptions) -> None:
     elif kind is None or kind == "manual":
         schedule.manual.SetInParent()
     elif isinstance(kind, str):
-        if kind.strip().lower().startswith("every "):
-            interval = kind.strip()[len("every ") :].strip()
-            schedule.interval.every_ms = milliseconds(interval, "schedule", most=INTERVAL_MS[1])
+        if every := re.fullmatch(r"@?every\b\s*(.*)", kind.strip(), re.IGNORECASE | re.DOTALL):
+            schedule.interval.every_ms = milliseconds(every[1], "schedule", most=INTERVAL_MS[1])
         else:
             _set(schedule, field="cron", name="schedule", value=kind)
     elif isinstance(kind, timedelta):
