@@ -277,7 +277,7 @@ test-go: $(VENV)/.dev  ## the example in Go, with a real sidecar that is killed 
 test-codegen: $(VENV)/.with-stubs  ## generate stubs for other languages, and compile them where that is possible (STUBS=--all: everywhere)
 	@$(BIN)/python scripts/check_generators.py $(STUBS)
 
-test-install: $(VENV)/.dev  ## install outside the checkout, and run the README's job and leader (INSTALL="readme again uv dist")
+test-install: $(VENV)/.dev  ## install outside the checkout, and run the README's job and leader (INSTALL="readme tutorial upgrade again uv dist")
 	@$(BIN)/python scripts/check_install.py $(INSTALL)
 
 test-oldest-deps: $(VENV)/.dev  ## the client with the lowest versions of its dependencies, against a real sidecar

@@ -3,9 +3,11 @@
 Arguments choose among these installations. tests/typescript/test_package.py checks the npm tarball.
 
 * `readme`: the README's install commands as pasted, with the newest dependencies.
+* `tutorial`: the same, followed by the whole tutorial instead.
+* `upgrade`: the project of release 0.7.0's README, upgraded as the manual says.
 * `again`, `uv`: the README's commands for pip or for uv, pasted for two projects and once more for the first.
 * `dist`: a rehearsal of `make release` in a clone, which lacks new files until you `git add` them. uv installs its
-  wheels with the oldest dependencies, and pip installs its tag from a git URL.
+  wheels with the oldest dependencies, and pip and pipx install the two packages apart, from its tag at a git URL.
 """
 
 from __future__ import annotations
@@ -23,18 +25,20 @@ import tomllib
 import zipfile
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
+from chaos.sim.releases import RELEASES
 from scripts.dist import ROOT, SUMS, find_helm, read_version
 from scripts.release import CHANGELOG, parse
 from scripts.source_files import list_source_files
-from tests.docs.page import parts, split_readme
+from sidecar.dev.ports import free_ports
+from tests.docs.page import block, parts, split_readme
 from tests.docs.reader import Reader
 
 README = ROOT / "README.md"
+TUTORIAL = ROOT / "docs/start/tutorial.md"
 LIMIT_S = 120.0
-# The variables for the directories that all projects of a user share.
-USER_DIRECTORIES = ("PIPX_HOME", "PIPX_BIN_DIR", "UV_TOOL_DIR", "UV_TOOL_BIN_DIR")
 # Some agent frameworks need a protobuf that is older than the sidecar's.
 CONFLICTING = "protobuf<6"
 # The fast tests that compare a file with the current version.
@@ -50,8 +54,9 @@ GIT_ENVIRONMENT = {"GIT_CONFIG_GLOBAL": os.devnull} | {
     f"GIT_{role}_{field}": "rehearsal" for role in ("AUTHOR", "COMMITTER") for field in ("NAME", "EMAIL")
 }
 USE_SIDECAR = """
-import importlib.util, tenure, tenure.testing
-assert importlib.util.find_spec("sidecar") is None
+import importlib.metadata, tenure, tenure.testing
+owners = set(importlib.metadata.packages_distributions()["tenure"])
+assert len(owners) == 1, f"{owners} overwrite each other's files"
 with tenure.testing.sidecar() as sidecar, tenure.Agent("a", sidecar.address).lease("first") as lease:
     print("the client", tenure.__version__, "got fencing token", lease.token)
 """
@@ -84,11 +89,9 @@ async def run_first_job(project: Path, path: str) -> None:
 
 def install(checkout: Path, commands: str, environment: Mapping[str, object]) -> tuple[Path, Path]:
     """Run the install commands in ``checkout``. Return the project and its virtual environment."""
-    shared = {name: checkout.parent / name for name in USER_DIRECTORIES}
-    private = {"XDG_DATA_HOME": checkout.parent / "data", "PIPX_MAN_DIR": checkout.parent / "man"}
+    private = {name: checkout.parent / name for name in ("XDG_DATA_HOME", "PIPX_HOME", "PIPX_MAN_DIR", "UV_TOOL_DIR")}
     script = f'{commands}\ntest $? = 0; pwd; echo "${{VIRTUAL_ENV:?}}"'
-    output = run(["bash", "-ec", script], checkout, {**shared, **private, **environment})
-    assert not any(map(Path.exists, shared.values())), "a second project would find the tool already installed"
+    output = run(["bash", "-ec", script], checkout, {**private, **environment})
     project, venv = map(Path, output.splitlines()[-2:])
     return project, venv
 
@@ -145,6 +148,26 @@ def check_readme(home: Path) -> None:
     check(copy_checkout(home), split_readme()[1], {})
 
 
+def check_tutorial(home: Path) -> None:
+    checkout = copy_checkout(home)
+    project, _ = install(checkout, split_readme()[1], {})
+    run(["bash", "-ec", block("start/tutorial.md", "pip install")], checkout)
+    run([project / ".venv/bin/pip", "check"], project)
+    shutil.rmtree(checkout)
+    (port,) = free_ports(1)
+    steps = [replace(step, text=step.text.replace("8025", str(port))) for step in parts(TUTORIAL)]
+    asyncio.run(Reader(TUTORIAL, project).work_through(steps))
+    print("the tutorial has run in the README's project", flush=True)
+
+
+def check_upgrade(home: Path) -> None:
+    old = home / "old"
+    run(["git", "clone", "--shared", "--no-checkout", ROOT, old], ROOT)
+    run(["git", "checkout", RELEASES["0.7.0"]], old)
+    install(old, next(part.text for part in parts(old / "README.md") if "pip install" in part.text), {})
+    check(copy_checkout(home), block("operate/upgrade.md", "pip uninstall") + " && rm -r .venv/tools", {})
+
+
 def check_two_projects(home: Path, commands: str, environment: Mapping[str, object]) -> None:
     checkout = copy_checkout(home)
     install(checkout, commands, environment)
@@ -160,21 +183,33 @@ def check_again(home: Path) -> None:
 
 
 def check_uv(home: Path) -> None:
-    commands = next(part.text for part in parts(ROOT / "docs/start/install.md") if "uv add" in part.text)
+    commands = block("start/install.md", "uv add")
     check_two_projects(home, commands, provide_uv(home))
-    (client,) = tomllib.loads((home / "blog/pyproject.toml").read_text())["project"]["dependencies"]
-    assert client.startswith("tenure @ file:"), "another installer would look for the client on an index"
+    (package,) = tomllib.loads((home / "blog/pyproject.toml").read_text())["project"]["dependencies"]
+    assert package.startswith("tenure-sidecar @ file:"), "another installer would look for the package on an index"
+
+
+def adapt(commands: str, replacements: Mapping[str, str]) -> str:
+    for old, new in replacements.items():
+        assert old in commands, f"the install commands no longer contain '{old}'"
+        commands = commands.replace(old, new)
+    return commands
+
+
+def separate_commands(client: str, sidecar: str) -> str:
+    """Return the manual's commands for the client alone, with these sources. They need uv, which provides pipx."""
+    pipx = f'PIPX_BIN_DIR="$PWD/../agent/.venv/bin" uvx --python "{sys.executable}" pipx install --force {sidecar}'
+    replacements = {"./clients/python": f"{client} '{CONFLICTING}'", "pipx install --force .": pipx}
+    return adapt(block("start/install.md", "pipx"), replacements) + "\ncd ../agent && source .venv/bin/activate"
 
 
 def check_git(home: Path, clone: Path, version: str) -> None:
-    block = next(part.text for part in parts(ROOT / "docs/start/install.md") if "git+" in part.text)
-    commands = split_readme()[1]
-    for old, new in zip(("pip install ./clients/python", "pipx install --force ."), block.splitlines(), strict=True):
-        assert old in commands, f"the README's install commands no longer contain '{old}'"
-        commands = commands.replace(old, new)
+    sidecar, client = re.findall(r'"git\+.*?"', (ROOT / "docs/start/install.md").read_text())
     empty = home / "empty"
     empty.mkdir(parents=True)
-    check(empty, commands, {"URL": f"{clone.as_uri()}@v{version}"}, version)
+    check(
+        empty, separate_commands(client, sidecar), {"URL": f"{clone.as_uri()}@v{version}"} | provide_uv(home), version
+    )
 
 
 def rehearse_release(clone: Path) -> str:
@@ -224,24 +259,33 @@ def check_dist(home: Path) -> None:
 
 def check_wheels(home: Path, dist: Path, version: str) -> None:
     (home / "lowest.txt").write_text("\n".join(lowest_versions()))
-    # Adapt the README's commands, so that the project also gets the other packages that they install.
-    commands = split_readme()[1]
-    uv = f"--compile-bytecode --python '{sys.executable}' --constraints ../lowest.txt"
-    for old, new in {
-        "-m venv": "-m venv --without-pip",
-        "pip install": f"uv pip install '{CONFLICTING}'",
-        "./clients/python": f"./tenure-{version}-py3-none-any.whl",
-        "PIPX_HOME": "UV_TOOL_DIR",
-        "PIPX_BIN_DIR": "UV_TOOL_BIN_DIR",
-        "pipx install --force .": f"uv tool install {uv} ./tenure_sidecar-{version}-py3-none-any.whl",
-    }.items():
-        assert old in commands, f"the README's install commands no longer contain '{old}'"
-        commands = commands.replace(old, new)
-    check(dist, commands, provide_uv(home), version)
+    environment = provide_uv(home)
+    client = [
+        "uv",
+        "run",
+        "--isolated",
+        "--no-project",
+        f"--python={sys.executable}",
+        f"--with=./tenure-{version}-py3-none-any.whl",
+    ]
+    assert version in run(
+        [*client, "python", "-c", "import tenure; tenure.Agent; print(tenure.__version__)"], dist, environment
+    )
+    uv = f"uv pip install --compile-bytecode --constraints ../lowest.txt ./tenure_sidecar-{version}-py3-none-any.whl"
+    check(
+        dist, adapt(split_readme()[1], {"-m venv": "-m venv --without-pip", "pip install .": uv}), environment, version
+    )
 
 
 def main() -> None:
-    checks = {"readme": check_readme, "again": check_again, "uv": check_uv, "dist": check_dist}
+    checks = {
+        "readme": check_readme,
+        "tutorial": check_tutorial,
+        "upgrade": check_upgrade,
+        "again": check_again,
+        "uv": check_uv,
+        "dist": check_dist,
+    }
     chosen = set(sys.argv[1:] or checks)
     if unknown := chosen - set(checks):
         sys.exit(f"unknown check {min(unknown)!r}: use {', '.join(checks)}, or no argument for all")

@@ -59,6 +59,8 @@ README.md:
       - scripts/check_install.py::check_git
       - scripts/check_install.py::check_again
       - scripts/check_install.py::check_uv
+      - scripts/check_install.py::check_upgrade
+      - scripts/check_install.py::check_tutorial
 
   - quotes:
       - "The function runs on one replica at a time"

@@ -18,7 +18,7 @@ def find_sidecars(text):
 def test_container_commands_name_a_data_volume():
     files = [path for path in list_source_files() if path.suffix in (".md", ".yaml") or "Dockerfile" in path.name]
     found = [(path.name, command) for path in files for command in find_sidecars(path.read_text())]
-    assert {"Dockerfile", "one-machine.md"} <= {name for name, _ in found}
+    assert {"Dockerfile", "README.md", "one-machine.md"} <= {name for name, _ in found}
     assert not [(name, command) for name, command in found if not VOLUME.search(command)]
 
 

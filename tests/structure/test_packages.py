@@ -77,6 +77,43 @@ def test_nothing_advises_installing_tenure_by_name() -> None:
     assert not {name: match[0] for name, match in found.items() if match}
 
 
+INSTALL = re.compile(r"(?:([\w./-]+)/bin/)?(?:pip3? install|uv add|poetry add) ((?:\\\n|[^\n`&;])*)")
+CLIENT_SOURCE = re.compile(r"clients/python|\btenure-[\d*]\S*whl")
+SIDECAR_SOURCE = re.compile(
+    r"""(?<!\S)['"]?(\./?|\$PWD|CHECKOUT|git\+[^\s#]+|\S*tenure_sidecar\S+)(\[.*\])?['"]?(?!\S)"""
+)
+
+
+def find_mixed_environments(text: str) -> set[str]:
+    """Return the environments that get both packages. The active one, "", is the README's, which has the sidecar."""
+    installs = INSTALL.findall(text)
+    with_sidecar = {"", ".venv", "../shop/.venv"} | {venv for venv, words in installs if SIDECAR_SOURCE.search(words)}
+    return with_sidecar & {venv for venv, words in installs if CLIENT_SOURCE.search(words)}
+
+
+def test_nothing_puts_both_packages_into_one_environment() -> None:
+    """Both own the client's files, so removing or upgrading one would break the other."""
+    files = [path for path in source_files() if not path.is_relative_to(ROOT / "tests")]
+    assert not find_mixed_environments("\n".join(path.read_text(errors="replace") for path in files))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Run `pip install CHECKOUT/clients/python`.",
+        'uv add "git+$URL#subdirectory=clients/python"',
+        "../shop/.venv/bin/pip install dist/tenure-*.whl",
+        "/opt/a/bin/pip install '.[otel]'\n/opt/a/bin/pip install \\\n ./clients/python",
+    ],
+)
+def test_mixed_environment_is_found(text: str) -> None:
+    assert find_mixed_environments(text)
+
+
+def test_readme_has_one_pip_install() -> None:
+    assert re.findall(r"\S+ install \S+", (ROOT / "README.md").read_text()) == ["pip install ."]
+
+
 def test_the_npm_lock_file_names_no_registry() -> None:
     """npm would download from that host, whichever registry the user has configured."""
     packages = json.loads((ROOT / "clients/typescript/package-lock.json").read_text())["packages"]
