@@ -77,7 +77,7 @@ def test_nothing_advises_installing_tenure_by_name() -> None:
     assert not {name: match[0] for name, match in found.items() if match}
 
 
-INSTALL = re.compile(r"(?:([\w./-]+)/bin/)?(?:pip3? install|uv add|poetry add) ((?:\\\n|[^\n`&;])*)")
+INSTALL = re.compile(r"(?<![\w./-])(?:([\w./-]+)/bin/)?(?:pip3? install|uv add|poetry add) ((?:\\\n|[^\n`&;])*)")
 CLIENT_SOURCE = re.compile(r"clients/python|\btenure-[\d*]\S*whl")
 SIDECAR_SOURCE = re.compile(
     r"""(?<!\S)['"]?(\./?|\$PWD|CHECKOUT|git\+[^\s#]+|\S*tenure_sidecar\S+)(\[.*\])?['"]?(?!\S)"""
@@ -93,8 +93,8 @@ def find_mixed_environments(text: str) -> set[str]:
 
 def test_nothing_puts_both_packages_into_one_environment() -> None:
     """Both own the client's files, so removing or upgrading one would break the other."""
-    files = [path for path in source_files() if not path.is_relative_to(ROOT / "tests")]
-    assert not find_mixed_environments("\n".join(path.read_text(errors="replace") for path in files))
+    texts = [path.read_text(errors="replace") for path in source_files() if not path.is_relative_to(ROOT / "tests")]
+    assert not find_mixed_environments("\n".join(text for text in texts if re.search("pip3? |uv add|poetry add", text)))
 
 
 @pytest.mark.parametrize(

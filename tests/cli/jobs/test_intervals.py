@@ -10,6 +10,9 @@ import tenure
 import yaml
 from tenure.v1 import job_pb2, job_pb2_grpc
 
+from sidecar.cli.app import run
+from tests.cli.jobs.conftest import Ended
+
 pytestmark = pytest.mark.process
 
 OWNED = {"owner": "a", "runbook_url": "https://example.org"}
@@ -28,25 +31,26 @@ def apply_files(terminal, text):
         yield terminal.run("job apply -f f")
 
 
-def run_importers(terminal, text):
+def run_importers(capsys, text):
     Path("crontab").write_text(f"{text} /bin/true\n")
     Path("cronjob").write_text(json.dumps({"kind": "CronJob", "spec": {"schedule": text}}))
     for kind in ("crontab", "cronjob"):
-        yield terminal.run(f"job import {kind} {kind} --owner a --runbook-url https://example.org")
+        status = run(["job", "import", kind, kind, "--owner", "a", "--runbook-url", "https://example.org"])
+        yield Ended(status, *capsys.readouterr())
 
 
 @pytest.mark.parametrize(
     ("text", "written", "ms"),
     [("@every 3s", "3s", 3_000), ("@every 1h30m", "90m", 5_400_000), (" @Every\t 1m0s500ms ", "60500ms", 60_500)],
 )
-def test_at_every_changes_no_equal_interval(terminal, text, written, ms):
+def test_at_every_changes_no_equal_interval(terminal, capsys, text, written, ms):
     revision = apply_raw(terminal, interval={"every_ms": ms}).revision
     assert apply_raw(terminal, cron=text).change == job_pb2.JOB_CHANGE_UNCHANGED
     with tenure.connect_sync(terminal.address()) as client:
         assert client.apply_job("j", schedule=text, **OWNED) == revision
     for ended in apply_files(terminal, text):
         assert "1 unchanged" in ended.out, ended
-    for ended in run_importers(terminal, text):
+    for ended in run_importers(capsys, text):
         assert yaml.safe_load(ended.out)["jobs"][0]["schedule"] == {"every": written}
 
 
@@ -67,11 +71,11 @@ async def test_preview_accepts_at_every(terminal):
         ("99999999999999h", "longer than the maximum"),
     ],
 )
-def test_bad_interval_is_explained(terminal, duration, advice):
+def test_bad_interval_is_explained(terminal, capsys, duration, advice):
     text = f"@every {duration}"
     with pytest.raises(grpc.RpcError, match=f"(?s)INVALID_ARGUMENT.*{advice}"):
         apply_raw(terminal, cron=text)
     for ended in apply_files(terminal, text):
         assert "1 error" in ended.err and advice in ended.err, ended
-    for ended in run_importers(terminal, text):
+    for ended in run_importers(capsys, text):
         assert ended.status and advice in ended.err, ended
