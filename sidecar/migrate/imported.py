@@ -64,8 +64,9 @@ def set_schedule(schedule: job_pb2.Schedule, text: str, place: str, report: Repo
     schedule.cron = text
     if every := durations.EVERY.fullmatch(text):
         with suppress(ValueError):
-            schedule.interval.every_ms = durations.parse_duration(every[1])
-            report.note(place, "@every counts from 1970 here, so it is due at round times; set anchor to shift them")
+            if every_ms := durations.parse_duration(every[1]):  # The job file would omit a zero.
+                schedule.interval.every_ms = every_ms
+                report.note(place, "@every counts from 1970, so it is due at round times; set anchor to shift them")
 
 
 def assign_names(found: list[Imported], prefix: str, report: Report) -> list[Imported]:

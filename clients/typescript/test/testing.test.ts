@@ -165,10 +165,11 @@ test("an option is rejected only where it would change the outcome", async (t) =
 test("@every needs a valid interval", async (t) => {
   const agent = new Agent("reporter");
   t.after(() => agent.close());
-  const run = async (name: string, schedule: string) => runHandler(agent.job(name, { ...JOB, schedule }, () => {}));
-  assert.equal((await run("good", "@every 3s")).state, "succeeded");
-  await assert.rejects(run("bad", "@every soon"), /schedule.*1h30m.*soon/);
-  await assert.rejects(run("short", "@every 10ms"), /schedule.*1s/);
+  using _jobs = fakeJobs(agent, { report: () => {} });
+  const apply = (schedule: string) => agent.applyJob("report", { ...JOB, schedule });
+  assert.equal(await apply("every 3s"), await apply("@every 3s"));
+  await assert.rejects(apply("@every soon"), /schedule.*1h30m.*soon/);
+  await assert.rejects(apply("@every 10ms"), /schedule.*1s/);
 });
 
 test("fakeJobs uses the job's attempts, and rejects a trigger of a paused job", async (t) => {

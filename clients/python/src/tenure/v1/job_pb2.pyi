@@ -627,7 +627,7 @@ class Schedule(_message.Message):
     EXCLUDE_FIELD_NUMBER: _builtins.int
     cron: _builtins.str
     """A cron expression with five fields (names, ranges, steps, lists, L, LW and # are supported), or a macro such as
-    @hourly.
+    @hourly. "@every 90s" is stored and returned as an interval.
     """
     once_wall_ms: _builtins.int
     """The job is due once, at this UTC wall time in milliseconds."""

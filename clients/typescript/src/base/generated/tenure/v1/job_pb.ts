@@ -66,7 +66,7 @@ export type Schedule = Message<"tenure.v1.Schedule"> & {
   kind: {
     /**
      * A cron expression with five fields (names, ranges, steps, lists, L, LW and # are supported), or a macro such as
-     * @hourly.
+     * @hourly. "@every 90s" is stored and returned as an interval.
      *
      * @generated from field: string cron = 1;
      */
