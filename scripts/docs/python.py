@@ -144,6 +144,11 @@ def render_class(cls: griffe.Class, public: set[str]) -> Iterator[str]:
             yield from render_function(cls.name, cast(griffe.Function, each))
     members = [follow_forward(each) for each in members if not is_internal(each)]
     yield "\n".join(format_attribute(each) for each in members if isinstance(each, griffe.Attribute))
+    if cls.name == "Client":
+        of_agent = [follow_forward(resolve(each)) for each in cls.package["_api.agent.Agent"].all_members.values()]
+        links = [f"[`{each.name}`](python.md#agent{each.name})" for each in members if each in of_agent]
+        yield f"It shares these methods with `Agent`: {', '.join(links)}."
+        members = [each for each in members if each not in of_agent]
     methods = {each.name: each for each in members if isinstance(each, griffe.Function)}
     for name in dict.fromkeys([*FIRST.get(cls.name, ()), *methods]):
         if f"{cls.name}.{name}" not in OLDER:
@@ -247,7 +252,7 @@ def link_names(page: str, text: str, headings: Headings) -> str:
         name = found[1]
         # A single word in lower case may be a parameter.
         if name and (name[0].isupper() or "." in name):
-            for heading in (name, f"tenure.{name}"):
+            for heading in (name, f"tenure.{name}", re.sub(r"^Client\.", "Agent.", name)):
                 if heading in headings.pages and anchors[heading.lower()] == 1:
                     return headings.link(heading, found[0], page)
         return found[0]

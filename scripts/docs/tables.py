@@ -50,7 +50,7 @@ def render_settings() -> str:
 def render_errors() -> str:
     rows = []
     for reason, row in sorted(errors.table()):
-        outcome = "definite" if row.definite else "indefinite"
+        status = row.code.name if row.definite else f"{row.code.name}, **indefinite**"
         retry = f"{row.retry_delay_ms} ms" if row.retry_delay_ms else "-"
-        rows.append([f"`{reason}`", row.code.name, outcome, retry, escape(row.meaning)])
-    return replace_tables("errors.md", table(["reason", "status", "outcome", "retry after", "meaning"], rows))
+        rows.append([f"`{reason}`", status, retry, escape(row.meaning)])
+    return replace_tables("errors.md", table(["reason", "status", "retry after", "meaning"], rows))

@@ -249,7 +249,7 @@ class Settings:
     limits_record_bytes_max: int = _limit(
         "record_bytes_max", "maximum total size of idempotency keys, results and errors"
     )
-    limits_step_bytes_max: int = _limit("step_bytes_max", "maximum total size of stored step results (run.step)")
+    limits_step_bytes_max: int = _limit("step_bytes_max", "maximum total size of stored step results")
     limits_requests_max: int = _limit("requests_max", "maximum results of unary calls kept for retries")
     limits_stream_requests_max: int = _limit(
         "stream_requests_max", "maximum responses that an agent has not acknowledged on its stream"

@@ -112,7 +112,7 @@ def test_imported_beat_entry_reaches_its_queue_once(client, fail_over):
 
 def test_fastapi_job_runs_each_occurrence_once(fail_over):
     work = ('return f"written for {run.due:%d %B}"', "tenure.effect(post)(run.due)")
-    files = {"shop.py": replace(block("guide/integrations.md", "FastAPI"), ("0 6 * * *", "every 1s"), work)}
+    files = {"shop.py": replace(block("guide/python.md", "FastAPI"), ("0 6 * * *", "every 1s"), work)}
     sent = fail_over([sys.executable, "-m", "uvicorn", "shop:app", "--port=0"], files, "digest", kill=True)
     assert len(sent) == len(set(sent))
 

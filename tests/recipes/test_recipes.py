@@ -42,7 +42,7 @@ def served(cluster: testing.Cluster) -> set[str]:
 
 
 def test_fastapi_recipe_charges_once(cluster: testing.Cluster) -> None:
-    program = recipe(block("guide/integrations.md", "FastAPI"), "fastapi")
+    program = recipe(block("guide/python.md", "FastAPI"), "fastapi")
     from fastapi.testclient import TestClient
 
     with TestClient(program.app) as client:

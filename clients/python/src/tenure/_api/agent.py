@@ -112,7 +112,7 @@ class IdempotentOptions(TypedDict, total=False):
     final_errors: tuple[type[BaseException], ...]
     """Exception types that are stored, so that later calls raise RecordFailed."""
     classify: Classify | None
-    """Takes an exception and returns "in_doubt", "not_done", or None for the default. See `Run.once`."""
+    """Takes an exception and returns "in_doubt", "not_done", or None for the default."""
     other_errors: ErrorOutcome
     """The outcome of an unrecognized exception. Defaults to "in_doubt" in a strict agent, otherwise to "not_done"."""
     one_write: bool

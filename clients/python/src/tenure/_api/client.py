@@ -641,7 +641,7 @@ class Client(JobCalls):
           any other exception frees the key by default.
         * ``on_owner_loss``: with "unknown", a crash, a timeout or a broken connection leaves the effect in doubt
           instead of freeing the key. Later calls then raise RecordUnknown until `settle_effect` records the real
-          outcome. `Run.once` describes this, as well as ``classify`` and ``other_errors``.
+          outcome. ``classify(error)`` can return "in_doubt" or "not_done", and ``other_errors`` judges unknown errors.
 
         ``on_owner_loss`` defaults to "retry", and ``other_errors`` to "not_done". In a strict client they default to
         "unknown" and "in_doubt". With these two values, ``strict`` or ``one_write`` selects the rules of
