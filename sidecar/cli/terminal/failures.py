@@ -150,8 +150,9 @@ def add_units(field: str, text: str) -> str:
     """If ``field`` is a duration, add units to the milliseconds in ``text``: "1000 to 5000" becomes "1s to 5s"."""
     if not field.endswith("_ms") or field.endswith("_wall_ms"):
         return text
-    from sidecar.text.durations import write_duration
+    from sidecar.text.durations import AS_MS, write_duration
 
+    text = text.replace(AS_MS, "")
     # Match a number that ends the text or a clause, or that starts a range.
     return re.sub(r"(?<!\S)\d+(?=$|[;,]| to \d)", lambda number: write_duration(int(number[0])), text)
 

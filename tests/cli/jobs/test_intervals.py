@@ -57,6 +57,7 @@ def test_at_every_changes_no_equal_interval(terminal, capsys, text, written, ms)
 async def test_preview_accepts_at_every(terminal):
     ended = await terminal.paste("job preview --cron '@every 1h30m' --from 2030-01-01T00:01:00Z -n 2")
     assert "01:30" in ended.out and "03:00" in ended.out
+    assert "allowed: 1s to 366d" in (await terminal.paste("job preview --cron '@every 10ms'", 2)).err
 
 
 @pytest.mark.parametrize(
