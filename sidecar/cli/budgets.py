@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from decimal import Decimal
 from typing import Annotated
 
 from sidecar.cli.jobs import unbilled_costs
@@ -38,10 +37,7 @@ from sidecar.core.kernel.costs import Causes, Cost, Unit, format_change
 from sidecar.files.budgets import UNITS, parse_amount
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
-from sidecar.text.money import format_amount, is_used_up
-
-# A run starts with its mean cost, but each model call reserves its worst case, which is often far more.
-HEADROOM_MIN = {Unit.USD_MICROS: 1_000_000, Unit.TOKENS: 200_000}
+from sidecar.text.money import format_amount, format_amount_flags, is_used_up, raise_command
 
 Name = Annotated[str, Argument("BUDGET", help="The budget: NAME, or TENANT/NAME.")]
 Fleet = Annotated[bool, Option("--fleet", help="Select a budget that all tenants share.")]
@@ -190,7 +186,7 @@ def _list_raise_advice(target: Target, budget: budget_pb2.Budget) -> Iterator[tu
             )
         else:
             yield "do", "To allow more spending for a while, adapt and run:"
-        yield "", raise_command(target, budget)
+        yield "", raise_command(target.shell, budget)
 
 
 def _list_settle_advice(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, str]]:
@@ -209,40 +205,12 @@ def _list_settle_advice(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple
         yield "unsettled", f"and {more} more, which are listed once these are settled"
 
 
-def raise_command(target: Target, budget: budget_pb2.Budget) -> str:
-    amounts = _amount_flags(_suggest_raise(budget, Unit.USD_MICROS), _suggest_raise(budget, Unit.TOKENS))
-    flags = (target.tenant_flag(budget.tenant) if budget.tenant else " --fleet") + target.connection_flags
-    return f"tenure budget raise {display.quote(budget.name)}{amounts} --for 4h --reason '...'{flags}"
-
-
-def _suggest_raise(budget: budget_pb2.Budget, unit: Unit) -> int | None:
-    """Return a round amount that covers what is lacking, with headroom. The dashboard's dialog has the same rule."""
-    uses = [use for use in budget.uses if Unit(use.cap.unit) is unit]
-    if not uses:
-        return None
-    # A new raise replaces the current one.
-    lacking = max(max(use.raised + use.shortfall, use.spent - use.overrun - use.cap.amount) for use in uses)
-    amount = lacking + max(HEADROOM_MIN[unit], min(use.cap.amount for use in uses) // 2)
-    step: int = 10 ** (len(str(amount)) - 1)
-    return -(-amount // step) * step
-
-
-def _amount_flags(usd_micros: int | None, tokens: int | None) -> str:
-    flags = ""
-    if usd_micros is not None:
-        dollars = Decimal(usd_micros) / 10**6  # A rounded amount could be too little.
-        flags += f" --usd {dollars}"
-    if tokens is not None:
-        flags += f" --tokens {tokens}"
-    return flags
-
-
 def _settle_command(run: str, tenant: str, amounts: job_pb2.Cost, units: job_pb2.Cost, flags: str) -> str:
     """Return the command that sets a run's cost to ``amounts``, in each unit that is not 0 in ``units``."""
     # The command needs at least one amount, so it uses dollars if both units are 0.
     has_tokens = units.tokens != 0
     has_usd = units.usd_micros != 0 or not has_tokens
-    amount_flags = _amount_flags(
+    amount_flags = format_amount_flags(
         usd_micros=amounts.usd_micros if has_usd else None, tokens=amounts.tokens if has_tokens else None
     )
     return f"tenure budget settle {run}{amount_flags} --tenant {tenant} --reason '...'{flags}"

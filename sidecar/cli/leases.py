@@ -13,12 +13,13 @@ from sidecar.cli.terminal import calls, failures, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.completion import name_completer
-from sidecar.cli.terminal.lease_helpers import format_replica, format_switch, get_lease
+from sidecar.cli.terminal.lease_helpers import format_switch, get_lease
 from sidecar.cli.terminal.options import Actor, AllTenants, Limit, Reason, duration
 from sidecar.cli.terminal.stubs import Channel, lease_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.text.replicas import format_replica
 
 NOTICE_AFTER_S = 1.0
 
@@ -89,7 +90,7 @@ async def show_lease(target: Target, channel: Channel, tenant: str, name: str) -
         for switch in await fetch_active(target, channel, tenant):
             if switch.switch_id == lease.switch_id:
                 output.line(f"         set by {reports.format_actor(switch)}: {switch.reason}")
-                output.line(reports.resume_line(target, Scope(switch.tenant, switch.job).arguments))
+                output.line(reports.resume_line(target, Scope(switch.tenant, switch.job).arguments, switch))
     if lease.HasField("election"):
         print_election(target, lease)
 

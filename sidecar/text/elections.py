@@ -1,15 +1,11 @@
-"""The advice about elections that the API and webhooks share."""
+"""The advice about an unused election, which the API and webhooks share."""
 
 from __future__ import annotations
 
-from sidecar.text.display import pasteable
+from sidecar.text.shell import Shell
+
+START_OR_RETIRE = "Start a replica. If the election is no longer needed, delete it and any checkpoint"
 
 
-def advise_retiring(tenant: str, name: str) -> str:
-    return f"if it is no longer needed, run `{retire_command(tenant, name)}`"
-
-
-def retire_command(tenant: str, name: str) -> str:
-    options = "--reason unused" if tenant == "default" else f"--tenant {tenant} --reason unused"
-    arguments = f"{options} -- {pasteable(name)}" if name.startswith("-") else f"{pasteable(name)} {options}"
-    return f"tenure lease retire {arguments}"
+def retire_command(tenant: str, name: str, shell: Shell | None = None) -> str:
+    return (shell or Shell("default")).command_on("lease retire", tenant, name, " --reason unused")

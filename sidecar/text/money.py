@@ -7,15 +7,19 @@ only when they are shown.
 from __future__ import annotations
 
 import re
+from decimal import Decimal
 from typing import TYPE_CHECKING
 
 from sidecar.core.kernel import costs
 from sidecar.core.kernel.costs import MICROS, Unit
 from sidecar.text.frozen import stored
+from sidecar.text.shell import Shell
 
 if TYPE_CHECKING:
     from tenure.v1.budget_pb2 import Budget
 
+# A run starts with its mean cost, but each model call reserves its worst case, which is often far more.
+HEADROOM_MIN = {Unit.USD_MICROS: 1_000_000, Unit.TOKENS: 200_000}
 _DIGITS = 3
 _CENT = MICROS // 100
 _EXACT = re.compile(r"\$(\d[\d,]{0,24})\.(\d{3,6})(?!\d)")
@@ -46,3 +50,30 @@ def _round_match(match: re.Match[str]) -> str:
 def is_used_up(budget: Budget) -> bool:
     """Return whether spending alone has reached a cap. Reservations do not count, because they end by themselves."""
     return any(use.spent - use.overrun >= use.cap.amount + use.raised for use in budget.uses)
+
+
+def raise_command(shell: Shell, budget: Budget) -> str:
+    amounts = format_amount_flags(_suggest_raise(budget, Unit.USD_MICROS), _suggest_raise(budget, Unit.TOKENS))
+    return shell.command_on("budget raise", budget.tenant, budget.name, f"{amounts} --for 4h --reason '...'")
+
+
+def _suggest_raise(budget: Budget, unit: Unit) -> int | None:
+    """Return a round amount that covers what is lacking, with headroom. The dashboard's dialog has the same rule."""
+    uses = [use for use in budget.uses if Unit(use.cap.unit) is unit]
+    if not uses:
+        return None
+    # A new raise replaces the current one.
+    lacking = max(max(use.raised + use.shortfall, use.spent - use.overrun - use.cap.amount) for use in uses)
+    amount = lacking + max(HEADROOM_MIN[unit], min(use.cap.amount for use in uses) // 2)
+    step: int = 10 ** (len(str(amount)) - 1)
+    return -(-amount // step) * step
+
+
+def format_amount_flags(usd_micros: int | None, tokens: int | None) -> str:
+    flags = ""
+    if usd_micros is not None:
+        dollars = Decimal(usd_micros) / 10**6  # A rounded amount could be too little.
+        flags += f" --usd {dollars}"
+    if tokens is not None:
+        flags += f" --tokens {tokens}"
+    return flags

@@ -2,6 +2,17 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from tenure.v1 import election_pb2, lease_pb2
+
+
+def format_replica(replica: lease_pb2.LeaseHolder | lease_pb2.LeaseWaiter | election_pb2.Replica) -> str:
+    """Name a replica. Its session and pid tell apart the replicas that share a name and a host."""
+    pid = f", pid {replica.pid}" if replica.pid else ""
+    return f"{replica.session_id} ({replica.agent or 'no name'} on {replica.host or 'unknown host'}{pid})"
+
 
 def name_process(pid: int | str, session: str) -> str:
     return f"pid {pid}" if pid else f"session {session}" if session else ""

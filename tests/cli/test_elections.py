@@ -51,7 +51,7 @@ async def test_only_owned_election_changes_exit_status(cluster: Cluster, owner: 
     await fail_terms(cluster, "poller", "KeyError: \x1b[2J'inbox'", owner)
     await tenure(cluster, "status --all --json", status)
     for text in (await tenure(cluster, "status -o wide"), await tenure(cluster, "status --all -o wide", status)):
-        assert "FAILING   election default/poller" in text
+        assert "FAILING   In election poller" in text
         assert "web-1" in text and "KeyError" in text and "\x1b" not in text
     for history in (await paste(cluster, text, "next"), await tenure(cluster, "explain poller")):
         assert history.count("failed: KeyError") == 3 and RUNBOOK in history and "\x1b" not in history
@@ -64,7 +64,7 @@ async def test_failing_election_says_when_it_recovers(cluster: Cluster) -> None:
     assert "They keep trying" in text and "another term" not in text
     await acquire(*await start_replica(cluster), "poller")
     text = " ".join((await tenure(cluster, "status --all -o wide")).split())
-    assert "1 election without a stable leader" in text and "see whether the current term lasts" in text
+    assert "1 election without a stable leader" in text and "See whether the current term lasts" in text
     assert re.search(r"another term has lasted [\d.]+ m?s so far, and the problem clears when it reaches 60.0 s", text)
     assert "(inbox on web-1, pid 4711) error KeyError" in text
 
@@ -88,7 +88,7 @@ async def test_pasted_release_replaces_stalled_leader(cluster: Cluster, name: st
 async def test_pasted_retirement_forgets_the_election(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     await abandon(cluster, "poller", monkeypatch)
     text = await tenure(cluster, "status --all -o wide")
-    assert "NO LEADER election default/poller, owner mail" in text and text.count("tenure lease retire") == 1
+    assert "NO LEADER In election poller" in text and text.count("tenure lease retire") == 1
     await paste(cluster, text, "retire")
     assert not (await get_lease(cluster.stubs(), "poller")).HasField("election")
 
@@ -100,14 +100,14 @@ async def test_stuck_replica_gets_a_working_command(cluster: Cluster, work: dict
     await apply(stubs, definition("digest"))
     await report_stall(stubs, session, detail="digest.py:7", **work)
     text = await tenure(cluster, "status --all -o wide")
-    assert f"STUCK     replica {session} (inbox on web-1, pid 4711)" in text and "digest.py:7" in text
+    assert "STUCK" in text and f"replica {session} (inbox on web-1, pid 4711)" in text and "digest.py:7" in text
     await paste(cluster, text, "next")
 
 
 async def test_failing_replica_is_named_with_its_error(cluster: Cluster) -> None:
     await fail_on_one_replica(cluster, "disk full")
     text = await tenure(cluster, "status -o wide")
-    assert "FAILING   replica" in text and "error   disk full" in text
+    assert "FAILING   Replica" in text and "error   disk full" in text
     assert "disk full" in await paste(cluster, text, "next")
 
 
@@ -144,7 +144,7 @@ async def test_retiring_deletes_checkpoint_and_ends_warning(cluster: Cluster, mo
     await stubs.lease.CheckpointLease(request, timeout=DEADLINE_S)
     await release(stubs, session, "poller", token)
     text = await tenure(cluster, "lease get poller")
-    assert "a checkpoint of 6 bytes" in text and "deletes its checkpoint" in text and "secret" not in text
+    assert "a checkpoint of 6 bytes" in text and "delete it and any checkpoint" in text and "secret" not in text
     for command in ("status", "status --all -o wide"):
         text = await tenure(cluster, command)
         assert f"{scope} has 1 of at most 1 elections" in text

@@ -306,7 +306,7 @@ def _plant_runs(p: Planter) -> None:
     p.call("FailRun", **p.run(asking, session), actions=[{}, {}])
     p.call("DecideApproval", approval_id=p.explain(asking).occurrences[0].approval_id, decision="DECISION_APPROVE")
     run = p.run(p.job(), session)
-    p.call("InterruptRun", run_id=run["run_id"])
+    p.call("InterruptRun", run_id=run["run_id"], job=None)
     p.call("AcknowledgeInterrupt", **run)
     for stays_active in (False, True):
         run = p.run(p.job(), session)

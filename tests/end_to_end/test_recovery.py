@@ -134,10 +134,15 @@ async def test_advanced_checkpoint_repeats_no_payment(node, server, tmp_path, ad
         await order(1, 2, 3)
         await ask(node, f"backup save {tmp_path}/state.backup")
         await order(4, 5)
-    assert "  default/poller\nStop their agents" in await restore(node, tmp_path / "state.backup")
+    advice = await restore(node, tmp_path / "state.backup")
+    assert "  default/poller\nStop their agents" in advice
     for words in ("status", "lease get poller"):
         await shown(node, words, "leaders repeat work from old checkpoints")
-    await ask(node, "resume --fleet --reason restored")
+    resume = advice.rpartition("tenure ")[2].strip()
+    await ask(node, resume)
+    await ask(node, "kill --fleet")
+    await ask(node, resume, status=1)
+    await ask(node, "resume --fleet --reason checked")
     if advances:
         with program(node, block("operate/runbook-sidecars.md", "lease.checkpoint(")) as repair:
             assert await asyncio.to_thread(repair.wait, DEADLINE_S) == 0

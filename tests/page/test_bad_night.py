@@ -37,14 +37,12 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         await access_pb2_grpc.AccessServiceStub(night.stubs.channel).CreateToken(request, timeout=DEADLINE_S)
         page = await open_dashboard(browser, night, TOKEN)
         rows = page.locator(".attention > li")
-        await expect(page.locator(".say")).to_contain_text(
-            "1 node unavailable, 70 occurrences held for review, 9 occurrences failed, 1 budget exhausted"
-        )
+        await expect(page.locator("h1")).to_have_text("6 problems need attention")
         await expect(rows).to_have_count(6)
         await expect(rows.filter(has_text="send_email")).to_contain_text("agent was lost")
         await expect(rows.filter(has_text="refund")).to_contain_text("refund is in doubt")
         await expect(rows.filter(has_text="book_pickup")).to_contain_text("may repeat an earlier call")
-        await expect(rows).to_contain_text(["Node n3", 'budget "models"', "Held", "Held", "Held", "Failing"])
+        await expect(rows).to_contain_text(["Node n3", "Held", "Held", "Held", "Failing", 'budget "models"'])
         await expect(rows.locator(".sentence")).to_contain_text(["504", "CRM is closed"])
         await expect(page.locator(".timeline + ul")).to_contain_text("9 failed, 70 held")
         await expect(page.locator(".timeline + ul")).to_contain_text("was due between")

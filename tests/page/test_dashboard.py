@@ -391,7 +391,6 @@ async def test_budget_is_raised_and_limit_backoff_is_cleared(browser, server, cl
     shorter = limit_pb2.HoldLimitRequest(tenant="default", name="model", for_ms=500_000, actor="ann", reason="outage")
     await stubs.limit.HoldLimit(shorter, timeout=DEADLINE_S)
     page = await open_dashboard(browser, server, TOKEN, 375)
-    await expect(page.locator(".say")).to_contain_text("1 budget exhausted")
     await open_details(page, 'budget "lab"')
     await page.locator(".attention").get_by_role("link", name="Budgets").click()
     await page.get_by_role("heading", name="Budget lab is exhausted").wait_for()

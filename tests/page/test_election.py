@@ -21,10 +21,10 @@ async def test_terms_show_errors_only_to_operators(
     page = await open_dashboard(browser, server, token, width)
     await page.locator(".attention").get_by_role("link", name="default/mail/poller").click()
     await expect(page.locator("li.term .state")).to_have_text(["Failed"] * 3)
-    await open_details(page, "keep failing")
+    await open_details(page, "terms in a row")
     text = await page.locator("main").inner_text()
     assert text.count(f"KeyError: {HOSTILE}") == (4 if token else 0)
-    assert f"owner {HOSTILE}" in text and "(a value)" not in text and not await page.locator("main img").count()
+    assert f"Owner: {HOSTILE}" in text and "(a value)" not in text and not await page.locator("main img").count()
     await expect(page.locator(".attention")).to_contain_text("pid 4711")
     starts = await page.locator(".span").evaluate_all("bars => bars.map(bar => bar.offsetLeft)")
     assert starts[0] > starts[-1]
@@ -47,4 +47,4 @@ async def test_buttons_retire_and_release(
     await expect(rows.filter(has_text="Stuck")).to_contain_text("Replica inbox on web-1")
     await rows.get_by_role("button", name="Retire…").click()
     await confirm(page, "Retire", "obsolete")
-    await expect(rows.filter(has_text="default/old")).to_have_count(0)
+    await expect(rows.filter(has_text="election old")).to_have_count(0)

@@ -130,20 +130,6 @@ async def test_cluster_line_names_each_unhealthy_value(browser, server):
         assert await page.evaluate(summarize, {"nodes": [node | fault, *others], "status": {"ready": True}}) == line
 
 
-async def test_stuck_voter_and_learner_make_no_majority(browser, server):
-    page = await open_dashboard(browser, server)
-    render = "async now => (await import('./attention.js')).attentionList(now).textContent"
-    nodes = [{"nodeId": name, "connected": True} for name in ("n1", "n2", "n4")]
-    now = {
-        "nodes": [*nodes, {"nodeId": "n3", "unreachableReason": "the DNS lookup of h3 failed"}],
-        "attention": [{"kind": "ATTENTION_KIND_NODES", "names": ["n3"]}],
-        "status": {"ready": True, "members": [{"nodeId": "n4"}]},
-    }
-    assert "lookup of h3 failed.2 of 3 voters up: work continues" in await page.evaluate(render, now)
-    nodes[1]["cannotVote"] = True
-    assert "1 of 3 voters up: work stops" in await page.evaluate(render, now)
-
-
 async def test_changes_read_as_sentences(browser, server):
     page = await open_dashboard(browser, server)
     render = "async row => (await import('./changes.js')).changeList([row]).querySelector('li div').textContent"

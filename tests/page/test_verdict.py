@@ -5,15 +5,17 @@ import json
 import pytest
 from playwright.async_api import expect
 
+from sidecar.core.commands import TriggerJob
 from sidecar.services.overview import groups, operations
-from tests.cli.cluster.test_problems import paste
+from tests.cli.cluster.test_problems import YEARLY, list_commands, paste, paste_all
 from tests.cli.cluster.test_problems import scene as scene
 from tests.cli.cluster.test_verdict import cause_six_problems
 from tests.cli.cluster.test_warnings import do, list_shown
+from tests.core.extensions.test_budgets import budget
 from tests.page.test_dashboard import browser as browser
 from tests.page.test_dashboard import open_dashboard
 from tests.page.test_dashboard import server as server
-from tests.services.work import trigger
+from tests.services.work import BY, apply, definition, propose_all, trigger
 
 
 @pytest.fixture
@@ -34,10 +36,13 @@ async def test_count_and_rows_match_status(scene, browser, server, token, width)
     headline = (await do("status")).partition(".")[0]
     await expect(page.locator("h1")).to_have_text(headline)
     await expect(page).to_have_title("(6) Tenure")
+    await expect(page.locator(".attention > li")).to_have_count(6)
     for text in ("KeyError", "mail.py:7", "send (to ann)"):
         await expect(page.locator(".attention").get_by_text(text)).to_be_visible()
     await page.get_by_role("link", name="Jobs", exact=True).click()
-    await expect(page.locator(".jobs .state")).to_have_text(["New", "Held for review", "Needs approval", "Blocked"])
+    await expect(page.locator(".jobs .state")).to_have_text(
+        ["No agent", "Held for review", "Needs approval", "Blocked"]
+    )
     await page.go_back()
 
     scene.patch.setattr(groups, "GROUPS_MAX", 1)
@@ -47,11 +52,44 @@ async def test_count_and_rows_match_status(scene, browser, server, token, width)
     await expect(page.locator("h1")).to_have_text(headline)
 
 
+async def test_printed_commands_work(scene, browser, server, token):
+    await scene.paused_itself("sync")
+    await scene.failed_at_most_once()
+    await scene.two_budgets()
+    await cause_six_problems(scene)
+    page = await open_dashboard(browser, server, token)
+    commands = await list_commands("dashboard")
+    await expect(page.locator("main code")).to_have_text(commands)
+    await paste_all(commands)
+
+
+async def test_ten_thousand_customers_fill_two_rows(scene, browser, server, token):
+    await scene.in_doubt()
+    await scene.failed()
+    for start in range(0, 10_000, 500):
+        names = [f"user-{number}" for number in range(start, start + 500)]
+        options = {"schedule": YEARLY, "approval": {}, "estimated_cost_micros": 2_000_000}
+        await propose_all(scene.cluster, [budget(name, tenant="default") for name in names])
+        await apply(scene.stubs, *(definition(name, budget=name, **options) for name in names), actor="ann")
+        await propose_all(scene.cluster, [TriggerJob(tenant="default", name=name, **BY) for name in names])
+    scene.patch.setattr(operations, "SCAN_INTERVAL_S", 10)
+    page = await open_dashboard(browser, server, token, 375)
+    rows = page.locator(".attention > li")
+    await expect(page.locator("h1")).to_have_text("4 problems need attention", timeout=60_000)
+    await expect(rows).to_contain_text(["held for review", "failed", "10000 budgets are exhausted", "10000 approvals"])
+    await expect(rows).to_have_count(4)
+    await rows.nth(2).locator("summary").first.click()
+    await expect(rows.nth(2).get_by_role("button", name="Raise the budget…")).to_have_count(10)
+    assert await page.evaluate("document.documentElement.scrollWidth") <= 375
+    await page.get_by_role("button", name="Decide…").click()
+    await expect(page.locator(".approval").first).to_be_in_viewport()
+
+
 async def test_warnings_and_switches_are_not_calm(scene, browser, server, token):
     page = await open_dashboard(browser, server, token, 375)
     await expect(page.locator("h1")).to_have_text("Nothing needs attention")
     await page.get_by_role("link", name="Jobs", exact=True).click()
-    await expect(page.locator(".jobs .state")).to_have_text("Fine")
+    await expect(page.locator(".jobs .state")).to_have_text("No agent")
     await page.go_back()
     runtime = scene.cluster[0].runtime
     scene.patch.setattr(runtime.clock, "wall_ms", lambda read=runtime.clock.wall_ms: read() + 89 * 86_400_000)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, BinaryIO
 
 import click
 
+from sidecar.cli.switches.scopes import RESTORE_ACTOR
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
@@ -201,9 +202,7 @@ def restore(context: click.Context) -> None:
     # Every node must store an identical record of the restore, so the record contains neither the user's name nor the
     # current time.
     as_of = display.wall(machine.stamp.wall_ms)
-    mark = Restored(
-        "tenure backup restore", f"restored from a backup of {as_of}: {restoring.describe_review(machine)}", first
-    )
+    mark = Restored(RESTORE_ACTOR, f"restored from a backup of {as_of}: {restoring.describe_review(machine)}", first)
     try:
         restoring.restore(settings, header, machine, mark)
     except StoreError as error:
@@ -231,8 +230,10 @@ def describe_restored(machine: Machine) -> list[str]:
 
     tenants = sorted(machine.usage["occurrences"].used)
     held = {tenant: len(machine.held(tenant, counts["occurrences"])) for tenant in tenants}
-    resume = ["To let the jobs run again:", "  tenure resume --fleet --reason '...'"]
     is_killed = switch.mode is SwitchMode.KILL
+    # The pause of the restore gets its real id only when the cluster starts.
+    switch_id = "restore" if switch.mode is SwitchMode.PAUSE else switch.switch
+    resume = ["To let the jobs run again:", f"  tenure resume --fleet --id {switch_id} --reason '...'"]
     if is_killed:
         lines = ["The fleet was killed at the time of the backup. It stays killed until you resume the fleet."]
         resume.append("That command also prints how to continue the work that the kill cancelled.")

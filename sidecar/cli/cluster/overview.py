@@ -7,10 +7,8 @@ from statistics import median
 
 from sidecar.cli.approvals import print_approvals
 from sidecar.cli.budgets import print_budgets
-from sidecar.cli.cluster import doubtful_successes, nodes
-from sidecar.cli.cluster.attention import print_attention
-from sidecar.cli.cluster.problems import Problems
-from sidecar.cli.cluster.replicas import print_sickness
+from sidecar.cli.cluster import doubtful_successes
+from sidecar.cli.cluster.problems import print_in_full
 from sidecar.cli.cluster.totals import print_leases, print_totals
 from sidecar.cli.cluster.verdict import format_total, format_warnings, print_verdict
 from sidecar.cli.terminal import calls, output
@@ -18,6 +16,8 @@ from sidecar.cli.terminal.failures import REFUSED
 from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.stubs import audit_pb2, overview_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.story.problems.listing import count_unlisted, list_problems
+from sidecar.story.problems.nodes import list_voters
 from sidecar.text import display
 from sidecar.text.money import is_used_up
 
@@ -25,7 +25,7 @@ RECENT_MAX = 10
 LOST_MAX = 3
 OBJECTS_MAX = 3
 ROWS_MAX = 10
-NODE_RUNBOOK = "docs/operate/on-call.md#a-node-is-down"
+RESTART_MS = 30_000
 
 
 async def show_all(target: Target) -> None:
@@ -38,8 +38,17 @@ async def show_all(target: Target) -> None:
     else:
         print_verdict(target, now.status, now)
     is_alerting = any(each.election.alerting for each in now.troubled_elections)
-    if now.troubled_total or is_alerting or nodes.lacks_voter(now) or not now.status.ready:
+    if now.troubled_total or is_alerting or _lacks_voter(now) or not now.status.ready:
         raise SystemExit(REFUSED)
+
+
+def _lacks_voter(now: overview_pb2.GetOverviewResponse) -> bool:
+    """Return True if a voter cannot vote, or has been unreachable for longer than a restart takes."""
+    started_ms = next((each.started_wall_ms for each in now.nodes if each.node_id == now.status.node_id), 0)
+    return any(
+        each.cannot_vote or (not each.connected and now.wall_ms - max(each.heard_wall_ms, started_ms) > RESTART_MS)
+        for each in list_voters(now)
+    )
 
 
 def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
@@ -47,14 +56,16 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     flags = target.connection_flags
     if not status.ready:
         output.line(f"{status.node_id} is NOT READY: {status.not_ready_reason}")
-    total = Problems(target, now).count()
+    problems = list_problems(now, target.shell)
+    total = len(problems) + count_unlisted(now)
     if total:
         print(format_total(total))
-    print(_count_jobs(now))
+    needs = "needs" if now.troubled_total == 1 or now.jobs_total == 1 else "need"
+    print(f"{now.troubled_total or 'none'} of {display.pluralize(now.jobs_total, 'job')} {needs} attention")
     print_totals(now)
-    _print_unavailable_nodes(now)
-    print_sickness(target, now)
-    print_attention(now, flags)
+    for problem in problems:
+        print_in_full(problem)
+    _print_rest(total, shown=len(problems))
 
     _print_deferred(target, now)
     if now.approvals:
@@ -81,13 +92,6 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     # On a short terminal, the first lines have scrolled away by now.
     if total and sys.stdout.isatty():
         print(f"\n{format_total(total)} See above.")
-
-
-def _count_jobs(now: overview_pb2.GetOverviewResponse) -> str:
-    needs = "needs" if now.troubled_total == 1 or now.jobs_total == 1 else "need"
-    jobs = f"{now.troubled_total or 'none'} of {display.pluralize(now.jobs_total, 'job')} {needs} attention"
-    kinds = (overview_pb2.ATTENTION_KIND_ELECTIONS, overview_pb2.ATTENTION_KIND_REPLICAS)
-    return "; ".join([jobs, *(total.text for total in now.attention if total.kind in kinds)])
 
 
 def _print_deferred(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
@@ -143,16 +147,6 @@ def _print_lost_agents(now: overview_pb2.GetOverviewResponse) -> None:
         via_node = f" with {agent.node_id}" if agent.node_id else ""
         name = display.one_line(f"{agent.tenant}/{agent.agent or '?'} on {agent.host or '?'}")
         output.line(f"lost      {name}{via_node} at {display.wall(agent.wall_ms)}: {how}")
-
-
-def _print_unavailable_nodes(now: overview_pb2.GetOverviewResponse) -> None:
-    """Print the state and the next step for each node that the sidecar counts as needing attention."""
-    totals = [total for total in now.attention if display.enum(total, "kind") == "nodes"]
-    names = {name for total in totals for name in total.names}
-    for node in (each for each in now.nodes if each.node_id in names):
-        output.lines(["", f"NODE      {node.node_id} is {nodes.describe_state(node)}"])
-        details = (nodes.describe_majority(now, node), f"next    {nodes.advise(now, node)}", f"runbook {NODE_RUNBOOK}")
-        output.lines(" " * output.INDENT + each for each in details if each)
 
 
 def _print_rest(total: int, hint: str = "", shown: int = ROWS_MAX) -> None:

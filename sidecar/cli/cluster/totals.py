@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from sidecar.cli.cluster import doubtful_successes
-from sidecar.cli.cluster.replicas import print_sickness
+from sidecar.cli.cluster.problems import print_in_full
 from sidecar.cli.terminal import calls, failures, lease_helpers, output
 from sidecar.cli.terminal.stubs import overview_pb2
 from sidecar.cli.terminal.target import Target
@@ -30,13 +30,16 @@ async def fetch_overview(target: Target) -> overview_pb2.GetOverviewResponse | N
 
 
 def show_totals(target: Target, now: overview_pb2.GetOverviewResponse | None) -> None:
+    from sidecar.story.problems.listing import count_unlisted, list_problems  # It loads protobuf.
+
     if now is None:
         output.line("attention not known; try 'tenure status --all'")
         return
     print_leases(target, now)
     doubtful_successes.print_line(target, now)
-    if now.verdict.problems:
-        output.line(f"problems  {now.verdict.problems}")
+    problems = list_problems(now, target.shell)
+    if total := len(problems) + count_unlisted(now):
+        output.line(f"problems  {total}")
     if now.attention:
         print_totals(now)
     elif now.troubled_total:  # A sidecar before release 0.5.0 counts only jobs.
@@ -44,7 +47,9 @@ def show_totals(target: Target, now: overview_pb2.GetOverviewResponse | None) ->
     else:
         return  # Nothing needs attention, so there is no next step.
     output.line(f"next      tenure status --all -o wide{target.connection_flags}")
-    print_sickness(target, now, ENTRIES_MAX)
+    for kind in ("election", "replica"):
+        for problem in [each for each in problems if each.kind == kind][:ENTRIES_MAX]:
+            print_in_full(problem)
 
 
 def print_leases(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
@@ -57,7 +62,7 @@ def print_leases(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
         return
     with_waiters = [each for each in now.leases if each.waiter_count]
     if with_waiters:
-        command = lease_helpers.format_command(target, "get", with_waiters[0].tenant, with_waiters[0].name)
+        command = target.shell.command_on("lease get", with_waiters[0].tenant, with_waiters[0].name)
         output.line(f"          to see who waits: {command}")
 
 

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import groupby, islice
 
-from sidecar.cli.cluster import doubtful_successes, nodes
-from sidecar.cli.cluster.problems import Problems
+from sidecar.cli.cluster import doubtful_successes
+from sidecar.cli.cluster.problems import print_brief
+from sidecar.cli.switches.reports import format_state
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.stubs import cluster_pb2, overview_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.story.problems.listing import count_unlisted, list_problems
+from sidecar.story.problems.wording import look, visible
 from sidecar.text import display
 from sidecar.text.warnings import list_warnings
+
+SWITCHES_MAX = 3
 
 
 def print_verdict(
@@ -21,11 +27,13 @@ def print_verdict(
 ) -> None:
     """Print up to ``limit`` problems of each kind. ``now`` is None if the overview could not be fetched."""
     known = now or overview_pb2.GetOverviewResponse()
-    problems = Problems(target, known)
-    shown = [entry for entries, _ in problems.by_kind() for entry in entries[:limit]]
-    total = problems.count()
-    unlisted = total - len(shown) - nodes.is_own_unavailable(known)
-    switches = problems.switches()
+    problems = list_problems(known, target.shell)
+    total = len(problems) + count_unlisted(known)
+    # The first line stands for a problem of this node itself.
+    others = [each for each in problems if (each.kind, each.name) != ("node", status.node_id)]
+    shown = [each for _, of_kind in groupby(others, lambda each: each.kind) for each in islice(of_kind, limit)]
+    unlisted = count_unlisted(known) + len(others) - len(shown)
+    switches = list(_describe_switches(target, known))
     warnings = format_warnings(status, now)
 
     node = status.node_id
@@ -43,10 +51,7 @@ def print_verdict(
         output.lines(map(display.one_line, _describe_leaders(target, known)))
 
     for entry in (*shown, *switches):
-        output.lines(["", display.one_line(entry.sentence)])
-        if entry.note:
-            output.line(f"  {display.one_line(entry.note)}")
-        output.line(f"    {entry.command}")
+        print_brief(entry)
     if unlisted > 0:
         rest = "status --all" if limit else "dashboard --all-tenants"
         output.lines(["", f"and {unlisted} more: tenure {rest}{target.connection_flags}"])
@@ -55,6 +60,26 @@ def print_verdict(
     if known.doubtful_successes.latest and (shown or switches or warnings):
         print()
     doubtful_successes.print_line(target, known)
+
+
+def _describe_switches(target: Target, now: overview_pb2.GetOverviewResponse) -> Iterator[overview_pb2.Problem]:
+    """Yield entries for the active switches, except for an automatic pause that is listed as a problem."""
+    shell = target.shell
+    if len(now.switches) > SWITCHES_MAX:
+        sentence = f"{now.switches_total or len(now.switches)} switches are stopping work."
+        yield overview_pb2.Problem(sentence=sentence, actions=[look(shell.command("switch ls"))])
+        return
+
+    paused = (each for each in now.groups if each.example.cause == overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE)
+    listed = {(group.example.tenant, name) for group in paused for name in group.names}
+    for switch in (each for each in now.switches if (each.tenant, each.job) not in listed):
+        if switch.job:
+            scope = shell.name(switch.tenant, switch.job)
+        else:
+            scope = f"Tenant {switch.tenant}" if switch.tenant else "The fleet"
+        sentence = f"{scope} is {format_state(switch.mode)}."
+        show = look(shell.command(f"switch show {switch.switch_id}"))
+        yield overview_pb2.Problem(sentence=sentence, error=visible(switch.reason), actions=[show])
 
 
 def _count(now: overview_pb2.GetOverviewResponse) -> str:

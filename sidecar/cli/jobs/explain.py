@@ -167,14 +167,15 @@ async def suggest_raises(
     raises = {}
     for occurrence, story in zip(response.occurrences, stories, strict=True):
         for action in (each for each in story.actions if each.name == "raise_budget" and each.subject):
-            from sidecar.cli.budgets import raise_command
             from sidecar.cli.jobs.budget_changes import fetch_budgets
+            from sidecar.text.money import raise_command
 
             tenant, _, name = action.subject.partition("/")
             budget = (await fetch_budgets(target, channel, occurrence.tenant, name)).get((tenant, name))
             # An unconfirmed cost may need settling instead of a raise, and 'budget show' offers both.
             if budget is not None and not any(use.in_doubt for use in budget.uses):
-                raises[review.command(action, occurrence, target.connection_flags)] = raise_command(target, budget)
+                show = review.command(action, occurrence, target.connection_flags)
+                raises[show] = raise_command(target.shell, budget)
     return raises
 
 

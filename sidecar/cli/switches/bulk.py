@@ -60,8 +60,10 @@ async def stop(
     if selection.is_pattern:
         details.append("  jobs that are created later are not covered, even if their names match")
     if batch.responses:
-        details.append(reports.resume_line(target, arguments))
-        stopped_before = sum(name in existing for name in selected)
+        newest = max((each.switch for each in batch.responses), key=_number)
+        details.append(reports.resume_line(target, arguments, newest))
+        kept = [existing[item.job] for item in items if item.unchanged]
+        stopped_before = replaced + sum(_ends_with(each, newest) for each in kept)
         if stopped_before:
             details.append(f"  that also resumes {display.pluralize(stopped_before, noun)} stopped before this command")
         details += reports.stopped_work_lines(target, scope, batch.responses)
@@ -76,6 +78,16 @@ async def stop(
         details += effect.lines(target.connection_flags)
     unacknowledged = [calls.as_dict(run) for run in effect.unacknowledged]
     batch.report(state, *details, uncertain=effect.is_uncertain, not_acknowledged=unacknowledged)
+
+
+def _number(switch: switch_pb2.Switch) -> int:
+    return int(switch.switch_id.removeprefix("k"))
+
+
+def _ends_with(switch: switch_pb2.Switch, newest: switch_pb2.Switch) -> bool:
+    """Return whether a pattern with ``newest`` as its --id selects the switch."""
+    is_alike = (switch.mode, switch.identity, switch.actor) == (newest.mode, newest.identity, newest.actor)
+    return is_alike and _number(switch) <= _number(newest)
 
 
 async def _names_a_lease(target: Target, channel: Channel, selection: Selection, filters: Filters) -> bool:
@@ -160,6 +172,7 @@ async def resume(
     filters: Filters,
     actor: str,
     reason: str,
+    newest: switch_pb2.Switch | None,
     *,
     dry_run: bool,
     yes: bool,
@@ -174,6 +187,11 @@ async def resume(
         switches = [each for each in switches if each.job in names]
     if not switches:
         raise no_switch_error(f"any job that matches {scope.arguments}{filters.arguments}", selection.tenant, active)
+    if newest is not None:
+        switches = [each for each in switches if _ends_with(each, newest)]
+        if not switches:
+            message = f"the switches of {scope.arguments} are newer than {newest.switch_id}, or of another kind"
+            raise CliError(message, reason="SWITCH_STALE", todo=f"to list them:\n{target.shell.command('switch ls')}")
 
     items = [JobRequest(each.job, build_clear_request(each, actor, reason)) for each in switches]
     # A pattern always reports "job", even if it matches a lease, because scripts read the noun as a JSON key.

@@ -14,6 +14,7 @@ from sidecar.cli.switches import bulk, kills, reports
 from sidecar.cli.switches.reports import format_actor
 from sidecar.cli.switches.scopes import (
     NO_REASON,
+    RESTORE_ACTOR,
     Scope,
     build_clear_request,
     build_set_request,
@@ -23,7 +24,7 @@ from sidecar.cli.switches.scopes import (
     no_switch_error,
     parse_scope,
 )
-from sidecar.cli.terminal import calls, failures, job_groups, job_helpers, lease_helpers, output
+from sidecar.cli.terminal import calls, failures, job_groups, job_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.completion import name_completer
@@ -225,17 +226,20 @@ async def resume(
     """Clear the active switch of a job, a leader, a tenant or the fleet. Queued work continues.
 
     Skipped occurrences are not caught up. A pattern clears the switch of every job that matches, no matter who set it.
+    With --id, it clears only that switch and earlier ones of the same mode and author.
+    '--id restore' stands for the pause that follows the restore of a backup.
     """
     job_groups.require_reason(reason, dry_run=dry_run)
     scope = parse_scope(target, job, fleet)
     filters = Filters(failed_since, label, owner)
     async with target.channel() as channel:
         if selection := await select_many(target, channel, scope, filters, dry_run=dry_run):
-            if id_:
-                raise UsageError("--id cannot be combined with a pattern, filters or --dry-run")
-            await bulk.resume(target, channel, selection, filters, actor, reason, dry_run=dry_run, yes=yes)
+            newest = await find(target, channel, id_) if id_ else None
+            await bulk.resume(target, channel, selection, filters, actor, reason, newest, dry_run=dry_run, yes=yes)
             return
         found = await find_active_switch(target, channel, scope)
+        if id_ == "restore" and (found.actor, found.mode) == (RESTORE_ACTOR, switch_pb2.SWITCH_MODE_PAUSE):
+            id_ = found.switch_id
         if id_ and found.switch_id != id_:
             message = f"switch {found.switch_id} is active for {scope}, not {id_}"
             raise CliError(message, reason="SWITCH_STALE", todo=f"to inspect it:\ntenure switch show {found.switch_id}")
@@ -307,7 +311,7 @@ async def show(target: Target, switch: SwitchId) -> None:
     by = f" by {display.author(found.end_identity, found.end_actor)}: {found.end_reason}" if found.end_actor else ""
     output.line(f"{line('lasts')}{format_lifetime(found)}{by}")
     if found.of_lease:
-        output.line(f"{line('holders')}{lease_helpers.format_command(target, 'get', found.tenant, found.job)}")
+        output.line(f"{line('holders')}{target.shell.command_on('lease get', found.tenant, found.job)}")
         return
     output.line(f"{line('effect')}{display.pluralize(found.suppressed, 'occurrence')} did not run because of it")
     if found.cancelled:

@@ -15,6 +15,7 @@ from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.text.replicas import format_replica
 
 POLL_S = 0.1
 
@@ -106,7 +107,7 @@ async def await_holders(
         target.print(calls.as_dict(response) | {"not_acknowledged": [], "holders": list(map(calls.as_dict, holders))})
     elif holders:
         output.line("  not released yet, so the work may still be running on:")
-        output.lines(f"    {lease_helpers.format_replica(each)}" for each in holders)
+        output.lines(f"    {format_replica(each)}" for each in holders)
     else:
         output.line("  nobody leads now")
     # None means that the user chose not to wait, so remaining holders are expected.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from sidecar.cli.switches.scopes import NO_REASON, Scope, format_scope
 from sidecar.cli.terminal.job_helpers import format_utc
@@ -12,9 +11,6 @@ from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
-
-if TYPE_CHECKING:
-    pass
 
 
 def format_actor(switch: switch_pb2.Switch) -> str:
@@ -35,14 +31,15 @@ def set_lines(
     lines = [f"{format_scope(switch)} is {format_state(switch.mode)} (switch {switch.switch_id}{until})"]
     if response.replaced_switch_id:
         lines.append(f"  it replaced switch {response.replaced_switch_id}")
-    lines.append(resume_line(target, scope.arguments))
+    lines.append(resume_line(target, scope.arguments, switch))
     if switch.reason == NO_REASON:
         lines.append(f"  to add a reason: tenure switch reason {switch.switch_id} '...'{flags}")
     return lines + stopped_work_lines(target, scope, [response], is_election=is_election)
 
 
-def resume_line(target: Target, arguments: str) -> str:
-    return f"  to end it: tenure resume {arguments} --reason '...'{target.connection_flags}"
+def resume_line(target: Target, arguments: str, switch: switch_pb2.Switch) -> str:
+    """Return the line that ends a switch. With --id, it cannot lift one that somebody sets later."""
+    return f"  to end it: tenure resume {arguments} --id {switch.switch_id} --reason '...'{target.connection_flags}"
 
 
 def stopped_work_lines(

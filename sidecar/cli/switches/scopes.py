@@ -15,6 +15,7 @@ from sidecar.text import display
 
 # The reason is optional, so that an emergency stop is quick. 'tenure switch reason' adds it later.
 NO_REASON = "(no reason given)"
+RESTORE_ACTOR = "tenure backup restore"
 
 
 @dataclass(frozen=True)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from sidecar.cli.terminal import failures, job_helpers, stale
-from sidecar.cli.terminal.stubs import Channel, election_pb2, lease_pb2
+from sidecar.cli.terminal.stubs import Channel, lease_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
+from sidecar.text.replicas import format_replica
 
 _STATES = {"pause": "paused", "drain": "draining", "kill": "killed"}
 
@@ -38,20 +39,6 @@ async def is_only_lease(target: Target, channel: Channel, tenant: str, name: str
             raise
         return True
     return False
-
-
-def format_command(target: Target, lease_verb: str, tenant: str, name: str, options: str = "") -> str:
-    """Return a ``tenure lease`` command that works when pasted. Each of ``options`` starts with a space."""
-    options += target.tenant_flag(tenant) + target.connection_flags
-    if name.startswith("-"):
-        return f"tenure lease {lease_verb}{options} -- {display.pasteable(name)}"
-    return f"tenure lease {lease_verb} {display.pasteable(name)}{options}"
-
-
-def format_replica(replica: lease_pb2.LeaseHolder | lease_pb2.LeaseWaiter | election_pb2.Replica) -> str:
-    """Name a replica. Its session and pid tell apart the replicas that share a name and a host."""
-    pid = f", pid {replica.pid}" if replica.pid else ""
-    return f"{replica.session_id} ({replica.agent or 'no name'} on {replica.host or 'unknown host'}{pid})"
 
 
 def format_switch(lease: lease_pb2.Lease) -> str:

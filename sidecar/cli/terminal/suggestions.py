@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sidecar.cli.terminal import failures, job_helpers, lease_helpers
+from sidecar.cli.terminal import failures, job_helpers
 from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.stubs import find_rpc, job_pb2, lease_pb2
 
@@ -51,7 +51,7 @@ def add_suggestions(target: Target, error: Exception, job: object) -> CliError |
     todo = f"did you mean {meant}? {failure.todo}"
     # Only a lease can match exactly, because find_similar_names leaves out a job of that name.
     if name in found:
-        command = lease_helpers.format_command(target, "get", tenant, name)
+        command = target.shell.command_on("lease get", tenant, name)
         todo = f"{name} is a lease, not a job. To see who holds it and who waits:\n{command}"
     return CliError(failure.message, reason=failure.reason, status=failure.status, todo=todo, facts=failure.facts)
 

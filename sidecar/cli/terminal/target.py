@@ -29,6 +29,7 @@ from sidecar.cli.terminal.options import (
 from sidecar.cli.terminal.output import Table
 from sidecar.cli.terminal.stubs import cluster_pb2, find_rpc
 from sidecar.text import display
+from sidecar.text.shell import Shell
 
 if TYPE_CHECKING:
     import grpc
@@ -96,14 +97,16 @@ class Target:
         """The cluster's description, if the user may not expect that cluster (see dev_cluster.py)."""
         return ""
 
+    @property
+    def shell(self) -> Shell:
+        return Shell(os.environ.get("TENURE_TENANT") or DEFAULT_TENANT, self.connection_flags)
+
     def tenant_flag(self, tenant: str = "") -> str:
         """Return the --tenant flag for a command that the user will paste into the same shell.
 
         ``tenant`` defaults to this target's tenant. Return "" if the shell would select that tenant anyway.
         """
-        tenant = tenant or self.tenant
-        shell_tenant = os.environ.get("TENURE_TENANT") or DEFAULT_TENANT
-        return "" if tenant == shell_tenant else f" --tenant {display.quote(tenant)}"
+        return self.shell.tenant_flag(tenant or self.tenant)
 
     def print(self, value: Any) -> None:
         """Print ``value`` as JSON, or as YAML with -o yaml."""

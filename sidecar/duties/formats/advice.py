@@ -14,7 +14,7 @@ from sidecar.duties.formats.decisions import decision_lines
 from sidecar.duties.formats.escaping import is_plain, label_command
 from sidecar.scheduling import zones
 from sidecar.text.certificates import RENEW_COMMAND
-from sidecar.text.elections import retire_command
+from sidecar.text.elections import START_OR_RETIRE, retire_command
 
 # A message about more jobs than this lists their names, and not a line for each.
 DETAILED_MAX = 3
@@ -47,8 +47,7 @@ def _remedies(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
     for row in latest:
         if row.what == NO_LEADER:
             name = row.election if is_plain(row.election) else "NAME"
-            advice = "Start a replica. If the election is no longer needed, delete it and any checkpoint"
-            yield f"What to do: {advice}: ", retire_command(row.tenant, name)
+            yield f"What to do: {START_OR_RETIRE}: ", retire_command(row.tenant, name)
     # On a busy job, a recovery follows at once, although the failed occurrence stays failed.
     diagnosed = {row.subject: row for row, found in zip(rows, _read(rows, "diagnosis"), strict=True) if found}
     for row in diagnosed.values():

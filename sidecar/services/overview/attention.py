@@ -12,8 +12,8 @@ from tenure.v1 import overview_pb2 as pb
 from sidecar.core.coordination.lease_rows import Lease
 from sidecar.services.overview.groups import Group
 from sidecar.services.overview.health import JobHealth
+from sidecar.story.problems.nodes import is_unavailable
 from sidecar.text.display import pluralize
-from sidecar.text.frozen.api import DRAINING
 
 NAMES_MAX = 20
 
@@ -41,7 +41,7 @@ def list_attention(
         if problem.shortage is not None:
             exhausted.add(problem.shortage.budget.key)
     budget_names = [f"{tenant}/{name}" if tenant else name for tenant, name in heapq.nsmallest(NAMES_MAX, exhausted)]
-    down = [node.node_id for node in nodes if _is_unavailable(node)]
+    down = [node.node_id for node in nodes if is_unavailable(node)]
     replicas = {each.replica.session_id for each in sick}
     election_names = [f"{row.tenant}/{row.name}" for row in elections]
     totals = (
@@ -61,16 +61,9 @@ def list_attention(
 def count_problems(attention: Iterable[pb.Attention], groups: Sequence[Group], replica_signs: int) -> int:
     """Return the number of entries that ``tenure status`` and the dashboard would show if their lists had no caps."""
     totals = Counter({each.kind: each.count for each in attention})
-    # A budget that blocks jobs is shown in their entry.
-    blocking = {shortage.budget.key for group in groups if (shortage := group.members[0].shortage) is not None}
-    idle_budgets = totals[pb.ATTENTION_KIND_BUDGETS] - len(blocking)
-    approvals = min(1, totals[pb.ATTENTION_KIND_APPROVALS])
-    nodes = totals[pb.ATTENTION_KIND_NODES]
-    return nodes + totals[pb.ATTENTION_KIND_ELECTIONS] + replica_signs + len(groups) + idle_budgets + approvals
-
-
-def _is_unavailable(node: pb.NodeSummary) -> bool:
-    return not node.connected or node.cannot_vote or node.not_ready_reason not in ("", DRAINING)
+    of_jobs = sum(group.members[0].shortage is None for group in groups)
+    shared = bool(totals[pb.ATTENTION_KIND_BUDGETS]) + bool(totals[pb.ATTENTION_KIND_APPROVALS])
+    return totals[pb.ATTENTION_KIND_NODES] + totals[pb.ATTENTION_KIND_ELECTIONS] + replica_signs + of_jobs + shared
 
 
 def _total(

@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from hashlib import blake2b
-from itertools import chain, islice, takewhile
+from itertools import islice, takewhile
 from typing import NamedTuple
 
 from tenure.v1 import job_pb2, overview_pb2
@@ -71,7 +71,7 @@ class Group(NamedTuple):
         return self.members[0].job.tenant
 
     def message(
-        self, example: overview_pb2.JobSummary, scan: Sequence[JobHealth], place: str = ""
+        self, example: overview_pb2.JobSummary, scan: Sequence[JobHealth], place: str = "", *, lone_tenant: bool
     ) -> overview_pb2.JobGroup:
         """Build the group's message. ``scan`` holds all jobs of the tenant, sorted by name.
 
@@ -84,7 +84,7 @@ class Group(NamedTuple):
             group_id=self.group_id,
             count=len(names),
             summary=with_detail.format(first.detail) if first.detail else without_detail,
-            sentence=state_problem(self.members, place),
+            sentence=state_problem(self.members, place, lone_tenant=lone_tenant),
             example=example,
             names=names[:NAMES_MAX],
             job_prefix=os.path.commonprefix(names),  # noqa: RUF071 (these are not paths)
@@ -149,24 +149,26 @@ def group_by_cause(problems: Iterable[JobHealth]) -> Generator[None, None, list[
 
 
 def most_important(groups: Iterable[Group]) -> list[Group]:
-    """Return the groups to show, in the order in which to repair them.
+    """Return the groups to show.
 
     Only GROUPS_MAX groups are shown, so they are picked from each kind of cause in turn. Otherwise thousands of groups
     for distinct errors could push out the only group for another cause, such as a missing budget.
     """
     largest_first = sorted(groups, key=lambda group: -len(group.members))
     counts: Counter[int] = Counter()
-    rounds: dict[int, list[Group]] = {}  # Round 1 has the largest group of each cause, round 2 the next, and so on.
+    turns = {}  # The largest group of each cause has turn 1, the next has turn 2, and so on.
     for group in largest_first:
         cause = group.members[0].cause
         counts[cause] += 1
-        rounds.setdefault(counts[cause], []).append(group)
-    shown = islice(chain.from_iterable(rounds.values()), GROUPS_MAX)
-    return sorted(shown, key=_repair_order)
+        # All exhausted budgets share one row, so further ones get only the places that are left.
+        is_extra = cause == JobCause.JOB_CAUSE_BUDGET_EXHAUSTED and counts[cause] > 1
+        turns[group.group_id] = (is_extra, counts[cause])
+    shown = sorted(largest_first, key=lambda group: turns[group.group_id])[:GROUPS_MAX]
+    return sorted(shown, key=_api_order)
 
 
-def _repair_order(group: Group) -> tuple[bool, int, int, str]:
-    """Put exhausted budgets first, because work that is settled or retried may need them."""
+def _api_order(group: Group) -> tuple[bool, int, int, str]:
+    """Keep the released order of ``groups``, with exhausted budgets first. The list of problems moves them down."""
     first = group.members[0]
     return first.cause != JobCause.JOB_CAUSE_BUDGET_EXHAUSTED, first.cause, -len(group.members), first.name
 

@@ -83,6 +83,8 @@ class JobHealth(NamedTuple):
     effect_detail: str = ""
     # The number of replicas that ``about`` has lost in a row, if that is the problem.
     losses: int = 0
+    # The automatic pause. Its repair must not name a switch that has replaced it since the scan.
+    pause_id: str = ""
 
     @property
     def is_ahead(self) -> bool:
@@ -168,7 +170,8 @@ class HealthCheck:
         # The role is checked too, because an agent can state any actor name.
         if waiting is None or not switch.is_automatic:
             return JobHealth(job, JobCondition.JOB_CONDITION_STOPPED)
-        return JobHealth(job, _LATE, JobCause.JOB_CAUSE_AUTOMATIC_PAUSE, waiting, switch.set_wall_ms)
+        cause = JobCause.JOB_CAUSE_AUTOMATIC_PAUSE
+        return JobHealth(job, _LATE, cause, waiting, switch.set_wall_ms, pause_id=switch.switch)
 
     def _check_budget_exists(self, job: Job, waiting: Occurrence | None) -> JobHealth | None:
         """Report a job that names a missing budget, unless it has nothing left to run."""

@@ -43,8 +43,11 @@ from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.token_warnings import warn_of_tokens
 from sidecar.story import path_holds
+from sidecar.story.problems.jobs import describe_group
+from sidecar.story.problems.listing import list_problems
 from sidecar.text import clauses
 from sidecar.text.durations import duration, utc
+from sidecar.text.shell import Shell
 from sidecar.text.warnings import list_warnings
 
 SCAN_INTERVAL_S = 1.0
@@ -237,7 +240,9 @@ class Overviews(Resource):
         for group in most_important(groups):
             await asyncio.sleep(0)
             place = describe_place(self._machine, group.members)
-            shown_groups.append(group.message(self._example(group.members[0]), self._scans[group.tenant].jobs, place))
+            example = self._example(group.members[0])
+            jobs = self._scans[group.tenant].jobs
+            shown_groups.append(group.message(example, jobs, place, lone_tenant=len(tenants) == 1))
         await asyncio.sleep(0)
 
         all_switches = self._machine.switches(tenant=None, include_ended=False, after="", limit=sys.maxsize)
@@ -250,7 +255,8 @@ class Overviews(Resource):
         sick = replica_views.list_sick(self._machine, tenants, self._views.now_ms(), self._explainer.wall_ms_of)
         urgencies = {key: each for owner in (FLEET, *tenants) for key, each in self._scans[owner].budgets.items()}
         used_up = [key for owner in (FLEET, *tenants) for key in self._scans[owner].used_up]
-        most_urgent = heapq.nlargest(SHOWN_MAX, urgencies, key=urgencies.__getitem__)
+        blocking = {("" if each.fleet_budget else each.example.tenant, each.budget) for each in shown_groups}
+        most_urgent = heapq.nlargest(SHOWN_MAX, urgencies, key=lambda key: (key in blocking, urgencies[key]))
         budgets = budget_views.budgets(self._machine, most_urgent, tenants, self._views.wall_ms())
         budget_views.hide_targets(budgets)
         budget_views.add_shortages(budgets, (each.shortage for each in problems if each.shortage is not None))
@@ -305,6 +311,10 @@ class Overviews(Resource):
             leaders=[self._leases.lease_message(row, 1) for row in leaders[:LEADERS_MAX]],
             leaders_total=len(leaders),
         )
+        answer.problems.extend(list_problems(answer, Shell()))
+        for job in answer.jobs:
+            if job.cause and request.search == f"{job.tenant}/{job.name}":
+                job.problem.CopyFrom(describe_group(overview_pb2.JobGroup(count=1, example=job), Shell()))
         answer.verdict.problems = count_problems(answer.attention, groups, len(sick))
         answer.verdict.warnings.extend(list_warnings(answer.status, nodes, answer.limits))
         return answer
@@ -375,7 +385,7 @@ class Overviews(Resource):
             failed_triggers=health.failed_triggers.total,
             can_retry=about is not None and about.state in ENDED and not self._machine.why_no_retry(about),
             at_most_once=job.spec.delivery is Delivery.AT_MOST_ONCE,
-            switch_id="" if switch is None else switch.switch,
+            switch_id=health.pause_id or ("" if switch is None else switch.switch),
             disabled=job.spec.is_disabled,
         )
         if health.troubled:

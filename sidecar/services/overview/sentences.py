@@ -29,14 +29,14 @@ DOUBTS = {
 }
 
 
-def state_problem(members: Sequence[JobHealth], place: str = "") -> str:
+def state_problem(members: Sequence[JobHealth], place: str = "", *, lone_tenant: bool = False) -> str:
     """Return the sentence for jobs that share a cause. An agent's error in it is marked as secret."""
     first = members[0]
-    is_default = first.job.tenant == "default"
+    omits_tenant = lone_tenant or first.job.tenant == "default"
     if len(members) == 1:
-        jobs = first.job.name if is_default else first.name
+        jobs = first.job.name if omits_tenant else first.name
     else:
-        jobs = f"{len(members)} jobs" if is_default else f"{len(members)} jobs of {first.job.tenant}"
+        jobs = f"{len(members)} jobs" if omits_tenant else f"{len(members)} jobs of {first.job.tenant}"
     if count := sum(each.occurrences for each in members):
         return f"{pluralize(count, 'occurrence')} of {jobs} {_describe_outcome(first, count)}{place}."
     if first.losses:

@@ -13,7 +13,7 @@ from sidecar.core.kernel.levels import Feature
 from sidecar.text import clauses
 from sidecar.text.clauses import Wording
 from sidecar.text.durations import rounded_duration
-from sidecar.text.elections import advise_retiring
+from sidecar.text.elections import retire_command
 
 
 def election_message(row: Election, now_ms: int, wall_ms: int, level: int) -> pb.Election:
@@ -21,12 +21,13 @@ def election_message(row: Election, now_ms: int, wall_ms: int, level: int) -> pb
     ends_ms = None if is_kept_for_owner(row, level) else forgotten_ms(row)
     cause = _explain(row, now_ms, level)
     is_unused = row.problem is ElectionProblem.NO_LEADER and row.unused_since_ms is not None
+    advice = f"if it is no longer needed, run `{retire_command(*row.key)}`" if is_unused else ""
     message = pb.Election(
         spec=pb.ElectionSpec(owner=row.spec.owner, runbook_url=row.spec.runbook_url),
         terms=[_term_message(term, now_ms) for term in row.terms],
         problem=pb.ElectionProblem.ValueType(row.problem),
         problem_since_wall_ms=row.problem_since_wall_ms,
-        explanation=clauses.join(cause.full, advise_retiring(*row.key) if is_unused else ""),
+        explanation=clauses.join(cause.full, advice),
         cause=cause.full,
         brief_cause=cause.brief,
         alerting=row.alerting,

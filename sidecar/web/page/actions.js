@@ -3,37 +3,10 @@
 import { call, canAct, listAll } from "./api.js";
 import { button, checkbox, choice, confirmAction, field, showNotice, warning } from "./dialog.js";
 import { differences } from "./differences.js";
-import { author, fullName, h, jobName, occurrenceUrl, pluralize } from "./dom.js";
-import { retry } from "./retry.js";
+import { author, fullName, h, jobName, pluralize } from "./dom.js";
 import { duration, renderTime } from "./units.js";
 
 const HOUR = 3_600_000;
-
-// Return the buttons that repair the job's condition, best first. `subject` completes their accessible names.
-// `forAll` is an optional button, such as "Retry all…", that replaces Retry and Settle.
-export function jobRepairs(job, reload, subject = fullName(job), forAll = null) {
-  if (!canAct()) return [];
-  const condition = job.condition.replace("JOB_CONDITION_", "");
-  const action = (text, onclick) => button(text, onclick, subject);
-  const automaticPause = {
-    tenant: job.tenant,
-    job: job.name,
-    switchId: job.switchId,
-    scope: "SWITCH_SCOPE_JOB",
-    mode: "SWITCH_MODE_PAUSE",
-  };
-  return [
-    job.cause === "JOB_CAUSE_AUTOMATIC_PAUSE" && action("Resume…", () => resume(automaticPause, reload)),
-    forAll,
-    !forAll && job.canRetry && action("Retry…", () => retry(job, job, reload)),
-    !forAll &&
-      condition === "HELD" &&
-      action("Settle…", () => location.assign(occurrenceUrl({ ...job, job: job.name }))),
-    // A range of missed due times cannot be retried, and neither can anything below feature level 3.
-    condition === "MISSED" && !job.canRetry && action("Backfill…", () => backfill(job, reload)),
-    condition === "FAILING" && Number(job.revision) > 1 && action("Roll back…", () => rollBack(job, 0, reload)),
-  ].filter(Boolean);
-}
 
 // A deleted job, whose holds remain, has no revision.
 export const stopButton = (job, reload, subject = fullName(job)) =>
@@ -95,20 +68,19 @@ export async function stop(job, reload) {
       let scope = "SWITCH_SCOPE_FLEET";
       if (job) scope = "SWITCH_SCOPE_JOB";
       else if (tenant) scope = "SWITCH_SCOPE_TENANT";
-      const set = await call("SwitchService.SetSwitch", {
-        ...by,
-        scope,
-        tenant,
-        job: job?.name ?? "",
-        mode: `SWITCH_MODE_${mode}`,
-      });
-      return [
-        "Resume",
-        (undo) => call("SwitchService.ClearSwitch", { ...undo, tenant, switchId: set.switch.switchId }),
-      ];
+      return setSwitch({ ...by, scope, tenant, job: job?.name ?? "", mode: `SWITCH_MODE_${mode}` });
     },
   });
 }
+
+// Set a switch, and return the undo, which ends only that switch.
+async function setSwitch(request) {
+  const { tenant, switchId } = (await call("SwitchService.SetSwitch", request)).switch;
+  return ["Resume", (undo) => call("SwitchService.ClearSwitch", { ...undo, tenant, switchId })];
+}
+
+const kill = ({ tenant, name }, by) =>
+  setSwitch({ ...by, scope: "SWITCH_SCOPE_JOB", tenant, job: name, mode: "SWITCH_MODE_KILL" });
 
 async function countTenantRuns(tenant) {
   const { teams = [] } = await call("OverviewService.GetOverview", { tenant, omitTroubled: true });
@@ -197,19 +169,8 @@ async function cancelOccurrences(job, occurrences, by) {
   const current = await call("JobService.GetJob", { tenant, name });
   if (current.job.switchId)
     throw new Error("the job is stopped by a switch. A kill of the job cancels its queued work.");
-  const killed = await call("SwitchService.SetSwitch", {
-    ...by,
-    scope: "SWITCH_SCOPE_JOB",
-    tenant,
-    job: name,
-    mode: "SWITCH_MODE_KILL",
-  });
-  await call("SwitchService.ClearSwitch", {
-    ...by,
-    requestId: `${by.requestId}-on`,
-    tenant,
-    switchId: killed.switch.switchId,
-  });
+  const [, endKill] = await kill(job, by);
+  await endKill({ ...by, requestId: `${by.requestId}-on` });
   return `A brief kill of the job cancelled ${pluralize(ours.length, "occurrence")}. Finished ones are unchanged.`;
 }
 
@@ -387,19 +348,7 @@ export function killLease(lease, reload) {
         "Nobody leads until you resume. To let a standby take over, use Release instead.",
       ];
     },
-    perform: async (by) => {
-      const set = await call("SwitchService.SetSwitch", {
-        ...by,
-        scope: "SWITCH_SCOPE_JOB",
-        tenant,
-        job: name,
-        mode: "SWITCH_MODE_KILL",
-      });
-      return [
-        "Resume",
-        (undo) => call("SwitchService.ClearSwitch", { ...undo, tenant, switchId: set.switch.switchId }),
-      ];
-    },
+    perform: (by) => kill(lease, by),
   });
 }
 

@@ -229,7 +229,7 @@ const PROBLEMS = {
   STALLED: ["late", "Stalled"],
   FAILING: ["failing", "Failing"],
 };
-export const problemOf = (lease) => lease.election?.problem?.replace("ELECTION_PROBLEM_", "");
+const problemOf = (lease) => lease.election?.problem?.replace("ELECTION_PROBLEM_", "");
 export const problemState = (lease) => problemOf(lease) && state(...PROBLEMS[problemOf(lease)]);
 
 export const HELD = "Held for review";

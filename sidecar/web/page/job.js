@@ -1,9 +1,9 @@
 // The job view: the job's occurrences and their outcomes, its active runs, and its revisions with diffs.
 
-import { backfill, interrupt, jobRepairs, rollBack, stopButton, trigger } from "./actions.js";
+import { backfill, interrupt, rollBack, stopButton, trigger } from "./actions.js";
 import { call, canAct, listAll } from "./api.js";
 import { approvals } from "./approvals.js";
-import { runbookLink } from "./attention.js";
+import { guideLink, repairButtons } from "./attention.js";
 import { budgetUrl } from "./budgets.js";
 import { button } from "./dialog.js";
 import { differences } from "./differences.js";
@@ -12,6 +12,7 @@ import {
   capitalize,
   condition,
   facts,
+  fullName,
   h,
   leaseUrl,
   link,
@@ -108,7 +109,8 @@ export function show(
   if (job.cost?.budgets)
     about.Budget = job.cost.budgets.map((name, at) => [at > 0 && ", ", h("a", { href: budgetUrl(name) }, name)]);
   // This view has its own button for a backfill.
-  const [repair, ...alternatives] = jobRepairs(summary, reload).filter((each) => each.textContent !== "Backfill…");
+  const actions = summary.problem?.actions.filter((each) => each.name !== "backfill") ?? [];
+  const [repair, ...alternatives] = repairButtons(actions, { job: summary }, fullName(job), reload);
   // Do not offer a trigger or a backfill while an occurrence is held, because either could repeat its effects.
   const mayRun = canAct() && !held.length && !occurrences.some(doubtCount);
   const runButtons = mayRun && [
@@ -144,7 +146,7 @@ export function show(
         alternatives,
         stopButton(summary, reload),
         runButtons,
-        runbookLink(summary),
+        summary.problem && guideLink(summary.problem),
         link(spec.runbookUrl, "Job runbook"),
       ),
     ),

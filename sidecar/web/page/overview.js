@@ -85,14 +85,12 @@ export function show(now, reload) {
 
 // Summarize the state of the fleet in a few sentences.
 function summary(now, problems) {
-  const totals = (now.attention ?? []).map((each) => each.text).join(", ");
   const switches = Number(now.switchesTotal ?? 0);
   const missing = (now.teams ?? []).reduce((sum, team) => sum + countMissingAgents(team), 0);
   return [
     !now.status.ready && h("p", { class: "wrong" }, now.status.notReadyReason),
     h("p", { class: "say" }, [
-      !now.status.ready && problems > 0 && `${describeProblems(problems)}: `,
-      totals && `${totals}. `,
+      !now.status.ready && problems > 0 && `${describeProblems(problems)}. `,
       switches > 0 && `${switches.toLocaleString("en")} ${switches === 1 ? "switch is" : "switches are"} active. `,
       missing > 0 && h("b", null, `${pluralize(missing, "agent")} recently lost.`),
     ]),

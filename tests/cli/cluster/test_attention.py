@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from tenure.v1 import overview_pb2
 
-from sidecar.cli.cluster.attention import print_attention
+from sidecar.story.problems.listing import count_unlisted, list_problems
+from sidecar.text import shell as shells
 from tests.cli.shell import Shell
 from tests.services.cluster import running_cluster
 from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, hold, overview_with, provider_errors
@@ -27,10 +28,10 @@ async def test_suggested_retry_command_affects_only_its_failure_group(tmp_path: 
         status = await asyncio.to_thread(
             shell.paste, f"tenure status --all -o wide --address {shell.address}", status=1
         )
-        assert status.text.count("FAILING") == 3 and "FAILING   30 jobs of other, owner team" in status.text
+        assert status.text.count("FAILING") == 3 and "FAILING   30 occurrences of 30 jobs" in status.text
         group, preview, single = re.findall(r"tenure job retry .*", status.text)
         assert "--dry-run" in preview
-        for command in (f"{group} --yes", preview, single):
+        for command in (group.replace("--dry-run", "--yes --reason fixed"), preview, single):
             await asyncio.to_thread(shell.paste, command)
         queued = [name for name in outage | mixed if (await get_job(cluster.stubs(), name, "other")).pending]
         assert queued == [*outage, "mail-eve"]
@@ -47,7 +48,7 @@ async def test_failed_triggers_stay_listed_after_a_success(tmp_path: Path) -> No
         )
         assert "3 triggers with payloads did not succeed in the last 24 hours" in status.text
         [repair] = re.findall(r"tenure job retry .*", status.text)
-        await asyncio.to_thread(shell.paste, f"{repair} --yes")
+        await asyncio.to_thread(shell.paste, repair.replace("--dry-run", "--yes --reason fixed"))
         assert (await get_job(cluster.stubs(), "orders", "other")).pending == 3
 
 
@@ -63,30 +64,30 @@ async def test_commands_suggested_for_blocked_jobs_work(tmp_path: Path) -> None:
             shell.paste, f"tenure status --all -o wide --address {shell.address}", status=1
         )
         assert status.text.count("BLOCKED") == 2
-        resume, budgets = re.findall(r"tenure (?:resume|budget) .*", status.text)
+        resume, show = re.findall(r"tenure (?:resume|job show) .*", status.text)
         assert "digest-0001" in (await asyncio.to_thread(shell.paste, resume)).text
-        await asyncio.to_thread(shell.paste, budgets)
+        assert "there is no budget lab" in (await asyncio.to_thread(shell.paste, show)).text
 
 
-def test_jobs_are_listed_one_by_one_if_the_sidecar_does_not_group_them(capsys: pytest.CaptureFixture[str]) -> None:
+def test_jobs_are_listed_one_by_one_if_the_sidecar_does_not_group_them() -> None:
     job = overview_pb2.JobSummary(tenant="a", name="b", owner="c", condition=overview_pb2.JOB_CONDITION_FAILING)
-    print_attention(overview_pb2.GetOverviewResponse(troubled=[job], troubled_total=3), "")
-    text = capsys.readouterr().out
-    assert "FAILING   a/b, owner c" in text and "tenure explain a/b" in text and text.endswith("and 2 more\n")
+    now = overview_pb2.GetOverviewResponse(troubled=[job], troubled_total=3)
+    [problem] = list_problems(now, shells.Shell())
+    assert (problem.state, problem.actions[0].command, count_unlisted(now)) == ("failing", "tenure job show a/b", 2)
 
 
 @pytest.mark.process
 async def test_plain_status_counts_and_leads_to_each_doubt(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as cluster:
         await fail_triggers_then_succeed(cluster, "orders", [b"one"])
-        for function in ("send", "send", ""):
+        for function in ("send", "send", "", ""):
             await hold(cluster, "orders", function)
         shell = Shell(cluster[0].address, "default")
         plain = await asyncio.to_thread(shell.paste, f"tenure status -o wide --address {shell.address}")
-        assert "ATTENTION 3 occurrences held for review\nATTENTION 1 occurrence failed\n" in plain.text
+        assert "ATTENTION 4 occurrences held for review\nATTENTION 1 occurrence failed\n" in plain.text
         [command] = re.findall(r"tenure status --all -o wide.*", plain.text)
         status = await asyncio.to_thread(shell.paste, command, status=1)
-        assert "FAILING   other/orders" in status.text
+        assert "FAILING   1 occurrence of" in status.text
         named, unnamed = re.findall(r"tenure dedup resolve .*", status.text)
         assert "send" in (await asyncio.to_thread(shell.paste, named)).text
         assert "send" not in (await asyncio.to_thread(shell.paste, unnamed)).text

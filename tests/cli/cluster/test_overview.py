@@ -20,6 +20,6 @@ def test_lost_node_has_a_next_action_and_keys_are_counted(monkeypatch, capsys, t
     assert run(["status", "--all", "-o", "wide", "--address", f"unix:{tmp_path}/s"]) == 0
     text = capsys.readouterr().out
     assert text.count("NODE") == 1
-    for words in ("n3 is unreachable", "next    check its machine", "4 calls of shop", "stopped responding"):
+    for words in ("n3 is unreachable", "action  Check its machine", "4 calls of shop", "stopped responding"):
         assert words in text
     assert max(map(len, text.splitlines())) <= 120

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import io
+import re
 import shlex
+import sys
 from contextlib import AsyncExitStack, redirect_stdout
 
 import pytest
@@ -43,6 +45,10 @@ CASES = {
     "failed_jobs": ("2 occurrences of 2 jobs failed", "2  failed: no route", ""),
     "missed": ("missed: it did not start", "missed", "JOB_CAUSE_MISSED ATTENTION_KIND_MISSED"),
     "paused_itself": ("Repeated failures have paused mail", GONE, "JOB_CAUSE_AUTOMATIC_PAUSE"),
+    "paused_jobs": ("Repeated failures have paused 2 jobs", "2 jobs", ""),
+    "failed_at_most_once": ("2 occurrences of 2 jobs failed", "--repeat-at-most-once", ""),
+    "two_held": ("2 occurrences of mail are held", "to=ann", ""),
+    "two_budgets": ("2 budgets are exhausted, and block 2 jobs.", "tenure budget raise ann", ""),
     "no_budget": ("Budget lab does not exist", "there is no budget lab", "JOB_CAUSE_BUDGET_MISSING"),
     "lowered_cap": ('Job mail is blocked: the budget "lab" has $0 left', GONE, "JOB_CAUSE_BUDGET_EXHAUSTED"),
     "idle_budget": ("lab is exhausted", GONE, "ATTENTION_KIND_BUDGETS"),
@@ -212,11 +218,29 @@ class Scene:
     async def missed(self):
         await self.define(schedule=EACH_SECOND, starting_deadline_ms=1_000)
 
-    async def paused_itself(self):
-        await self.define(pause_after_failures=1)
-        started = await self.start()
-        await self.queue()
+    async def paused_itself(self, name="mail"):
+        await self.define(name, pause_after_failures=1)
+        started = await self.start(name)
+        await self.queue(name)
         await self.agent.fail(started, "no route", retryable=False)
+
+    async def paused_jobs(self):
+        await self.paused_itself()
+        await self.paused_itself("mail-eu")
+
+    async def failed_at_most_once(self):
+        for name in ("pay-ann", "pay-bob"):
+            await self.define(name, delivery="DELIVERY_AT_MOST_ONCE")
+            await self.failed(name)
+
+    async def two_held(self):
+        await self.held()
+        await self.held()
+
+    async def two_budgets(self):
+        for name in ("ann", "bob"):
+            await set_budget(self.stubs, name, 1_000, "USD_MICROS")
+            await self.define(f"task-{name}", budget=name, estimated_cost_micros=6_000, schedule=YEARLY)
 
     async def clock_was_ahead(self):
         clock = self.cluster.leader.runtime.clock
@@ -391,6 +415,90 @@ async def test_advice_shows_or_ends_the_problem(scene, case):
         assert shown in result.text
 
 
+VIEWS = ("status", "status --all -o wide", "dashboard")
+
+
+async def list_commands(view):
+    """Return every command of a view. tests/page checks that the dashboard prints those of the API."""
+    if view != "dashboard":
+        # Commands in backticks belong to warnings, which have their own tests.
+        return re.findall(r"(?:^| )(tenure [a-z][^`\n]*)$", (await paste(f"tenure {view}")).text, re.MULTILINE)
+    problems = (await paste("tenure status --all --json")).json()["problems"]
+    actions = (action for each in problems for part in (*each["parts"], each) for action in part["actions"])
+    return [action["command"] for action in actions if action["command"]]
+
+
+async def paste_all(commands):
+    for command in dict.fromkeys(commands):
+        result = await paste(command)
+        is_report = command.startswith("tenure status --all") and "attention" in result.text
+        assert result.status == 0 or is_report, (command, result.text)
+        assert not re.search(r"[1-9]\d* not retried", result.text), (command, result.text)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("view", VIEWS[1:])
+@pytest.mark.parametrize("case", CASES)
+async def test_every_printed_command_works(scene, case, view):
+    await getattr(scene, case)()
+    first = await scene.advice(CASES[case][0])
+    commands = await list_commands(view)
+    assert commands or first.startswith("tenure switch")
+    if view == "dashboard":
+        scene.patch.setenv("TENURE_TENANT", "other")  # The sidecar cannot know the reader's shell.
+    else:
+        commands += await list_commands("status")
+    await paste_all(commands)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("view", VIEWS)
+@pytest.mark.parametrize("case", ["paused_itself", "paused_jobs"])
+async def test_repair_keeps_a_later_kill(scene, case, view):
+    await getattr(scene, case)()
+    [resume] = [each for each in await list_commands(view) if each.startswith("tenure resume")]
+    await paste("tenure kill mail")
+    await paste(resume.replace("--dry-run", "--yes --reason fixed"))
+    assert await list_switches() == [("mail", "kill")]
+
+
+async def list_switches():
+    return [(each["job"], each["mode_text"]) for each in (await paste("tenure switch ls --json")).json()]
+
+
+async def test_repair_never_names_a_kill_since_the_scan(scene):
+    await scene.paused_itself()
+    scene.patch.setattr(operations, "SCAN_INTERVAL_S", 600)
+    await paste("tenure status --all")
+    await paste("tenure kill mail")
+    await paste(await scene.advice("Repeated failures"))
+    assert await list_switches() == [("mail", "kill")]
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("stop", "later", "job"),
+    [
+        ("pause mail", "mail", "mail"),
+        ("drain --tenant default", "--tenant default", ""),
+        ("kill --fleet", "--fleet", ""),
+        ("pause 'mail*'", "mail", "mail"),
+        ("kill 'mail*'", "mail-eu", "mail-eu"),
+        ("pause 'mail-*'", "mail-eu", "mail-eu"),
+        ("lease get poller", "poller", "poller"),
+    ],
+)
+async def test_printed_resume_keeps_a_later_kill(scene, stop, later, job):
+    await scene.define("mail-eu")
+    if job == "poller":
+        await scene.failing_terms()
+        await paste("tenure pause poller")
+    [resume] = re.findall("tenure resume .*", (await paste(f"tenure {stop}")).text)
+    await paste(f"tenure kill {later}")
+    assert (await paste(f"{resume} --yes")).status == (0 if "mail*" in stop else 1)
+    assert await list_switches() == [(job, "kill")]
+
+
 async def test_suggested_raise_covers_what_a_call_reserves(scene):
     await scene.lowered_cap()
     command = await scene.advice("Job mail is blocked")
@@ -458,3 +566,14 @@ async def test_group_names_its_jobs_and_leads_to_their_retry(scene):
     preview = await scene.advice("4 jobs failed")
     flags = (await paste(preview)).text.partition("replace --dry-run with: ")[2].splitlines()[0]
     assert "4 queued again" in (await paste(preview.replace("--dry-run", flags))).text
+
+
+@pytest.mark.process
+async def test_chain_of_commands_repairs_a_clock_jump(scene, tmp_path):
+    await scene.clock_was_ahead()
+    await scene.advice("A clock was ahead")
+    [chain] = re.findall("`(tenure .*)`", (await paste("tenure status")).text)
+    script = f'tenure() {{ {shlex.quote(sys.executable)} -m sidecar "$@"; }}; {chain}'
+    shell = await asyncio.create_subprocess_shell(script, cwd=tmp_path)
+    assert await shell.wait() == 0
+    assert "A clock was ahead" not in (await paste("tenure status")).text

@@ -133,12 +133,12 @@ async def outlast_history(scene):
 
 REPAIRS = {
     settle: "in_doubt two_in_doubt agent_lost restored held_turn left_path identical_call unrestored_state "
-    "changed_call held",
+    "changed_call held two_held",
     retry: "failed failed_twice failed_jobs unproven_replica",
     retry_unknown: "lost_for_good",
     deploy_fix: "dying_agent losing",
     resume: "pause drain kill many_switches",
-    resume_and_retry: "paused_itself",
+    resume_and_retry: "paused_itself paused_jobs",
     fund: "no_budget lowered_cap idle_budget nearly_empty nearly_empty_with_slot dear_next_run",
     serve: "no_worker no_worker_ahead no_slot",
     stop_replicas: "waiting stuck_loop failing_replica",
@@ -147,7 +147,8 @@ REPAIRS = {
     lead: "failing_terms no_leader",
     unblock: "stalled stuck_handler stuck_standby",
     start_node: "lost_node",
-    delete: "failed missed no_budget dear_next_run no_worker no_slot overdue approval losing lost_for_good",
+    delete: "failed missed no_budget dear_next_run no_worker no_slot overdue approval losing lost_for_good "
+    "failed_at_most_once two_budgets",
     recreate: "clock_was_ahead",
     delete_and_resume: "paused_itself pause",
     delete_and_settle: "in_doubt held",
@@ -205,7 +206,7 @@ async def test_count_ignores_caps_and_filters(scene):
         scene.patch.setattr(module, f"{cap}_MAX", 0)
         for form in ("", "--all -o wide"):
             assert count_in((await paste(f"tenure status {form}")).text) == 6
-    assert "and 5 more" in await do("status")
+    assert "and 4 more" in await do("status")
     assert "problems  6" in await do("status -o wide")
     get = overview_pb2_grpc.OverviewServiceStub(scene.stubs.channel).GetOverview
     assert (await get(overview_pb2.GetOverviewRequest(search="none"), timeout=DEADLINE_S)).verdict.problems == 6
@@ -221,13 +222,35 @@ async def test_older_sidecar_gets_the_same_output(scene):
     async def fetch_older(target, fetch=status.fetch_overview):
         now = await fetch(target)
         now.ClearField("verdict")
+        now.ClearField("problems")
         return now
 
     await cause_six_problems(scene)
+    await scene.two_budgets()
+    scene.patch.setattr(groups, "GROUPS_MAX", 3)
     scene.cluster[0].runtime.warnings.append(lambda: ["the disk is small"])
     text = await do("status")
     scene.patch.setattr(status, "fetch_overview", fetch_older)
     assert await do("status") == text
+
+
+async def test_lone_tenant_is_not_named(scene):
+    await scene.define("sync", tenant="other", budget="none")
+    assert "so other/sync cannot run" in await do("status")
+    token = await do("auth token create ann --role viewer --tenant other --reason test")
+    scene.patch.setenv("TENURE_TOKEN", token.strip())
+    assert "so sync cannot run" in await do("status")
+
+
+@pytest.mark.gate
+async def test_budgets_follow_failures_and_displace_none(scene):
+    scene.patch.setattr(groups, "GROUPS_MAX", 3)
+    await scene.two_budgets()
+    for name, error in (("x", "no route"), ("y", "closed")):
+        await scene.define(name)
+        await scene.agent.fail(await scene.start(name), error, retryable=False)
+    verdict, first, second, last = (await do("status")).split("\n\n")
+    assert count_in(verdict) == 3 and "no route" in first and "closed" in second and last.startswith("2 budgets")
 
 
 async def test_calm_status_names_five_leaders(scene):

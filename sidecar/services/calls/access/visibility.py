@@ -30,6 +30,7 @@ _TABLE: Mapping[Visibility, str] = {
         JobGroup example_detail
         JobSummary payload_excerpt
         Occurrence payload_excerpt
+        Problem work error
         Record payload_excerpt
         Story short_traceback
     """,
@@ -69,6 +70,8 @@ _TABLE: Mapping[Visibility, str] = {
         JobGroup sentence
         JobSummary explanation postponed_by
         Period text brief_text
+        Problem sentence
+        ProblemFact text
         Story explanation brief_explanation
         Verdict warnings
     """,
@@ -79,7 +82,7 @@ _TABLE: Mapping[Visibility, str] = {
         Switch reason
     """,
     Visibility.PUBLIC: """
-        Action name label text brief_text warnings subject
+        Action name label text brief_text warnings subject command
         ActionDecision actor reason effect
         AgentInfo agent version host labels
         Approval approval_id tenant job explanation owner runbook_url description warnings function
@@ -150,6 +153,8 @@ _TABLE: Mapping[Visibility, str] = {
         Period run_id replica process
         Placement stands_for
         PreviewJobResponse schedule_text tzdata_version options_text warnings
+        Problem kind tenant name group_id job other_jobs state owner runbook_url advice guide
+        ProblemFact label
         ProgressEntry name key
         Question heading text notes brief_notes remark
         Record tenant key owner_session_id job name

@@ -1,7 +1,7 @@
 // The election view: its problem, its leader and standbys, and its latest terms as a timeline.
 
 import { call } from "../api.js";
-import { electionRow } from "../attention.js";
+import { attentionList } from "../attention.js";
 import { facts, fullName, h, link, replica, section, state, word } from "../dom.js";
 import { withoutHidden } from "../reasons.js";
 import { elapsed, number, renderTime } from "../units.js";
@@ -23,10 +23,16 @@ const ENDS = {
 };
 
 // An alert's link does not escape the slashes in a name.
-export const load = (tenant, ...name) =>
-  call("LeaseService.GetLease", { tenant, name: name.join("/"), consistency: "CONSISTENCY_LOCAL" });
+export async function load(tenant, ...name) {
+  const request = { tenant, name: name.join("/"), consistency: "CONSISTENCY_LOCAL" };
+  const { lease } = await call("LeaseService.GetLease", request);
+  if (!lease.election?.problem) return { lease };
+  const now = await call("OverviewService.GetOverview", { tenant, pageSize: 1, omitTroubled: true });
+  const problems = now.problems?.filter((each) => each.kind === "election" && each.name === lease.name);
+  return { lease, overview: { problems, troubledElections: now.troubledElections } };
+}
 
-export function show({ lease }, reload) {
+export function show({ lease, overview }, reload) {
   document.title = `${lease.name} · Tenure`;
   const heading = [
     h("p", null, h("a", { href: "#/leases" }, "All leases")),
@@ -34,7 +40,7 @@ export function show({ lease }, reload) {
   ];
   if (!lease.election)
     return [heading, h("p", { class: "say" }, "No election has this name. It may have been retired.")];
-  const { spec = {}, terms = [], problem, forgottenWallMs } = lease.election;
+  const { spec = {}, terms = [], cause, forgottenWallMs } = lease.election;
   const about = { Owner: spec.owner ?? "None, so its problems raise no alert" };
   if (spec.runbookUrl) about.Runbook = link(spec.runbookUrl, "Election runbook");
   if ("checkpointBytes" in lease.election) about["Checkpoint size"] = `${lease.election.checkpointBytes} B`;
@@ -42,7 +48,8 @@ export function show({ lease }, reload) {
   return [
     heading,
     facts(about),
-    problem && section("Needs attention", null, h("ul", { class: "attention" }, electionRow(lease, reload))),
+    // The overview lists only the first troubled elections.
+    overview && (attentionList(overview, null, reload) || h("p", { class: "wrong" }, cause)),
     section("Leader and standbys", null, leaseList([lease], reload)),
     section(
       "Terms",

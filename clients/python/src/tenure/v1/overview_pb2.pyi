@@ -203,6 +203,7 @@ class JobSummary(_message.Message):
     CAVEAT_FIELD_NUMBER: _builtins.int
     AWAITING_APPROVAL_FIELD_NUMBER: _builtins.int
     DISABLED_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     owner: _builtins.str
@@ -258,6 +259,10 @@ class JobSummary(_message.Message):
     def recent_held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
         """For each entry of `recent`, whether that occurrence is held for review."""
 
+    @_builtins.property
+    def problem(self) -> Global___Problem:
+        """The job's most urgent problem. Set only if GetOverviewRequest.search is exactly the job's TENANT/NAME."""
+
     def __init__(
         self,
         *,
@@ -291,10 +296,11 @@ class JobSummary(_message.Message):
         caveat: _builtins.str = ...,
         awaiting_approval: _builtins.int = ...,
         disabled: _builtins.bool = ...,
+        problem: Global___Problem | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "problem", b"problem"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "awaiting_approval", b"awaiting_approval", "can_retry", b"can_retry", "cause", b"cause", "caveat", b"caveat", "condition", b"condition", "cost", b"cost", "disabled", b"disabled", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "payload_excerpt", b"payload_excerpt", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "recent", b"recent", "recent_held", b"recent_held", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "switch_id", b"switch_id", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "awaiting_approval", b"awaiting_approval", "can_retry", b"can_retry", "cause", b"cause", "caveat", b"caveat", "condition", b"condition", "cost", b"cost", "disabled", b"disabled", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "payload_excerpt", b"payload_excerpt", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "problem", b"problem", "recent", b"recent", "recent_held", b"recent_held", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "switch_id", b"switch_id", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -847,6 +853,7 @@ class GetOverviewResponse(_message.Message):
     VERDICT_FIELD_NUMBER: _builtins.int
     LEADERS_FIELD_NUMBER: _builtins.int
     LEADERS_TOTAL_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     troubled_total: _builtins.int
     jobs_total: _builtins.int
     next_page_token: _builtins.str
@@ -962,6 +969,10 @@ class GetOverviewResponse(_message.Message):
     def leaders(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
         """The first 5 elections that have a leader, sorted by tenant and name."""
 
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
+        """What needs a person, in the order in which to handle it, as far as the lists above show it. Empty before 0.8.0."""
+
     def __init__(
         self,
         *,
@@ -1002,14 +1013,133 @@ class GetOverviewResponse(_message.Message):
         verdict: Global___Verdict | None = ...,
         leaders: _abc.Iterable[_lease_pb2.Lease] | None = ...,
         leaders_total: _builtins.int = ...,
+        problems: _abc.Iterable[Global___Problem] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["doubtful_successes", b"doubtful_successes", "status", b"status", "verdict", b"verdict"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "doubtful_successes", b"doubtful_successes", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "leaders", b"leaders", "leaders_total", b"leaders_total", "leases", b"leases", "limits", b"limits", "lost", b"lost", "more_leases", b"more_leases", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "sick_replicas", b"sick_replicas", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_elections", b"troubled_elections", "troubled_total", b"troubled_total", "verdict", b"verdict", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "doubtful_successes", b"doubtful_successes", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "leaders", b"leaders", "leaders_total", b"leaders_total", "leases", b"leases", "limits", b"limits", "lost", b"lost", "more_leases", b"more_leases", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "problems", b"problems", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "sick_replicas", b"sick_replicas", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_elections", b"troubled_elections", "troubled_total", b"troubled_total", "verdict", b"verdict", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetOverviewResponse: _TypeAlias = GetOverviewResponse  # noqa: Y015
+
+@_typing.final
+class Problem(_message.Message):
+    """One entry of `tenure status`, or one row of the dashboard. Its wording can change in any release."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    GROUP_ID_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    OTHER_JOBS_FIELD_NUMBER: _builtins.int
+    OCCURRENCES_FIELD_NUMBER: _builtins.int
+    WORK_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    SENTENCE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    ERROR_IN_SENTENCE_FIELD_NUMBER: _builtins.int
+    SINCE_WALL_MS_FIELD_NUMBER: _builtins.int
+    FACTS_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    RUNBOOK_URL_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    ACTIONS_FIELD_NUMBER: _builtins.int
+    GUIDE_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """"node", "election", "replica", "budget", "approval", or a JobCause in words, such as "no worker"."""
+    tenant: _builtins.str
+    name: _builtins.str
+    """The node, the election, the replica's session or the budget."""
+    group_id: _builtins.str
+    """Set if the problem is that of a JobGroup."""
+    job: _builtins.str
+    """One job that it concerns, and the others in words."""
+    other_jobs: _builtins.str
+    occurrences: _builtins.int
+    """As in JobGroup."""
+    work: _builtins.str
+    """An excerpt of one occurrence's payload and call. Empty for viewers."""
+    state: _builtins.str
+    """A word or two, such as "failing"."""
+    sentence: _builtins.str
+    error: _builtins.str
+    """An agent's error, or the place where it is stuck. Empty for viewers."""
+    error_in_sentence: _builtins.bool
+    """True if `sentence` already has the gist of `error`."""
+    since_wall_ms: _builtins.int
+    owner: _builtins.str
+    runbook_url: _builtins.str
+    advice: _builtins.str
+    """What a person must do outside Tenure."""
+    guide: _builtins.str
+    """The section of the manual, as PATH#ANCHOR."""
+    @_builtins.property
+    def facts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProblemFact]: ...
+    @_builtins.property
+    def actions(self) -> _containers.RepeatedCompositeFieldContainer[_story_pb2.Action]:
+        """Best first. Each has a `name`, and a `command`, the `label` of a button, or both. At least one has a command."""
+
+    @_builtins.property
+    def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
+        """If several budgets are exhausted: the first 10."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+        name: _builtins.str = ...,
+        group_id: _builtins.str = ...,
+        job: _builtins.str = ...,
+        other_jobs: _builtins.str = ...,
+        occurrences: _builtins.int = ...,
+        work: _builtins.str = ...,
+        state: _builtins.str = ...,
+        sentence: _builtins.str = ...,
+        error: _builtins.str = ...,
+        error_in_sentence: _builtins.bool = ...,
+        since_wall_ms: _builtins.int = ...,
+        facts: _abc.Iterable[Global___ProblemFact] | None = ...,
+        owner: _builtins.str = ...,
+        runbook_url: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        actions: _abc.Iterable[_story_pb2.Action] | None = ...,
+        guide: _builtins.str = ...,
+        parts: _abc.Iterable[Global___Problem] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "advice", b"advice", "error", b"error", "error_in_sentence", b"error_in_sentence", "facts", b"facts", "group_id", b"group_id", "guide", b"guide", "job", b"job", "kind", b"kind", "name", b"name", "occurrences", b"occurrences", "other_jobs", b"other_jobs", "owner", b"owner", "parts", b"parts", "runbook_url", b"runbook_url", "sentence", b"sentence", "since_wall_ms", b"since_wall_ms", "state", b"state", "tenant", b"tenant", "work", b"work"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Problem: _TypeAlias = Problem  # noqa: Y015
+
+@_typing.final
+class ProblemFact(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LABEL_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    label: _builtins.str
+    text: _builtins.str
+    def __init__(
+        self,
+        *,
+        label: _builtins.str = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["label", b"label", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProblemFact: _TypeAlias = ProblemFact  # noqa: Y015
 
 @_typing.final
 class Verdict(_message.Message):
@@ -1020,8 +1150,8 @@ class Verdict(_message.Message):
     PROBLEMS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     problems: _builtins.int
-    """One for each unavailable node, troubled election, entry of `sick_replicas`, group of jobs, and exhausted budget
-    that blocks no group, and one for all pending approvals. Switches and warnings are not problems.
+    """One for each unavailable node, troubled election, entry of `sick_replicas` and group of jobs, but only one for all
+    exhausted budgets with their groups, and one for all pending approvals. Switches and warnings are not problems.
     """
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -284,6 +284,7 @@ class Action(_message.Message):
     TAKES_RESULT_FIELD_NUMBER: _builtins.int
     BLOCKED_FIELD_NUMBER: _builtins.int
     SUBJECT_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
     RESOLVE_RECORD_FIELD_NUMBER: _builtins.int
     RESOLVE_OCCURRENCE_FIELD_NUMBER: _builtins.int
     RETRY_OCCURRENCE_FIELD_NUMBER: _builtins.int
@@ -303,6 +304,8 @@ class Action(_message.Message):
     """True if the action works only once the story's questions are answered and its switch has ended."""
     subject: _builtins.str
     """The id of the switch, the run or the approval, or TENANT/NAME of the budget, for an action without a request."""
+    command: _builtins.str
+    """In a Problem: a command line for the action, if it has one."""
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -325,6 +328,7 @@ class Action(_message.Message):
         takes_result: _builtins.bool = ...,
         blocked: _builtins.bool = ...,
         subject: _builtins.str = ...,
+        command: _builtins.str = ...,
         resolve_record: _dedup_pb2.ResolveRecordRequest | None = ...,
         resolve_occurrence: _job_pb2.ResolveOccurrenceRequest | None = ...,
         retry_occurrence: _job_pb2.RetryOccurrenceRequest | None = ...,
@@ -332,7 +336,7 @@ class Action(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backfill_job", b"backfill_job", "request", b"request", "resolve_occurrence", b"resolve_occurrence", "resolve_record", b"resolve_record", "retry_occurrence", b"retry_occurrence"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backfill_job", b"backfill_job", "blocked", b"blocked", "brief_text", b"brief_text", "kind", b"kind", "label", b"label", "name", b"name", "request", b"request", "resolve_occurrence", b"resolve_occurrence", "resolve_record", b"resolve_record", "retry_occurrence", b"retry_occurrence", "subject", b"subject", "takes_result", b"takes_result", "text", b"text", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backfill_job", b"backfill_job", "blocked", b"blocked", "brief_text", b"brief_text", "command", b"command", "kind", b"kind", "label", b"label", "name", b"name", "request", b"request", "resolve_occurrence", b"resolve_occurrence", "resolve_record", b"resolve_record", "retry_occurrence", b"retry_occurrence", "subject", b"subject", "takes_result", b"takes_result", "text", b"text", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["resolve_record", "resolve_occurrence", "retry_occurrence", "backfill_job"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015

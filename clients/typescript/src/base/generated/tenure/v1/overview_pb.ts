@@ -20,7 +20,7 @@ import type { Lease } from "./lease_pb.js";
 import { file_tenure_v1_lease } from "./lease_pb.js";
 import type { Limit } from "./limit_pb.js";
 import { file_tenure_v1_limit } from "./limit_pb.js";
-import type { Question } from "./story_pb.js";
+import type { Action, Question } from "./story_pb.js";
 import { file_tenure_v1_story } from "./story_pb.js";
 import type { Switch } from "./switch_pb.js";
 import { file_tenure_v1_switch } from "./switch_pb.js";
@@ -30,7 +30,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file tenure/v1/overview.proto.
  */
 export const file_tenure_v1_overview: GenFile = /*@__PURE__*/
-  fileDesc("Chh0ZW51cmUvdjEvb3ZlcnZpZXcucHJvdG8SCXRlbnVyZS52MSLPBQoKSm9iU3VtbWFyeRIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCRINCgVvd25lchgDIAEoCRITCgtydW5ib29rX3VybBgEIAEoCRIqCgljb25kaXRpb24YBSABKA4yFy50ZW51cmUudjEuSm9iQ29uZGl0aW9uEhUKDXNpbmNlX3dhbGxfbXMYBiABKAMSEwoLZXhwbGFuYXRpb24YByABKAkSEQoJb3RoZXJ3aXNlGAggASgJEhMKC2R1ZV93YWxsX21zGAkgASgDEhAKCHNlcXVlbmNlGAogASgDEhUKDXNjaGVkdWxlX3RleHQYCyABKAkSGAoQbmV4dF9kdWVfd2FsbF9tcxgMIAEoAxIcChRsYXN0X3N1Y2Nlc3Nfd2FsbF9tcxgNIAEoAxIPCgd3b3JrZXJzGA4gASgFEhIKCmZyZWVfc2xvdHMYDyABKAUSKgoGcmVjZW50GBAgAygOMhoudGVudXJlLnYxLk9jY3VycmVuY2VTdGF0ZRIQCghyZXZpc2lvbhgRIAEoAxIfChdwb3N0cG9uZWRfdW50aWxfd2FsbF9tcxgSIAEoAxIUCgxwb3N0cG9uZWRfYnkYEyABKAkSIAoEY29zdBgUIAEoCzISLnRlbnVyZS52MS5Kb2JDb3N0EiIKBWNhdXNlGBUgASgOMhMudGVudXJlLnYxLkpvYkNhdXNlEhEKCWNhbl9yZXRyeRgWIAEoCBIUCgxhdF9tb3N0X29uY2UYFyABKAgSEQoJc3dpdGNoX2lkGBggASgJEhcKD2ZhaWxlZF90cmlnZ2VycxgZIAEoAxITCgtyZWNlbnRfaGVsZBgaIAMoCBIXCg9wYXlsb2FkX2V4Y2VycHQYGyABKAkSDgoGY2F2ZWF0GBwgASgJEhkKEWF3YWl0aW5nX2FwcHJvdmFsGB0gASgDEhAKCGRpc2FibGVkGB4gASgIIvIDCghKb2JHcm91cBIQCghncm91cF9pZBgBIAEoCRINCgVjb3VudBgCIAEoAxIPCgdzdW1tYXJ5GAMgASgJEiYKB2V4YW1wbGUYBCABKAsyFS50ZW51cmUudjEuSm9iU3VtbWFyeRINCgVuYW1lcxgFIAMoCRISCgpqb2JfcHJlZml4GAYgASgJEhUKDXNpbmNlX3dhbGxfbXMYByABKAMSLwoLcmV0cnlfc3RhdGUYCCABKA4yGi50ZW51cmUudjEuT2NjdXJyZW5jZVN0YXRlEhcKD3ByZWZpeF9pc19leGFjdBgJIAEoCBIOCgZidWRnZXQYCiABKAkSFAoMZmxlZXRfYnVkZ2V0GAsgASgIEg4KBm93bmVycxgMIAEoBRIwCgxyZXRyeV9zdGF0ZXMYDSADKA4yGi50ZW51cmUudjEuT2NjdXJyZW5jZVN0YXRlEhMKC29jY3VycmVuY2VzGA4gASgDEiMKBWRvdWJ0GA8gASgLMhQudGVudXJlLnYxLkRvdWJ0S2luZBIlCghxdWVzdGlvbhgQIAEoCzITLnRlbnVyZS52MS5RdWVzdGlvbhIVCg1leGFtcGxlX2Vycm9yGBEgASgJEhAKCHNlbnRlbmNlGBIgASgJEhYKDmV4YW1wbGVfZGV0YWlsGBMgASgJIl8KCUF0dGVudGlvbhImCgRraW5kGAEgASgOMhgudGVudXJlLnYxLkF0dGVudGlvbktpbmQSDQoFY291bnQYAiABKAMSDAoEdGV4dBgDIAEoCRINCgVuYW1lcxgEIAMoCSI+CgpDYXVzZUNvdW50EiIKBWNhdXNlGAEgASgOMhMudGVudXJlLnYxLkpvYkNhdXNlEgwKBGpvYnMYAiABKAMi3QEKBFRlYW0SDgoGdGVuYW50GAEgASgJEgwKBGpvYnMYAiABKAMSEAoIdHJvdWJsZWQYAyABKAMSDgoGYWdlbnRzGAQgASgDEg8KB3dvcmtlcnMYBSABKAMSEgoKZnJlZV9zbG90cxgGIAEoAxIMCgRydW5zGAcgASgDEhMKC2FnZW50c19tb3N0GAggASgDEhUKDXNpbmNlX3dhbGxfbXMYCSABKAMSEwoLYWdlbnRzX2xvc3QYCiABKAMSIQoGbGF0ZWx5GAsgASgLMhEudGVudXJlLnYxLkxhdGVseSKQAQoGTGF0ZWx5EhQKDGZyb21fd2FsbF9tcxgBIAEoAxIQCghldmVyeV9tcxgCIAEoAxIRCglzdWNjZWVkZWQYAyADKAUSDgoGZmFpbGVkGAQgAygFEg4KBm1pc3NlZBgFIAMoBRIPCgdza2lwcGVkGAYgAygFEgwKBG9wZW4YByADKAUSDAoEaGVsZBgIIAMoBSJqCglMb3N0QWdlbnQSDwoHd2FsbF9tcxgBIAEoAxIOCgZ0ZW5hbnQYAiABKAkSDQoFYWdlbnQYAyABKAkSDAoEaG9zdBgEIAEoCRIPCgdub2RlX2lkGAUgASgJEg4KBnNpbGVudBgGIAEoCCKoAwoLTm9kZVN1bW1hcnkSDwoHbm9kZV9pZBgBIAEoCRIPCgdyZWxlYXNlGAIgASgJEg4KBmxlYWRlchgDIAEoCBIRCgljb25uZWN0ZWQYBCABKAgSFQoNaGVhcmRfd2FsbF9tcxgFIAEoAxIYChBub3RfcmVhZHlfcmVhc29uGAYgASgJEhAKCHdhcm5pbmdzGAcgAygJEhcKD3N0YXJ0ZWRfd2FsbF9tcxgIIAEoAxIcCg9jbG9ja19vZmZzZXRfbXMYCSABKANIAIgBARIQCgh3cml0ZV9tcxgKIAEoAxIXCg9kaXNrX2ZyZWVfYnl0ZXMYCyABKAMSGAoQZGlza190b3RhbF9ieXRlcxgMIAEoAxIUCgxtZW1vcnlfYnl0ZXMYDSABKAMSGAoQbWVtb3J5X21heF9ieXRlcxgOIAEoAxIgChhjZXJ0aWZpY2F0ZV9lbmRzX3dhbGxfbXMYDyABKAMSGgoSdW5yZWFjaGFibGVfcmVhc29uGBAgASgJEhMKC2Nhbm5vdF92b3RlGBEgASgIQhIKEF9jbG9ja19vZmZzZXRfbXMiPAoLQ2x1c3Rlck5vdGUSDwoHd2FsbF9tcxgBIAEoAxIMCgR0ZXh0GAIgASgJEg4KBm91dGFnZRgDIAEoCCJSCghMaW1pdFVzZRINCgVsaW1pdBgBIAEoCRIMCgR1c2VkGAIgASgDEgoKAm9mGAMgASgDEg4KBnRlbmFudBgEIAEoCRINCgVxdW90YRgFIAEoCCKxAQoSR2V0T3ZlcnZpZXdSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIOCgZzZWFyY2gYAiABKAkSKwoKY29uZGl0aW9ucxgDIAMoDjIXLnRlbnVyZS52MS5Kb2JDb25kaXRpb24SEQoJcGFnZV9zaXplGAQgASgFEhIKCnBhZ2VfdG9rZW4YBSABKAkSEAoIZ3JvdXBfaWQYBiABKAkSFQoNb21pdF90cm91YmxlZBgHIAEoCCKMCgoTR2V0T3ZlcnZpZXdSZXNwb25zZRInCgh0cm91YmxlZBgBIAMoCzIVLnRlbnVyZS52MS5Kb2JTdW1tYXJ5EhYKDnRyb3VibGVkX3RvdGFsGAIgASgDEiMKCHN3aXRjaGVzGAMgAygLMhEudGVudXJlLnYxLlN3aXRjaBIeCgV0ZWFtcxgEIAMoCzIPLnRlbnVyZS52MS5UZWFtEiwKBnN0YXR1cxgFIAEoCzIcLnRlbnVyZS52MS5HZXRTdGF0dXNSZXNwb25zZRIjCgRqb2JzGAYgAygLMhUudGVudXJlLnYxLkpvYlN1bW1hcnkSEgoKam9ic190b3RhbBgHIAEoAxIXCg9uZXh0X3BhZ2VfdG9rZW4YCCABKAkSDwoHd2FsbF9tcxgJIAEoAxIiCgdjaGFuZ2VzGAogAygLMhEudGVudXJlLnYxLkNoYW5nZRIlCgVub2RlcxgLIAMoCzIWLnRlbnVyZS52MS5Ob2RlU3VtbWFyeRIlCgVub3RlcxgMIAMoCzIWLnRlbnVyZS52MS5DbHVzdGVyTm90ZRIjCgZsaW1pdHMYDSADKAsyEy50ZW51cmUudjEuTGltaXRVc2USJAoKd2FpdGVkX2ZvchgOIAMoCzIQLnRlbnVyZS52MS5MZWFzZRIiCgRsb3N0GA8gAygLMhQudGVudXJlLnYxLkxvc3RBZ2VudBIoCglwb3N0cG9uZWQYECADKAsyFS50ZW51cmUudjEuSm9iU3VtbWFyeRIiCgdidWRnZXRzGBEgAygLMhEudGVudXJlLnYxLkJ1ZGdldBImCglhcHByb3ZhbHMYEiADKAsyEy50ZW51cmUudjEuQXBwcm92YWwSFwoPYXBwcm92YWxzX3RvdGFsGBMgASgDEicKDXNoYXJlZF9saW1pdHMYFCADKAsyEC50ZW51cmUudjEuTGltaXQSKAoJY29zdGxpZXN0GBUgAygLMhUudGVudXJlLnYxLkpvYlN1bW1hcnkSIwoGZ3JvdXBzGBYgAygLMhMudGVudXJlLnYxLkpvYkdyb3VwEhQKDGdyb3Vwc190b3RhbBgXIAEoAxIlCgZjYXVzZXMYGCADKAsyFS50ZW51cmUudjEuQ2F1c2VDb3VudBIWCg5zd2l0Y2hlc190b3RhbBgZIAEoAxIXCg9wb3N0cG9uZWRfdG90YWwYGiABKAMSFQoNYnVkZ2V0c190b3RhbBgbIAEoAxIbChNzaGFyZWRfbGltaXRzX3RvdGFsGBwgASgDEicKCWF0dGVudGlvbhgdIAMoCzIULnRlbnVyZS52MS5BdHRlbnRpb24SIAoGbGVhc2VzGB4gAygLMhAudGVudXJlLnYxLkxlYXNlEhMKC21vcmVfbGVhc2VzGB8gASgIEiwKEnRyb3VibGVkX2VsZWN0aW9ucxggIAMoCzIQLnRlbnVyZS52MS5MZWFzZRItCg1zaWNrX3JlcGxpY2FzGCEgAygLMhYudGVudXJlLnYxLlNpY2tSZXBsaWNhEjgKEmRvdWJ0ZnVsX3N1Y2Nlc3NlcxgiIAEoCzIcLnRlbnVyZS52MS5Eb3VidGZ1bFN1Y2Nlc3NlcxIjCgd2ZXJkaWN0GCMgASgLMhIudGVudXJlLnYxLlZlcmRpY3QSIQoHbGVhZGVycxgkIAMoCzIQLnRlbnVyZS52MS5MZWFzZRIVCg1sZWFkZXJzX3RvdGFsGCUgASgDIi0KB1ZlcmRpY3QSEAoIcHJvYmxlbXMYASABKAMSEAoId2FybmluZ3MYAiADKAkiYQoRRG91YnRmdWxTdWNjZXNzZXMSDAoEdGV4dBgBIAEoCRISCgpqb2JzX3RvdGFsGAIgASgDEioKBmxhdGVzdBgDIAMoCzIaLnRlbnVyZS52MS5Eb3VidGZ1bFN1Y2Nlc3Mi0wEKD0RvdWJ0ZnVsU3VjY2VzcxIOCgZ0ZW5hbnQYASABKAkSCwoDam9iGAIgASgJEhMKC2R1ZV93YWxsX21zGAMgASgDEhAKCHNlcXVlbmNlGAQgASgDEhUKDWVuZGVkX3dhbGxfbXMYBSABKAMSJQoGbm90aWNlGAYgASgOMhUudGVudXJlLnYxLkNhbGxOb3RpY2USDAoEdGV4dBgHIAEoCRIMCgRuYW1lGAggASgJEg4KBmRldGFpbBgJIAEoCRISCgppbl9oaXN0b3J5GAogASgIKvwBCgxKb2JDb25kaXRpb24SHQoZSk9CX0NPTkRJVElPTl9VTlNQRUNJRklFRBAAEhYKEkpPQl9DT05ESVRJT05fRklORRABEhkKFUpPQl9DT05ESVRJT05fUlVOTklORxACEhkKFUpPQl9DT05ESVRJT05fU1RPUFBFRBADEhoKFkpPQl9DT05ESVRJT05fVU5TRVJWRUQQBBIWChJKT0JfQ09ORElUSU9OX0xBVEUQBRIYChRKT0JfQ09ORElUSU9OX01JU1NFRBAGEhkKFUpPQl9DT05ESVRJT05fRkFJTElORxAHEhYKEkpPQl9DT05ESVRJT05fSEVMRBAIKqUCCghKb2JDYXVzZRIZChVKT0JfQ0FVU0VfVU5TUEVDSUZJRUQQABISCg5KT0JfQ0FVU0VfSEVMRBABEhQKEEpPQl9DQVVTRV9GQUlMRUQQAhIUChBKT0JfQ0FVU0VfTUlTU0VEEAMSHQoZSk9CX0NBVVNFX0FVVE9NQVRJQ19QQVVTRRAEEhwKGEpPQl9DQVVTRV9CVURHRVRfTUlTU0lORxAFEh4KGkpPQl9DQVVTRV9CVURHRVRfRVhIQVVTVEVEEAYSFwoTSk9CX0NBVVNFX05PX1dPUktFUhAHEhoKFkpPQl9DQVVTRV9OT19GUkVFX1NMT1QQCBIVChFKT0JfQ0FVU0VfV0FJVElORxAJEhUKEUpPQl9DQVVTRV9PVkVSRFVFEAoqqQIKDUF0dGVudGlvbktpbmQSHgoaQVRURU5USU9OX0tJTkRfVU5TUEVDSUZJRUQQABIYChRBVFRFTlRJT05fS0lORF9OT0RFUxABEhcKE0FUVEVOVElPTl9LSU5EX0hFTEQQAhIZChVBVFRFTlRJT05fS0lORF9GQUlMRUQQAxIZChVBVFRFTlRJT05fS0lORF9NSVNTRUQQBBIaChZBVFRFTlRJT05fS0lORF9CVURHRVRTEAUSGgoWQVRURU5USU9OX0tJTkRfQkxPQ0tFRBAGEhwKGEFUVEVOVElPTl9LSU5EX0FQUFJPVkFMUxAHEhwKGEFUVEVOVElPTl9LSU5EX0VMRUNUSU9OUxAIEhsKF0FUVEVOVElPTl9LSU5EX1JFUExJQ0FTEAkyXwoPT3ZlcnZpZXdTZXJ2aWNlEkwKC0dldE92ZXJ2aWV3Eh0udGVudXJlLnYxLkdldE92ZXJ2aWV3UmVxdWVzdBoeLnRlbnVyZS52MS5HZXRPdmVydmlld1Jlc3BvbnNlQmoKCXRlbnVyZS52MUINT3ZlcnZpZXdQcm90b1ABWhJ0ZW51cmUvdjE7dGVudXJldjGqAglUZW51cmUuVjHKAglUZW51cmVcVjHiAhJUZW51cmVcVjFcTWV0YWRhdGHqAgpUZW51cmU6OlYxYgZwcm90bzM", [file_tenure_v1_approval, file_tenure_v1_audit, file_tenure_v1_budget, file_tenure_v1_cluster, file_tenure_v1_election, file_tenure_v1_job, file_tenure_v1_lease, file_tenure_v1_limit, file_tenure_v1_story, file_tenure_v1_switch]);
+  fileDesc("Chh0ZW51cmUvdjEvb3ZlcnZpZXcucHJvdG8SCXRlbnVyZS52MSL0BQoKSm9iU3VtbWFyeRIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCRINCgVvd25lchgDIAEoCRITCgtydW5ib29rX3VybBgEIAEoCRIqCgljb25kaXRpb24YBSABKA4yFy50ZW51cmUudjEuSm9iQ29uZGl0aW9uEhUKDXNpbmNlX3dhbGxfbXMYBiABKAMSEwoLZXhwbGFuYXRpb24YByABKAkSEQoJb3RoZXJ3aXNlGAggASgJEhMKC2R1ZV93YWxsX21zGAkgASgDEhAKCHNlcXVlbmNlGAogASgDEhUKDXNjaGVkdWxlX3RleHQYCyABKAkSGAoQbmV4dF9kdWVfd2FsbF9tcxgMIAEoAxIcChRsYXN0X3N1Y2Nlc3Nfd2FsbF9tcxgNIAEoAxIPCgd3b3JrZXJzGA4gASgFEhIKCmZyZWVfc2xvdHMYDyABKAUSKgoGcmVjZW50GBAgAygOMhoudGVudXJlLnYxLk9jY3VycmVuY2VTdGF0ZRIQCghyZXZpc2lvbhgRIAEoAxIfChdwb3N0cG9uZWRfdW50aWxfd2FsbF9tcxgSIAEoAxIUCgxwb3N0cG9uZWRfYnkYEyABKAkSIAoEY29zdBgUIAEoCzISLnRlbnVyZS52MS5Kb2JDb3N0EiIKBWNhdXNlGBUgASgOMhMudGVudXJlLnYxLkpvYkNhdXNlEhEKCWNhbl9yZXRyeRgWIAEoCBIUCgxhdF9tb3N0X29uY2UYFyABKAgSEQoJc3dpdGNoX2lkGBggASgJEhcKD2ZhaWxlZF90cmlnZ2VycxgZIAEoAxITCgtyZWNlbnRfaGVsZBgaIAMoCBIXCg9wYXlsb2FkX2V4Y2VycHQYGyABKAkSDgoGY2F2ZWF0GBwgASgJEhkKEWF3YWl0aW5nX2FwcHJvdmFsGB0gASgDEhAKCGRpc2FibGVkGB4gASgIEiMKB3Byb2JsZW0YHyABKAsyEi50ZW51cmUudjEuUHJvYmxlbSLyAwoISm9iR3JvdXASEAoIZ3JvdXBfaWQYASABKAkSDQoFY291bnQYAiABKAMSDwoHc3VtbWFyeRgDIAEoCRImCgdleGFtcGxlGAQgASgLMhUudGVudXJlLnYxLkpvYlN1bW1hcnkSDQoFbmFtZXMYBSADKAkSEgoKam9iX3ByZWZpeBgGIAEoCRIVCg1zaW5jZV93YWxsX21zGAcgASgDEi8KC3JldHJ5X3N0YXRlGAggASgOMhoudGVudXJlLnYxLk9jY3VycmVuY2VTdGF0ZRIXCg9wcmVmaXhfaXNfZXhhY3QYCSABKAgSDgoGYnVkZ2V0GAogASgJEhQKDGZsZWV0X2J1ZGdldBgLIAEoCBIOCgZvd25lcnMYDCABKAUSMAoMcmV0cnlfc3RhdGVzGA0gAygOMhoudGVudXJlLnYxLk9jY3VycmVuY2VTdGF0ZRITCgtvY2N1cnJlbmNlcxgOIAEoAxIjCgVkb3VidBgPIAEoCzIULnRlbnVyZS52MS5Eb3VidEtpbmQSJQoIcXVlc3Rpb24YECABKAsyEy50ZW51cmUudjEuUXVlc3Rpb24SFQoNZXhhbXBsZV9lcnJvchgRIAEoCRIQCghzZW50ZW5jZRgSIAEoCRIWCg5leGFtcGxlX2RldGFpbBgTIAEoCSJfCglBdHRlbnRpb24SJgoEa2luZBgBIAEoDjIYLnRlbnVyZS52MS5BdHRlbnRpb25LaW5kEg0KBWNvdW50GAIgASgDEgwKBHRleHQYAyABKAkSDQoFbmFtZXMYBCADKAkiPgoKQ2F1c2VDb3VudBIiCgVjYXVzZRgBIAEoDjITLnRlbnVyZS52MS5Kb2JDYXVzZRIMCgRqb2JzGAIgASgDIt0BCgRUZWFtEg4KBnRlbmFudBgBIAEoCRIMCgRqb2JzGAIgASgDEhAKCHRyb3VibGVkGAMgASgDEg4KBmFnZW50cxgEIAEoAxIPCgd3b3JrZXJzGAUgASgDEhIKCmZyZWVfc2xvdHMYBiABKAMSDAoEcnVucxgHIAEoAxITCgthZ2VudHNfbW9zdBgIIAEoAxIVCg1zaW5jZV93YWxsX21zGAkgASgDEhMKC2FnZW50c19sb3N0GAogASgDEiEKBmxhdGVseRgLIAEoCzIRLnRlbnVyZS52MS5MYXRlbHkikAEKBkxhdGVseRIUCgxmcm9tX3dhbGxfbXMYASABKAMSEAoIZXZlcnlfbXMYAiABKAMSEQoJc3VjY2VlZGVkGAMgAygFEg4KBmZhaWxlZBgEIAMoBRIOCgZtaXNzZWQYBSADKAUSDwoHc2tpcHBlZBgGIAMoBRIMCgRvcGVuGAcgAygFEgwKBGhlbGQYCCADKAUiagoJTG9zdEFnZW50Eg8KB3dhbGxfbXMYASABKAMSDgoGdGVuYW50GAIgASgJEg0KBWFnZW50GAMgASgJEgwKBGhvc3QYBCABKAkSDwoHbm9kZV9pZBgFIAEoCRIOCgZzaWxlbnQYBiABKAgiqAMKC05vZGVTdW1tYXJ5Eg8KB25vZGVfaWQYASABKAkSDwoHcmVsZWFzZRgCIAEoCRIOCgZsZWFkZXIYAyABKAgSEQoJY29ubmVjdGVkGAQgASgIEhUKDWhlYXJkX3dhbGxfbXMYBSABKAMSGAoQbm90X3JlYWR5X3JlYXNvbhgGIAEoCRIQCgh3YXJuaW5ncxgHIAMoCRIXCg9zdGFydGVkX3dhbGxfbXMYCCABKAMSHAoPY2xvY2tfb2Zmc2V0X21zGAkgASgDSACIAQESEAoId3JpdGVfbXMYCiABKAMSFwoPZGlza19mcmVlX2J5dGVzGAsgASgDEhgKEGRpc2tfdG90YWxfYnl0ZXMYDCABKAMSFAoMbWVtb3J5X2J5dGVzGA0gASgDEhgKEG1lbW9yeV9tYXhfYnl0ZXMYDiABKAMSIAoYY2VydGlmaWNhdGVfZW5kc193YWxsX21zGA8gASgDEhoKEnVucmVhY2hhYmxlX3JlYXNvbhgQIAEoCRITCgtjYW5ub3Rfdm90ZRgRIAEoCEISChBfY2xvY2tfb2Zmc2V0X21zIjwKC0NsdXN0ZXJOb3RlEg8KB3dhbGxfbXMYASABKAMSDAoEdGV4dBgCIAEoCRIOCgZvdXRhZ2UYAyABKAgiUgoITGltaXRVc2USDQoFbGltaXQYASABKAkSDAoEdXNlZBgCIAEoAxIKCgJvZhgDIAEoAxIOCgZ0ZW5hbnQYBCABKAkSDQoFcXVvdGEYBSABKAgisQEKEkdldE92ZXJ2aWV3UmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDgoGc2VhcmNoGAIgASgJEisKCmNvbmRpdGlvbnMYAyADKA4yFy50ZW51cmUudjEuSm9iQ29uZGl0aW9uEhEKCXBhZ2Vfc2l6ZRgEIAEoBRISCgpwYWdlX3Rva2VuGAUgASgJEhAKCGdyb3VwX2lkGAYgASgJEhUKDW9taXRfdHJvdWJsZWQYByABKAgisgoKE0dldE92ZXJ2aWV3UmVzcG9uc2USJwoIdHJvdWJsZWQYASADKAsyFS50ZW51cmUudjEuSm9iU3VtbWFyeRIWCg50cm91YmxlZF90b3RhbBgCIAEoAxIjCghzd2l0Y2hlcxgDIAMoCzIRLnRlbnVyZS52MS5Td2l0Y2gSHgoFdGVhbXMYBCADKAsyDy50ZW51cmUudjEuVGVhbRIsCgZzdGF0dXMYBSABKAsyHC50ZW51cmUudjEuR2V0U3RhdHVzUmVzcG9uc2USIwoEam9icxgGIAMoCzIVLnRlbnVyZS52MS5Kb2JTdW1tYXJ5EhIKCmpvYnNfdG90YWwYByABKAMSFwoPbmV4dF9wYWdlX3Rva2VuGAggASgJEg8KB3dhbGxfbXMYCSABKAMSIgoHY2hhbmdlcxgKIAMoCzIRLnRlbnVyZS52MS5DaGFuZ2USJQoFbm9kZXMYCyADKAsyFi50ZW51cmUudjEuTm9kZVN1bW1hcnkSJQoFbm90ZXMYDCADKAsyFi50ZW51cmUudjEuQ2x1c3Rlck5vdGUSIwoGbGltaXRzGA0gAygLMhMudGVudXJlLnYxLkxpbWl0VXNlEiQKCndhaXRlZF9mb3IYDiADKAsyEC50ZW51cmUudjEuTGVhc2USIgoEbG9zdBgPIAMoCzIULnRlbnVyZS52MS5Mb3N0QWdlbnQSKAoJcG9zdHBvbmVkGBAgAygLMhUudGVudXJlLnYxLkpvYlN1bW1hcnkSIgoHYnVkZ2V0cxgRIAMoCzIRLnRlbnVyZS52MS5CdWRnZXQSJgoJYXBwcm92YWxzGBIgAygLMhMudGVudXJlLnYxLkFwcHJvdmFsEhcKD2FwcHJvdmFsc190b3RhbBgTIAEoAxInCg1zaGFyZWRfbGltaXRzGBQgAygLMhAudGVudXJlLnYxLkxpbWl0EigKCWNvc3RsaWVzdBgVIAMoCzIVLnRlbnVyZS52MS5Kb2JTdW1tYXJ5EiMKBmdyb3VwcxgWIAMoCzITLnRlbnVyZS52MS5Kb2JHcm91cBIUCgxncm91cHNfdG90YWwYFyABKAMSJQoGY2F1c2VzGBggAygLMhUudGVudXJlLnYxLkNhdXNlQ291bnQSFgoOc3dpdGNoZXNfdG90YWwYGSABKAMSFwoPcG9zdHBvbmVkX3RvdGFsGBogASgDEhUKDWJ1ZGdldHNfdG90YWwYGyABKAMSGwoTc2hhcmVkX2xpbWl0c190b3RhbBgcIAEoAxInCglhdHRlbnRpb24YHSADKAsyFC50ZW51cmUudjEuQXR0ZW50aW9uEiAKBmxlYXNlcxgeIAMoCzIQLnRlbnVyZS52MS5MZWFzZRITCgttb3JlX2xlYXNlcxgfIAEoCBIsChJ0cm91YmxlZF9lbGVjdGlvbnMYICADKAsyEC50ZW51cmUudjEuTGVhc2USLQoNc2lja19yZXBsaWNhcxghIAMoCzIWLnRlbnVyZS52MS5TaWNrUmVwbGljYRI4ChJkb3VidGZ1bF9zdWNjZXNzZXMYIiABKAsyHC50ZW51cmUudjEuRG91YnRmdWxTdWNjZXNzZXMSIwoHdmVyZGljdBgjIAEoCzISLnRlbnVyZS52MS5WZXJkaWN0EiEKB2xlYWRlcnMYJCADKAsyEC50ZW51cmUudjEuTGVhc2USFQoNbGVhZGVyc190b3RhbBglIAEoAxIkCghwcm9ibGVtcxgmIAMoCzISLnRlbnVyZS52MS5Qcm9ibGVtIp4DCgdQcm9ibGVtEgwKBGtpbmQYASABKAkSDgoGdGVuYW50GAIgASgJEgwKBG5hbWUYAyABKAkSEAoIZ3JvdXBfaWQYBCABKAkSCwoDam9iGAUgASgJEhIKCm90aGVyX2pvYnMYBiABKAkSEwoLb2NjdXJyZW5jZXMYByABKAMSDAoEd29yaxgIIAEoCRINCgVzdGF0ZRgJIAEoCRIQCghzZW50ZW5jZRgKIAEoCRINCgVlcnJvchgLIAEoCRIZChFlcnJvcl9pbl9zZW50ZW5jZRgMIAEoCBIVCg1zaW5jZV93YWxsX21zGA0gASgDEiUKBWZhY3RzGA4gAygLMhYudGVudXJlLnYxLlByb2JsZW1GYWN0Eg0KBW93bmVyGA8gASgJEhMKC3J1bmJvb2tfdXJsGBAgASgJEg4KBmFkdmljZRgRIAEoCRIiCgdhY3Rpb25zGBIgAygLMhEudGVudXJlLnYxLkFjdGlvbhINCgVndWlkZRgTIAEoCRIhCgVwYXJ0cxgUIAMoCzISLnRlbnVyZS52MS5Qcm9ibGVtIioKC1Byb2JsZW1GYWN0Eg0KBWxhYmVsGAEgASgJEgwKBHRleHQYAiABKAkiLQoHVmVyZGljdBIQCghwcm9ibGVtcxgBIAEoAxIQCgh3YXJuaW5ncxgCIAMoCSJhChFEb3VidGZ1bFN1Y2Nlc3NlcxIMCgR0ZXh0GAEgASgJEhIKCmpvYnNfdG90YWwYAiABKAMSKgoGbGF0ZXN0GAMgAygLMhoudGVudXJlLnYxLkRvdWJ0ZnVsU3VjY2VzcyLTAQoPRG91YnRmdWxTdWNjZXNzEg4KBnRlbmFudBgBIAEoCRILCgNqb2IYAiABKAkSEwoLZHVlX3dhbGxfbXMYAyABKAMSEAoIc2VxdWVuY2UYBCABKAMSFQoNZW5kZWRfd2FsbF9tcxgFIAEoAxIlCgZub3RpY2UYBiABKA4yFS50ZW51cmUudjEuQ2FsbE5vdGljZRIMCgR0ZXh0GAcgASgJEgwKBG5hbWUYCCABKAkSDgoGZGV0YWlsGAkgASgJEhIKCmluX2hpc3RvcnkYCiABKAgq/AEKDEpvYkNvbmRpdGlvbhIdChlKT0JfQ09ORElUSU9OX1VOU1BFQ0lGSUVEEAASFgoSSk9CX0NPTkRJVElPTl9GSU5FEAESGQoVSk9CX0NPTkRJVElPTl9SVU5OSU5HEAISGQoVSk9CX0NPTkRJVElPTl9TVE9QUEVEEAMSGgoWSk9CX0NPTkRJVElPTl9VTlNFUlZFRBAEEhYKEkpPQl9DT05ESVRJT05fTEFURRAFEhgKFEpPQl9DT05ESVRJT05fTUlTU0VEEAYSGQoVSk9CX0NPTkRJVElPTl9GQUlMSU5HEAcSFgoSSk9CX0NPTkRJVElPTl9IRUxEEAgqpQIKCEpvYkNhdXNlEhkKFUpPQl9DQVVTRV9VTlNQRUNJRklFRBAAEhIKDkpPQl9DQVVTRV9IRUxEEAESFAoQSk9CX0NBVVNFX0ZBSUxFRBACEhQKEEpPQl9DQVVTRV9NSVNTRUQQAxIdChlKT0JfQ0FVU0VfQVVUT01BVElDX1BBVVNFEAQSHAoYSk9CX0NBVVNFX0JVREdFVF9NSVNTSU5HEAUSHgoaSk9CX0NBVVNFX0JVREdFVF9FWEhBVVNURUQQBhIXChNKT0JfQ0FVU0VfTk9fV09SS0VSEAcSGgoWSk9CX0NBVVNFX05PX0ZSRUVfU0xPVBAIEhUKEUpPQl9DQVVTRV9XQUlUSU5HEAkSFQoRSk9CX0NBVVNFX09WRVJEVUUQCiqpAgoNQXR0ZW50aW9uS2luZBIeChpBVFRFTlRJT05fS0lORF9VTlNQRUNJRklFRBAAEhgKFEFUVEVOVElPTl9LSU5EX05PREVTEAESFwoTQVRURU5USU9OX0tJTkRfSEVMRBACEhkKFUFUVEVOVElPTl9LSU5EX0ZBSUxFRBADEhkKFUFUVEVOVElPTl9LSU5EX01JU1NFRBAEEhoKFkFUVEVOVElPTl9LSU5EX0JVREdFVFMQBRIaChZBVFRFTlRJT05fS0lORF9CTE9DS0VEEAYSHAoYQVRURU5USU9OX0tJTkRfQVBQUk9WQUxTEAcSHAoYQVRURU5USU9OX0tJTkRfRUxFQ1RJT05TEAgSGwoXQVRURU5USU9OX0tJTkRfUkVQTElDQVMQCTJfCg9PdmVydmlld1NlcnZpY2USTAoLR2V0T3ZlcnZpZXcSHS50ZW51cmUudjEuR2V0T3ZlcnZpZXdSZXF1ZXN0Gh4udGVudXJlLnYxLkdldE92ZXJ2aWV3UmVzcG9uc2VCagoJdGVudXJlLnYxQg1PdmVydmlld1Byb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_tenure_v1_approval, file_tenure_v1_audit, file_tenure_v1_budget, file_tenure_v1_cluster, file_tenure_v1_election, file_tenure_v1_job, file_tenure_v1_lease, file_tenure_v1_limit, file_tenure_v1_story, file_tenure_v1_switch]);
 
 /**
  * A short summary of a job.
@@ -222,6 +222,13 @@ export type JobSummary = Message<"tenure.v1.JobSummary"> & {
    * @generated from field: bool disabled = 30;
    */
   disabled: boolean;
+
+  /**
+   * The job's most urgent problem. Set only if GetOverviewRequest.search is exactly the job's TENANT/NAME.
+   *
+   * @generated from field: tenure.v1.Problem problem = 31;
+   */
+  problem?: Problem | undefined;
 };
 
 /**
@@ -1110,6 +1117,13 @@ export type GetOverviewResponse = Message<"tenure.v1.GetOverviewResponse"> & {
    * @generated from field: int64 leaders_total = 37;
    */
   leadersTotal: bigint;
+
+  /**
+   * What needs a person, in the order in which to handle it, as far as the lists above show it. Empty before 0.8.0.
+   *
+   * @generated from field: repeated tenure.v1.Problem problems = 38;
+   */
+  problems: Problem[];
 };
 
 /**
@@ -1120,14 +1134,176 @@ export const GetOverviewResponseSchema: GenMessage<GetOverviewResponse> = /*@__P
   messageDesc(file_tenure_v1_overview, 11);
 
 /**
+ * One entry of `tenure status`, or one row of the dashboard. Its wording can change in any release.
+ *
+ * @generated from message tenure.v1.Problem
+ */
+export type Problem = Message<"tenure.v1.Problem"> & {
+  /**
+   * "node", "election", "replica", "budget", "approval", or a JobCause in words, such as "no worker".
+   *
+   * @generated from field: string kind = 1;
+   */
+  kind: string;
+
+  /**
+   * @generated from field: string tenant = 2;
+   */
+  tenant: string;
+
+  /**
+   * The node, the election, the replica's session or the budget.
+   *
+   * @generated from field: string name = 3;
+   */
+  name: string;
+
+  /**
+   * Set if the problem is that of a JobGroup.
+   *
+   * @generated from field: string group_id = 4;
+   */
+  groupId: string;
+
+  /**
+   * One job that it concerns, and the others in words.
+   *
+   * @generated from field: string job = 5;
+   */
+  job: string;
+
+  /**
+   * @generated from field: string other_jobs = 6;
+   */
+  otherJobs: string;
+
+  /**
+   * As in JobGroup.
+   *
+   * @generated from field: int64 occurrences = 7;
+   */
+  occurrences: bigint;
+
+  /**
+   * An excerpt of one occurrence's payload and call. Empty for viewers.
+   *
+   * @generated from field: string work = 8;
+   */
+  work: string;
+
+  /**
+   * A word or two, such as "failing".
+   *
+   * @generated from field: string state = 9;
+   */
+  state: string;
+
+  /**
+   * @generated from field: string sentence = 10;
+   */
+  sentence: string;
+
+  /**
+   * An agent's error, or the place where it is stuck. Empty for viewers.
+   *
+   * @generated from field: string error = 11;
+   */
+  error: string;
+
+  /**
+   * True if `sentence` already has the gist of `error`.
+   *
+   * @generated from field: bool error_in_sentence = 12;
+   */
+  errorInSentence: boolean;
+
+  /**
+   * @generated from field: int64 since_wall_ms = 13;
+   */
+  sinceWallMs: bigint;
+
+  /**
+   * @generated from field: repeated tenure.v1.ProblemFact facts = 14;
+   */
+  facts: ProblemFact[];
+
+  /**
+   * @generated from field: string owner = 15;
+   */
+  owner: string;
+
+  /**
+   * @generated from field: string runbook_url = 16;
+   */
+  runbookUrl: string;
+
+  /**
+   * What a person must do outside Tenure.
+   *
+   * @generated from field: string advice = 17;
+   */
+  advice: string;
+
+  /**
+   * Best first. Each has a `name`, and a `command`, the `label` of a button, or both. At least one has a command.
+   *
+   * @generated from field: repeated tenure.v1.Action actions = 18;
+   */
+  actions: Action[];
+
+  /**
+   * The section of the manual, as PATH#ANCHOR.
+   *
+   * @generated from field: string guide = 19;
+   */
+  guide: string;
+
+  /**
+   * If several budgets are exhausted: the first 10.
+   *
+   * @generated from field: repeated tenure.v1.Problem parts = 20;
+   */
+  parts: Problem[];
+};
+
+/**
+ * Describes the message tenure.v1.Problem.
+ * Use `create(ProblemSchema)` to create a new message.
+ */
+export const ProblemSchema: GenMessage<Problem> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_overview, 12);
+
+/**
+ * @generated from message tenure.v1.ProblemFact
+ */
+export type ProblemFact = Message<"tenure.v1.ProblemFact"> & {
+  /**
+   * @generated from field: string label = 1;
+   */
+  label: string;
+
+  /**
+   * @generated from field: string text = 2;
+   */
+  text: string;
+};
+
+/**
+ * Describes the message tenure.v1.ProblemFact.
+ * Use `create(ProblemFactSchema)` to create a new message.
+ */
+export const ProblemFactSchema: GenMessage<ProblemFact> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_overview, 13);
+
+/**
  * The summary that `tenure status` and the dashboard both show. Filters and the caps of lists do not change it.
  *
  * @generated from message tenure.v1.Verdict
  */
 export type Verdict = Message<"tenure.v1.Verdict"> & {
   /**
-   * One for each unavailable node, troubled election, entry of `sick_replicas`, group of jobs, and exhausted budget
-   * that blocks no group, and one for all pending approvals. Switches and warnings are not problems.
+   * One for each unavailable node, troubled election, entry of `sick_replicas` and group of jobs, but only one for all
+   * exhausted budgets with their groups, and one for all pending approvals. Switches and warnings are not problems.
    *
    * @generated from field: int64 problems = 1;
    */
@@ -1146,7 +1322,7 @@ export type Verdict = Message<"tenure.v1.Verdict"> & {
  * Use `create(VerdictSchema)` to create a new message.
  */
 export const VerdictSchema: GenMessage<Verdict> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 12);
+  messageDesc(file_tenure_v1_overview, 14);
 
 /**
  * The jobs that have succeeded in the last 24 hours with a notice that work may be missing. They are recorded from
@@ -1180,7 +1356,7 @@ export type DoubtfulSuccesses = Message<"tenure.v1.DoubtfulSuccesses"> & {
  * Use `create(DoubtfulSuccessesSchema)` to create a new message.
  */
 export const DoubtfulSuccessesSchema: GenMessage<DoubtfulSuccesses> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 13);
+  messageDesc(file_tenure_v1_overview, 15);
 
 /**
  * @generated from message tenure.v1.DoubtfulSuccess
@@ -1248,7 +1424,7 @@ export type DoubtfulSuccess = Message<"tenure.v1.DoubtfulSuccess"> & {
  * Use `create(DoubtfulSuccessSchema)` to create a new message.
  */
 export const DoubtfulSuccessSchema: GenMessage<DoubtfulSuccess> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 14);
+  messageDesc(file_tenure_v1_overview, 16);
 
 /**
  * @generated from enum tenure.v1.JobCondition

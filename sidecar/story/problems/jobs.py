@@ -1,0 +1,157 @@
+"""A group of jobs that need attention for the same cause, and the repairs that the cluster will accept."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+
+from tenure.v1 import job_pb2
+from tenure.v1 import overview_pb2 as pb
+from tenure.v1.story_pb2 import Action
+from tenure.v1.switch_pb2 import SWITCH_MODE_PAUSE, Switch
+
+from sidecar.core.kernel.identity import CLUSTER_ACTOR
+from sidecar.story.problems.wording import list_facts, look, visible
+from sidecar.text import display
+from sidecar.text.durations import utc
+from sidecar.text.shell import Shell
+
+_REASON = "--reason 'the cause is fixed'"
+_BLOCKING = (pb.JOB_CAUSE_AUTOMATIC_PAUSE, pb.JOB_CAUSE_BUDGET_MISSING, pb.JOB_CAUSE_BUDGET_EXHAUSTED)
+GUIDES = {
+    pb.JOB_CAUSE_HELD: "docs/operate/on-call.md#occurrences-are-held",
+    pb.JOB_CAUSE_FAILED: "docs/operate/on-call.md#occurrences-failed",
+    pb.JOB_CAUSE_AUTOMATIC_PAUSE: "docs/operate/on-call.md#occurrences-failed",
+    pb.JOB_CAUSE_BUDGET_EXHAUSTED: "docs/operate/on-call.md#a-budget-is-exhausted",
+}
+
+
+def describe_group(group: pb.JobGroup, shell: Shell, switches: Iterable[Switch] = ()) -> pb.Problem:
+    job = group.example
+    call = group.example_detail and f"{group.doubt.function or 'an effect'} ({group.example_detail})"
+    others = ", ".join(name for name in group.names if name != job.name)
+    if others and group.count > len(group.names):
+        others += f" and {group.count - len(group.names)} more"
+    return pb.Problem(
+        kind=display.enum(job, "cause"),
+        tenant=job.tenant,
+        group_id=group.group_id,
+        job=job.name,
+        other_jobs=others,
+        occurrences=group.occurrences,
+        work=": ".join(filter(None, (job.payload_excerpt, call))),
+        state="blocked" if job.cause in _BLOCKING else display.enum(job, "condition"),
+        sentence=group.sentence or _compose_sentence(group),
+        error=visible(group.example_error),
+        error_in_sentence=bool(group.sentence),
+        since_wall_ms=group.since_wall_ms or job.since_wall_ms,
+        facts=list_facts(
+            cause="" if group.HasField("doubt") else job.explanation,
+            outlook=job.otherwise and f"if no one acts, {job.otherwise}",
+        ),
+        owner=f"{group.owners} owners" if group.owners > 1 else job.owner,
+        runbook_url=job.runbook_url,
+        advice="Start its agent." if job.cause == pb.JOB_CAUSE_NO_WORKER else "",
+        actions=_list_actions(group, shell, switches),
+        guide=GUIDES.get(job.cause, "docs/operate/on-call.md#a-job-is-late-or-did-not-run"),
+    )
+
+
+def _compose_sentence(group: pb.JobGroup) -> str:
+    """Describe a group of a sidecar before release 0.6.0, which sends no sentence."""
+    job = group.example
+    jobs = f"{job.tenant}/{job.name}" if group.count == 1 else f"{group.count} jobs of {job.tenant}"
+    count = f"{display.pluralize(group.occurrences, 'occurrence')} of " if group.occurrences else ""
+    return f"{count}{jobs}: {group.summary or job.explanation}."
+
+
+def _list_actions(group: pb.JobGroup, shell: Shell, switches: Iterable[Switch]) -> Iterator[Action]:
+    job = group.example
+    if job.condition == pb.JOB_CONDITION_HELD:
+        yield from _review(group, shell)
+    elif job.cause == pb.JOB_CAUSE_AUTOMATIC_PAUSE:
+        yield _resume(group, shell, switches)
+    elif job.cause == pb.JOB_CAUSE_BUDGET_MISSING or not job.due_wall_ms:
+        yield look(shell.command(f"job show {shell.name(job.tenant, job.name)}"))
+    else:
+        yield from _repair(group, shell)
+
+
+def _review(group: pb.JobGroup, shell: Shell) -> Iterator[Action]:
+    """Yield the actions for held occurrences. No command changes one before a person has looked at it."""
+    if not group.HasField("doubt"):
+        yield look(shell.command(f"job held {_select_jobs(group, shell)}"))
+        if group.retry_state and _is_many(group):
+            yield Action(name="retry_all", label="Retry all")
+        elif group.example.can_retry:
+            yield Action(name="retry", label="Retry")
+    elif _is_many(group):
+        cause = display.enum(group.doubt, "call_hold" if group.doubt.call_hold else "cause").replace(" ", "-")
+        options = f"--function {display.pasteable(group.doubt.function)} --cause {cause}"
+        command = shell.command(f"dedup resolve {options}{shell.tenant_flag(group.example.tenant)}")
+        yield Action(name="review", label="Review and settle", command=command)
+        return
+    yield Action(name="settle", label="Settle", command=shell.command(f"explain {_select_example(group, shell)}"))
+
+
+def _resume(group: pb.JobGroup, shell: Shell, switches: Iterable[Switch]) -> Action:
+    """End automatic pauses. With --id, the command cannot lift a switch that somebody sets in the meantime."""
+    resume = f"resume {_select_jobs(group, shell)} --id"
+    switch_id = group.example.switch_id
+    if group.count == 1:
+        return Action(name="resume", label="Resume", command=shell.command(f"{resume} {switch_id} {_REASON}"))
+    automatic = (CLUSTER_ACTOR, SWITCH_MODE_PAUSE, group.example.tenant)
+    newest = next((each.switch_id for each in switches if (each.actor, each.mode, each.tenant) == automatic), switch_id)
+    return Action(name="resume_all", label="Resume all", command=shell.command(f"{resume} {newest} --dry-run"))
+
+
+def _repair(group: pb.JobGroup, shell: Shell) -> Iterator[Action]:
+    """Yield the actions for failed, missed and late occurrences.
+
+    A retry of an at_most_once job needs a confirmation, which only the dashboard and 'explain' ask for.
+    """
+    job = group.example
+    example = _select_example(group, shell)
+    explain = look(shell.command(f"explain {example}"))
+    # A range of missed due times cannot be retried, and neither can anything below feature level 3.
+    if job.condition == pb.JOB_CONDITION_MISSED and group.count == 1 and not job.can_retry and not job.switch_id:
+        yield Action(name="backfill", label="Backfill")
+
+    if group.retry_state and _is_many(group):
+        retry = Action(name="retry_all", label="Retry all")
+        if (job.can_retry or job.failed_triggers) and not job.at_most_once:
+            retry.command = _preview_retries(group, shell)
+        # The next run of a scheduled job often does the work of its failed ones, so its error matters more.
+        yield from (retry, explain) if group.count > 1 or job.failed_triggers > 1 else (explain, retry)
+    else:
+        yield explain
+        if job.can_retry and group.count == 1:
+            command = shell.command(f"job retry {example} --sequence {job.sequence} {_REASON}")
+            yield Action(name="retry", label="Retry", command="" if job.at_most_once else command)
+
+    if job.condition == pb.JOB_CONDITION_FAILING and group.count == 1 and job.revision > 1:
+        yield Action(name="roll_back", label="Roll back")
+
+
+def _preview_retries(group: pb.JobGroup, shell: Shell) -> str:
+    """Return a dry run, because its selection can include other jobs, held occurrences and later failures."""
+    jobs = _select_jobs(group, shell) + (" --all" if group.count == 1 else "")
+    names = map(job_pb2.OccurrenceState.Name, group.retry_states or [group.retry_state])
+    states = ",".join(name.removeprefix("OCCURRENCE_STATE_").lower() for name in names)
+    return shell.command(f"job retry {jobs} --state {states} --since {group.since_wall_ms} --dry-run")
+
+
+def _is_many(group: pb.JobGroup) -> bool:
+    return max(group.count, group.occurrences, group.example.failed_triggers) > 1
+
+
+def _select_jobs(group: pb.JobGroup, shell: Shell) -> str:
+    """Return the group's only job, or a pattern for its name prefix in which wildcards are escaped."""
+    pattern = re.sub(r"[*?\[]", r"[\g<0>]", group.job_prefix) + "*"
+    return shell.name(group.example.tenant, group.example.name if group.count == 1 else pattern)
+
+
+def _select_example(group: pb.JobGroup, shell: Shell) -> str:
+    """Return the job and the due time. The job alone would select its latest occurrence, which may have succeeded."""
+    job = group.example
+    return f"{shell.name(job.tenant, job.name)} {utc(job.due_wall_ms).replace(' ', 'T')}"

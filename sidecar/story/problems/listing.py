@@ -1,0 +1,129 @@
+"""Lists the problems of an overview, in the order in which to handle them.
+
+This package alone chooses repairs. The sidecar sends the list to the dashboard. The CLI builds it from the same
+overview, so that it works with older sidecars, and its commands suit the user's shell. Both only render it.
+
+For example, a failed occurrence has the actions "next", "retry" and "roll_back". ``tenure status`` prints the first
+command, its wide form prints all of them, and the dashboard adds a button for each action that has a label.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tenure.v1 import overview_pb2 as pb
+from tenure.v1.story_pb2 import Action
+
+from sidecar.story.problems.jobs import GUIDES, describe_group
+from sidecar.story.problems.nodes import describe_node, is_unavailable
+from sidecar.story.problems.replicas import describe_election, describe_replica
+from sidecar.story.problems.wording import list_facts, look, qualify, show_details
+from sidecar.text import display
+from sidecar.text.money import raise_command
+from sidecar.text.shell import Shell
+
+BUDGETS_MAX = 10
+_EXHAUSTED = pb.JOB_CAUSE_BUDGET_EXHAUSTED
+
+
+def list_problems(now: pb.GetOverviewResponse, shell: Shell) -> list[pb.Problem]:
+    # A sidecar of release 0.2.0 or earlier sends no groups, so each of its jobs is a group of one.
+    groups = now.groups or [pb.JobGroup(count=1, example=job) for job in now.troubled]
+    return [
+        *(describe_node(now, node, shell) for node in now.nodes if is_unavailable(node)),
+        *(describe_election(lease, shell) for lease in now.troubled_elections),
+        *(describe_replica(sick, shell) for sick in now.sick_replicas),
+        *(describe_group(group, shell, now.switches) for group in groups if group.example.cause != _EXHAUSTED),
+        *_describe_budgets(now, shell),
+        *_describe_approvals(now, shell),
+    ]
+
+
+def count_unlisted(now: pb.GetOverviewResponse) -> int:
+    """Return the number of problems that the caps of the overview's lists have left out."""
+    if now.problems:
+        return now.verdict.problems - len(now.problems)
+
+    # A sidecar before release 0.8.0 counts in another way, so estimate the number from its totals.
+    blocked = [group.count for group in now.groups if group.example.cause == _EXHAUSTED]
+    budgets = min(_total(now, pb.ATTENTION_KIND_BUDGETS).count - len(blocked), _count_blocked(now) - sum(blocked))
+    groups = (now.groups_total or now.troubled_total) - len(now.groups or now.troubled) - max(0, budgets)
+    elections = _total(now, pb.ATTENTION_KIND_ELECTIONS).count - len(now.troubled_elections)
+    replicas = _total(now, pb.ATTENTION_KIND_REPLICAS).count - len(now.sick_replicas)
+    return sum(max(0, each) for each in (groups, elections, replicas))
+
+
+def _total(now: pb.GetOverviewResponse, kind: int) -> pb.Attention:
+    return next((each for each in now.attention if each.kind == kind), pb.Attention())
+
+
+def _count_blocked(now: pb.GetOverviewResponse) -> int:
+    return sum(each.jobs for each in now.causes if each.cause == _EXHAUSTED)
+
+
+def _describe_budgets(now: pb.GetOverviewResponse, shell: Shell) -> Iterator[pb.Problem]:
+    """Yield one problem for all exhausted budgets, because each customer may have one."""
+    total = _total(now, pb.ATTENTION_KIND_BUDGETS)
+    parts: dict[tuple[str, str], pb.Problem] = {}
+    for group in now.groups:
+        if group.example.cause == _EXHAUSTED:
+            tenant = "" if group.fleet_budget else group.example.tenant
+            parts.setdefault((tenant, group.budget), describe_group(group, shell))
+    for full_name in total.names:
+        tenant, _, name = full_name.rpartition("/")
+        sentence = f"Budget {qualify(shell, tenant, name)} is exhausted."
+        idle = pb.Problem(kind="budget", tenant=tenant, name=name, state="exhausted", sentence=sentence)
+        parts.setdefault((tenant, name), idle)
+    for (tenant, name), part in parts.items():
+        part.guide = GUIDES[_EXHAUSTED]
+        part.ClearField("actions")
+        part.actions.extend(_offer_raise(now, tenant, name, shell))
+
+    count = max(total.count, len(parts))
+    blocked = _count_blocked(now)
+    jobs = display.pluralize(blocked, "job")
+    if count == len(parts) == 1:
+        (only,) = parts.values()
+        # A budget of the fleet can also block jobs of other tenants than its sentence names.
+        only.facts.extend(list_facts(blocks=f"{jobs} in all" if blocked > 1 else ""))
+        yield only
+    elif count:
+        yield pb.Problem(
+            kind="budget",
+            state="exhausted",
+            sentence=f"{count} budgets are exhausted{f', and block {jobs}' if blocked else ''}.",
+            parts=list(parts.values())[:BUDGETS_MAX],
+            facts=list_facts(listed=f"the first {BUDGETS_MAX}" if count > BUDGETS_MAX else ""),
+            actions=[show_details(shell), look(shell.command("budget ls --all-tenants"))],
+            guide=GUIDES[_EXHAUSTED],
+        )
+
+
+def _offer_raise(now: pb.GetOverviewResponse, tenant: str, name: str, shell: Shell) -> list[Action]:
+    show = look(shell.command_on("budget show", tenant, name))
+    budget = next((each for each in now.budgets if (each.tenant, each.name) == (tenant, name)), None)
+    if budget is None:
+        return [show]
+    command = raise_command(shell, budget)
+    raise_ = Action(name="raise", label="Raise the budget", subject=f"{tenant}/{name}", command=command)
+    # An unconfirmed cost may need settling instead of a raise, and 'budget show' offers both.
+    return [show, raise_] if any(use.in_doubt for use in budget.uses) else [raise_, show]
+
+
+def _describe_approvals(now: pb.GetOverviewResponse, shell: Shell) -> Iterator[pb.Problem]:
+    if not now.approvals:
+        return
+    first = now.approvals[0]
+    job = qualify(shell, first.tenant, first.job)
+    work = f"call of {first.function} in {job}" if first.function else f"run of {job}"
+    outcome = "approved" if display.enum(first, "otherwise") == "approve" else "rejected"
+    end = f"is {outcome} unless you decide by {display.wall(first.deadline_wall_ms)[:16]} UTC"
+    if now.approvals_total > 1:
+        sentence = f"{now.approvals_total} approvals are pending; the first, for a {work}, {end}."
+        command = shell.command("approval ls --all-tenants")
+    else:
+        sentence = f"A {work} awaits approval, and {end}."
+        command = shell.command(f"approval show {shell.name(first.tenant, first.approval_id)}")
+    decide = Action(name="decide", label="Decide", command=command)
+    guide = "docs/operate/on-call.md#something-else"
+    yield pb.Problem(kind="approval", state="pending", sentence=sentence, actions=[decide], guide=guide)
