@@ -52,7 +52,7 @@ async def test_viewer_sees_only_own_leases(browser: Browser, server: DashboardSe
     for tenant in ("default", "other"):
         await acquire(stubs, await open_session(stubs, tenant=tenant, ttl_ms=600_000), "poller", tenant=tenant)
     page = await open_dashboard(browser, server)
-    await expect(page.locator("li.lease a")).to_have_text(["default/poller"])
+    await expect(page.locator("li.lease a")).to_have_text(["poller"])
     assert not await page.locator("li.lease button").count()
 
 

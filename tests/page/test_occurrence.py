@@ -336,7 +336,7 @@ async def test_job_links_to_occurrence_and_back_once_it_is_forgotten(cluster, br
     agent = await polling_agent(cluster)
     await agent.complete(await agent.claim("a%#b c"))
     page = await open_dashboard(browser, server)
-    await page.get_by_role("link", name="default/a%#b c").first.click()
+    await page.get_by_role("link", name="a%#b c").first.click()
     await page.get_by_role("link", name="the occurrence due").click()
     await succeeded(page)
     assert page.url.endswith(f"#/occurrence/default/a%25%23b%20c/{row.due_wall_ms}/{row.sequence}")
