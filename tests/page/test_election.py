@@ -19,7 +19,7 @@ async def test_terms_show_errors_only_to_operators(
 ) -> None:
     await fail_terms(cluster, "mail/poller", f"KeyError: {HOSTILE}", owner=HOSTILE)
     page = await open_dashboard(browser, server, token, width)
-    await page.locator(".attention").get_by_role("link", name="default/mail/poller").click()
+    await page.locator(".attention").get_by_role("link", name="mail/poller").click()
     await expect(page.locator("li.term .state")).to_have_text(["Failed"] * 3)
     await open_details(page, "terms in a row")
     text = await page.locator("main").inner_text()
