@@ -52,6 +52,7 @@ from sidecar.duties.webhooks import Attempt, Message
 from sidecar.proposer import Failed, Outcome, Proposer
 from sidecar.scheduling.expected import expected_ms
 from sidecar.text.brief_errors import shorten
+from sidecar.text.frozen.stored import is_cut_from
 
 POLL_S = 0.25
 # Pause between two notifications to the same target.
@@ -349,7 +350,7 @@ class Notifier:
     def _restore_end_of_error(self, row: Notification) -> Notification:
         """A notification stores only the start of a long error, so take the end from its occurrence."""
         occurrence = self._machine.occurrence(row.tenant, row.job, row.due_ms, row.sequence)
-        if row.error and occurrence and occurrence.error.startswith(row.error):
+        if occurrence and is_cut_from(row.error, occurrence.error):
             return replace(row, error=shorten(occurrence.error, TEXT_MAX))
         return row
 

@@ -47,6 +47,11 @@ def without_storage_advice(error: str) -> str:
     return re.sub(r"\. (The limit is fixed|Return plain data)[^)]*", "", error)
 
 
+def is_cut_from(copy: str, error: str) -> bool:
+    """Return whether ``copy`` is the start of ``error``, which is all that the core stores in a notification."""
+    return bool(copy) and error.startswith(copy)
+
+
 def unwrap_doubt(error: str) -> str:
     """Remove the word with which a client wraps the error of an effect in doubt."""
     return re.sub(r"^interrupted \((.*?)\)?\Z", r"\1", error, flags=re.DOTALL)
