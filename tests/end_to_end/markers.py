@@ -308,6 +308,8 @@ def _plant_runs(p: Planter) -> None:
     run = p.run(p.job(), session)
     p.call("InterruptRun", run_id=run["run_id"], job=None)
     p.call("AcknowledgeInterrupt", **run)
+    p.call("TriggerJob", name=(queued := p.job()))
+    p.call("InterruptRun", **p.occurrence(queued))
     for stays_active in (False, True):
         run = p.run(p.job(), session)
         p.call("CheckpointRun", **run)

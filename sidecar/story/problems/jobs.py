@@ -29,6 +29,7 @@ GUIDES = {
 def describe_group(group: pb.JobGroup, shell: Shell, switches: Iterable[Switch] = ()) -> pb.Problem:
     job = group.example
     call = group.example_detail and f"{group.doubt.function or 'an effect'} ({group.example_detail})"
+    explanation = "" if group.HasField("doubt") else job.explanation
     others = ", ".join(name for name in group.names if name != job.name)
     if others and group.count > len(group.names):
         others += f" and {group.count - len(group.names)} more"
@@ -46,7 +47,8 @@ def describe_group(group: pb.JobGroup, shell: Shell, switches: Iterable[Switch] 
         error_in_sentence=bool(group.sentence),
         since_wall_ms=group.since_wall_ms or job.since_wall_ms,
         facts=list_facts(
-            cause="" if group.HasField("doubt") else job.explanation,
+            cause=explanation if group.count == 1 else "",
+            example=f"{job.name}: {explanation}" if explanation and group.count > 1 else "",
             outlook=job.otherwise and f"if no one acts, {job.otherwise}",
         ),
         owner=f"{group.owners} owners" if group.owners > 1 else job.owner,
