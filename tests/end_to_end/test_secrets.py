@@ -218,6 +218,8 @@ class World:
             lists["run_id"] = known["run_id"][-1:]
         elif name.startswith("List") and "job" in has:
             lists["job"] = [""]
+        elif name == "ListBudgets":
+            lists["name"] = ["", *known["budget"]]
         elif name == "CheckAccess":
             lists |= {"call": ["ClearSwitch"], "job_tenant": [OWN]}
         lists = {field: values for field, values in lists.items() if field in has}
