@@ -65,7 +65,10 @@ async def test_tenant_is_named_only_among_several(browser, server, cluster):
         await page.goto(f"http://127.0.0.1:{server.port}/#/{view}")
         await page.reload()
         await expect(page.locator("main")).to_contain_text(name)
-        assert "default/" not in await page.locator("main").text_content()
+        # Only commands keep the tenant, because the reader's shell may have another.
+        texts = await page.get_by_text("default/").all_text_contents()
+        assert all(each.startswith("tenure ") for each in texts), texts
+        assert texts or view, "the overview has the command that retries the job"
     await page.evaluate(f"location.hash = '#token={TOKEN}'")
     await expect(page.locator(".lease a")).to_have_text("default/poller")
 
