@@ -104,5 +104,5 @@ def test_backfill_until_now_uses_sidecar_clock_not_cli_clock(
 
 
 def test_a_quota_that_has_no_effect_is_reported(terminal: Terminal) -> None:
-    assert "above the maximum of 1000" in terminal.ok("tenant share acme notifications=5000 --reason test").err
+    assert "above the maximum of 20000" in terminal.ok("tenant share acme notifications=50000 --reason test").err
     assert "the kind of quota is 'audit_rows'" in terminal.run("tenant share acme audit_rows=5 --reason test").err
