@@ -119,7 +119,7 @@ def trigger(job: Job) -> Action:
 
 def end_switch(job: Job) -> Action:
     action = Action(kind=story_pb2.NEXT_ACTION_END_SWITCH, name="end_switch", label="Resume", subject=job.switch_id)
-    action.text = "If its reason no longer applies, clear the switch. That resumes every job that it covers."
+    action.text = "Ask whoever set the switch before you clear it. That resumes every job that it covers."
     return action
 
 

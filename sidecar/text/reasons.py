@@ -23,7 +23,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.NOT_ASKED: "an action needs approval, which could not be requested",
     Why.TABLE_FULL: "the limit of occurrences was reached (limits_occurrences_max, or a quota)",
     Why.MISFIRE_SKIP: "it was due while nothing could be started, and the misfire policy is skip",
-    Why.MISFIRE_LATEST: "it was due while nothing could be started, and a later one ran in its place",
+    Why.MISFIRE_LATEST: "it was due while nothing could be started, and only the latest is caught up",
     Why.CATCH_UP_MAX: "it was due while nothing could be started, and the backlog exceeded the job's catch-up limit",
     Why.CATCH_UP_WINDOW: "it was due while nothing could be started, and is older than the catch-up window",
     Why.ALREADY_PAST: "its time had already passed when the schedule was set",

@@ -310,6 +310,8 @@ async def show(target: Target, switch: SwitchId) -> None:
     output.line(f"{line('set')}{format_utc(found.set_wall_ms)} by {format_actor(found)}: {found.reason}")
     by = f" by {display.author(found.end_identity, found.end_actor)}: {found.end_reason}" if found.end_actor else ""
     output.line(f"{line('lasts')}{format_lifetime(found)}{by}")
+    if found.active and found.mode != switch_pb2.SWITCH_MODE_KILL:
+        output.line(reports.resume_line(target, Scope(found.tenant, found.job).arguments, found))
     if found.of_lease:
         output.line(f"{line('holders')}{target.shell.command_on('lease get', found.tenant, found.job)}")
         return

@@ -116,10 +116,11 @@ def _repair(group: pb.JobGroup, shell: Shell) -> Iterator[Action]:
     example = _select_example(group, shell)
     explain = look(shell.command(f"explain {example}"))
     # A range of missed due times cannot be retried, and neither can anything below feature level 3.
-    if job.condition == pb.JOB_CONDITION_MISSED and group.count == 1 and not job.can_retry and not job.switch_id:
+    needs_backfill = job.condition == pb.JOB_CONDITION_MISSED and not job.can_retry
+    if needs_backfill and group.count == 1 and not job.switch_id:
         yield Action(name="backfill", label="Backfill")
 
-    if group.retry_state and _is_many(group):
+    if group.retry_state and _is_many(group) and (job.failed_triggers or not needs_backfill):
         retry = Action(name="retry_all", label="Retry all")
         if (job.can_retry or job.failed_triggers) and not job.at_most_once:
             retry.command = _preview_retries(group, shell)

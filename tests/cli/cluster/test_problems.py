@@ -17,6 +17,8 @@ from sidecar.core.jobs.runs import ends
 from sidecar.core.jobs.runs.progress import UNRECORDED
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.services.overview import health, operations
+from sidecar.story.problems.jobs import describe_group
+from sidecar.text.shell import Shell
 from tests.cli.agent import Agent
 from tests.cli.agent import agent as polling_agent
 from tests.cli.shell import Output
@@ -497,6 +499,21 @@ async def test_printed_resume_keeps_a_later_kill(scene, stop, later, job):
     await paste(f"tenure kill {later}")
     assert (await paste(f"{resume} --yes")).status == (0 if "mail*" in stop else 1)
     assert await list_switches() == [(job, "kill")]
+
+
+@pytest.mark.parametrize("scope", ["mail", "--tenant default", "--fleet"])
+async def test_status_leads_to_the_end_of_a_pause(scene, scope):
+    await paste(f"tenure pause {scope}")
+    [resume] = re.findall("tenure resume .*", (await paste(await scene.advice("is paused"))).text)
+    await paste(f"{resume} --yes")
+    assert await list_switches() == []
+
+
+@pytest.mark.parametrize(("jobs", "names"), [(1, ["backfill", "next"]), (2, ["next"])])
+def test_missed_range_is_offered_no_retry(jobs, names):
+    example = {"tenant": "a", "name": "mail", "condition": "JOB_CONDITION_MISSED", "due_wall_ms": 1}
+    group = overview_pb2.JobGroup(count=jobs, occurrences=5, retry_state="OCCURRENCE_STATE_MISSED", example=example)
+    assert [action.name for action in describe_group(group, Shell()).actions] == names
 
 
 async def test_suggested_raise_covers_what_a_call_reserves(scene):
