@@ -28,7 +28,7 @@ _WRAPPER = re.compile(
 
 
 def mask_credentials(text: str) -> str:
-    from tenure._durable.codec.credentials import mask_text  # --help does not load the client.
+    from tenure._base.credentials import mask_text  # --help does not load the client.
 
     return mask_text(text)
 

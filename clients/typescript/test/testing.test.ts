@@ -87,7 +87,7 @@ test("the thrown value decides the outcome", async () => {
     [new AggregateError([new Error("broken"), new Permanent("never")]), "failed", "never", 0],
     [undefined, "retrying", "undefined", 0],
     [Object.create(null), "retrying", "[Object: null prototype] {}", 0],
-    ["é".repeat(5_000), "retrying", "é".repeat(2_048), 0],
+    ["é".repeat(5_000), "retrying", `${"é".repeat(1_745)} ... ${"é".repeat(300)}`, 0],
   ] as const) {
     const ended = await runHandler(() => Promise.reject(thrown));
     assert.deepEqual(
@@ -221,4 +221,12 @@ test("bad arguments name their remedy", async () => {
   await assert.rejects(agent.run({ timeout: 1 } as never), /finishTimeout/);
   await agent.close();
   await assert.rejects(agent.run(), /closed/);
+});
+
+test("an oversized error keeps both ends, and no part of a credential", async () => {
+  const { error } = await runHandler(() => {
+    throw new Error(`${"余额不足".repeat(2_000)}?api_key=${"q".repeat(400)} no such customer`);
+  });
+  assert.match(error, /^Error: 余额不足[^q]* no such customer$/);
+  assert.ok(Buffer.byteLength(error) <= 4_096);
 });

@@ -17,7 +17,7 @@ from functools import lru_cache
 from itertools import islice
 from typing import NamedTuple
 
-from tenure._durable.codec.credentials import MASK, is_credential, mask_text
+from tenure._base.credentials import MASK, is_credential, mask_text
 
 from sidecar.text.display import one_line
 

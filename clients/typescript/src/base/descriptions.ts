@@ -7,6 +7,7 @@ import { isSecretName, MASK, maskPairs, maskText } from "./codec/secrets.js";
 /** The most that the cluster accepts for an error, and for the reason why a result is not stored. */
 export const ERROR_BYTES_MAX = 4_096;
 export const NOT_STORED_BYTES_MAX = 256;
+const ERROR_END_LENGTH = 300;
 const ARGUMENTS_BYTES_MAX = 4_096;
 const NAME_BYTES_MAX = 128;
 const DETAIL_BYTES_MAX = 256;
@@ -30,6 +31,14 @@ export function shorten(text: string, size: number): string {
   // A stream needs a native converter of its own, which is slow to create and to collect.
   if (bytes.length <= size) return decoder.decode(bytes);
   return new TextDecoder().decode(bytes.subarray(0, size), { stream: true });
+}
+
+/** Cuts out the middle of a long error, whose cause can be at either end. */
+export function shortenError(text: string): string {
+  if (Buffer.byteLength(text) <= ERROR_BYTES_MAX) return shorten(text, ERROR_BYTES_MAX);
+  // After the cut, the rest of a credential could not be recognized.
+  const end = shorten(` ... ${maskText(text.slice(-ERROR_BYTES_MAX)).slice(-ERROR_END_LENGTH)}`, ERROR_BYTES_MAX);
+  return shorten(text, ERROR_BYTES_MAX - Buffer.byteLength(end)) + end;
 }
 
 /** Quotes a user's text for a log line, so that it cannot forge another line. */

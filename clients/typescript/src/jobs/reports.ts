@@ -8,7 +8,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../base/clock.js";
 import { encodeJobValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
-import { describe, ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten } from "../base/descriptions.js";
+import { describe, ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten, shortenError } from "../base/descriptions.js";
 import {
   ApprovalRejected,
   Indefinite,
@@ -218,7 +218,7 @@ export class Report {
 
   #fail(cause: string, failure: Failure): Promise<void> {
     const text = [cause, this.attempt.durable?.keptError].filter(Boolean).join("; ");
-    const request = { error: shorten(text, ERROR_BYTES_MAX), retryable: true, ...failure };
+    const request = { error: shortenError(text), retryable: true, ...failure };
     const how = `${describeEnding(failure)} (${JSON.stringify(shorten(text, 500))})`;
     const hasDetails = supports(this.attempt.message, "detailedReports");
     return this.#send("failRun", hasDetails ? request : withoutDetails(request), how);

@@ -104,9 +104,10 @@ async def test_forgotten_occurrence_is_not_started_again(sidecar: sidecars.Proce
     assert len(runs) == 2
 
 
-async def test_evicted_failure_is_still_a_failure(folder: Path) -> None:
+@pytest.mark.parametrize("repeats", [120, 2_000])
+async def test_evicted_failure_is_still_a_failure(folder: Path, repeats: int) -> None:
     def refuse(run: tenure.Run) -> None:
-        raise tenure.Permanent("余额不足" * 120 + "no such customer")
+        raise tenure.Permanent("余额不足" * repeats + f"?api_key={'q' * 400} no such customer")
 
     sidecar = sidecars.one(folder, limits_occurrences_max=1)
     sidecar.start()
@@ -118,7 +119,7 @@ async def test_evicted_failure_is_still_a_failure(folder: Path) -> None:
             await client.apply_job("ticket", **options())
             async with working(client):
                 for key in ("first", "second"):
-                    with pytest.raises(tenure.OccurrenceFailed, match=r"余额不足.*no such customer"):
+                    with pytest.raises(tenure.OccurrenceFailed, match=r"余额不足[^q]*no such customer"):
                         await client.wait_for_result(await client.trigger_job("ticket", key=key))
             repeat = await client.trigger_job("ticket", key="first")
             assert (repeat.state, repeat.reason) == ("forgotten", "failed (the error is not retryable)")

@@ -39,6 +39,7 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.amounts import Cost
+from tenure._base.credentials import mask_text
 from tenure._base.job_values.results import encode_result
 from tenure._base.marks import HandedOver, Mark
 from tenure._base.notices import warn_once
@@ -64,6 +65,7 @@ log = logging.getLogger("tenure")
 RESULT_BYTES_MAX = 900_000
 NOT_KEPT_BYTES_MAX = 256
 ERROR_BYTES_MAX = 4_096
+ERROR_END_LENGTH = 300
 RETRY_AFTER_MAX_S = 86_400
 REPORT_RETRY_S = 0.2
 # How often to poll for a run's unfinished effects, and how long before the run's deadline to stop waiting.
@@ -253,7 +255,7 @@ class Reports:
         request = job_pb2.FailRunRequest(
             run_id=run.run_id,
             token=run.token,
-            error=shorten(text, ERROR_BYTES_MAX),
+            error=_shorten_error(text),
             retryable=retryable,
             retry_after_ms=round(min(after, RETRY_AFTER_MAX_S) * 1000),
             worker_stopped=disturbed,
@@ -424,3 +426,13 @@ def _format_message(error: BaseException, default: str) -> str:
     if isinstance(error, BaseExceptionGroup):
         return errors.format_error(error)
     return str(error) or default
+
+
+def _shorten_error(text: str) -> str:
+    """Cut out the middle of a long error, whose cause can be at either end."""
+    start = shorten(text, ERROR_BYTES_MAX)
+    if len(start) == len(text):
+        return start
+    # After the cut, the rest of a credential could not be recognized.
+    end = shorten(f" ... {mask_text(text[-ERROR_BYTES_MAX:])[-ERROR_END_LENGTH:]}", ERROR_BYTES_MAX)
+    return shorten(start, ERROR_BYTES_MAX - len(end.encode())) + end

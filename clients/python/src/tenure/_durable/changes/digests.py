@@ -10,8 +10,8 @@ from enum import Enum
 from itertools import islice
 from uuid import UUID
 
+from tenure._base.credentials import has_secret
 from tenure._durable.changes.objects import SCALARS, is_secret, list_parts, read_parts
-from tenure._durable.codec.credentials import has_secret
 
 __all__ = ["ABSENT", "digest_data"]
 

@@ -10,6 +10,7 @@ from collections.abc import Collection, Container, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
+from tenure._base.credentials import has_secret
 from tenure._durable.changes.objects import (
     Path,
     delete_part,
@@ -20,7 +21,6 @@ from tenure._durable.changes.objects import (
     read_parts,
     write_part,
 )
-from tenure._durable.codec.credentials import has_secret
 from tenure._durable.codec.loaded_classes import derives
 from tenure._durable.databases.lazy_values import own_dict
 

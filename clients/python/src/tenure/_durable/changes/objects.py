@@ -19,9 +19,9 @@ from enum import Enum
 from types import ModuleType, NoneType, SimpleNamespace
 from typing import Any, NamedTuple
 
+from tenure._base.credentials import is_credential
 from tenure._durable.changes.checksums import MEMORY_FILES, checksum_for, is_sampled
 from tenure._durable.changes.rows import find_session, list_states
-from tenure._durable.codec.credentials import is_credential
 from tenure._durable.codec.loaded_classes import derives
 from tenure._durable.codec.object_state import Layout, declares_fields, has, holds_access
 from tenure._durable.codec.standard_types import BY_CLASS, base_of

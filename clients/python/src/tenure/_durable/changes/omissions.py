@@ -13,11 +13,11 @@ import weakref
 from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
+from tenure._base.credentials import mask_text
 from tenure._durable.changes.edits import Edit
 from tenure._durable.changes.handles import Handle
 from tenure._durable.changes.objects import Path, follow
 from tenure._durable.changes.tracker import Tracker
-from tenure._durable.codec.credentials import mask_text
 
 # The changes of code that avoid an omission.
 HIDDEN = (

@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 from weakref import ref
 
 from tenure._base import errors
+from tenure._base.credentials import mask_text
 from tenure._base.notices import warn_once
 from tenure._durable.changes.edits import Edit, Operation, compare, count, trim_path
 from tenure._durable.changes.handles import Handle, Handles
@@ -43,7 +44,6 @@ from tenure._durable.changes.objects import (
 )
 from tenure._durable.changes.unrestored import Unrestored
 from tenure._durable.changes.values import ValueEncoder
-from tenure._durable.codec.credentials import mask_text
 from tenure._durable.codec.encoder import Unstorable
 
 __all__ = ["Change", "Root", "Tracker", "Watch"]

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from tenure._base.credentials import has_secret
 from tenure._durable.changes.objects import (
     SCALARS,
     Path,
@@ -20,7 +21,6 @@ from tenure._durable.changes.objects import (
     write_part,
 )
 from tenure._durable.codec import codec
-from tenure._durable.codec.credentials import has_secret
 from tenure._durable.codec.object_state import obstacle
 
 __all__ = ["HAS_SECRET", "ValueEncoder", "decode_values"]

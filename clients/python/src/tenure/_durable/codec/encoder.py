@@ -8,9 +8,9 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any
 
+from tenure._base.credentials import is_credential
 from tenure._base.job_values.parts import PRIVATE_CREDENTIAL
 from tenure._durable.codec import object_state
-from tenure._durable.codec.credentials import is_credential
 from tenure._durable.codec.error_state import read_parts
 from tenure._durable.codec.library_objects import find_result_form
 from tenure._durable.codec.loaded_classes import ClassReference, derives, find_loaded, reference_to

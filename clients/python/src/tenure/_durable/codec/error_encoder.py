@@ -13,8 +13,8 @@ from enum import Enum, auto
 from types import SimpleNamespace
 from typing import Any
 
+from tenure._base.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._durable.codec import object_state
-from tenure._durable.codec.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._durable.codec.encoder import Encoder, Unbounded, Unsupported
 from tenure._durable.codec.error_classes import is_library, reference_to_error
 from tenure._durable.codec.error_decoder import Omitted

@@ -10,7 +10,7 @@ import json
 import logging
 import re
 
-from tenure._durable.codec.credentials import MASK, mask_text
+from tenure._base.credentials import MASK, mask_text
 from tenure._durable.codec.error_decoder import ErrorDecoder
 from tenure._durable.codec.error_encoder import ErrorEncoder
 

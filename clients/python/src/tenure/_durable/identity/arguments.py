@@ -18,8 +18,8 @@ from types import MemberDescriptorType, NoneType
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._base.text import shorten
-from tenure._durable.codec.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._durable.databases.lazy_values import check_loadable, name_row, own_dict
 from tenure._jobs.call_log import DETAIL_BYTES_MAX
 from tenure._jobs.proxies import is_proxy

@@ -12,7 +12,7 @@ from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any
 
-from tenure._durable.codec.credentials import MASK, is_credential, mask_text, name_of_pair
+from tenure._base.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._durable.codec.object_state import Layout
 from tenure._durable.identity.arguments import digest, fields_of
 

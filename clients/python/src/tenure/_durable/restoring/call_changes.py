@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.credentials import has_secret
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import Call
 from tenure._durable.changes import omissions
@@ -31,7 +32,6 @@ from tenure._durable.changes.slices import watch_function
 from tenure._durable.changes.stored import Stored, StoredChange, attach, list_changes
 from tenure._durable.changes.tracker import Root, Watch
 from tenure._durable.changes.values import HAS_SECRET, decode_values
-from tenure._durable.codec.credentials import has_secret
 from tenure._durable.databases.lazy_values import own_dict
 from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_arguments import ARGUMENTS, UNNAMED, CallArguments, find_self

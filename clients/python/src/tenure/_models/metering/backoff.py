@@ -16,9 +16,9 @@ from contextlib import suppress
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.credentials import mask_text
 from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import Driver
-from tenure._durable.codec.credentials import mask_text
 from tenure._durable.state import RunState
 from tenure._jobs.library_errors.provider_errors import LEFT_LIMIT, RETRY_WITHHELD, WITHHELD
 from tenure._models.metering.limits import limit_of, try_hold
