@@ -15,8 +15,6 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from tenure import testing
 from tenure.frameworks.pydantic_ai import TenureDurability
 
-from tests.client.durable.support import strict
-
 READ = "select count(*) from bookings"
 WRITE = "insert into bookings values (1)"
 every_case = pytest.mark.parametrize(
@@ -94,6 +92,10 @@ def bill(run):
 
 agent.run(finish_timeout=15)
 """
+
+
+def strict(handler):
+    return tenure.Agent("shop", strict=True).job("book")(handler)
 
 
 @pytest.fixture
