@@ -502,7 +502,7 @@ FAILURES: list[tuple[BaseException, str, bool, int]] = [
     (ZeroDivisionError("by zero"), "ZeroDivisionError: by zero", True, 0),
     (ValueError(), "ValueError", True, 0),
     (ValueError("\ud800"), "ValueError: ?", True, 0),
-    (ValueError("ü" * 5_000), "ValueError: " + "ü" * 2_042, True, 0),
+    (ValueError("ü" * 5_000), "ValueError: " + "ü" * 1_739 + " ... " + "ü" * 300, True, 0),
     (asyncio.CancelledError(), "cancelled: by its own code", True, 0),
     (SystemExit(3), "RuntimeError: the handler called sys.exit(3)", True, 0),
     # What a task group raises counts by what is in it.
