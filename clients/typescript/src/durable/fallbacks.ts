@@ -85,17 +85,17 @@ function listItems(calls: Calls, handled: Handled, effects: Set<string>, hasKeys
     while (later && handled.get(later)?.includes(entry)) later = following.get(later.label);
     return later && lineOf(later);
   };
-  // The groups are by line, and the next_lines by the function's name.
+  // `groups` is by line, and `nextLines` by the function's name.
   const groups = new Map<unknown, Set<unknown>>();
-  const next_lines = new Map<string, Set<unknown>>();
+  const nextLines = new Map<string, Set<unknown>>();
   for (const [entry, { name }] of calls) {
     if (handled.has(entry)) continue;
     groups.set(lineOf(entry), (groups.get(lineOf(entry)) ?? new Set()).add(entry.group));
-    if (entry.outcome === "result") next_lines.set(name, (next_lines.get(name) ?? new Set()).add(findNextLine(entry)));
+    if (entry.outcome === "result") nextLines.set(name, (nextLines.get(name) ?? new Set()).add(findNextLine(entry)));
   }
   const isItem = (entry: Entry, name: string) => {
     if (effects.has(entry.call)) return (groups.get(lineOf(entry))?.size ?? 0) > 1;
-    const usual = next_lines.get(name);
+    const usual = nextLines.get(name);
     // The handler only collects results. If they change an effect, its key holds that in time.
     if (usual?.has(lineOf(entry)) || (hasKeys && lineOf(entry) === findNextLine(entry))) return hasKeys;
     return usual !== undefined && !usual.has(findNextLine(entry));

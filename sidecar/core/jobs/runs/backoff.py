@@ -161,9 +161,9 @@ class Backoff(Part):
             return True
         if self._is_rationed(kind) and self._health.is_running(row):
             return True
-        return (kind is AttemptKind.ONLY_ATTEMPT and any(self.proven(row.tenant, row.handler))) or self.has_evidence(
-            row
-        )
+        if kind is AttemptKind.ONLY_ATTEMPT and any(self.proven(row.tenant, row.handler)):
+            return True
+        return self.has_evidence(row)
 
     def _is_rationed(self, kind: AttemptKind) -> bool:
         return kind is AttemptKind.LAST_RETRY and self._context.has(Feature.LAST_RETRIES)
