@@ -54,7 +54,8 @@ test("options are read as they were applied", async () => {
     retryOnFailure: false,
     retryJitterPercent: 0,
   };
-  for (const given of [rich, { schedule: "0 7 * * *" }, { schedule: inHours(1) }, { payload: "7" }]) {
+  const kept = { schedule: inHours(1), removeWhenOver: false };
+  for (const given of [rich, { schedule: "0 7 * * *" }, { schedule: inHours(1) }, kept, { payload: "7" }]) {
     const name = await define(given);
     const options = await read(name);
     assert.deepEqual(options, { ...options, ...given, enabled: true });

@@ -98,6 +98,14 @@ async def test_options_are_read_as_they_were_given(client, name):
     assert [job.options async for job in client.list_jobs(name)] == [None]
 
 
+@pytest.mark.parametrize("removes_itself", [False, True])
+async def test_reapplied_reminder_keeps_its_lifetime(client, name, removes_itself):
+    await client.apply_job(name, **JOB, after=3_600, remove_when_over=removes_itself)
+    options = await options_of(client, name)
+    assert options["remove_when_over"] is removes_itself
+    assert await client.apply_job(name, **options) == 1
+
+
 async def test_concurrent_edits_change_only_their_options(client, name):
     await client.apply_job(name, **FULL)
     before = await options_of(client, name)

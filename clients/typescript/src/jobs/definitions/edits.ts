@@ -27,6 +27,8 @@ const FOLLOWERS: Record<string, string[]> = {
 export function readOptions(spec: JobSpec): AppliedOptions {
   return {
     enabled: true,
+    // Without it, `applyJob` would let this job remove itself.
+    ...(spec.schedule?.kind.case === "onceWallMs" && { removeWhenOver: false }),
     ...readFields(reflect(JobSpecSchema, spec)),
     labels: spec.labels,
     selector: Object.fromEntries(spec.selector.map(({ key, values }) => [key, values])),

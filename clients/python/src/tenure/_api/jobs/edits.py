@@ -20,7 +20,10 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 def job_options(spec: job_pb2.JobSpec) -> JobOptions:
     """Return the options from which `job_spec` builds this definition."""
-    return cast(JobOptions, {"schedule": None, "enabled": True, **_read(spec)})
+    options: dict[str, Any] = {"schedule": None, "enabled": True}
+    if spec.schedule.HasField("once_wall_ms"):
+        options["remove_when_over"] = False  # Without it, `apply_job` would let this job remove itself.
+    return cast(JobOptions, options | _read(spec))
 
 
 def _read(message: Any, prefix: str = "") -> dict[str, Any]:
