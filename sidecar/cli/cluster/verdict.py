@@ -50,11 +50,13 @@ def print_verdict(
     if status.ready and not total:
         output.lines(map(display.one_line, _describe_leaders(target, known)))
 
-    for entry in (*shown, *switches):
-        print_brief(entry)
+    for problem in shown:
+        print_brief(problem)
     if unlisted > 0:
         rest = "status --all" if limit else "dashboard --all-tenants"
         output.lines(["", f"and {unlisted} more: tenure {rest}{target.connection_flags}"])
+    for switch in switches:  # The total leaves them out, so they follow all that it counts.
+        print_brief(switch)
     if warnings:
         output.lines(["", *warnings])
     if known.doubtful_successes.latest and (shown or switches or warnings):
