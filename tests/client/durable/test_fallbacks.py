@@ -91,6 +91,26 @@ async def test_fallback_may_run_in_another_task(address, mail, how):
     assert mail.received == ["bank"]
 
 
+@pytest.mark.parametrize(("is_enclosed", "paid"), [(False, ["second", "first"]), (True, ["second"])])
+async def test_fallback_without_effects_needs_a_step(start, style, mail, is_enclosed, paid):
+    ask = style.step(lambda model: mail.send(model) and model, name="ask")
+
+    async def choose():
+        try:
+            return await ask("first")
+        except OSError:
+            return await ask("second")
+
+    async def handler(run):
+        await (style.step(choose) if is_enclosed else choose)()
+        disturb(run, tenure.NotNow)
+
+    mail.faults = {"first": [404]}
+    async with start(handler, strict=True) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == paid
+
+
 @pytest.mark.parametrize("items", ["a", "ab", "ba"])
 async def test_second_model_keeps_its_answer(start, style, send, mail, items):
     first = style.step(lambda item: mail.send(f"ask-{item}") and "first", name="first")
