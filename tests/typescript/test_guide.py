@@ -259,6 +259,10 @@ assert.deepEqual(await finish(await ask("ann", "2"), false), { text: "Notes on r
 assert.equal((await tasks.cancel("ann", (await ask("ann", "3")).ref)).state, "cancelled");
 assert.equal((await tasks.spending("ann")).spent.usd, 0.03);
 
+await assert.rejects(tasks.create("ann", "t1", task), { reason: "JOB_REVISION_MISMATCH" });
+await assert.rejects(tasks.progress("ann", 7), { name: "NotFound" });
+await tasks.create("ann", "t3", { ...task, enabled: false });
+assert.equal((await tasks.agent.getJob("task:ann:t3")).options.enabled, false);
 await tasks.create("ann", "t2", { ...task, schedule: new Date() });
 await tasks.runNow("ann", "t1", "4");
 await tasks.deleteAccount("ann");
