@@ -6,7 +6,8 @@ Had a deploy replaced `refund(7)` with `voucher(7)`, that new effect would wait 
 Then it would be held for review, because the customer might be compensated twice.
 
 This module has no lock, clock or I/O. Its callers, such as effects.py, gather the facts (facts.py) and act.
-docs/design/replay.md introduces the rules, and clients/conformance/replay.json has cases of each.
+docs/design/replay.md introduces the rules, and clients/conformance/replay.json has cases of each. They meet
+requirement 17 of docs/reference/protocol.md.
 """
 
 from __future__ import annotations
