@@ -47,6 +47,11 @@ def move(seconds: float) -> None:
     _moved += seconds
 
 
+def to_system_clock(moment: float) -> float:
+    """Convert a time on `now` for another process, in which no test has moved the clock."""
+    return moment - _moved
+
+
 def margin(ttl_ms: int) -> float:
     """Return how many seconds before the server's expiry the holder must stop acting."""
     return max(ttl_ms / 100, 5.0) / 1000

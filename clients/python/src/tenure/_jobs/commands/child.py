@@ -23,6 +23,7 @@ from types import TracebackType
 from typing import Any, ClassVar
 
 from tenure._jobs.commands import guard
+from tenure.clock import to_system_clock
 
 GUARD_SCRIPT = str(Path(guard.__file__))
 # A copy of the environment at startup, which programs inherit. os.environ is not used directly, because the client
@@ -202,7 +203,7 @@ class GuardedChild:
         until = self._safe_until()
         if until != self.sent_deadline:
             self.sent_deadline = until
-            self._send_command(f"until {until:.6f}")
+            self._send_command(f"until {to_system_clock(until):.6f}")
         self._timer = self._loop.call_later(DEADLINE_UPDATE_S, self._send_deadline)
 
     def _read_reports(self) -> None:
