@@ -320,7 +320,7 @@ class BudgetChecker:
             held.budgets = tuple(dict.fromkeys((*self._budgets_due(held), *held.budgets)))
             new_units[run] = {unit for key in held.budgets for unit, _ in self._caps[key]} - capped
             if new_units[run] and (held.start.tenant, held.start.subject) not in self._deleted:
-                least = held.reported + self._estimate_cost(held.start)
+                least = held.reported + self._estimate_job(held.start)
                 amounts = (least.of(unit) if unit in new_units[run] else 0 for unit in Unit)
                 held.granted = held.granted.at_least(Cost(*amounts))
         for run, held in self._held.items():
@@ -401,7 +401,8 @@ class BudgetChecker:
         decision = (command.approval, command.decision) if isinstance(command, c.DecideApproval) else None
         if approved and (event.actor or question.cause == "budget") and decision != (question.reason, Decision.APPROVE):
             self._violation("unapproved", host, f"{question.reason} is approved, and the request was {command}")
-        due.approved = approved
+        if approved or question.cause != "budget":  # A denied excess leaves the approval of the run for a retry.
+            due.approved = approved
         due.may_exceed = approved and question.cause == "budget"
         if approved and question.cause == "change":
             self._jobs[event.tenant, event.subject].unapproved = False
@@ -428,7 +429,7 @@ class BudgetChecker:
         if job.spec.delivery is Delivery.AT_MOST_ONCE and not claimed:
             self._undelivered.add(event.run)
 
-    def _estimate_cost(self, event: Event) -> Cost:
+    def _estimate_job(self, event: Event) -> Cost:
         job = self._jobs[event.tenant, event.subject]
         amounts = []
         caps = [cap for key in self._covering(event.tenant, job.spec.budget) for cap in self._budgets[key].spec.caps]
@@ -438,11 +439,17 @@ class BudgetChecker:
             amounts.append(
                 max(int(bool(cap_amounts)), min([total // len(job.recent), *cap_amounts]) if job.recent else stated)
             )
-        estimate = Cost(*amounts)
+        return Cost(*amounts)
+
+    def _estimate_cost(self, event: Event) -> Cost:
+        """Return what a run reserves at its start."""
+        if not self._jobs[event.tenant, event.subject].spec.budget:
+            return NOTHING
+        estimate = self._estimate_job(event)
         needed = self._approval_state(event).needed
         if self._level >= 4:
             estimate = estimate.replacing({unit: 0 for unit in Unit if needed.of(unit)})
-        return estimate.at_least(needed) if caps else NOTHING
+        return estimate.at_least(needed)
 
     def _check_fits(self, host: str, start: Event, budgets: Sequence[Key], more: Cost) -> None:
         for key in budgets:
