@@ -14,8 +14,10 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import pytest
 import tenure
+from tenure.v1 import job_pb2, job_pb2_grpc
 
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import tie_to_parent
@@ -96,10 +98,17 @@ async def test_model_hang_is_aborted_and_429_is_waited_out(address: str, tmp_pat
             program("chaos.live.model_agent", tmp_path, address, *agent(tmp_path), "--model", url)
         )
         await eventually(lambda: list(map(overcome, asked().values()))[:3] == [True] * 3, 60, "three good ends")
+        hung_key = next(iter(asked()))
+        (first,) = (each for each in await client.occurrences("summarize") if str(each.due_wall_ms) in hung_key)
+        request = job_pb2.GetOccurrenceRequest(tenant="default", job="summarize", due_wall_ms=first.due_wall_ms)
+        async with grpc.aio.insecure_channel(address) as channel:
+            timeline = (await job_pb2_grpc.JobServiceStub(channel).GetOccurrence(request, timeout=60)).occurrence.steps
     hang, long, short = list(asked().values())[:3]
     assert [each["behaviour"] for each in (*hang, *long, *short)] == ["hang", "ok", "429", "ok", "429", "500", "ok"]
     assert hang[0]["end"] == "abandoned"
-    assert hang[0]["until_ms"] - hang[0]["at_ms"] >= TIMEOUT_MS - BACKOFF_MS, "it was cut before its time"
+    # The timeout counts from the assignment, which a busy machine can separate from the request by any time.
+    assigned_ms = max(each.wall_ms for each in timeline if each.what == "assigned" and each.wall_ms <= hang[0]["at_ms"])
+    assert hang[0]["until_ms"] - assigned_ms >= TIMEOUT_MS - BACKOFF_MS, "it was cut before its time"
     wanted_ms = [1_500, BACKOFF_MS, 2 * BACKOFF_MS]
     pairs = [*itertools.pairwise(long), *itertools.pairwise(short)]
     waited_ms = [later["at_ms"] - earlier["until_ms"] for earlier, later in pairs]
