@@ -22,7 +22,7 @@ from tests.cli.console import Console
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Cluster
 from tests.services.conftest import cluster
-from tests.services.overview.test_operations import overview
+from tests.services.overview.reading import overview
 from tests.services.test_actions import asking
 from tests.services.test_budgets import set_budget
 from tests.services.work import BY, apply, assigned, definition, machine, propose_all, trigger, worker

@@ -10,7 +10,7 @@ from sidecar.core.coordination import election_health
 from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import agent
 from tests.cli.console import Console
-from tests.client.test_budgets_sidecar import set_budget
+from tests.client.budget_helpers import set_budget
 from tests.end_to_end.test_outage import Server
 from tests.services.api import get_lease
 from tests.services.cluster import running_cluster

@@ -6,38 +6,19 @@ import asyncio
 import contextlib
 import json
 import os
-import subprocess
-import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 import tenure
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc, job_pb2, job_pb2_grpc, lease_pb2
 
 from sidecar.dev.ports import free_ports
+from tests.end_to_end.operating import DEADLINE_S, PATIENT, command, connect, new_token
 from tests.services.work import definition
-from tests.support.sidecars import ROOT, Process, all_ready, one, three
+from tests.support.sidecars import Process, all_ready, one, three
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
-
-DEADLINE_S = 60.0
-TTL_MS = 10_000
-# Six nodes start on a machine that may have two cores: a leader that waits for a core must not lose its place.
-PATIENT = {"heartbeat_ms": 200, "election_min_ms": 3_000, "election_max_ms": 5_000}
-
-
-async def command(*arguments: object, status: int = 0, **settings: object) -> str:
-    """Run a command, and return its output."""
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("TENURE_")}
-    environment = clean | {f"TENURE_{name.upper()}": str(value) for name, value in settings.items()}
-    typed = [sys.executable, "-m", "sidecar", *map(str, arguments)]
-    done = await asyncio.to_thread(
-        subprocess.run, typed, env=environment, cwd=ROOT, capture_output=True, text=True, check=False, timeout=120
-    )
-    assert done.returncode == status, done.stdout + done.stderr
-    return done.stdout + done.stderr
 
 
 class Ledger:
@@ -50,16 +31,6 @@ class Ledger:
         accepted = token >= self.highest
         self.highest = max(self.highest, token)
         return accepted
-
-
-def connect(process: Process) -> Any:
-    return tenure.connect(f"unix:{process.socket}", ttl_ms=TTL_MS, timeout=DEADLINE_S, connect_timeout=DEADLINE_S)
-
-
-async def new_token(client: tenure.Client) -> int:
-    """Acquire and release a lease, and return its fencing token."""
-    async with client.lease("ledger", wait=DEADLINE_S) as lease:
-        return lease.token
 
 
 async def begin_run(process: Process, client: tenure.Client, job: str) -> None:

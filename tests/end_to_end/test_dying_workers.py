@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.cli.cluster.test_problems import paste
+from tests.cli.cluster.scenes import paste
 from tests.end_to_end.test_protected_jobs import clients_of, node_in
 from tests.support.waiting import eventually
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 import tenure
 
-from tests.end_to_end.test_backup import DEADLINE_S, PATIENT, command, connect
+from tests.end_to_end.operating import DEADLINE_S, PATIENT, command, connect
 from tests.support.sidecars import all_ready, three
 from tests.support.waiting import eventually
 

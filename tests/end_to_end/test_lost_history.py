@@ -14,7 +14,7 @@ from sidecar.dev.ports import free_ports
 from sidecar.dev.state_dir import StateDir
 from sidecar.services.calls.wire import RELAYED, RELAYED_CLUSTER, RELAYED_COMMIT_INDEX, RELAYED_TENANT
 from sidecar.tls.issue import write_certificates
-from tests.end_to_end.test_backup import DEADLINE_S, command
+from tests.end_to_end.operating import DEADLINE_S, command
 from tests.support.sidecars import Process, all_ready, running_relay
 from tests.support.waiting import eventually
 

@@ -8,7 +8,7 @@ import tenure
 
 from sidecar.dev.ports import free_ports
 from sidecar.tls.issue import write_development_certificates
-from tests.end_to_end.test_backup import DEADLINE_S, command, new_token
+from tests.end_to_end.operating import DEADLINE_S, command, new_token
 from tests.support.sidecars import Process, all_ready
 from tests.support.waiting import eventually
 

@@ -15,7 +15,7 @@ from tenure.v1.cluster_pb2_grpc import ClusterServiceStub
 from sidecar.cli.app import run
 from sidecar.cli.terminal.failures import REFUSED
 from sidecar.core.kernel.levels import LEVEL
-from tests.end_to_end.test_backup import command
+from tests.end_to_end.operating import command
 from tests.support import sidecars
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import STOP_S

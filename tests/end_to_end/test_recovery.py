@@ -14,10 +14,10 @@ import tenure
 
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import base_environment
-from tests.cli.cluster.test_problems import paste
+from tests.cli.cluster.scenes import paste
 from tests.docs.page import block
-from tests.end_to_end.test_backup import DEADLINE_S, PATIENT, command
-from tests.services.translate.test_webhooks import SECRET, Server
+from tests.end_to_end.operating import DEADLINE_S, PATIENT, command
+from tests.services.translate.webhook_server import SECRET, Server
 from tests.support.sidecars import all_ready, one, three
 from tests.support.waiting import eventually
 

@@ -13,7 +13,7 @@ import pytest
 
 from sidecar.cli.app import run
 from tests.cli.cluster.test_backup import KEPT
-from tests.end_to_end.test_backup import DEADLINE_S, command, connect, new_token
+from tests.end_to_end.operating import DEADLINE_S, command, connect, new_token
 from tests.end_to_end.test_members import Site, site  # noqa: F401
 from tests.support.sidecars import TEST_TIMING, Process, all_ready, three
 from tests.support.waiting import eventually

@@ -8,7 +8,7 @@ from playwright.async_api import expect
 from tenure.v1 import access_pb2, access_pb2_grpc
 
 from sidecar.dev.ports import free_ports
-from tests.page.test_dashboard import TOKEN, browser, confirm, open_dashboard
+from tests.page.browsing import TOKEN, browser, confirm, open_dashboard
 from tests.page.test_repairs import assert_button_names_differ
 from tests.services.api import DEADLINE_S
 from tests.services.work import BY

@@ -16,7 +16,7 @@ from sidecar.story.advice import SENTENCES
 from tests.cli.jobs.conftest import Terminal
 from tests.cli.jobs.test_actions import SCENES, offered, scene
 from tests.end_to_end.test_outage import Server
-from tests.page.test_dashboard import TOKEN, browser, open_dashboard, server
+from tests.page.browsing import TOKEN, browser, open_dashboard, server
 from tests.page.test_occurrence import cluster, polling_agent
 from tests.services.cluster import running_cluster
 from tests.services.work import apply, definition, machine, trigger

@@ -6,7 +6,7 @@ import pytest
 from playwright.async_api import Browser, expect
 
 from sidecar.web.server import DashboardServer
-from tests.page.test_dashboard import HOSTILE, TOKEN, browser, cluster, confirm, open_dashboard, open_details, server
+from tests.page.browsing import HOSTILE, TOKEN, browser, cluster, confirm, open_dashboard, open_details, server
 from tests.services.cluster import Cluster
 from tests.services.overview.sickness import abandon, fail_terms, stalled_leader
 

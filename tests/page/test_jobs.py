@@ -3,13 +3,13 @@
 from playwright.async_api import expect
 
 from tests.cli.agent import Agent
-from tests.core.extensions.test_budgets import budget
-from tests.page.test_dashboard import TOKEN, open_dashboard
-from tests.page.test_dashboard import browser as browser
-from tests.page.test_dashboard import cluster as cluster
-from tests.page.test_dashboard import server as server
+from tests.core.extensions.budget_helpers import budget
+from tests.page.browsing import TOKEN, open_dashboard
+from tests.page.browsing import browser as browser
+from tests.page.browsing import cluster as cluster
+from tests.page.browsing import server as server
 from tests.services.api import acquire, open_session
-from tests.services.test_sizes import put
+from tests.services.filling import put
 from tests.services.work import apply, definition, trigger
 
 

@@ -8,7 +8,7 @@ import pytest
 from playwright.async_api import Browser, expect
 
 from sidecar.web.server import DashboardServer
-from tests.page.test_dashboard import HOSTILE, TOKEN, browser, cluster, confirm, open_dashboard, server
+from tests.page.browsing import HOSTILE, TOKEN, browser, cluster, confirm, open_dashboard, server
 from tests.services.api import acquire, open_session, release
 from tests.services.cluster import Cluster
 

@@ -19,8 +19,8 @@ from tenure.v1 import access_pb2, access_pb2_grpc, job_pb2, session_pb2, switch_
 
 from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import Agent
-from tests.client.test_budgets_sidecar import set_budget
-from tests.page.test_dashboard import HOSTILE, TOKEN, browser, confirm, open_dashboard, server
+from tests.client.budget_helpers import set_budget
+from tests.page.browsing import HOSTILE, TOKEN, browser, confirm, open_dashboard, server
 from tests.services.api import DEADLINE_S, open_session
 from tests.services.cluster import running_cluster
 from tests.services.work import BY, apply, definition, ended, machine, set_switch, trigger, wall_ms

@@ -9,10 +9,10 @@ from tenure.v1 import switch_pb2
 from sidecar.core.kernel.costs import Unit
 from sidecar.text.money import format_amount
 from sidecar.web.server import DashboardServer
-from tests.page.test_dashboard import HOSTILE, TOKEN, confirm, held_for_doubts, open_dashboard, open_details
-from tests.page.test_dashboard import browser as browser
-from tests.page.test_dashboard import cluster as cluster
-from tests.page.test_dashboard import server as server
+from tests.page.browsing import HOSTILE, TOKEN, confirm, held_for_doubts, open_dashboard, open_details
+from tests.page.browsing import browser as browser
+from tests.page.browsing import cluster as cluster
+from tests.page.browsing import server as server
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_triggers_then_succeed
 from tests.services.work import apply, clear_switch, definition, set_switch, trigger

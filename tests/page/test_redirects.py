@@ -8,7 +8,7 @@ from playwright.async_api import Browser
 
 from scripts.docs.redirects import write_redirects
 from scripts.docs.site import ROOT
-from tests.page.test_dashboard import browser
+from tests.page.browsing import browser
 
 __all__ = ["browser"]
 

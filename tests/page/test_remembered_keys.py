@@ -5,7 +5,7 @@ import re
 from playwright.async_api import expect
 from tenure.v1 import job_pb2
 
-from tests.page.test_dashboard import TOKEN, browser, open_dashboard, server
+from tests.page.browsing import TOKEN, browser, open_dashboard, server
 from tests.page.test_occurrence import cluster, polling_agent
 from tests.services.api import DEADLINE_S
 from tests.services.work import BY, apply, definition

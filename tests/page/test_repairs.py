@@ -11,7 +11,7 @@ from tenure.v1 import job_pb2, session_pb2
 from sidecar.core import commands
 from sidecar.services.calls import pages
 from sidecar.web.server import DashboardServer
-from tests.page.test_dashboard import TOKEN, browser, cluster, confirm, open_dashboard, open_details, server
+from tests.page.browsing import TOKEN, browser, cluster, confirm, open_dashboard, open_details, server
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, hold, overview_with, provider_errors

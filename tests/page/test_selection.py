@@ -6,7 +6,7 @@ from playwright.async_api import expect
 from tenure.v1 import dedup_pb2
 
 from tests.cli.agent import Agent
-from tests.page.test_dashboard import HOSTILE, TOKEN, browser, cluster, confirm, held_for_doubts, open_dashboard, server
+from tests.page.browsing import HOSTILE, TOKEN, browser, cluster, confirm, held_for_doubts, open_dashboard, server
 from tests.services.api import DEADLINE_S, open_session
 from tests.services.work import BY
 

@@ -11,7 +11,7 @@ from tenure.v1 import access_pb2, access_pb2_grpc
 
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.web.server import DashboardServer
-from tests.page.test_dashboard import TOKEN, browser, open_dashboard
+from tests.page.browsing import TOKEN, browser, open_dashboard
 from tests.services.cluster import running_cluster
 from tests.services.work import apply, definition
 from tests.support.waiting import eventually

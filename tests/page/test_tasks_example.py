@@ -11,7 +11,7 @@ import pytest
 import tenure
 from playwright.async_api import expect
 
-from tests.page.test_dashboard import browser
+from tests.page.browsing import browser
 from tests.support.sidecars import ROOT, free_ports
 from tests.support.waiting import wait_until
 

@@ -7,14 +7,14 @@ from playwright.async_api import expect
 
 from sidecar.core.commands import TriggerJob
 from sidecar.services.overview import groups, operations
-from tests.cli.cluster.test_problems import YEARLY, list_commands, paste, paste_all
-from tests.cli.cluster.test_problems import scene as scene
+from tests.cli.cluster.scenes import YEARLY, list_commands, paste, paste_all
+from tests.cli.cluster.scenes import scene as scene
 from tests.cli.cluster.test_verdict import cause_six_problems
 from tests.cli.cluster.test_warnings import do, list_shown
-from tests.core.extensions.test_budgets import budget
-from tests.page.test_dashboard import browser as browser
-from tests.page.test_dashboard import open_dashboard
-from tests.page.test_dashboard import server as server
+from tests.core.extensions.budget_helpers import budget
+from tests.page.browsing import browser as browser
+from tests.page.browsing import open_dashboard
+from tests.page.browsing import server as server
 from tests.services.work import BY, apply, definition, propose_all, trigger
 
 

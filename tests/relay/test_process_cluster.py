@@ -34,8 +34,8 @@ from sidecar.dev.state_dir import StateDir
 from sidecar.services.calls.access.roles import NEEDED
 from sidecar.services.calls.wire import RELAYED, RELAYED_TENANT
 from sidecar.tls.issue import write_certificates
+from tests.client.budget_helpers import set_budget
 from tests.client.sidecar_helpers import working
-from tests.client.test_budgets_sidecar import set_budget
 from tests.services.api import Agent, AttachRefused, acquire, agent, get_lease, open_session, refused, refused_stream
 from tests.services.cluster import Stubs
 from tests.support.proxy import DroppingProxy

@@ -9,18 +9,13 @@ from typing import Any
 
 import pytest
 
-from sidecar.consensus.snapshots import Header, encode_header
 from sidecar.observability.metrics import Metrics
 from sidecar.server import scheduled_backups
 from sidecar.server.scheduled_backups import ScheduledBackups
+from tests.server.backup_headers import header
 from tests.support.waiting import eventually
 
 HOUR_MS = 3_600_000
-
-
-def header(**changes: str) -> bytes:
-    owner = {"cluster_id": "prod", "node_id": "n1", "cluster_identity": "ours"} | changes
-    return encode_header(Header(format=1, index=9, term=1, previous_term=1, payload_bytes=0, **owner))
 
 
 class Node:

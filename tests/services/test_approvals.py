@@ -21,7 +21,7 @@ from sidecar.files.job_yaml import spec_fields
 from sidecar.text.redacted import HIDDEN
 from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.test_budgets import set_budget
-from tests.services.translate.test_webhooks import hooked
+from tests.services.translate.webhook_server import hooked
 from tests.services.work import BY, apply, definition, get_job, trigger, worker
 from tests.support.waiting import eventually
 

@@ -4,7 +4,7 @@ import json
 from datetime import UTC, datetime
 
 from tests.services.test_budgets import set_budget
-from tests.services.translate.test_webhooks import hooked, status_warnings
+from tests.services.translate.webhook_server import hooked, status_warnings
 from tests.services.work import apply, assigned, complete, definition, explain, trigger, worker
 from tests.support.waiting import eventually
 

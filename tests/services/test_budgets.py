@@ -6,8 +6,8 @@ from tenure.v1 import approval_pb2, approval_pb2_grpc, budget_pb2, budget_pb2_gr
 
 from sidecar.core.kernel.levels import LEVEL
 from tests.services.api import DEADLINE_S, Code, refused
-from tests.services.overview.test_operations import overview
-from tests.services.translate.test_webhooks import hooked
+from tests.services.overview.reading import overview
+from tests.services.translate.webhook_server import hooked
 from tests.services.work import BY, apply, assigned, complete, definition, explain, get_job, machine, trigger, worker
 from tests.support.waiting import eventually
 

@@ -14,21 +14,17 @@ from sidecar.core.kernel.results import Reason, SwitchIsSet
 from sidecar.server import budget_metrics
 from sidecar.services.translate import webhooks
 from tests.core.cost_world import CostWorld, usd
-from tests.core.extensions.test_budgets import budget, count_lines
+from tests.core.extensions.budget_helpers import budget, count_lines
 from tests.core.job_world import DAY_MS, WHO, World
 from tests.services.api import DEADLINE_S
-from tests.services.overview.test_operations import overview
+from tests.services.filling import put
+from tests.services.overview.reading import overview
 from tests.services.work import apply, definition, machine, trigger
 from tests.support.call_counts import counting_calls
 from tests.support.notifying import Notifying
 from tests.support.waiting import eventually
 
 ASKING = ApprovalPolicy(required=ApprovalCondition.ALWAYS, notify="https://hooks.example/in")
-
-
-def put(cluster, command):
-    state = machine(cluster)
-    state.apply(state.stamp, c.Request(command=command))
 
 
 async def most_per_turn(work, function):

@@ -20,7 +20,7 @@ from tenure.v1 import cluster_pb2, job_pb2
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import base_environment, tie_to_parent
-from tests.client.test_budgets_sidecar import set_budget
+from tests.client.budget_helpers import set_budget
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Stubs
 from tests.services.work import apply, definition

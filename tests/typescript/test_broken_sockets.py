@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.upgrade.test_broken_sockets import assert_one_leader
+from tests.upgrade.broken_sockets import assert_one_leader
 
 pytestmark = pytest.mark.process
 

@@ -18,7 +18,7 @@ from tests.docs.reader import ROOT, Reader
 from tests.support import sidecars
 from tests.support.waiting import wait_until
 from tests.upgrade.cluster import cluster
-from tests.upgrade.test_mixed_clients import start
+from tests.upgrade.fleet import start
 
 pytestmark = pytest.mark.process
 

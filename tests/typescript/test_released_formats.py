@@ -11,7 +11,7 @@ from tenure.v1 import job_pb2
 
 from chaos.sim import releases
 from tests.upgrade.cluster import NOW, cluster
-from tests.upgrade.test_mixed_clients import start
+from tests.upgrade.fleet import start
 from tests.upgrade.test_replay import SHOPPER, continue_all, list_occurrences, run_until_idle, trigger_all
 
 pytestmark = pytest.mark.process

@@ -7,8 +7,8 @@ import pytest
 
 from chaos.handlers import in_node
 from chaos.sim.releases import ROOT
+from tests.chaos.handlers.assertions import FAULTS, assert_ends_right, assert_release_fails
 from tests.chaos.handlers.released import assert_same_histories, unpack_release
-from tests.chaos.handlers.test_caught import FAULTS, assert_ends_right, assert_release_fails
 
 CLIENT = "clients/typescript"
 

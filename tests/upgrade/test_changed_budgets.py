@@ -14,7 +14,7 @@ from tenure.v1 import budget_pb2, budget_pb2_grpc
 from chaos.sim import releases
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import NOW, STOP_S
-from tests.upgrade.test_mixed_clients import JOB, Fleet, fleet_of
+from tests.upgrade.fleet import JOB, Fleet, fleet_of
 
 pytestmark = pytest.mark.process
 

@@ -13,7 +13,7 @@ from tenure.run import state_of
 from chaos.sim import releases
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import STOP_S
-from tests.upgrade.test_mixed_clients import JOB, fleet_of
+from tests.upgrade.fleet import JOB, fleet_of
 
 pytestmark = pytest.mark.process
 

@@ -17,7 +17,7 @@ from sidecar.cli.app import run
 from sidecar.dev.processes import tie_to_parent
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import NOW, STOP_S, program_environment
-from tests.upgrade.test_mixed_clients import close_sessions_of, fleet_of
+from tests.upgrade.fleet import close_sessions_of, fleet_of
 
 pytestmark = pytest.mark.process
 

@@ -15,8 +15,8 @@ import tenure
 from chaos.sim import releases
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import NOW, SETTINGS, SETTINGS_NOW, STOP_S, cluster
+from tests.upgrade.fleet import JOB, Fleet
 from tests.upgrade.test_changed_budgets import apply_budget, use
-from tests.upgrade.test_mixed_clients import JOB, Fleet
 
 pytestmark = pytest.mark.process
 

@@ -11,8 +11,8 @@ import pytest
 
 from chaos.sim import releases
 from tests.upgrade.cluster import NOW, STOP_S, cluster, program_environment
+from tests.upgrade.fleet import start
 from tests.upgrade.test_finish import command
-from tests.upgrade.test_mixed_clients import start
 from tests.upgrade.test_replay import list_occurrences, run_until_idle, tie_to_parent, trigger_all
 
 pytestmark = pytest.mark.process

@@ -11,7 +11,7 @@ from chaos.sim import releases
 from tests.client.durable.support import Mail, triggered
 from tests.client.jobs.test_begun_effects import logs, replica
 from tests.upgrade.cluster import NOW, SETTINGS, STOP_S, cluster
-from tests.upgrade.test_mixed_clients import start
+from tests.upgrade.fleet import start
 
 pytestmark = pytest.mark.process
 

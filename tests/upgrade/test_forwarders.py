@@ -23,7 +23,7 @@ from tests.support import sidecars
 from tests.support.forwarder import Forwarder, forwarding
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import CLUSTER_ID, NOW, STOP_S, cluster, program_environment
-from tests.upgrade.test_mixed_clients import Worker
+from tests.upgrade.fleet import Worker
 
 pytestmark = pytest.mark.process
 

@@ -12,7 +12,7 @@ from tests.cli.console import Console
 from tests.support.sidecars import running, running_relay
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import CLUSTER_ID, NOW, STOP_S, cluster
-from tests.upgrade.test_mixed_clients import start
+from tests.upgrade.fleet import start
 
 pytestmark = pytest.mark.process
 

@@ -17,8 +17,8 @@ from tests.services.work import BY
 from tests.support.sidecars import start_relay
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import CLUSTER_ID, NOW, STOP_S, cluster
+from tests.upgrade.fleet import BLOCKER, JOB, RESULTS, Fleet, Worker, fleet_of
 from tests.upgrade.test_finish import FINISH, command, exchange
-from tests.upgrade.test_mixed_clients import BLOCKER, JOB, RESULTS, Fleet, Worker, fleet_of
 
 pytestmark = pytest.mark.process
 

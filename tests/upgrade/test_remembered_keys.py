@@ -9,8 +9,8 @@ import tenure
 from chaos.sim import releases
 from tests.client.sidecar_helpers import MANUAL, working
 from tests.upgrade.cluster import NOW, STOP_S, cluster, program_environment
+from tests.upgrade.fleet import start
 from tests.upgrade.test_finish import FINISH, command
-from tests.upgrade.test_mixed_clients import start
 
 pytestmark = pytest.mark.process
 

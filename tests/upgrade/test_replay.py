@@ -18,8 +18,8 @@ from sidecar.dev.processes import tie_to_parent
 from tests.services.work import BY, definition
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import NOW, STOP_S, Cluster, cluster, program_environment
+from tests.upgrade.fleet import start
 from tests.upgrade.test_finish import command
-from tests.upgrade.test_mixed_clients import start
 
 pytestmark = pytest.mark.process
 

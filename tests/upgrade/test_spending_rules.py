@@ -21,7 +21,7 @@ from chaos.sim import releases
 from sidecar.dev.processes import tie_to_parent
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import NOW, STOP_S, program_environment
-from tests.upgrade.test_mixed_clients import Fleet, close_sessions_of, fleet_of
+from tests.upgrade.fleet import Fleet, close_sessions_of, fleet_of
 
 pytestmark = [pytest.mark.process, pytest.mark.parametrize("release", ["0.2.0", "today"])]
 

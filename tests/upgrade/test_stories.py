@@ -4,8 +4,8 @@ import pytest
 
 from chaos.sim import releases
 from tests.upgrade.cluster import NOW
+from tests.upgrade.fleet import JOB, fleet_of
 from tests.upgrade.test_finish import command
-from tests.upgrade.test_mixed_clients import JOB, fleet_of
 
 pytestmark = pytest.mark.process
 

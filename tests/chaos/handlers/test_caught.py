@@ -5,44 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from msgspec.structs import replace
 
-from chaos.handlers.checker import HIDDEN, MIXED
-from chaos.handlers.command import FORMS, Play, Variant, check, main
+from chaos.handlers.command import FORMS, Play, Variant, main
 from chaos.handlers.in_memory import play_async, play_sync
-from chaos.handlers.on_call import ATTEMPTS_MAX
-from chaos.handlers.trees import Case, Each, Effect, Fallback, Nested, Poll, Step
-from tests.chaos.handlers.test_strict import assert_guarantee
-
-CARD = Effect(1, faults=("reject",))
-SEND = Effect(4, verb="mail", takes_value=True)
-BOTH_PATHS = "no undisturbed run sends this, held"
-CATCHING_STEP = Nested(2, (Fallback((Effect(1, faults=("lose",)),), catches_all=True),))
-SAMPLES = (Fallback((CARD,), (Step(2, identical=True),)), Step(3, identical=True), SEND)
-INBOXES = Each((Step(1, faults=("reject",), victim="a", client="opaque"),), collects=True)
-FAULTS = {
-    "polling": (Case((Fallback((CARD,), (Effect(2),)),), ("defer",) * 2), BOTH_PATHS),
-    "failing": (Case((Fallback((CARD,), (Effect(2),)),), ("fail",) * 2, attempts_max=4), BOTH_PATHS),
-    "shared line": (Case(SAMPLES, ("defer",) * 2, shares_lines=True), BOTH_PATHS),
-    "doubt in a step": (Case((CATCHING_STEP, Poll(), SEND), ("fail",)), HIDDEN),
-    "two customers": (Case((INBOXES, SEND)), MIXED),
-}
+from tests.chaos.handlers.assertions import (
+    FAULTS,
+    assert_ends_right,
+    assert_guarantee,
+    assert_release_fails,
+)
 
 
 @pytest.fixture(scope="module", params=["async", "sync", "sidecar"])
 def play_released(request: pytest.FixtureRequest) -> Iterator[Play]:
     with FORMS[request.param].start("0.7.0") as play:
         yield play
-
-
-def assert_release_fails(play: Play, name: str) -> None:
-    case, reason = FAULTS[name]
-    assert check(play, replace(case, is_strict=True, released_attempts=ATTEMPTS_MAX)).verdict == ("violation", reason)
-
-
-def assert_ends_right(play: Play, name: str, released_attempts: int = 0) -> None:
-    result = check(play, replace(FAULTS[name][0], is_strict=True, released_attempts=released_attempts))
-    assert result.verdict == ("right", "succeeded"), str(result)
 
 
 @pytest.mark.parametrize("play", [play_async, play_sync])

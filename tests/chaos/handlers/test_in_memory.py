@@ -8,15 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chaos.handlers.command import Play, check, minimize
+from chaos.handlers.command import Play, check
 from chaos.handlers.generator import generate
 from chaos.handlers.in_memory import has_tasks, play_async, play_sync
 from chaos.handlers.trees import Agent, Case, Effect, Fallback, Turn
-
-
-def assert_no_finding(play: Play, case: Case) -> None:
-    result = check(play, case)
-    assert not result.verdict.is_finding, str(minimize(play, result))
+from tests.chaos.handlers.assertions import assert_no_finding
 
 
 @pytest.mark.gate

@@ -8,7 +8,7 @@ from chaos.handlers.command import check, main
 from chaos.handlers.generator import generate
 from chaos.handlers.in_memory import play_async
 from chaos.handlers.mutants import MUTANTS
-from tests.chaos.handlers.test_strict import CAUGHT
+from tests.chaos.handlers.assertions import CAUGHT
 
 pytestmark = pytest.mark.gate
 

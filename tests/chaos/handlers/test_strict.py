@@ -5,26 +5,14 @@ from __future__ import annotations
 import pytest
 
 from chaos.handlers.command import Variant, check
-from chaos.handlers.in_memory import has_tasks, play_async, play_sync
+from chaos.handlers.in_memory import play_async
 from chaos.handlers.mutants import MUTANTS
-from chaos.handlers.strict_checker import ASKED_TWICE, MERGED, UNCALLED, UNREACHED
+from chaos.handlers.strict_checker import UNREACHED
 from chaos.handlers.trees import Case, Effect, Race, Step
 from chaos.handlers.waits import disable_waits
-from tests.chaos.handlers.test_in_memory import assert_no_finding
+from tests.chaos.handlers.assertions import CAUGHT, assert_guarantee, assert_no_finding
 
 STRICT = Variant(unrecorded=True, strict=True)
-CAUGHT = {
-    "let-any-return-succeed": (16, UNREACHED),
-    "drop-approved-effects": (70, UNCALLED),
-    "merge-without-asking": (86, MERGED),
-    "ask-again-about-held-attempt": (91, ASKED_TWICE),
-}
-
-
-def assert_guarantee(case: Case) -> None:
-    assert_no_finding(play_async, case)
-    if not has_tasks(case):
-        assert_no_finding(play_sync, case)
 
 
 @pytest.mark.gate

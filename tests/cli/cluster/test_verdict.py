@@ -7,8 +7,8 @@ from tenure.v1 import job_pb2, overview_pb2, overview_pb2_grpc, session_pb2
 
 from sidecar.cli.cluster import status
 from sidecar.services.overview import attention, groups, health, operations
-from tests.cli.cluster.test_problems import CASES, EACH_SECOND, PARALLEL, paste
-from tests.cli.cluster.test_problems import scene as scene
+from tests.cli.cluster.scenes import CASES, EACH_SECOND, PARALLEL, paste
+from tests.cli.cluster.scenes import scene as scene
 from tests.cli.cluster.test_warnings import do
 from tests.services.api import DEADLINE_S, acquire, release
 from tests.services.overview import sickness

@@ -28,14 +28,14 @@ from sidecar.server import process, sampler, scheduled_backups
 from sidecar.services.overview import operations
 from sidecar.tls.issue import write_certificates
 from tests.cli.agent import agent
-from tests.cli.cluster.test_problems import EACH_SECOND, YEARLY, paste
+from tests.cli.cluster.scenes import EACH_SECOND, YEARLY, paste
+from tests.server.backup_headers import header
 from tests.server.test_process import settings
-from tests.server.test_scheduled_backups import header
 from tests.services.api import acquire
 from tests.services.cluster import Sidecar, running_cluster
 from tests.services.overview.sickness import abandon
 from tests.services.test_members import change, unused
-from tests.services.translate.test_webhooks import SECRET, hooked
+from tests.services.translate.webhook_server import SECRET, hooked
 from tests.services.work import apply, definition, machine, trigger
 from tests.support.waiting import eventually
 

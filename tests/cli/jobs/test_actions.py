@@ -13,8 +13,8 @@ from sidecar.cli.terminal.stubs import find_rpc
 from sidecar.text import display
 from tests.cli.agent import agent
 from tests.cli.jobs.conftest import Terminal
-from tests.client.test_budgets_sidecar import set_budget
-from tests.end_to_end.test_backup import command as run_command
+from tests.client.budget_helpers import set_budget
+from tests.end_to_end.operating import command as run_command
 from tests.services.work import BY, definition
 from tests.support import sidecars
 from tests.support.waiting import eventually

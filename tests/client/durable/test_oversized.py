@@ -8,8 +8,8 @@ import tenure
 from tenure import testing
 from tenure.v1 import job_pb2
 
+from tests.client.budget_helpers import set_budget
 from tests.client.durable.support import OPTIONS, approve_all, fail_first, serving, triggered
-from tests.client.test_budgets_sidecar import set_budget
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process

@@ -11,7 +11,7 @@ import tenure
 from tenure._jobs import account
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2, session_pb2
 
-from tests.client.test_budgets_sidecar import metric, serving, set_budget
+from tests.client.budget_helpers import metric, serving, set_budget
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import running_cluster
 from tests.services.work import apply, definition, get_job, last, trigger

@@ -9,7 +9,7 @@ import tenure
 from tenure import Cost, testing
 
 from tests.client.sidecar_helpers import working
-from tests.client.testing.test_contract import JOB, address, client, name, real, rejected
+from tests.client.testing.backends import JOB, address, client, name, real, rejected
 from tests.support.waiting import eventually
 
 __all__ = ["address", "client", "name", "real"]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -17,50 +17,21 @@ from tenure._session.records.doubts import list_records
 from tenure.v1 import dedup_pb2
 
 from tests.client.sidecar_helpers import until_served, working
+from tests.client.testing.backends import JOB, outcome, rejected
+from tests.client.testing.backends import address as address
+from tests.client.testing.backends import client as client
+from tests.client.testing.backends import name as name
+from tests.client.testing.backends import real as real
 from tests.support import sidecars
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
-
-JOB: dict[str, Any] = {"owner": "team", "runbook_url": "https://wiki.test/job"}
-UNFINISHED = ("pending", "running", "retrying")
-
-
-@pytest.fixture(scope="module")
-def real() -> Iterator[sidecars.Process]:
-    with sidecars.running_sync() as sidecar:
-        yield sidecar
-
-
-@pytest.fixture(params=["fake", "real"])
-def address(request: pytest.FixtureRequest) -> Iterator[str]:
-    with testing.cluster() if request.param == "fake" else nullcontext(request.getfixturevalue("real")) as backend:
-        yield backend.address
-
-
-@pytest.fixture
-async def client(address: str) -> AsyncIterator[tenure.Client]:
-    async with tenure.connect(address, agent="one") as opened:
-        yield opened
 
 
 @pytest.fixture
 async def other(address: str) -> AsyncIterator[tenure.Client]:
     async with tenure.connect(address, agent="two") as opened:
         yield opened
-
-
-@pytest.fixture
-def name() -> str:
-    """A name that no other test uses: they share the real sidecar."""
-    return f"n{uuid.uuid4().hex[:12]}"
-
-
-@contextmanager
-def rejected(kind: type[tenure.TenureError], reason: str) -> Iterator[None]:
-    with pytest.raises(kind) as caught:
-        yield
-    assert caught.value.reason == reason
 
 
 # ---- triggers with keys, and results ---------------------------------------------------------------------------
@@ -467,16 +438,6 @@ async def triggered(client: tenure.Client, name: str, handler: Any, **options: A
     async with working(client, finish_timeout=0):
         await client.trigger_job(name)
         yield
-
-
-async def outcome(client: tenure.Client, name: str) -> tenure.OccurrenceInfo:
-    """Wait until the job's only occurrence has ended or is held."""
-
-    async def finished() -> bool:
-        return (await client.occurrences(name))[0].state not in UNFINISHED
-
-    await eventually(finished)
-    return (await client.occurrences(name))[0]
 
 
 async def test_a_run_receives_the_definition_of_its_job(client: tenure.Client, name: str) -> None:

@@ -13,7 +13,7 @@ import pytest
 import tenure
 from tenure.testing import explore
 
-from tests.client.testing.test_contract import JOB
+from tests.client.testing.backends import JOB
 
 pytestmark = pytest.mark.gate
 

@@ -15,8 +15,8 @@ from tenure import testing
 from tenure.v1 import approval_pb2, approval_pb2_grpc, session_pb2, session_pb2_grpc
 
 from tests.client.sidecar_helpers import working
+from tests.client.testing.backends import JOB, outcome
 from tests.client.testing.lifecycle_table import TABLE, Receiver, Row, scripted
-from tests.client.testing.test_contract import JOB, outcome
 from tests.support import sidecars
 from tests.support.waiting import eventually
 

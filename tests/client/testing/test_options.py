@@ -10,7 +10,7 @@ from tenure import testing
 from tenure.testing._fake import options
 from tenure.v1 import job_pb2
 
-from tests.client.testing.test_contract import JOB
+from tests.client.testing.backends import JOB
 
 
 def job(handler: Any, **given: Any) -> Any:

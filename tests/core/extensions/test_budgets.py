@@ -1,23 +1,16 @@
 """A budget for each customer: its bound, the cost of a change, and the gradual renewal of windows."""
 
-import sys
-
 import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.extensions.budgets import budgets
-from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
-from sidecar.core.kernel.costs import MICROS, Unit
+from sidecar.core.extensions.budgets.specification import WhenSpent, Window
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Done, Reason
 from tests.core.cost_world import HOUR_MS, CostWorld, usd
+from tests.core.extensions.budget_helpers import budget, count_lines
 from tests.core.job_world import WHO, World
 from tests.support.notifying import Notifying
-
-
-def budget(name, dollars=1, tenant="t", **spec):
-    caps = (Cap(Unit.USD_MICROS, Window.HOUR, dollars * MICROS),)
-    return c.SetBudget(tenant=tenant, name=name, spec=BudgetSpec(caps=caps, **spec), **WHO)
 
 
 def test_budgets_have_the_limit_and_quota_of_jobs(monkeypatch):
@@ -28,23 +21,6 @@ def test_budgets_have_the_limit_and_quota_of_jobs(monkeypatch):
     world.do(c.SetQuotas(tenant="t", most=(), **WHO))
     assert world.machine.budgets.refusal_of(map(budget, "cde")).reason is Reason.BUDGETS_FULL
     assert [isinstance(world.do(budget(name)), Done) for name in "cdea"] == [True, True, False, True]
-
-
-def count_lines(work):
-    lines = 0
-
-    def trace(*_):
-        nonlocal lines
-        lines += 1
-        return trace
-
-    before = sys.gettrace()
-    sys.settrace(lambda frame, *_: trace if "sidecar/core" in frame.f_code.co_filename else None)
-    try:
-        work()
-    finally:
-        sys.settrace(before)
-    return lines
 
 
 def costs_beside(customers):

@@ -78,3 +78,23 @@ class Fleet(World):
     @property
     def blamed(self):
         return [row.session for row in self.machine.failing_replicas(("t",))]
+
+
+def beside_an_export(level=7, attempts=2):
+    """The other replica has succeeded at the handler, and is now busy with another one."""
+    fleet = Fleet(level, attempts)
+    fleet.end(fleet.good, succeeds=True)
+    fleet.define("export", **fleet.spec)
+    fleet.serve(fleet.good, jobs=("j*", "export"))
+    fleet.add("export")
+    return fleet.sicken()
+
+
+def in_second_pause():
+    """Two last retries wait, and 20 seconds of the pause are left."""
+    fleet = beside_an_export(8)
+    fleet.wait_for_run()
+    fleet.end()
+    fleet.wait(10_000)
+    assert not fleet.runs()
+    return fleet

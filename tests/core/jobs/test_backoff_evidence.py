@@ -5,17 +5,7 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.jobs.specification import Retry
 from sidecar.services.translate.replica_views import list_sick
-from tests.core.jobs.fleet import BLOCKED, Fleet
-
-
-def beside_an_export(level=7, attempts=2):
-    """The other replica has succeeded at the handler, and is now busy with another one."""
-    fleet = Fleet(level, attempts)
-    fleet.end(fleet.good, succeeds=True)
-    fleet.define("export", **fleet.spec)
-    fleet.serve(fleet.good, jobs=("j*", "export"))
-    fleet.add("export")
-    return fleet.sicken()
+from tests.core.jobs.fleet import BLOCKED, Fleet, beside_an_export
 
 
 def test_without_evidence_all_slots_fill_after_30_seconds():

@@ -9,13 +9,12 @@ from sidecar.core.coordination.records import RecordState
 from sidecar.core.jobs import sweeps
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
 from sidecar.core.jobs.specification import ApprovalPolicy, Delivery, HolderLoss, Retry
-from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.results import Reason
 from tests.core.job_world import DAY_MS, WHO, World
+from tests.core.jobs.authors import AGENT
 
 CANCELLED = (State.CANCELLED, "cancelled", False)
 IN_DOUBT = (State.UNKNOWN, "effect_in_doubt: cancelled", True)
-AGENT = Author(identity="bot", role=Role.AGENT, address="", call="Test", object="j")
 ONCE = {"delivery": Delivery.AT_MOST_ONCE, "on_holder_loss": HolderLoss.HOLD_FOR_PERSON, "retry": Retry(attempts_max=1)}
 
 

@@ -11,7 +11,7 @@ from sidecar.core.kernel.results import JobChange, Reason
 from sidecar.duties.scheduler import _build_settlement
 from sidecar.scheduling.expected import expected_ms
 from tests.core.job_world import DAY_MS, EPOCH_MS, WHO, World
-from tests.core.jobs.test_cancellations import AGENT
+from tests.core.jobs.authors import AGENT
 
 MINUTELY = Schedule(kind=ScheduleKind.CRON, cron="* * * * *")
 HOOK = "https://hooks.example/a"

@@ -7,18 +7,7 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.jobs.runs.assignment import Assignment
 from sidecar.core.jobs.specification import Retry
-from tests.core.jobs.fleet import BLOCKED, Fleet
-from tests.core.jobs.test_backoff_evidence import beside_an_export
-
-
-def in_second_pause():
-    """Two last retries wait, and 20 seconds of the pause are left."""
-    fleet = beside_an_export(8)
-    fleet.wait_for_run()
-    fleet.end()
-    fleet.wait(10_000)
-    assert not fleet.runs()
-    return fleet
+from tests.core.jobs.fleet import BLOCKED, Fleet, beside_an_export, in_second_pause
 
 
 @pytest.mark.gate

@@ -11,44 +11,13 @@ import tenure
 from tenure._models.loops.tools import SETTLED
 from tenure.v1 import job_pb2, job_pb2_grpc, story_pb2, story_pb2_grpc
 
+from tests.recipes.loops.handlers import all_modes, handler_for, tool
 from tests.recipes.loops.jobs import fail_first, triggered
 from tests.recipes.loops.spec import AgentSpec
 from tests.recipes.loops.world import RESET, post
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
-
-
-def tool(case, name, before=lambda: None):
-    def function(case: str, note: str) -> str:
-        """Act in the shop."""
-        before()
-        return post(shop_url, name, note)
-
-    shop_url = case.shop_url
-    function.__name__ = name
-    function.__qualname__ = name
-    return function
-
-
-def handler_for(framework, mode, case, tools, *, then=lambda run: None, answers=None, **options):
-    spec = AgentSpec(case.base_url, tools, stream=mode == "stream", **options)
-    answers = [] if answers is None else answers
-
-    async def handler(run):
-        with tenure.providers.patient:
-            answers.append(await framework.run(spec, "Check order 2."))
-        then(run)
-
-    def sync_handler(run):
-        with tenure.providers.patient:
-            answers.append(framework.run_sync(spec, "Check order 2."))
-        then(run)
-
-    return sync_handler if mode == "sync" else handler
-
-
-all_modes = pytest.mark.parametrize("mode", ["async", "stream", "sync"])
 
 
 @pytest.mark.parametrize("stream", [False, True])

@@ -9,8 +9,8 @@ from langchain.agents import create_agent
 from tenure import testing
 from tenure.frameworks.langchain import TenureMiddleware
 
+from tests.recipes.loops.handlers import all_modes, handler_for, tool
 from tests.recipes.loops.spec import AgentSpec
-from tests.recipes.loops.test_adapters import all_modes, handler_for, tool
 from tests.recipes.loops.test_langchain import HELLO, tool_retry
 from tests.recipes.loops.with_langchain import model_for
 from tests.recipes.loops.world import RESET

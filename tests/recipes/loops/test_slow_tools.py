@@ -14,9 +14,9 @@ from tenure._jobs import leftovers
 from tenure._session.connection.connection import Connection
 from tenure.v1 import limit_pb2, limit_pb2_grpc
 
+from tests.recipes.loops.handlers import handler_for, tool
 from tests.recipes.loops.jobs import triggered
 from tests.recipes.loops.spec import AgentSpec
-from tests.recipes.loops.test_adapters import handler_for, tool
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process

@@ -16,7 +16,7 @@ from sidecar.core.kernel.levels import Feature
 from sidecar.services.calls.errors import ApiError
 from sidecar.services.runs import ClaimCall
 from tests.core.job_specs import SPEC
-from tests.services.calls.test_waiting import DOUBT, KEYS, Calls, Log, answer_of, named, operation
+from tests.services.calls.paused_log import DOUBT, KEYS, Calls, Log, answer_of, named, operation
 
 # Node 0 has the abandoned try, and node 1 the retry. Each gets two turns, and then both finish.
 ORDERS = pytest.mark.parametrize(

@@ -18,8 +18,8 @@ from sidecar.services.calls import pages
 from sidecar.services.translate import job_views
 from tests.services.api import DEADLINE_S, agent, open_session, refused
 from tests.services.cluster import Cluster, running_cluster
+from tests.services.overview.reading import overview
 from tests.services.overview.test_large import every
-from tests.services.overview.test_operations import overview
 from tests.services.work import BY, apply, definition, machine, propose_all, wall_ms
 
 PROTO = Path(__file__).parents[3] / "proto/tenure/v1"

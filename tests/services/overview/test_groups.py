@@ -7,7 +7,7 @@ import pytest
 from sidecar.services.overview.groups import GROUPS_MAX, error_signature
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_jobs, overview_with, provider_errors
-from tests.services.overview.test_operations import overview
+from tests.services.overview.reading import overview
 from tests.services.work import apply, definition
 
 

@@ -11,9 +11,9 @@ from sidecar.core.kernel.levels import LEVEL
 from sidecar.services.overview.health import HealthCheck
 from sidecar.services.overview.sentences import state_problem
 from tests.cli.agent import Agent
-from tests.client.test_budgets_sidecar import set_budget
+from tests.client.budget_helpers import set_budget
 from tests.core.job_world import EPOCH_MS
-from tests.core.jobs.test_last_retries import in_second_pause
+from tests.core.jobs.fleet import in_second_pause
 from tests.services.api import open_session
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_triggers_then_succeed, overview_with

@@ -10,7 +10,7 @@ from tenure.v1 import job_pb2, overview_pb2, session_pb2, switch_pb2
 
 from tests.services.api import DEADLINE_S, Agent
 from tests.services.cluster import Cluster
-from tests.services.overview.test_operations import overview
+from tests.services.overview.reading import overview
 from tests.services.work import apply, assigned, complete, definition, fail, set_switch, trigger, worker
 from tests.support.waiting import eventually
 

@@ -12,7 +12,8 @@ from tenure.v1 import job_pb2, overview_pb2, overview_pb2_grpc, switch_pb2
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.services.overview.history import EVERY_MS, _spread
 from tests.services.api import DEADLINE_S, Code, acquire, agent, open_session, refused
-from tests.services.cluster import Cluster, Sidecar, Stubs
+from tests.services.cluster import Cluster, Stubs
+from tests.services.overview.reading import overview
 from tests.services.work import (
     apply,
     assigned,
@@ -29,11 +30,6 @@ from tests.services.work import (
 from tests.support.waiting import eventually
 
 HOURLY: dict[str, Any] = {"cron": "0 * * * *"}
-
-
-async def overview(cluster: Cluster, sidecar: Sidecar | None = None, **fields: Any) -> overview_pb2.GetOverviewResponse:
-    stub = overview_pb2_grpc.OverviewServiceStub(cluster.stubs(sidecar).channel)
-    return await stub.GetOverview(overview_pb2.GetOverviewRequest(**fields), timeout=DEADLINE_S)
 
 
 def conditions(found: overview_pb2.GetOverviewResponse) -> dict[str, str]:

@@ -14,7 +14,7 @@ from sidecar.core.commands import Stamp
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.machine import Machine
 from sidecar.services.sessions.pushes import Notifications
-from tests.client.test_budgets_sidecar import set_budget
+from tests.client.budget_helpers import set_budget
 from tests.services.api import DEADLINE_S, acquire, open_session, release
 from tests.services.cluster import Cluster, Stubs, running_cluster
 from tests.services.work import BY, apply, clear_switch, definition, set_switch, trigger

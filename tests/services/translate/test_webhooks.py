@@ -2,75 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
-import base64
 import json
-import tempfile
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
-from tenure.v1 import cluster_pb2, tenant_pb2
+from tenure.v1 import tenant_pb2
 
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.duties.webhook_urls import check_allowed, check_url
 from tests.docs.page import block
 from tests.services.api import DEADLINE_S, Code, refused
-from tests.services.cluster import Stubs, running_cluster
+from tests.services.cluster import running_cluster
+from tests.services.translate.webhook_server import SECRET, hooked, status_warnings, verified
 from tests.services.work import BY, apply, assigned, complete, definition, explain, fail, trigger, worker
 from tests.support.receivers import ROUTING_KEY, PagerDuty
 from tests.support.waiting import eventually
-
-SECRET = base64.b64encode(b"tenure" * 6).decode()
-Request = tuple[str, dict[str, str], bytes]
-
-
-def verified(headers: dict[str, str], body: bytes, key: str) -> bool:
-    """Verify a signature with the code from docs/guide/notifications.md."""
-    names: dict[str, Any] = {}
-    exec(block("guide/notifications.md", "def verified"), names)
-    return bool(names["verified"](headers, body, key))
-
-
-class Server:
-    """Answers with the lines that a test gives, the last one again and again."""
-
-    def __init__(self) -> None:
-        self.answers = ["HTTP/1.1 204 No Content"]
-        self.requests: list[Request] = []
-
-    async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # The cluster can stop in the middle of a retried request.
-        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
-            await self._respond(reader, writer)
-
-    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")[:-2]
-        headers = dict(line.split(": ", 1) for line in lines)
-        self.requests.append((first, headers, await reader.readexactly(int(headers["Content-Length"]))))
-        answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
-        writer.write(f"{answer}\r\nLocation: /elsewhere\r\nContent-Length: 0\r\n\r\n".encode())
-        await writer.drain()
-
-
-@asynccontextmanager
-async def hooked(allowed: str = "/tenure") -> AsyncIterator[tuple[Stubs, Server, str]]:
-    server = Server()
-    async with await asyncio.start_server(server.answer, "127.0.0.1", 0) as listening:
-        address = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
-        with tempfile.TemporaryDirectory() as folder:
-            secret = Path(folder) / "hooks.key"
-            secret.write_text(SECRET)
-            settings = {"hooks_allowed": (address + allowed,), "hooks_key": secret}
-            async with running_cluster(Path(folder), **settings) as cluster:
-                await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
-                yield cluster.stubs(local=True), server, address
-
-
-async def status_warnings(stubs: Stubs) -> str:
-    return "\n".join((await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=DEADLINE_S)).warnings)
 
 
 async def test_a_failure_and_the_recovery_arrive_signed() -> None:

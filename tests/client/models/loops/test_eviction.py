@@ -9,7 +9,7 @@ import tenure
 from tests.client.durable.own_sidecar import running
 from tests.client.durable.support import OPTIONS, Async, serving, triggered
 from tests.client.models.loops.framework import Agent
-from tests.end_to_end.test_backup import command
+from tests.end_to_end.operating import command
 from tests.support import sidecars
 from tests.support.waiting import eventually
 

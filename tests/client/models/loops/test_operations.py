@@ -6,7 +6,7 @@ import tenure
 from tests.client.durable.own_sidecar import running
 from tests.client.durable.support import OPTIONS, approve_all, asked, fail_first, serving, triggered
 from tests.client.models.loops.framework import Agent, as_tool
-from tests.end_to_end.test_backup import command
+from tests.end_to_end.operating import command
 from tests.support import sidecars
 
 pytestmark = pytest.mark.process

@@ -12,7 +12,7 @@ from tenure.providers import not_now, patient
 
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrences import Occurrences
-from tests.client.test_budgets_sidecar import cluster, metric, serving, set_budget  # noqa: F401
+from tests.client.budget_helpers import cluster, metric, serving, set_budget  # noqa: F401
 from tests.services.work import apply, definition, trigger
 from tests.support.waiting import eventually
 
