@@ -15,7 +15,7 @@ from sidecar.cli.app import run
 from tests.client.jobs.test_tracing import uses_all
 from tests.duties.test_webhooks import OLD, Receiver, Serve, answer_of
 from tests.duties.test_webhooks import serve as serve
-from tests.services.translate.webhook_server import verified
+from tests.services.translate.test_webhooks import verified
 from tests.support import sidecars
 from tests.support.waiting import wait_until
 

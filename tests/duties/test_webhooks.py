@@ -23,7 +23,7 @@ from sidecar.duties import http_client
 from sidecar.duties.webhooks import Attempt, Message, Webhooks
 from sidecar.tls.https import system_context
 from sidecar.tls.issue import write_certificates
-from tests.services.translate.webhook_server import verified
+from tests.services.translate.test_webhooks import verified
 from tests.support.name_server import name_server
 
 WAIT_S = 30

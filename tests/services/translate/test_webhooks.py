@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 from tenure.v1 import tenant_pb2
@@ -13,10 +14,17 @@ from sidecar.duties.webhook_urls import check_allowed, check_url
 from tests.docs.page import block
 from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.cluster import running_cluster
-from tests.services.translate.webhook_server import SECRET, hooked, status_warnings, verified
+from tests.services.translate.webhook_server import SECRET, hooked, status_warnings
 from tests.services.work import BY, apply, assigned, complete, definition, explain, fail, trigger, worker
 from tests.support.receivers import ROUTING_KEY, PagerDuty
 from tests.support.waiting import eventually
+
+
+def verified(headers: dict[str, str], body: bytes, key: str) -> bool:
+    """Verify a signature with the code from docs/guide/notifications.md."""
+    names: dict[str, Any] = {}
+    exec(block("guide/notifications.md", "def verified"), names)
+    return bool(names["verified"](headers, body, key))
 
 
 async def test_a_failure_and_the_recovery_arrive_signed() -> None:

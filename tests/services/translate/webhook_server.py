@@ -1,4 +1,4 @@
-"""A server that receives webhooks and verifies their signatures."""
+"""A server that receives webhooks, and a cluster that may notify it."""
 
 from __future__ import annotations
 
@@ -8,25 +8,16 @@ import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
-from typing import Any
 
 from tenure.v1 import cluster_pb2
 
 from sidecar.core.kernel.levels import LEVEL
-from tests.docs.page import block
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Stubs, running_cluster
 from tests.support.waiting import eventually
 
 SECRET = base64.b64encode(b"tenure" * 6).decode()
 Request = tuple[str, dict[str, str], bytes]
-
-
-def verified(headers: dict[str, str], body: bytes, key: str) -> bool:
-    """Verify a signature with the code from docs/guide/notifications.md."""
-    names: dict[str, Any] = {}
-    exec(block("guide/notifications.md", "def verified"), names)
-    return bool(names["verified"](headers, body, key))
 
 
 class Server:
