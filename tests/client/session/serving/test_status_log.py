@@ -9,6 +9,7 @@ from tenure import testing
 from tenure._session.serving.status_log import StatusLog
 
 from tests.applications.replicas import Replicas
+from tests.support.waiting import wait_until
 
 PROGRAM = """
 import asyncio, logging, os, sys, tenure
@@ -48,8 +49,11 @@ def test_leader_prints_each_change_once(cluster, replicas):
     token = cluster.take_lease("poller")
     replica = replicas.python("-c", RUN)
     replica.wait_for("waiting to lead")
+    wait_until(lambda: cluster.sidecar.waiting.get("poller"))
     cluster.kill("poller")
     replica.wait_for("switched off")
+    # That line can precede the cancellation of the wait. A grant to the old wait would use up a fencing token.
+    wait_until(lambda: not cluster.sidecar.waiting["poller"])
     cluster.clear()
     replica.wait_for("waiting to lead", 2)
     cluster.free_lease("poller")
