@@ -4,9 +4,19 @@ from __future__ import annotations
 
 import signal
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 pytest_plugins = ["tests.support.collector", "tests.support.short_paths", "tests.support.tiers"]
+
+# Outside test files, pytest shows the values of a failed assertion only in registered modules.
+pytest.register_assert_rewrite(
+    "tests.chaos.handlers.assertions",
+    "tests.cli.cluster.scenes",
+    "tests.client.testing.backends",
+    "tests.upgrade.broken_sockets",
+    "tests.upgrade.fleet",
+)
 
 # A shell ignores SIGINT in background jobs, `nohup` ignores SIGHUP, and child processes inherit both. Restore the
 # defaults, so that the processes that tests start can be interrupted.
