@@ -14,13 +14,13 @@ from sidecar.core.kernel.results import Reason, SwitchIsSet
 from sidecar.server import budget_metrics
 from sidecar.services.translate import webhooks
 from tests.core.cost_world import CostWorld, usd
-from tests.core.extensions.budget_helpers import budget, count_lines
+from tests.core.extensions.budget_helpers import budget
 from tests.core.job_world import DAY_MS, WHO, World
 from tests.services.api import DEADLINE_S
 from tests.services.filling import put
 from tests.services.overview.reading import overview
 from tests.services.work import apply, definition, machine, trigger
-from tests.support.call_counts import counting_calls
+from tests.support.call_counts import count_lines, counting_calls
 from tests.support.notifying import Notifying
 from tests.support.waiting import eventually
 
@@ -101,7 +101,7 @@ def test_counting_a_jobs_calls_skips_other_jobs():
                 error="", retryable=True, tenant="t", session=run.session, run=run.run, token=run.token, actions=calls
             )
         )
-        lines.append(count_lines(lambda: world.machine.count_approvals(["t"], "j0")))
+        lines.append(count_lines(lambda: world.machine.count_approvals(["t"], "j0"), "sidecar/core"))
     assert lines[2] == lines[-1] and world.machine.count_approvals(["t"], "j0") == 2
 
 

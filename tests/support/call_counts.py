@@ -1,11 +1,11 @@
-"""Counts function calls. Unlike a time, their number does not depend on the machine."""
+"""Counts function calls and executed lines. Unlike a time, their number does not depend on the machine."""
 
 from __future__ import annotations
 
 import gc
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
@@ -30,3 +30,21 @@ def counting_calls() -> Iterator[Counter[str]]:
         sys.setprofile(before)
         if was_collecting:
             gc.enable()
+
+
+def count_lines(work: Callable[[], object], directory: str = "") -> int:
+    """Count the lines that ``work`` executes, by default in all files."""
+    lines = 0
+
+    def trace(*_: object) -> Any:
+        nonlocal lines
+        lines += 1
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(lambda frame, *_: trace() if directory in frame.f_code.co_filename else None)
+    try:
+        work()
+    finally:
+        sys.settrace(before)
+    return lines

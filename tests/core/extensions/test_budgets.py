@@ -8,8 +8,9 @@ from sidecar.core.extensions.budgets.specification import WhenSpent, Window
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Done, Reason
 from tests.core.cost_world import HOUR_MS, CostWorld, usd
-from tests.core.extensions.budget_helpers import budget, count_lines
+from tests.core.extensions.budget_helpers import budget
 from tests.core.job_world import WHO, World
+from tests.support.call_counts import count_lines
 from tests.support.notifying import Notifying
 
 
@@ -41,7 +42,7 @@ def costs_beside(customers):
         "remove": lambda: world.do(c.SetBudget(tenant="t", name="own", spec=None, **WHO)),
         "renew": lambda: world.wait(HOUR_MS - world.now_ms),
     }
-    return {name: count_lines(step) for name, step in steps.items()}
+    return {name: count_lines(step, "sidecar/core") for name, step in steps.items()}
 
 
 @pytest.mark.gate

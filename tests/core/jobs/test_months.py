@@ -18,6 +18,7 @@ from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Rejected
 from tests.core.derived import check_derived, restored
 from tests.core.job_world import DAY_MS, EPOCH_MS, WHO, World
+from tests.support.call_counts import count_lines
 
 ROUNDS = 4  # per day
 ROUND_MS = DAY_MS // ROUNDS
@@ -123,23 +124,6 @@ class Months(World):
             "memory": size(self.machine),
             "lines": lines,
         }
-
-
-def count_lines(work):
-    lines = 0
-    earlier = sys.gettrace()
-
-    def trace(*_):
-        nonlocal lines
-        lines += 1
-        return trace
-
-    sys.settrace(trace)
-    try:
-        work()
-    finally:
-        sys.settrace(earlier)
-    return lines
 
 
 def size(root):
