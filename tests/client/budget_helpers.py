@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 
 
 async def set_budget(stubs, name="lab", amount=1_000, unit="TOKENS", **spec):
-    """For a day, in a zone where it is noon now: no window ends during a test."""
+    """Set a daily budget. It is now noon in its zone, so its window does not end during a test."""
     caps = [{"unit": f"BUDGET_UNIT_{unit}", "window": "BUDGET_WINDOW_DAY", "amount": amount}]
     spec |= {"caps": caps, "zone": f"Etc/GMT{datetime.now(UTC).hour - 12:+}", "owner": "ann"}
     request = budget_pb2.SetBudgetRequest(tenant="default", name=name, spec=spec, actor="ann", reason="test")

@@ -5,6 +5,7 @@ from sidecar.core import commands as c
 from sidecar.core.jobs.restored import Restored
 from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
 from sidecar.core.kernel import field_bounds
+from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.levels import RELEASES
 from sidecar.core.machine import Machine
 from tests.core.invariants import check_occurrences
@@ -12,6 +13,7 @@ from tests.core.invariants import check_occurrences
 DAY_MS = 86_400_000
 EPOCH_MS = 1_800_000_000_000  # the wall time at cluster time 0
 WHO = {"actor": "ann", "reason": "test"}
+AGENT = Author(identity="bot", role=Role.AGENT, address="", call="Test", object="j")
 
 
 class World:

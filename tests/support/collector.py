@@ -22,7 +22,7 @@ def pytest_collection_finish():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call():
-    """Postpone a collection until the test has ended, unless the test itself creates that many objects.
+    """Postpone a collection until the test has ended, unless it creates over ALLOCATIONS_PER_PASS objects.
 
     Some tests fill the stack on purpose. A finalizer of an earlier test's object would then raise RecursionError.
     """

@@ -25,6 +25,7 @@ FAULTS = {
     "two customers": (Case((INBOXES, SEND)), MIXED),
 }
 
+# The mutants of strict mode, each with a seed that catches it and the checker's reason.
 CAUGHT = {
     "let-any-return-succeed": (16, UNREACHED),
     "drop-approved-effects": (70, UNCALLED),

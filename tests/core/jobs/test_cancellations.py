@@ -10,8 +10,7 @@ from sidecar.core.jobs import sweeps
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
 from sidecar.core.jobs.specification import ApprovalPolicy, Delivery, HolderLoss, Retry
 from sidecar.core.kernel.results import Reason
-from tests.core.job_world import DAY_MS, WHO, World
-from tests.core.jobs.authors import AGENT
+from tests.core.job_world import AGENT, DAY_MS, WHO, World
 
 CANCELLED = (State.CANCELLED, "cancelled", False)
 IN_DOUBT = (State.UNKNOWN, "effect_in_doubt: cancelled", True)

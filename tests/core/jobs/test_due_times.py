@@ -10,8 +10,7 @@ from sidecar.core.jobs.specification import HOUR_MS, ApprovalCondition, Approval
 from sidecar.core.kernel.results import JobChange, Reason
 from sidecar.duties.scheduler import _build_settlement
 from sidecar.scheduling.expected import expected_ms
-from tests.core.job_world import DAY_MS, EPOCH_MS, WHO, World
-from tests.core.jobs.authors import AGENT
+from tests.core.job_world import AGENT, DAY_MS, EPOCH_MS, WHO, World
 
 MINUTELY = Schedule(kind=ScheduleKind.CRON, cron="* * * * *")
 HOOK = "https://hooks.example/a"

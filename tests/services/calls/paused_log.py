@@ -23,8 +23,10 @@ DOUBT = Failed(failure=Failure.DEADLINE, definite=False, message="not known")
 
 
 class Log:
-    """A proposer whose log is applied in order, one request a cycle. ``outcomes`` come in place of the next ones;
-    a doubtful request is in the log all the same."""
+    """A proposer whose log is applied in order, one request a cycle.
+
+    ``outcomes`` replace the results of the next requests. A request with an indefinite failure is still applied.
+    """
 
     def __init__(self) -> None:
         self.machine = Machine()

@@ -21,7 +21,7 @@ Request = tuple[str, dict[str, str], bytes]
 
 
 class Server:
-    """Answers with the lines that a test gives, the last one again and again."""
+    """A webhook receiver that responds with each status line in ``answers``, and then repeats the last."""
 
     def __init__(self) -> None:
         self.answers = ["HTTP/1.1 204 No Content"]
