@@ -138,9 +138,7 @@ class FakeSessions:
 
     # ---- the stream --------------------------------------------------------------------------------------------
 
-    async def _connect(
-        self, request_iterator: AsyncIterator[session_pb2.ConnectRequest], context: Any
-    ) -> AsyncIterator[session_pb2.ConnectResponse]:
+    async def _connect(self, request_iterator: AsyncIterator[session_pb2.ConnectRequest], context: Any) -> None:
         """Serve one Connect stream: attach its session, and then send the outbox while a task reads the requests."""
         first = await anext(aiter(request_iterator))
         self.attaches.append(first.attach)
@@ -162,10 +160,14 @@ class FakeSessions:
         self._fill_attached(session, attached)
         reader = asyncio.create_task(self._read(session, link, request_iterator))
         try:
-            yield session_pb2.ConnectResponse(attached=attached, pushes=self.with_attached)
+            await context.write(session_pb2.ConnectResponse(attached=attached, pushes=self.with_attached))
             while (message := await link.outbox.get()) is not None:
-                yield message
+                await context.write(message)
             await context.abort(grpc.StatusCode.UNAVAILABLE, "broken on request")
+        except grpc.aio.InternalError as error:
+            # A write failed because the client has left. With several event loops in the process, gRPC may not know
+            # that yet, and would log an error in the user's test. It logs none for a cancelled handler.
+            raise asyncio.CancelledError from error
         finally:
             reader.cancel()
             if session.stream is link:  # A newer stream may have resumed the session.
