@@ -16,6 +16,19 @@ from sidecar.dev.state_dir import StateDir
 
 # The time from SIGTERM to SIGKILL, which is the default of Kubernetes.
 GRACE_S = 30.0
+# Both clients log this when they handle SIGTERM while they have runs.
+STOPPING = "stopping: "
+LOG_POLL_S = 0.02
+LOG_LINES = 100
+
+
+async def until_stopping(replica: Process) -> bool:
+    """Wait until a replica logs that it is stopping. Return False if it exits without that, as an idle one does."""
+    while STOPPING not in replica.log_tail(LOG_LINES):
+        if not replica.running:
+            return False
+        await asyncio.sleep(LOG_POLL_S)
+    return True
 
 
 class Deployment:

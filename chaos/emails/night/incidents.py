@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 import tenure
 
 from chaos.emails.night.agent import JOB, SLOTS
-from chaos.emails.night.deployment import GRACE_S, Deployment
+from chaos.emails.night.deployment import GRACE_S, Deployment, until_stopping
 from chaos.emails.night.plan import Incident, Size, ticket_of
 from chaos.emails.night.servers import NightServers
 from chaos.emails.night.verdict import Night, Outcome
@@ -27,6 +27,7 @@ from chaos.emails.receipts.incidents import UNFINISHED
 from chaos.emails.shell import Shell
 from sidecar.dev.cluster import NODES
 from sidecar.dev.errors import DevError
+from sidecar.dev.processes import Process
 from sidecar.dev.state_dir import StateDir
 
 # More than the slots, because stopping replicas still hold some tickets.
@@ -114,15 +115,21 @@ class Incidents:
         await self._go_through(Incident.KILL, self._kill_replica)
 
     async def _deploy(self) -> None:
-        for node in NODES * self._size.deploys:
-            await asyncio.sleep(self._size.replica_interval_s)
-            await self._catch_sending(node)
-            replica = self._deployment.replicas[node].name
-            asyncio.get_running_loop().call_later(self._size.finishing_s, self._note_hand_overs, replica)
-            await self._deployment.replace_replica(node)
+        async with asyncio.TaskGroup() as group:
+            for node in NODES * self._size.deploys:
+                await asyncio.sleep(self._size.replica_interval_s)
+                await self._catch_sending(node)
+                group.create_task(self._note_hand_overs(self._deployment.replicas[node]))
+                await self._deployment.replace_replica(node)
 
-    def _note_hand_overs(self, replica: str) -> None:
-        self._night.stopped_at[replica] = len(self._servers.emails)
+    async def _note_hand_overs(self, replica: Process) -> None:
+        """Note which emails came before the end of a stopping replica's wait.
+
+        The wait starts when the replica handles SIGTERM. On a busy machine, that can be a second after it was sent.
+        """
+        if await until_stopping(replica):
+            await asyncio.sleep(self._size.finishing_s)
+            self._night.stopped_at[replica.name] = len(self._servers.emails)
 
     async def _restart_sidecars(self) -> None:
         for node in NODES:

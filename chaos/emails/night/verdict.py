@@ -80,6 +80,8 @@ def _check_incident(incident: Incident, outcome: Outcome) -> list[str]:
 
 def find_gaps(night: Night) -> list[str]:
     gaps = [f"{each}: no call was hit" for each in Incident if not night.outcomes.get(each, Outcome()).calls_hit]
+    if not night.stopped_at:
+        gaps.append("no busy replica was seen to stop")
     return gaps if night.handed_over else [*gaps, "no ticket was handed over"]
 
 
@@ -93,7 +95,7 @@ def summarize(night: Night) -> list[str]:
     counts = Counter(min(count, 2) for count in night.received.values())
     return [
         *lines,
-        f"deploys      {len(night.stopped_at)} replicas replaced, {night.handed_over} tickets handed over",
+        f"deploys      {len(night.stopped_at)} busy replicas replaced, {night.handed_over} tickets handed over",
         f"recipients   {counts.total()}: {counts[1]} got one email, {counts[2]} more than one, {counts[0]} none",
     ]
 

@@ -77,3 +77,8 @@ def test_faults_that_hit_nothing_are_gaps(night: Night) -> None:
     night.outcomes[Incident.PROVIDER].calls_hit = 0
     night.emails = [email._replace(agent="new") for email in night.emails]
     assert find_gaps(night) == ["500s from the provider: no call was hit", "no ticket was handed over"]
+
+
+def test_deploy_without_a_stopping_replica_is_a_gap(night: Night) -> None:
+    night.stopped_at.clear()
+    assert find_gaps(night) == ["no busy replica was seen to stop"]
