@@ -406,7 +406,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
         self._given_up = given_up
         self._first_waiter = command.waiter
         self._renames = 0
-        self._queued_until_ms = 0  # in cluster time
+        self._queued_until_ms = 0  # in cluster time; 0 until the call has been queued
         self._adopted: RequestKey | None = None  # the other request whose grant this call has taken over
         self._reported_new_grant = False
         self._token_at_start = 0  # for a cancelled operation: the session's fencing token for this lease, if it has one
@@ -461,6 +461,10 @@ class AcquireCall(WaitingCall[AcquireLease]):
         elif isinstance(outcome, LeaseQueued):
             self._queued_until_ms = outcome.deadline_ms
             self._on_queued()
+        elif isinstance(outcome, Failed) and outcome.definite and self._queued_until_ms:
+            # This proposal was not applied, but an earlier one queued the call, and may have got it the lease.
+            message = "the request was queued, and whether it was granted is not known"
+            self._on_outcome(replace(outcome, definite=False, message=message))
         elif isinstance(outcome, Failed) and not outcome.definite and not self._dropped:
             self._on_unknown_outcome(outcome)
         elif isinstance(outcome, Rejected) and self._is_out_of_date(outcome):

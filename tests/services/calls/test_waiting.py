@@ -14,6 +14,7 @@ from sidecar.core import commands
 from sidecar.core.commands import CancelWait
 from sidecar.core.coordination.records import RecordState
 from sidecar.core.kernel import results
+from sidecar.core.kernel.levels import Feature
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls import waiting
 from tests.services.calls.paused_log import DOUBT, KEYS, Calls, Log, answer_of, named, operation
@@ -124,6 +125,47 @@ async def test_cancel_does_not_undo_grant_reported_to_another_call() -> None:
     for cycle in cancel:
         cycle()
     assert log.holders() == [session]
+
+
+@KEYS
+@pytest.mark.parametrize("failure", [Failure.DEADLINE, Failure.NO_LEADER, Failure.OVERLOADED])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_queued_acquire_is_undone_if_its_next_proposal_fails(key, failure, is_cancelled) -> None:
+    """Another wait of the session ends just before the grant, so the call proposes its request again."""
+    log = Log()
+    log.apply(commands.SetLevel(level=Feature.SHARED_GRANTS, release="test", actor="a"))
+    holder = log.session("a")
+    session = log.session("b")
+    calls = Calls(log)
+    token = (await answer_of(calls.acquire(holder, named("hold"))[1])).token
+    call, answers = calls.acquire(session, key(session), wait_ms=50_000)
+    await eventually(lambda: log.machine.is_queued("default", "job", session, "w2"))
+    log.outcomes = [Failed(failure=failure, definite=True, message="it was not applied")]
+    log.held_back = []
+    other = {"tenant": "default", "name": "job", "session": session, "waiter": "other"}
+    log.apply(commands.AcquireLease(**other, wait_ms=50_000))
+    log.apply(CancelWait(**other))
+    log.apply(commands.ReleaseLease(tenant="default", name="job", session=holder, token=token))
+    await eventually(lambda: log.held_back)
+    assert log.holders() == [session]
+
+    if is_cancelled:
+        call.give_up()
+    (fail,) = log.held_back
+    log.held_back = None
+    fail()
+    assert await answer_of(answers) == ("WAIT_CANCELLED" if is_cancelled else "OUTCOME_UNKNOWN")
+    assert "not applied" not in answers[0].message
+    await eventually(lambda: not log.holders())
+
+
+async def test_failed_first_proposal_is_reported_as_not_applied() -> None:
+    log = Log()
+    session = log.session()
+    log.outcomes = [SHED]
+    _, answers = Calls(log).acquire(session, named("ask"), wait_ms=50_000)
+    assert await answer_of(answers) == "OVERLOADED"
+    assert len(log.proposed) == 1
 
 
 async def test_begin_cancelled_before_queueing_reports_cancellation() -> None:
