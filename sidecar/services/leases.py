@@ -461,16 +461,16 @@ class AcquireCall(WaitingCall[AcquireLease]):
         elif isinstance(outcome, LeaseQueued):
             self._queued_until_ms = outcome.deadline_ms
             self._on_queued()
-        elif isinstance(outcome, Failed) and outcome.definite and self._queued_until_ms:
+        elif self._given_up and isinstance(outcome, Rejected) and outcome.reason is Reason.EXPIRED_REQUEST:
+            self._undo()  # the cancelled request has already been undone, so no result was found
+        elif self._queued_until_ms and _was_not_applied(outcome):
             # This proposal was not applied, but an earlier one queued the call, and may have got it the lease.
             message = "the request was queued, and whether it was granted is not known"
-            self._on_outcome(replace(outcome, definite=False, message=message))
+            self._on_outcome(Failed(failure=Failure.OUTCOME_UNKNOWN, definite=False, message=message))
         elif isinstance(outcome, Failed) and not outcome.definite and not self._dropped:
             self._on_unknown_outcome(outcome)
         elif isinstance(outcome, Rejected) and self._is_out_of_date(outcome):
             self._retry()
-        elif self._given_up and isinstance(outcome, Rejected) and outcome.reason is Reason.EXPIRED_REQUEST:
-            self._undo()  # the cancelled request has already been undone, so no result was found
         else:
             self._answer(error_from_outcome(outcome))
 
@@ -673,6 +673,13 @@ class AcquireCall(WaitingCall[AcquireLease]):
             newest = lease.holders[-1]
             facts = {"holder": newest.session, "token": newest.token, **facts}
         return rejection(Reason.LEASE_HELD, message, **facts)
+
+
+def _was_not_applied(outcome: Outcome) -> bool:
+    """Return whether a proposal certainly did not run, so that its outcome says nothing about the lease."""
+    if isinstance(outcome, Rejected):  # A long wait outlasts its request's cached result.
+        return outcome.reason in (Reason.EXPIRED_REQUEST, Reason.REQUESTS_FULL)
+    return isinstance(outcome, Failed) and outcome.definite
 
 
 def _cancelled_error() -> ApiError:

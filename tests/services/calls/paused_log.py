@@ -31,7 +31,7 @@ class Log:
     def __init__(self) -> None:
         self.machine = Machine()
         self.proposed: list[Any] = []
-        self.outcomes: list[Failed | None] = []
+        self.outcomes: list[Outcome | None] = []
         self.held_back: list[Callable[[], None]] | None = None
         self._subscribers: list[Any] = []
         self._now_ms = 1_000
@@ -67,7 +67,7 @@ class Log:
             if outcome is None:
                 done(self.apply(command, key, recall=recall))
                 return
-            if not outcome.definite:
+            if isinstance(outcome, Failed) and not outcome.definite:
                 self.apply(command, key, recall=recall)
             done(outcome)
 

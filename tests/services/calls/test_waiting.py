@@ -128,7 +128,17 @@ async def test_cancel_does_not_undo_grant_reported_to_another_call() -> None:
 
 
 @KEYS
-@pytest.mark.parametrize("failure", [Failure.DEADLINE, Failure.NO_LEADER, Failure.OVERLOADED])
+@pytest.mark.parametrize(
+    "failure",
+    [
+        Failed(failure=Failure.DEADLINE, definite=True, message="it was not applied"),
+        Failed(failure=Failure.NO_LEADER, definite=True, message="it was not applied"),
+        SHED,
+        results.reject(results.Reason.EXPIRED_REQUEST, "it was not applied"),
+        results.reject(results.Reason.REQUESTS_FULL, "it was not applied"),
+    ],
+    ids=["deadline", "no leader", "overloaded", "expired", "full"],
+)
 @pytest.mark.parametrize("is_cancelled", [False, True])
 async def test_queued_acquire_is_undone_if_its_next_proposal_fails(key, failure, is_cancelled) -> None:
     """Another wait of the session ends just before the grant, so the call proposes its request again."""
@@ -140,7 +150,7 @@ async def test_queued_acquire_is_undone_if_its_next_proposal_fails(key, failure,
     token = (await answer_of(calls.acquire(holder, named("hold"))[1])).token
     call, answers = calls.acquire(session, key(session), wait_ms=50_000)
     await eventually(lambda: log.machine.is_queued("default", "job", session, "w2"))
-    log.outcomes = [Failed(failure=failure, definite=True, message="it was not applied")]
+    log.outcomes = [failure]
     log.held_back = []
     other = {"tenant": "default", "name": "job", "session": session, "waiter": "other"}
     log.apply(commands.AcquireLease(**other, wait_ms=50_000))
