@@ -22,6 +22,8 @@ from tests.support.waiting import eventually
 
 TOKEN = "tenure_" + "b" * 43
 HOSTILE = "<img src=x onerror=alert(1)> & 'quoted'"
+# Playwright's default of 5 s is no longer than the time between two refreshes of the page.
+expect.set_options(timeout=30_000)
 
 
 @pytest_asyncio.fixture(loop_scope="function")

@@ -42,8 +42,6 @@ from tests.services.work import (
 )
 from tests.support.waiting import eventually
 
-expect.set_options(timeout=30_000)
-
 
 async def test_jobs_that_need_attention_are_listed_and_markup_is_escaped(
     browser: Browser, server: DashboardServer
