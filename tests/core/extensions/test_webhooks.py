@@ -3,7 +3,7 @@
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.extensions.notifications.webhooks import BY_HOOK
+from sidecar.core.extensions.notifications.webhooks import BY_HOOK, Notifications
 from sidecar.core.kernel.identity import Author, Role
 from tests.core.job_world import World
 
@@ -28,3 +28,21 @@ def test_delivery_marks_abandoned_notifications_of_its_target():
     assert not notifications[failed].target_recovered
     world.do(c.RecordMessage(sent=((max(notifications), 0, 1),)))
     assert notifications[failed].target_recovered
+
+
+def test_schedule_behind_a_wrong_clock_notifies():
+    world = World(level=8, on_missed="https://hooks.test/pager")
+    job = world.machine.job("t", "j")
+    at = {"revision": job.revision, "settled_ms": job.settled_ms, "through_ms": job.settled_ms}
+    world.do(c.SettleDue(settlements=(c.Settlement(tenant="t", name="j", next_due_ms=0, ahead=True, **at),)))
+    assert [each.target for each in world.machine.notifications.values()] == ["https://hooks.test/pager"]
+
+
+def test_full_outbox_counts_its_lost_notification():
+    world = World(level=8, on_failure="https://hooks.test/pager", on_recovery="https://hooks.test/chat")
+    world.do(c.SetQuotas(tenant="t", most=(("notifications", 1),), actor="ann", reason="test"))
+    world.trigger()
+    world.fail(retryable=False)
+    world.trigger()
+    world.complete()
+    assert [(row.tenant, row.count) for row in world.machine._context.part(Notifications).drops.values()] == [("t", 1)]

@@ -57,6 +57,11 @@ RELEASES = {
     "0_7_budgets": Expected("97d4c25aa24b3689ccd40c22e6a87ef99033a39bfdef9ca250635a3dda43acde", 496, 63),
     "0_7_limits": Expected("19973e5f6c111a5bfbd73988b17fffefdb9fea5c56020ed9249462064807ba95", 848, 112),
     "0_7_effects": Expected("d10432018f8f904b6b6a8361f9b8c0b9a25bd8b4e3008e3be42ca0599e509128", 731, 75),
+    "0_8": Expected("d79a2169ef045f2c056226a55d15bd6d17be908fd02484987410c6cc1e595057", 1309, 204),
+    "0_8_jobs": Expected("b0b3fd1e17df0fea7e15f0f992ab665a0fbb1c5061da14a94c2c576ecb509fc1", 3165, 210),
+    "0_8_budgets": Expected("73674ba68062f15366090f3e53e2e6dbe79da0498d2a0e41cab92278155d705c", 455, 57),
+    "0_8_limits": Expected("a0ac77133aaa8a3d70c6ca6501f5a5869174460a44b190e98740cb10b5f93a54", 806, 88),
+    "0_8_effects": Expected("64e7a93bc407a592a4d1aba3fb23179f62a6c700c4e21b710131ae3cc63c143b", 696, 81),
 }
 
 
@@ -75,7 +80,6 @@ UNRECORDED = {
     Reason.BUDGET_NOT_FOUND,
     Reason.SWITCH_PROTECTED,
     Reason.TOKEN_AMBIGUOUS,
-    Reason.TOKEN_CREATOR_INVALID,
     Reason.TOKEN_EXISTS,
     Reason.TOKEN_NOT_FOUND,
 }
