@@ -471,6 +471,8 @@ class Machine(Reads):
             recheck_failed_terms(context)
         if before < Feature.ERASURE <= context.level:
             blank_cached_arguments(context)
+        if before < Feature.REMEMBERED_WAITS <= context.level:
+            self._requests.index_expiries()
         return self._done_result()
 
     def _attach(self, command: AttachSession) -> SessionAttached | Rejected:

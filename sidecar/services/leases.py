@@ -51,7 +51,7 @@ from sidecar.services.calls.handlers import Writer
 from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
-from sidecar.services.calls.waiting import Running, WaitingCall, is_from_ended_switch, propose_until_decided
+from sidecar.services.calls.waiting import Running, WaitingCall, derive_key, is_from_ended_switch, propose_until_decided
 from sidecar.services.sessions.transfers import TransferCall
 from sidecar.services.translate.election_views import checkpoint_message, election_message, parse_pid
 from sidecar.stream_quotas import StreamsFullError
@@ -412,6 +412,10 @@ class AcquireCall(WaitingCall[AcquireLease]):
         self._token_at_start = 0  # for a cancelled operation: the session's fencing token for this lease, if it has one
 
         if not given_up:
+            if named and not key.origin and proposer.machine.level >= Feature.REMEMBERED_WAITS:
+                # An earlier try may be queued under a derived key, after a rejection that has since been forgotten.
+                self._round = proposer.machine.latest_round(key, derive_key(key, 1))
+                self._key = derive_key(key, self._round) if self._round else key
             self._propose()
             return
         holder = self._find_holder()

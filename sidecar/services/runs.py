@@ -3,7 +3,8 @@
 A client without a stream claims runs by long polling. One ClaimRun call may propose several claims before it gets a
 run. Rules:
 1. Each proposal is a separate request, with a key derived from the caller's key. If the client retries the call, the
-   cluster replays the results of those proposals in order, up to the one that granted a run.
+   cluster replays the results of those proposals in order, up to the one that granted a run. A retry starts at the
+   latest proposal that its node knows of, because the cluster may have forgotten the first ones of a long wait.
 2. The claim is proposed again when one of the requested jobs changes. While an occurrence is pending, the claim is also
    proposed periodically, because no event marks the end of a jitter or backoff delay.
 3. If a claimed run cannot be delivered to the caller, the run is released for a retry, unless another try has it.
@@ -36,7 +37,7 @@ from sidecar.services.calls.errors import ApiError, Problem, error_from_outcome,
 from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import BuildResponse, Resource, respond_to_outcome, revision_response
-from sidecar.services.calls.waiting import Running, WaitingCall, propose_until_decided, recall_outcome
+from sidecar.services.calls.waiting import Running, WaitingCall, derive_key, propose_until_decided, recall_outcome
 from sidecar.services.ended_runs import EndedRuns
 from sidecar.services.translate.budget_specs import causes_of, cost_of, doubt_of
 from sidecar.services.translate.job_views import Views
@@ -320,6 +321,9 @@ class ClaimCall(WaitingCall[ClaimRun]):
         self._repeatable = repeatable
         self._first_revision = proposer.machine.revision
         self._granted: RunClaimed | None = None
+        if repeatable and proposer.machine.level >= Feature.REMEMBERED_WAITS:
+            self._round = proposer.machine.latest_round(key, derive_key(key, 1))
+            self._key = derive_key(key, self._round) if self._round else key
         self._propose()
 
     def give_up(self) -> None:

@@ -3,6 +3,8 @@
 Rules
   * The result of a unary request is kept for the request retention. The result of a stream operation is kept until the
     client acknowledges it or the session ends.
+  * A unary request is remembered for as long as it has a position in a queue, and its retention starts when that wait
+    ends. Until then it counts only against the queue's limits, so waiters cannot block the release that they wait for.
   * When the cache is full, the oldest unary result is evicted if it has reached a minimum age. Otherwise the new
     request is rejected before it runs, unless its tenant is small enough for the reserve (tenants.py).
   * Rejections are cached like any other result, so a caller needs a new request key to try again. The exceptions are
@@ -17,6 +19,7 @@ Rules
 Terms
   * ``key.origin`` is the session of a stream operation, which ``key.sequence`` numbers. It is empty for a unary
     request, whose id is ``key.name``.
+  * A service that proposes a call again numbers these *rounds*. The id of each is a digest, a newline and that number.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Mapping
 from hashlib import blake2b
+from string import digits
 from typing import Any
 
 import msgspec
@@ -34,8 +38,9 @@ from sidecar.core.coordination.tenants import fits_reserve
 from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.levels import Feature, omit_added_defaults
+from sidecar.core.kernel.ordering import SortedKeys
 from sidecar.core.kernel.part import EndedSession, Part
-from sidecar.core.kernel.results import Reason, Rejected, Result, reject
+from sidecar.core.kernel.results import LeaseQueued, LimitQueued, Reason, Rejected, Result, reject
 from sidecar.core.kernel.snapshot import Items, Saved, Table
 
 _FINGERPRINT_BYTES = 16
@@ -76,9 +81,8 @@ class Requests(Part):
         self.stream = dict(context.stored.rows(STREAM))
         # For each session, the highest acknowledged operation id. Operations up to that id can no longer be retried.
         self.acknowledged = dict(context.stored.rows(ACKNOWLEDGED))
-        # The keys of ``unary``, in the same order. Expiry uses this copy, because repeatedly removing the first entry
-        # of a plain dict is slow.
-        self._queue: OrderedDict[UnaryKey, None] = OrderedDict.fromkeys(self.unary)
+        self.index_expiries()
+        self._rounds = SortedKeys(key for key in self.unary if "\n" in key[1])
         self._operations: dict[str, dict[int, None]] = {}
         for session, sequence in self.stream:
             self._operations.setdefault(session, {})[sequence] = None
@@ -88,6 +92,14 @@ class Requests(Part):
         self.used = Counter(tenant for tenant, _ in self.unary)
         for session, tenant in self._tenant_of.items():
             self.used[tenant] += len(self._operations[session])
+
+    def index_expiries(self) -> None:
+        """List the unary results that expire. Repeatedly removing the first entry of a plain dict would be slow."""
+        keys = (key for key, answer in self.unary.items() if self._expires(answer.result))
+        self._queue: OrderedDict[UnaryKey, None] = OrderedDict.fromkeys(keys)
+
+    def _expires(self, result: Result) -> bool:
+        return not (isinstance(result, LeaseQueued | LimitQueued) and self._context.has(Feature.REMEMBERED_WAITS))
 
     def collect_state(self) -> Saved:
         return {UNARY: Items(self.unary), STREAM: Items(self.stream), ACKNOWLEDGED: Items(self.acknowledged)}
@@ -118,6 +130,14 @@ class Requests(Part):
             return reject(Reason.REQUEST_ID_REUSED, message)
         return answer.result
 
+    def latest_round(self, key: RequestKey, derived: RequestKey) -> int:
+        prefix = derived.name.rstrip(digits)
+        rounds = {each: int(each[1].removeprefix(prefix)) for each in self._rounds.after(key.tenant, prefix, "")}
+        if (key.tenant, key.name) in self.unary:
+            rounds[key.tenant, key.name] = 0
+        _, latest = max(((self.unary[each].answered_ms, number) for each, number in rounds.items()), default=(0, 0))
+        return latest
+
     def last_operation(self, session: str) -> int:
         """Return the highest known operation id of a session, or 0 if there is none."""
         last_cached = max(self._operations.get(session, ()), default=0)
@@ -133,10 +153,10 @@ class Requests(Part):
             limit = limits.stream_requests_max
             return reject_at_capacity(Reason.REQUESTS_FULL, "unacknowledged operations", "stream_requests_max", limit)
 
-        while len(self.unary) + len(self.stream) >= limits.requests_max:
+        while (count := len(self._queue) + len(self.stream)) >= limits.requests_max:
             if self._drop_oldest(limits.request_retention_min_ms):
                 continue
-            is_small_tenant = fits_reserve(limits.requests_max, len(self) + 1, self.used[key.tenant] + 1)
+            is_small_tenant = fits_reserve(limits.requests_max, count + 1, self.used[key.tenant] + 1)
             if is_small_tenant and self._context.has(Feature.TENANT_ISOLATION):
                 return None
             return reject_at_capacity(
@@ -153,7 +173,10 @@ class Requests(Part):
             self._operations.setdefault(key.origin, {})[key.sequence] = None
         else:
             self.unary[(key.tenant, key.name)] = answer
-            self._queue[(key.tenant, key.name)] = None
+            if self._expires(result):
+                self._queue[(key.tenant, key.name)] = None
+            if "\n" in key.name:
+                self._rounds.add((key.tenant, key.name))
 
     def amend(self, key: RequestKey | None, result: Result) -> None:
         """Replace a provisional result, such as "queued", with the final result."""
@@ -163,10 +186,12 @@ class Requests(Part):
             answer = self.stream.get((key.origin, key.sequence))
             if answer is not None:
                 self.stream[(key.origin, key.sequence)] = replace(answer, result=result)
-        else:
-            answer = self.unary.get((key.tenant, key.name))
-            if answer is not None:
+        elif (answer := self.unary.get((key.tenant, key.name))) is not None:
+            if self._expires(answer.result):
                 self.unary[(key.tenant, key.name)] = replace(answer, result=result)
+            else:  # The retention starts no earlier than now.
+                self.forget(key)
+                self.remember(key, answer.fingerprint, result)
 
     def reword_switched_off(self, by_switch: Mapping[str, Rejected]) -> None:
         """Replace the cached rejections by these switches, whose reasons have changed."""
@@ -185,11 +210,8 @@ class Requests(Part):
             answer = self.stream.pop((key.origin, key.sequence), None)
             if answer is not None:
                 self._drop_operation(key.origin, key.sequence)
-        else:
-            answer = self.unary.pop((key.tenant, key.name), None)
-            if answer is not None:
-                del self._queue[(key.tenant, key.name)]
-                self.used[key.tenant] -= 1
+        elif (key.tenant, key.name) in self.unary:
+            self._drop_unary((key.tenant, key.name))
 
     def remove_expired(self, *, is_tick: bool) -> None:
         while self._queue:
@@ -234,7 +256,13 @@ class Requests(Part):
         oldest = next(iter(self._queue))
         if self._context.now_ms - self.unary[oldest].answered_ms < age_min_ms:
             return False
-        del self.unary[oldest], self._queue[oldest]
-        tenant, _ = oldest
-        self.used[tenant] -= 1
+        self._drop_unary(oldest)
         return True
+
+    def _drop_unary(self, key: UnaryKey) -> None:
+        tenant, name = key
+        del self.unary[key]
+        self._queue.pop(key, None)
+        self.used[tenant] -= 1
+        if "\n" in name:
+            self._rounds.remove(key)

@@ -12,7 +12,7 @@ from tenure.v1 import dedup_pb2, job_pb2
 
 from sidecar.core import commands
 from sidecar.core.coordination.records import RecordState
-from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.services.calls.errors import ApiError
 from sidecar.services.runs import ClaimCall
 from tests.core.job_specs import SPEC
@@ -28,7 +28,7 @@ CACHES = pytest.mark.parametrize("cached", [True, False], ids=["cached", "forgot
 class Nodes:
     """Two nodes of one cluster. A node's proposals reach the log only on its turns."""
 
-    def __init__(self, level: int = Feature.SHARED_GRANTS) -> None:
+    def __init__(self, level: int = LEVEL) -> None:
         self.log = Log()
         self.machine = self.log.machine
         self.log.apply(commands.SetLevel(level=level, release="test", actor="a"))
@@ -57,8 +57,19 @@ class Nodes:
         await self.run(order + "01" * 8, cached=cached)
         assert not self.late.log.held_back and not self.retry.log.held_back
 
+    def outlast_cache(self) -> None:
+        """Let the retention of cached results pass, and keep the sessions alive."""
+        limits = replace(self.machine.limits, request_retention_ms=1_000, request_retention_min_ms=1_000)
+        self.log.apply(commands.SetLimits(limits=limits))
+        self.log._now_ms += 1_000
+        self.log.apply(commands.Tick())
+
     def tokens(self) -> list[int]:
         return [token for _, token in self.machine.session_leases(self.session)]
+
+    def waiters(self) -> list[str]:
+        lease = self.machine.lease("default", "job")
+        return [each.waiter for each in lease.waiters] if lease else []
 
     def occupy(self) -> commands.ReleaseLease:
         """Give the lease to a rival, and return the command that releases it."""
@@ -77,14 +88,15 @@ class Nodes:
         self.log.apply(commands.ApplyJobs(jobs=(job,), actor="a"))
         self.log.apply(commands.TriggerJob(tenant="default", name="j", actor="a", reason="test"))
 
-    def claim(self, node: Calls) -> tuple[ClaimCall, list[Any]]:
+    def claim(self, node: Calls, wait_ms: int = 0) -> tuple[ClaimCall, list[Any]]:
         def respond(result: Any) -> job_pb2.ClaimRunResponse:
             return job_pb2.ClaimRunResponse(run={"run_id": result.run} if self.machine.run(result.run) else None)
 
         command = commands.ClaimRun(tenant="default", session=self.session, jobs=("j",))
         answers: list[Any] = []
-        key = named("ask")
-        call = ClaimCall(node.log, node.notices, command, key, 0, 60_000, respond, answers.append, repeatable=True)
+        call = ClaimCall(
+            node.log, node.notices, command, named("ask"), wait_ms, 60_000, respond, answers.append, repeatable=True
+        )
         return call, answers
 
 
@@ -132,6 +144,89 @@ async def test_retry_learns_of_grant_to_a_dead_stream() -> None:
     nodes.log.apply(release)
     await nodes.finish()
     assert nodes.tokens() == [answers[0].token]
+
+
+@KEYS
+@pytest.mark.parametrize("restores", [False, True], ids=["running", "restored"])
+async def test_retry_takes_over_the_long_wait_of_a_dead_node(key: Any, restores: bool) -> None:
+    nodes = Nodes()
+    release = nodes.occupy()
+    dead, _ = nodes.late.acquire(nodes.session, key(nodes.session), wait_ms=50_000)
+    await nodes.finish()
+    dead.drop()
+    behind: dict[str, Any] = {"tenant": "default", "name": "job", "wait_ms": 50_000, "waiter": "behind"}
+    nodes.log.apply(commands.AcquireLease(**behind, session=nodes.log.session("c")))
+    nodes.outlast_cache()
+    if restores:
+        nodes.machine.restore(b"".join(nodes.machine.capture().encode()))
+    _, answers = nodes.retry.acquire(nodes.session, key(nodes.session), wait_ms=50_000)
+    await nodes.finish()
+    nodes.log.apply(release)
+    await nodes.finish()
+    assert nodes.tokens() == [each.token for each in answers] == [2]
+    assert nodes.waiters() == ["behind"]
+
+
+@ORDERS
+async def test_late_undo_of_a_long_wait_spares_the_retry(order: str) -> None:
+    for released_at in range(5):
+        nodes = Nodes()
+        release = nodes.occupy()
+        call, _ = nodes.late.acquire(nodes.session, named("ask"), wait_ms=50_000)
+        await nodes.finish()
+        nodes.outlast_cache()
+        call.give_up()
+        _, answers = nodes.retry.acquire(nodes.session, named("ask"), wait_ms=50_000)
+        await nodes.run(order[:released_at])
+        nodes.log.apply(release)
+        await nodes.finish(order[released_at:])
+        assert nodes.tokens() == [answers[0].token] and not nodes.waiters()
+
+
+async def test_retry_finds_a_long_wait_behind_a_forgotten_rejection() -> None:
+    nodes = Nodes()
+    release = nodes.occupy()
+    nodes.late.acquire(nodes.session, named("ask"))
+    await nodes.finish()
+    nodes.log.apply(release)
+    release = nodes.occupy()  # The cached rejection is now outdated, so the next try waits under a derived key.
+    dead, _ = nodes.late.acquire(nodes.session, named("ask"), wait_ms=50_000)
+    await nodes.finish()
+    dead.drop()
+    nodes.outlast_cache()
+    _, answers = nodes.retry.acquire(nodes.session, named("ask"), wait_ms=50_000)
+    await nodes.finish()
+    nodes.log.apply(release)
+    await nodes.finish()
+    assert nodes.tokens() == [each.token for each in answers] == [3]
+    assert not nodes.waiters()
+
+
+async def test_retry_learns_of_the_run_that_ended_a_long_claim() -> None:
+    nodes = Nodes()
+    nodes.claim(nodes.late, wait_ms=50_000)  # Its response is lost with its node.
+    await nodes.finish()
+    nodes.outlast_cache()
+    nodes.trigger()
+    await nodes.finish()
+    (run,) = nodes.machine.session_runs(nodes.session)
+    _, answers = nodes.claim(nodes.retry)
+    await nodes.finish()
+    assert answers[0].run.run_id == run.run
+
+
+async def test_retry_learns_of_the_attempt_that_ended_a_long_wait() -> None:
+    nodes = Nodes()
+    rival: dict[str, Any] = {"tenant": "default", "key": "mail", "session": nodes.log.session("b")}
+    nodes.log.apply(commands.BeginRecord(**rival))
+    _, lost = nodes.late.begin(nodes.session, named("ask"), wait_ms=50_000)
+    await nodes.finish()
+    nodes.outlast_cache()
+    nodes.log.apply(commands.FailRecord(**rival, attempt=1, error="no", retryable=True))
+    await nodes.finish()
+    _, answers = nodes.retry.begin(nodes.session, named("ask"), wait_ms=50_000)
+    await nodes.finish()
+    assert answers[0].yours and answers[0].record.attempt == lost[0].record.attempt == 2
 
 
 @ORDERS
