@@ -54,6 +54,20 @@ def test_replaced_disk_is_outdated_without_a_clock_or_a_write(cluster):
     assert not follower.raft.is_voter()
 
 
+def test_first_promise_after_admission_outdates_an_earlier_copy():
+    starts = Starts(MemoryStore(new_disk()))
+    starts.on_reminded("n2", NO_START)
+    assert starts.report(promises=True)  # It has voted before it is marked.
+    copy = Starts(MemoryStore(new_disk()))
+    copy.record = starts.record
+    starts.on_outdated("n3")
+    starts.on_admitted()
+    assert starts.report(promises=False) == []
+    ((_, voting),) = starts.report(promises=True)
+    reminder = Reminder(voting.start, 0, 0, 0)
+    assert copy.lacks_start("n2", reminder) and not starts.lacks_start("n2", reminder)
+
+
 def test_reconnection_outdates_no_copy(cluster):
     follower = cluster.followers()[0]
     copy = copy_disk(follower)

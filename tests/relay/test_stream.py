@@ -90,6 +90,20 @@ async def test_relay_reports_end_and_closes_only_after_wait(case):
     assert voter.closed_in_order == (case == "outlives")
 
 
+async def test_agents_empty_request_is_not_forwarded():
+    """The voter would take it for the relay's report that the agent has gone."""
+    agent, voter = End(), End(ATTACHED)
+    running = relayed(agent, [voter])
+    await eventually(lambda: agent.written)
+    agent.given.put_nowait(b"")
+    agent.given.put_nowait(ConnectRequest(keep_alive={"id": 1}).SerializeToString())
+    await eventually(lambda: voter.written[1:])
+    forwarded = ConnectRequest.FromString(voter.written[1])
+    agent.given.put_nowait(grpc.aio.EOF)
+    await running
+    assert forwarded.keep_alive.id == 1
+
+
 @pytest.mark.parametrize("case", ["knows", "silent", "stopping", "not attached"])
 async def test_session_deadline_is_shortened_only_if_agent_saw_disconnect(case, monkeypatch):
     monkeypatch.setattr(stream, "SILENCE_MAX_S", -1 if case == "silent" else 600)
