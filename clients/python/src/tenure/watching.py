@@ -16,7 +16,7 @@ from tenure._base import errors
 from tenure._base.runtime import forks
 from tenure._base.runtime.loop import on_io_thread
 from tenure._session.connection.connection import Connection, is_task_cancelled
-from tenure._session.connection.jitter import negative_jitter
+from tenure._session.connection.jitter import negative_jitter, positive_jitter
 from tenure._session.connection.quota_log import log_if_exhausted
 from tenure._session.leases.waits import Waits
 from tenure.v1 import lease_pb2, lease_pb2_grpc, watch_pb2, watch_pb2_grpc
@@ -48,7 +48,7 @@ class _Backoff:
         self._connection.next_channel()
         doublings = min(self.failures, 10)
         delay = negative_jitter(min(BACKOFF_FIRST * 2**doublings, BACKOFF_MAX))
-        await asyncio.sleep(max(delay, error.retry_delay))
+        await asyncio.sleep(max(delay, positive_jitter(error.retry_delay)))
 
 
 def _require_resumable(failure: grpc.aio.AioRpcError) -> errors.TenureError:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import random
+from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
+import grpc
 import pytest
 from tenure import errors
 from tenure._session.connection import addresses
@@ -58,6 +60,77 @@ async def test_a_silent_stream_stays_open_until_another_has_attached(connection)
     connection._wait_for_wakeup = AsyncMock()
     assert await connection._watch(silent) is other
     assert not silent.close.called
+
+
+async def dials_during_stall(connection, clock, *, direct, is_listening=True, renewed_after=None):
+    """Return the seconds after which a client with one address dials, if no keepalive is answered for 24 s."""
+    connection.options = replace(connection.options, addresses=connection.options.addresses[:1])
+    session = connection.session
+    stream = Mock(ended=asyncio.Event(), direct=direct)
+    started_at = clock.now
+    dials = []
+
+    async def fail_to_attach(*_):
+        dials.append(clock.now - started_at)
+        session.streams += is_listening
+
+    async def let_second_pass(_):
+        clock.now += 1
+        if clock.now - started_at == renewed_after:
+            session.confirmed_at = clock.now
+        if clock.now - started_at == 24:
+            stream.ended.set()
+
+    session.renew_now()
+    session.outgoing(0)
+    connection._attempt_replacement = fail_to_attach
+    connection._wait_for_wakeup = let_second_pass
+    await connection._watch(stream)
+    return dials
+
+
+async def test_direct_socket_is_redialed_once_after_half_the_ttl(connection, clock):
+    assert await dials_during_stall(connection, clock, direct=True) == [8]
+
+
+async def test_next_stall_gets_its_own_dial(connection, clock):
+    assert await dials_during_stall(connection, clock, direct=True, renewed_after=10) == [8, 18]
+
+
+async def test_refused_connection_does_not_use_up_the_dial(connection, clock):
+    assert await dials_during_stall(connection, clock, direct=True, is_listening=False) == list(range(8, 24))
+
+
+async def test_forwarder_is_redialed_throughout_a_stall(connection, clock):
+    assert await dials_during_stall(connection, clock, direct=False) == list(range(3, 24))
+
+
+def test_only_repeated_overload_outgrows_the_sidecars_delay(connection):
+    overloaded = errors.Overloaded("full", retry_delay=0.01)
+    assert 0.01 <= connection._delay(overloaded, 1) <= 0.012
+    assert 0.5 <= connection._delay(overloaded, 9) <= 1
+    assert connection._delay(errors.Overloaded("full", retry_delay=7), 9) >= 7
+    assert connection._delay(errors.Unavailable("no leader", retry_delay=0.01), 9) <= 0.012
+
+
+@pytest.mark.parametrize(
+    ("error", "rejections", "moves"), [(errors.Overloaded, 3, 0), (errors.Overloaded, 4, 1), (errors.Unavailable, 3, 3)]
+)
+async def test_overload_rarely_opens_a_new_channel(connection, error, rejections, moves):
+    connection._delay = Mock(return_value=0)
+    connection._try_unary = AsyncMock(side_effect=[*[error("rejected")] * rejections, "answer"])
+    await connection._unary_call(Mock(), 600, read_only=True)
+    assert connection._unary_dials == moves
+
+
+@pytest.mark.parametrize(
+    ("after_answer", "state", "probes"), [(True, "READY", 0), (True, "IDLE", 1), (False, "READY", 1)]
+)
+async def test_write_skips_its_probe_only_right_after_an_answer(connection, after_answer, state, probes):
+    connection._unary = Mock(get_state=lambda: grpc.ChannelConnectivity[state])
+    connection._probe_unary_address = AsyncMock()
+    await connection._unary_call(AsyncMock(), 600, read_only=False, after_answer=after_answer)
+    assert connection._probe_unary_address.call_count == probes
 
 
 @pytest.mark.parametrize(("after", "which", "cut"), [(0, 0, False), (2 * DEATH_NOTICED_WITHIN, 0, True), (0, 1, True)])

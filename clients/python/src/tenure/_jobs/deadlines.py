@@ -26,6 +26,7 @@ import grpc.aio
 from tenure._base import errors
 from tenure._jobs.active_run import ActiveRun
 from tenure._session.connection import causes
+from tenure._session.connection.jitter import positive_jitter
 from tenure.v1 import job_pb2, job_pb2_grpc, session_pb2
 
 __all__ = ["check_start", "confirm", "interrupt", "interrupt_of", "needs_confirmation", "set_deadline"]
@@ -38,6 +39,7 @@ TOLERANCE_MIN_S = 0.05
 TOLERANCE_MAX_S = 0.5
 CONFIRM_TIMEOUT_S = 2.0
 CONFIRM_RETRY_S = 0.1
+CONFIRM_RETRY_MAX_S = 1.0
 
 
 def set_deadline(run: ActiveRun) -> None:
@@ -108,6 +110,7 @@ async def confirm(run: ActiveRun) -> None:
     # newer than that, so replace the timer first.
     session.hooks.rearm()
     began_at = session.clock()
+    pause_s = CONFIRM_RETRY_S
     while needs_confirmation(run):
         needs_get_run = run.confirmed_at < began_at or _slept_since_confirmation(run)
         if needs_get_run and await _try_fetch_run(run):
@@ -116,10 +119,12 @@ async def confirm(run: ActiveRun) -> None:
         has_new_keepalive = session.confirmed_at >= began_at
         if has_new_keepalive:
             _record_confirmation(run, session.confirmed_at)
+            pause_s = CONFIRM_RETRY_S  # The run starts after this pause, so keep it short.
         elif session.jeopardy is None:
             # A session in jeopardy, whose renewals are not being confirmed, already sends frequent keepalives.
             session.renew_now()
-        await asyncio.sleep(CONFIRM_RETRY_S)
+        await asyncio.sleep(positive_jitter(pause_s))
+        pause_s = min(2 * pause_s, CONFIRM_RETRY_MAX_S)
 
 
 async def _try_fetch_run(run: ActiveRun) -> bool:

@@ -610,9 +610,11 @@ class JobCalls:
             repeat_at_most_once=repeat_at_most_once,
             nothing_since_backup=nothing_since_backup,
         )
-        timeout_s = self._state.timeout(timeout)
-        response = await self._connection.unary(
-            lambda channel: retry_if_supported(channel, request, timeout_s), timeout=timeout_s, read_only=dry_run
+        response = await self._connection.unary_in_turn(
+            "RetryOccurrence",
+            lambda channel, timeout_s: retry_if_supported(channel, request, timeout_s),
+            timeout=self._state.timeout(timeout),
+            read_only=dry_run,
         )
         return occurrence_info(response.occurrence)
 

@@ -50,6 +50,7 @@ INTERRUPT_SEEN_S = 0.5
 # At process exit, each cleanup step (such as closing open clients) may take this long.
 EXIT_TIMEOUT_S = 2.0
 TURN_TIMEOUT_S = 1.0
+PAUSE_PER_DEADLINE_S = 2e-6
 
 
 class Deadlines:
@@ -86,6 +87,8 @@ class Deadlines:
             _, end = self._ends.pop(what)
             end()
         nearest = min((at for at, _ in self._ends.values()), default=math.inf)
+        # Each expiry scans all deadlines, so thousands of them expire in batches, or the scans would fill the thread.
+        nearest = max(nearest, now + len(self._ends) * PAUSE_PER_DEADLINE_S)
         # One of those functions may have added a deadline, and so have set the timer already.
         if nearest < self._timer_due_at:
             self._set_timer(nearest)

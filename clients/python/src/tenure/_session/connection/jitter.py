@@ -9,9 +9,9 @@ import random
 _random = random.SystemRandom()
 
 
-def positive_jitter(delay: float) -> float:
-    """Return ``delay`` plus up to 20%."""
-    return delay * _random.uniform(1, 1.2)
+def positive_jitter(delay: float, factor_max: float = 1.2) -> float:
+    """Return ``delay`` plus up to 20%, or up to ``factor_max`` times ``delay``."""
+    return delay * _random.uniform(1, factor_max)
 
 
 def negative_jitter(delay: float) -> float:

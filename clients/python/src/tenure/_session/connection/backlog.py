@@ -1,0 +1,41 @@
+"""Holds the operations that exceed a session's ``in_flight_max``, until earlier ones are answered."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+# Operations that end work go first, because they free what the others may wait for. A run's last report of its calls
+# must stay ahead of its outcome.
+ENDING = frozenset(
+    {"release_lease", "complete_record", "fail_record", "close_session"}
+    | {"report_calls", "complete_run", "fail_run", "acknowledge_interrupt"}
+)
+# Acquires can occupy every slot for hours, so ending operations have extra slots. A sidecar accepts 1,024 in all.
+ENDING_RESERVE = 24
+
+
+class Backlog(Generic[T]):
+    def __init__(self, in_flight_max: int) -> None:
+        self._in_flight_max = in_flight_max
+        self._ending: OrderedDict[T, None] = OrderedDict()
+        self._others: OrderedDict[T, None] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._ending) + len(self._others)
+
+    def add(self, operation: T, field: str) -> None:
+        (self._ending if field in ENDING else self._others)[operation] = None
+
+    def discard(self, operation: T) -> None:
+        self._ending.pop(operation, None)
+        self._others.pop(operation, None)
+
+    def take(self, in_flight: int) -> T | None:
+        """Remove and return the next operation, if a slot is free for it."""
+        for queue, reserve in ((self._ending, ENDING_RESERVE), (self._others, 0)):
+            if queue and in_flight < self._in_flight_max + reserve:
+                return queue.popitem(last=False)[0]
+        return None

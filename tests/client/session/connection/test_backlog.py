@@ -1,0 +1,106 @@
+"""Operations beyond ``in_flight_max`` wait in order, and those that end work go first."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+import tenure
+from tenure._session.connection import session as kinds
+from tenure._session.connection.session import ACQUIRE, CHECK, RELEASE, TRIGGER, Operation
+from tenure.v1 import session_pb2
+
+from tests.client.session_helpers import Clock, attached_session
+from tests.client.timed import connected
+from tests.support.waiting import eventually
+
+
+def submit(session, kind):
+    operation = Operation(kind, 60)
+    operation.deliver = Mock()
+    session.submit(operation, getattr(session_pb2.Operation(), kind.field))
+    return operation
+
+
+def answer(session, *ids):
+    session.on_message(session_pb2.ConnectResponse(results=[{"id": each} for each in ids]))
+
+
+def sent(session):
+    messages = iter(lambda: session.outgoing(0), None)
+    return [f"{each.id} {each.WhichOneof('body')}" for message in messages for each in message.operations]
+
+
+@pytest.fixture
+def full():
+    """Return a session whose ten slots are all taken."""
+    session = attached_session(Clock())
+    for _ in range(10):
+        submit(session, ACQUIRE)
+    sent(session)
+    return session
+
+
+def test_free_slot_goes_to_the_oldest_operation(full):
+    submit(full, TRIGGER)
+    assert sent(full) == []
+    full.hooks.wake = Mock()
+    answer(full, 1)
+    assert full.hooks.wake.called
+    submit(full, CHECK)
+    assert sent(full) == ["11 trigger_job"]
+
+
+@pytest.mark.parametrize("name", ["RELEASE", "COMPLETE_RUN", "FAIL_RUN", "ACKNOWLEDGE", "COMPLETE", "FAIL", "CLOSE"])
+def test_end_of_work_passes_a_flood(full, name):
+    submit(full, ACQUIRE)
+    ending = submit(full, getattr(kinds, name))
+    assert sent(full) == [f"11 {ending.kind.field}"]
+
+
+def test_releases_stay_within_the_sidecars_limit(full):
+    submit(full, ACQUIRE)
+    for _ in range(25):
+        submit(full, RELEASE)
+    assert len(sent(full)) == 24
+    answer(full, *range(1, 27))
+    assert sent(full) == ["35 release_lease", "36 acquire_lease"]
+
+
+def test_backlog_delays_no_keepalive(full):
+    submit(full, ACQUIRE)
+    full.renew_now()
+    assert full.outgoing(0).keep_alive.id == 1
+
+
+def test_abandoned_operation_is_never_sent(full):
+    full.abandon(submit(full, TRIGGER))
+    answer(full, 1)
+    assert (sent(full), full.in_flight) == ([], 9)
+
+
+def test_request_is_rebuilt_when_it_leaves_the_backlog(full):
+    waiting = submit(full, ACQUIRE)
+    waiting.refresh = Mock()
+    answer(full, 1)
+    sent(full)
+    assert waiting.refresh.call_count == 1
+
+
+def test_end_of_session_fails_the_backlog_definitely(full):
+    waiting = [submit(full, kind) for kind in (TRIGGER, kinds.COMPLETE_RUN)]
+    full.end("expired")
+    assert [type(each.deliver.call_args.args[1]) for each in waiting] == [tenure.SessionLost] * 2
+    assert full.in_flight == 0
+
+
+async def test_queued_acquires_do_not_block_the_release_that_they_need(server):
+    async with connected(server, in_flight_max=1) as one, connected(server) as two:
+        mine = await one.acquire("a")
+        async with two.lease("b"):
+            waiting = asyncio.create_task(one.acquire("b", wait=600))
+            await eventually(lambda: server.waiting.get("b"))
+            await mine.release()
+            assert "a" not in server.leases
+        await waiting
