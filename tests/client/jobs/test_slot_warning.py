@@ -1,20 +1,20 @@
-"""The warning about occurrences that wait for a worker's slots, against a real sidecar."""
+"""The warning about occurrences that wait for a worker's slots."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import tenure
 from tenure._jobs import slot_warning
+from tenure.v1 import job_pb2, job_pb2_grpc
 
 from tests.client.sidecar_helpers import MANUAL, options, working
 from tests.support.sidecars import ROOT
 from tests.support.waiting import eventually
-
-pytestmark = pytest.mark.process
 
 
 class Checks:
@@ -30,9 +30,9 @@ class Checks:
             await check(*arguments)
             self.finished += 1
 
-        def count_read(*arguments: Any) -> Any:
+        def count_read(*arguments: Any, **keywords: Any) -> Any:
             self.reads += 1
-            return fetch(*arguments)
+            return fetch(*arguments, **keywords)
 
         monkeypatch.setattr(slot_warning.SlotWarning, "_check", count_check)
         monkeypatch.setattr(slot_warning, "fetch_jobs", count_read)
@@ -53,6 +53,7 @@ async def block(run: tenure.Run) -> None:
     await asyncio.Event().wait()
 
 
+@pytest.mark.process
 async def test_slot_warning_is_logged_only_if_run_waits_for_free_slot(
     client: tenure.Client, checks: Checks, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -73,6 +74,7 @@ async def test_slot_warning_is_logged_only_if_run_waits_for_free_slot(
         assert warning._not_before > asyncio.get_running_loop().time() + slot_warning.WARN_AGAIN_S / 2
 
 
+@pytest.mark.process
 async def test_slot_check_needs_one_read_when_serving_one_job(client: tenure.Client, checks: Checks) -> None:
     client.job("report")(block)
     await client.apply_job("report", **MANUAL)
@@ -82,6 +84,58 @@ async def test_slot_check_needs_one_read_when_serving_one_job(client: tenure.Cli
     assert checks.reads == 1
 
 
+def fake_reads(connection: Any, monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Answer like a sidecar with an endless backlog."""
+    job = job_pb2.Job(name="digest-1", pending=10_000, spec={"concurrent_max": 1_000})
+    queued = [{"job": job.name, "state": "OCCURRENCE_STATE_PENDING", "due_wall_ms": due} for due in (9, 8)]
+    stub = Mock(
+        ListJobs=AsyncMock(return_value=job_pb2.ListJobsResponse(jobs=[job], next_page_token="more")),
+        ListOccurrences=AsyncMock(
+            return_value=job_pb2.ListOccurrencesResponse(occurrences=queued, next_page_token="more")
+        ),
+        ExplainOccurrence=AsyncMock(return_value=job_pb2.ExplainOccurrenceResponse(waits_for_slot=True)),
+    )
+    monkeypatch.setattr(job_pb2_grpc, "JobServiceStub", lambda _: stub)
+    connection.channel = Mock()
+    return stub
+
+
+async def check_once(connection: Any, *served: str) -> None:
+    load = slot_warning.Load(1, ["other"], served)
+    warning = slot_warning.SlotWarning(connection, lambda: load)
+    await warning._check(load)
+    warning.cancel()
+
+
+async def test_check_reads_few_rows_of_a_backlog(connection, monkeypatch, caplog):
+    stub = fake_reads(connection, monkeypatch)
+    await check_once(connection, "digest-*", "report-*")
+    assert [call.args[0].page_size for call in stub.ListJobs.call_args_list] == [5, 5]
+    assert [call.args[0].page_size for call in stub.ListOccurrences.call_args_list] == [10]
+    assert stub.ExplainOccurrence.call_args.args[0].due_wall_ms == 8
+    assert "waiting for a free slot" in caplog.text
+
+
+@pytest.mark.parametrize("method", ["ListJobs", "ListOccurrences", "ExplainOccurrence"])
+async def test_rejected_read_is_not_repeated(connection, monkeypatch, method):
+    read = getattr(fake_reads(connection, monkeypatch), method)
+    read.side_effect = tenure.Overloaded("busy", reason="OVERLOADED", retry_delay=0.001)
+    await check_once(connection, "digest-*")
+    assert read.call_count == 1
+
+
+async def test_workers_that_fill_together_check_apart(connection):
+    load = slot_warning.Load(1, ["digest"], ("digest",))
+    times = []
+    for _ in range(100):
+        warning = slot_warning.SlotWarning(connection, lambda: load)
+        warning.schedule_check()
+        times.append(warning._timer.when() - asyncio.get_running_loop().time())
+        warning.cancel()
+    assert max(times) - min(times) > 2 * slot_warning.CHECK_AFTER_S
+
+
+@pytest.mark.process
 async def test_cli_worker_warning_names_slots_option(client: tenure.Client, address: str) -> None:
     for job in ("sync-a", "sync-b"):
         await client.apply_job(job, **MANUAL)

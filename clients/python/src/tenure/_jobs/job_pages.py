@@ -10,11 +10,13 @@ __all__ = ["fetch_jobs"]
 
 
 async def fetch_jobs(
-    connection: Connection, prefix: str, page_size: int, page_token: str, timeout: float
+    connection: Connection, prefix: str, page_size: int, page_token: str, timeout: float, *, retry: bool = True
 ) -> job_pb2.ListJobsResponse:
     """Return one page of the jobs whose names start with ``prefix``."""
     request = job_pb2.ListJobsRequest(
         tenant=connection.options.tenant, prefix=prefix, page_size=page_size, page_token=page_token
     )
-    page: job_pb2.ListJobsResponse = await call_unary(connection, job_pb2_grpc.JobServiceStub, request, timeout)
+    page: job_pb2.ListJobsResponse = await call_unary(
+        connection, job_pb2_grpc.JobServiceStub, request, timeout, retry=retry
+    )
     return page
