@@ -1,4 +1,4 @@
-/** The order in which a session sends its operations while large steps fill the window. */
+/** The order in which a session sends its operations while large steps or a flood of calls fill the stream. */
 
 import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";
@@ -13,17 +13,27 @@ const step = (bytes = 600_000): Body => ({ case: "saveStep", value: { result: ne
 const checkpoint = (bytes = 1): Body => ({ case: "checkpointLease", value: { state: new Uint8Array(bytes) } });
 
 function queue(t: TestContext, ...bodies: Body[]) {
-  const operations = new Operations(t.mock.fn(), t.mock.fn());
-  for (const [call, body] of bodies.entries()) {
+  const operations = new Operations(t.mock.fn(), () => {});
+  let calls = 0;
+  const submit = (body: Body): void => {
+    const call = calls++;
     const operation = toBinary(OperationSchema, create(OperationSchema, { body }));
     operations.submit({ type: "call", call, operation, timeoutMs: 60_000, expiresAt: now() + 60_000 });
-    t.after(() => operations.abandon(call));
-  }
+  };
+  t.after(() => {
+    for (let call = 0; call < calls; call++) operations.abandon(call);
+  });
+  bodies.forEach(submit);
   const sent = (): string[] => {
     const batch = operations.nextMessage().operations.map(({ id, body }) => `${id} ${body.case}`);
     return batch.length ? [...batch, ...sent()] : [];
   };
-  return { operations, sent, answer: (id: bigint) => operations.receive(create(OperationResultSchema, { id })) };
+  return {
+    operations,
+    sent,
+    submit,
+    answer: (id: bigint) => operations.receive(create(OperationResultSchema, { id })),
+  };
 }
 
 for (const bytes of [600_000, 1_500_000])
@@ -46,6 +56,38 @@ for (const kind of ["triggerJob", "beginRecord", "completeRecord", "failRecord",
     answer(1n);
     assert.deepEqual(sent(), ["2 saveStep", `3 ${kind}`, "4 checkpointLease"]);
   });
+
+const acquires = (count: number): Body[] => Array(count).fill({ case: "acquireLease", value: {} });
+const release = (name = "a"): Body => ({ case: "releaseLease", value: { name } });
+
+for (const kind of ["releaseLease", "completeRun", "failRun", "acknowledgeInterrupt", "completeRecord"] as const)
+  test(`${kind} passes a flood of acquires`, (t) => {
+    const { sent, submit } = queue(t, ...acquires(1_010));
+    assert.equal(sent().length, 1_000);
+    submit({ case: kind, value: {} });
+    assert.deepEqual(sent(), [`1001 ${kind}`]);
+  });
+
+test("releases stay within the sidecar's limit, and get the next free slot", (t) => {
+  const { sent, submit, answer } = queue(t, ...acquires(1_010));
+  sent();
+  for (let n = 0; n < 25; n++) submit(release());
+  assert.equal(sent().length, 24);
+  for (let id = 1n; id <= 26n; id++) answer(id);
+  assert.deepEqual(sent(), ["1025 releaseLease", "1026 acquireLease"]);
+});
+
+test("an end never passes the progress of its own run or lease", (t) => {
+  const { sent, submit, answer } = queue(t, ...acquires(1_000));
+  sent();
+  submit({ case: "saveStep", value: { runId: "r" } });
+  submit({ case: "checkpointLease", value: { name: "a" } });
+  for (const runId of "rs") submit({ case: "failRun", value: { runId } });
+  for (const name of "ab") submit(release(name));
+  assert.deepEqual(sent(), ["1001 failRun", "1002 releaseLease"]);
+  for (let id = 1n; id <= 6n; id++) answer(id);
+  assert.deepEqual(sent(), ["1003 saveStep", "1004 checkpointLease", "1005 failRun", "1006 releaseLease"]);
+});
 
 test("a checkpoint takes earlier reports along", (t) => {
   const report: Body = { case: "reportCalls", value: {} };

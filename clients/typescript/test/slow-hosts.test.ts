@@ -44,7 +44,13 @@ async function listen(t: TestContext) {
     server.forceShutdown();
     rmSync(directory, { recursive: true, force: true });
   });
-  return { address, server, port: await bind("127.0.0.1:0"), stream: (n: number) => eventually(() => streams[n]) };
+  return {
+    address,
+    server,
+    streams,
+    port: await bind("127.0.0.1:0"),
+    stream: (n: number) => eventually(() => streams[n]),
+  };
 }
 
 async function open(t: TestContext, featureLevel: number) {
@@ -106,6 +112,23 @@ test("a sidecar's exit is noticed during a slow attach elsewhere", async (t) => 
   await far.stream(1);
   assert.ok(!isCut());
 });
+
+for (const rule of ["GRACE", "TTL"] as const)
+  test(`a stalled socket with the rule ${rule} is dialed ${rule === "GRACE" ? "once" : "again"}`, async (t) => {
+    const near = await listen(t);
+    const opening = connect(t, near.address, { ttl: "1s" }).connection.session();
+    const first = await near.stream(0);
+    // The granted TTL outlasts the test, while the requested one makes the keepalives frequent.
+    const row = { sessionId: "s", ttlMs: 600_000n, disconnectGraceMs: BigInt(GRACE_MS) };
+    const attached = { session: row, switches: { featureLevel: 7 }, disconnectRule: DisconnectRule[rule] };
+    first.call.write({ attached });
+    await opening;
+    end((await near.stream(1)).call, status.UNAVAILABLE, "NO_LEADER");
+    if (rule === "TTL") return void (await near.stream(2));
+    const sent = first.received.length;
+    await eventually(() => first.received.length >= sent + 8);
+    assert.equal(near.streams.length, 2);
+  });
 
 test("large requests take turns, and keepalives pass between them", async (t) => {
   const { first, session } = await open(t, 7);

@@ -50,6 +50,8 @@ const BY_CODE: Partial<Record<number, Kind>> = {
 
 export const isReadOnly = (call: string): boolean => /^(get|list|check|preview|explain)[A-Z]/.test(call);
 
+export const isOverload = ({ reason }: Failure): boolean => /^(OVERLOADED|STREAM_OPERATIONS_FULL)$/.test(reason);
+
 export function toError({ kind, message, reason, facts, retryDelayMs }: Failure): errors.TenureError {
   // biome-ignore lint/performance/noDynamicNamespaceImportAccess: every class is exported by the package anyway
   return new errors[kind](message, { reason, facts, retryDelayMs });
@@ -100,7 +102,10 @@ function detailIn(trailer: string | Buffer | undefined): ErrorDetail | undefined
 
 /** Returns the wait before the next try. Jitter separates callers that were rejected together. */
 export function retryDelayMs(failure: Failure, tries: number): number {
-  if (failure.retryDelayMs) return failure.retryDelayMs * (1 + Math.random() / 5);
+  const askedMs = (failure.retryDelayMs ?? 0) * (1 + Math.random() / 5);
+  // Repeated overload slows the caller down, even if each rejection names a short delay.
+  if (isOverload(failure)) return Math.max(askedMs, Math.min(50 * 2 ** tries, 1_000) * (0.5 + Math.random() / 2));
+  if (askedMs) return askedMs;
   return Math.min(20 * 2 ** tries, 500) * (0.5 + Math.random() / 2);
 }
 

@@ -14,11 +14,11 @@ import {
   type OperationResult,
   OperationSchema,
 } from "../../base/generated/tenure/v1/session_pb.js";
+import { Backlog } from "./backlog.js";
 import { type Failure, fromDetail, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
 import type { Answer, ToThread } from "./messages.js";
 import { Window } from "./window.js";
 
-const PENDING_MAX = 1_000;
 const BATCH_BYTES = 1024 * 1024;
 const BATCH_OPERATIONS = 512;
 const REPEAT_MS = 100;
@@ -52,7 +52,7 @@ export class Operations {
   /** The operations without an answer, in the order of their ids. */
   private readonly pending = new Map<bigint, Call>();
   /** The calls to send with a new id. */
-  private readonly unsent = new Set<Call>();
+  private readonly unsent = new Backlog<Call>();
   /** The calls to send again with the same id, because an earlier try may have happened. */
   private repeats = new Set<Call>();
   private readonly cancelled = new Set<bigint>();
@@ -227,7 +227,7 @@ export class Operations {
 
   private *queued(): Generator<Call> {
     yield* this.repeats;
-    if (this.pending.size < PENDING_MAX) yield* this.unsent;
+    yield* this.unsent.admissible(this.pending.size);
   }
 
   /**

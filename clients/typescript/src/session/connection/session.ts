@@ -64,9 +64,11 @@ export class ThreadSession implements Session {
   private readonly thread: Worker;
   private readonly port: MessagePort;
   private readonly callers = new Map<number, Caller>();
+  /** The number of callers that wait for each lease. */
+  private readonly acquiring = new Map<string, number>();
   private readonly listeners = new Set<(event: SessionEvent) => void>();
   private readonly leases = new StrayLeases(
-    (name) => [...this.callers.values()].some((caller) => caller.lease === name),
+    (name) => this.acquiring.has(name),
     (name, token) => this.undo("releaseLease", { name, token }),
   );
   private readonly batons = new WeakMap<Run, Int32Array>();
@@ -187,6 +189,7 @@ export class ThreadSession implements Session {
     };
     signal?.addEventListener("abort", abort);
     this.port.ref();
+    this.countAcquires(caller.lease, 1);
     const answer = new Promise((resolve, reject) => this.callers.set(call, { ...caller, resolve, reject }));
     return answer.finally(() => signal?.removeEventListener("abort", abort));
   }
@@ -195,8 +198,16 @@ export class ThreadSession implements Session {
   private takeCaller(call: number): Caller | undefined {
     const caller = this.callers.get(call);
     this.callers.delete(call);
+    this.countAcquires(caller?.lease, -1);
     if (!this.callers.size) this.port.unref();
     return caller;
+  }
+
+  private countAcquires(lease: string | undefined, change: number): void {
+    if (lease === undefined) return;
+    const count = (this.acquiring.get(lease) ?? 0) + change;
+    if (count) this.acquiring.set(lease, count);
+    else this.acquiring.delete(lease);
   }
 
   private receive(message: FromThread): void {

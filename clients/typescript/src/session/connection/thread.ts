@@ -3,7 +3,7 @@
  *
  * A stream that breaks is replaced at once. A stream that stalls or drains stays open until its successor has attached,
  * because closing it could cut the session to its grace period. Until then the successor carries nothing but its attach,
- * so from feature level 3 its end cuts nothing.
+ * so from feature level 3 its end cuts nothing. On one direct socket, it is dialed once per stall, after half the TTL.
  *
  * To *attach* binds the session to a stream, and the *link* is the stream that carries it now. Each attach has a higher
  * *generation*. A sidecar that sees a stream end may *cut* the session: shorten it from its TTL to a grace period.
@@ -53,6 +53,10 @@ interface Link {
   readonly unanswered: Map<bigint, number>;
   readonly beat: Beat;
   keptAliveAt: number;
+  /** When the last confirmed renewal was sent. */
+  confirmedAt: number;
+  /** Whether a second stream was dialed since then. */
+  hasRedialed: boolean;
   draining: boolean;
 }
 
@@ -157,9 +161,12 @@ class Keeper {
 
   private needsStream(): boolean {
     const { link } = this;
-    if (!link || now() >= this.stallsAt(link)) return true;
-    const hasOtherSidecar = addresses.length > 1;
-    return link.draining && hasOtherSidecar;
+    if (!link) return true;
+    const isStalled = now() >= this.stallsAt(link);
+    if (addresses.length > 1) return isStalled || link.draining;
+    // A second stream to the same sidecar helps only if the first is stuck. If the sidecar is slow, it adds work.
+    const isDirect = link.rule === DisconnectRule.GRACE;
+    return isStalled && (!isDirect || (!link.hasRedialed && now() >= link.confirmedAt + ttlMs / 2));
   }
 
   /** Sends what is due, and returns the time at which to look again. */
@@ -246,6 +253,7 @@ class Keeper {
     const open = this.sessionId ? undefined : { tenant, requestId: this.openingId, info, ttlMs: BigInt(ttlMs) };
     const sentAt = now();
     this.generation += 1n;
+    if (this.link) this.link.hasRedialed = true;
     stream.write({ attach: { tenant, sessionId: this.sessionId, generation: this.generation, socketId: id, open } });
     return this.awaitAttached(stream, index, sentAt, keepsWaiting);
   }
@@ -301,8 +309,8 @@ class Keeper {
     // message after the attach.
     const keptAliveAt = attached.resumed ? LONG_AGO : sentAt;
     const { generation } = this;
-    const beat = new Beat();
-    const link: Link = { stream, index, generation, rule, unanswered: new Map(), beat, keptAliveAt, draining: false };
+    const renewals = { unanswered: new Map(), beat: new Beat(), keptAliveAt, confirmedAt: sentAt };
+    const link: Link = { stream, index, generation, rule, ...renewals, hasRedialed: false, draining: false };
     stream.onEnd = (failure) => this.streamEnded(link, failure);
     this.link?.stream.close();
     this.link = link;
@@ -351,6 +359,8 @@ class Keeper {
       // An answer also covers all earlier keepalives.
       for (const id of link.unanswered.keys()) if (id <= ack.id) link.unanswered.delete(id);
       this.validity.renewed(sentAt, Math.min(Number(ack.ttlMs), ttlMs));
+      link.confirmedAt = sentAt;
+      link.hasRedialed = false;
       link.beat.observe(ack, now());
       post({ type: "clock", sentAt, clusterMs: ack.clusterMs });
     }

@@ -16,13 +16,16 @@ import { Client, connectivityState } from "@grpc/grpc-js";
 import { now } from "../../base/clock.js";
 import { AgentClosed, Indefinite } from "../../base/errors.js";
 import { metadataOf, openChannel, unreachable } from "./channel.js";
-import { type Failure, fromStatus, isReadOnly, retryDelayMs, timedOut, toError } from "./failures.js";
+import { type Failure, fromStatus, isOverload, isReadOnly, retryDelayMs, timedOut, toError } from "./failures.js";
 import type { Address, Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
+import { Turns, takesTurns } from "./turns.js";
 import type { CallOptions } from "./types.js";
 
 /** Keeps a caller from spinning while the sidecar rejects its streams. */
 const AFTER_STREAM_MS = 500;
+/** An overloaded sidecar is left only after this many tries of a call, because a new connection is more work. */
+const OVERLOADED_TRIES = 4;
 
 const isTransient = ({ kind }: Failure): boolean => kind === "Unavailable" || kind === "Indefinite";
 
@@ -31,6 +34,7 @@ export class UnaryCalls {
   private client: Client | undefined;
   private dialing: Promise<unknown> | undefined;
   private readonly running = new Set<AbortController>();
+  private readonly turns = new Map<string, Turns>();
 
   constructor(private readonly settings: Settings) {}
 
@@ -57,18 +61,22 @@ export class UnaryCalls {
 
     // The timeout, the caller's signal and `close` all end the tries through `stop`.
     const timeoutMs = timeoutOf(options, this.settings);
-    const expiresAt = now() + timeoutMs;
     const stop = new AbortController();
     const abort = () => stop.abort();
-    const timer = setTimeout(abort, timeoutMs);
     options.signal?.addEventListener("abort", abort);
     this.running.add(stop);
+    const turns = this.turnsOf(method.localName);
+    const leftMs = turns ? await turns.enter(timeoutMs, stop.signal) : timeoutMs;
+    const expiresAt = now() + leftMs;
+    const timer = setTimeout(abort, leftMs);
 
     let inDoubt = false;
-    let cause: Failure | undefined;
+    let cause = leftMs ? undefined : turns?.problem;
     try {
-      for (let tries = 0; !stop.signal.aborted; tries++) {
-        const answer = await this.tryOnce(method, bytes, expiresAt, stop.signal);
+      for (let tries = 0; leftMs && !stop.signal.aborted; tries++) {
+        const answer = await this.tryOnce(method, bytes, expiresAt, stop.signal, tries);
+        if (Buffer.isBuffer(answer) || !isTransient(answer)) turns?.noteAnswer();
+        else if (turns && answer.kind === "Unavailable") turns.problem = answer;
         if (Buffer.isBuffer(answer)) return fromBinary(method.output, answer);
         inDoubt ||= answer.kind === "Indefinite";
         if (stop.signal.aborted) break;
@@ -83,6 +91,7 @@ export class UnaryCalls {
       clearTimeout(timer);
       options.signal?.removeEventListener("abort", abort);
       this.running.delete(stop);
+      if (leftMs) turns?.leave();
     }
 
     // No try has succeeded. If any may have taken effect, the client's own error must say so.
@@ -127,6 +136,11 @@ export class UnaryCalls {
     stream.cancel();
   }
 
+  private turnsOf(method: string): Turns | undefined {
+    if (takesTurns(method) && !this.turns.has(method)) this.turns.set(method, new Turns());
+    return this.turns.get(method);
+  }
+
   /** Encodes a request, and fills in an empty tenant and request id. */
   private encode(method: DescMethod, request: object): Buffer {
     const filled: Record<string, unknown> = { ...request };
@@ -136,7 +150,13 @@ export class UnaryCalls {
   }
 
   /** Makes one try, and returns the response or the failure. If the sidecar fails, later tries use the next address. */
-  private async tryOnce(method: DescMethodUnary, request: Buffer, expiresAt: number, signal: AbortSignal) {
+  private async tryOnce(
+    method: DescMethodUnary,
+    request: Buffer,
+    expiresAt: number,
+    signal: AbortSignal,
+    tries: number,
+  ) {
     // Share a connection that is being opened. A thousand calls that start together would otherwise open one each.
     if (this.dialing) await Promise.race([this.dialing, once(signal, "abort")]);
     const { index, settings } = this;
@@ -154,7 +174,8 @@ export class UnaryCalls {
       answer = opened;
     }
 
-    const failed = !Buffer.isBuffer(answer) && isTransient(answer);
+    const failed =
+      !Buffer.isBuffer(answer) && isTransient(answer) && (!isOverload(answer) || (tries + 1) % OVERLOADED_TRIES === 0);
     // If the index has changed, a concurrent call has already moved on.
     if (failed && index === this.index) this.moveTo((index + 1) % settings.addresses.length);
     return answer;

@@ -8,6 +8,7 @@ import { appliesTo, kills } from "../switches.js";
 import { type Declaration, HeldLease, retryOrGiveUp } from "./lease.js";
 
 const POLL_MS = 50;
+const POLL_MAX_MS = 1_000;
 
 /** Acquires a lease, and returns a handle that learns of its loss from the session's events. */
 export async function requestLease(
@@ -72,11 +73,12 @@ export async function requestLease(
 /** Waits until an abandoned request is undone. Before that, its cancellation could end the grant of the next one. */
 export async function untilUndone(session: Session, name: string): Promise<void> {
   await retryOrGiveUp(session, async () => {
-    for (;;) {
+    // A slow cluster times out many acquires at once, and each of them then polls.
+    for (let pauseMs = POLL_MS; ; pauseMs = Math.min(2 * pauseMs, POLL_MAX_MS)) {
       const { lease } = await session.call("getLease", { name });
       const parties = [...(lease?.holders ?? []), ...(lease?.waiters ?? [])];
       if (!parties.some((each) => each.sessionId === session.id)) return;
-      await sleep(POLL_MS, undefined, { signal: session.signal });
+      await sleep(pauseMs, undefined, { signal: session.signal });
     }
   });
 }

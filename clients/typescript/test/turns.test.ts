@@ -1,0 +1,93 @@
+/** Unary calls that bring new work are sent sixteen at a time, and overload slows retries down. */
+
+import assert from "node:assert/strict";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { type TestContext, test } from "node:test";
+import { promisify } from "node:util";
+import { Server, ServerCredentials, type sendUnaryData } from "@grpc/grpc-js";
+import * as clock from "../src/base/clock.js";
+import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
+import { retryDelayMs } from "../src/session/connection/failures.js";
+import { Turns } from "../src/session/connection/turns.js";
+import { connect } from "./support/connections.js";
+import { eventually } from "./support/sidecar.js";
+
+/** Returns turns that are all taken, and a function that lets time pass. */
+async function busy(t: TestContext) {
+  let nowMs = 0;
+  t.mock.method(clock, "now", () => nowMs);
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const turns = new Turns();
+  const enter = (signal = new AbortController().signal) => turns.enter(10_000, signal);
+  for (let n = 0; n < 16; n++) assert.equal(await enter(), 10_000);
+  const advance = (ms: number): void => {
+    nowMs += ms;
+    t.mock.timers.tick(ms);
+  };
+  return { turns, enter, advance };
+}
+
+test("a moving queue outlasts the timeout", async (t) => {
+  const { turns, enter, advance } = await busy(t);
+  for (const waiting of [enter(), enter(), enter(), enter()]) {
+    advance(6_000);
+    turns.noteAnswer();
+    turns.leave();
+    assert.equal(await waiting, 10_000);
+  }
+});
+
+test("a call gets no turn when nothing is answered in time", async (t) => {
+  const { turns, enter, advance } = await busy(t);
+  const late = enter();
+  advance(9_500);
+  turns.leave();
+  assert.equal(await late, 0);
+  assert.equal(await enter(), 10_000);
+  const never = enter();
+  advance(10_000);
+  assert.equal(await never, 0);
+});
+
+test("an aborted call gives up its place", async (t) => {
+  const { turns, enter } = await busy(t);
+  const stop = new AbortController();
+  const waiting = [enter(stop.signal), enter()];
+  stop.abort();
+  turns.leave();
+  assert.deepEqual(await Promise.all(waiting), [0, 10_000]);
+});
+
+test("an interrupt passes waiting triggers, which a close fails definitely", async (t) => {
+  const directory = mkdtempSync(`${tmpdir()}/tn-`);
+  const address = `unix:${directory}/s`;
+  const server = new Server();
+  t.after(() => {
+    server.forceShutdown();
+    rmSync(directory, { recursive: true, force: true });
+  });
+  const raw = (bytes: Buffer) => bytes;
+  let triggers = 0;
+  const answer = (_: unknown, done: sendUnaryData<Buffer>) => done(null, Buffer.alloc(0));
+  server.register("/tenure.v1.JobService/TriggerJobOnce", () => triggers++, raw, raw, "unary");
+  server.register("/tenure.v1.JobService/InterruptRun", answer, raw, raw, "unary");
+  await promisify(server.bindAsync.bind(server))(address, ServerCredentials.createInsecure());
+
+  const { connection } = connect(t, address);
+  const trigger = () => connection.unary(JobService.method.triggerJobOnce, {}).catch((error) => error.name);
+  const calls = Array.from({ length: 20 }, trigger);
+  await eventually(() => triggers >= 16);
+  await connection.unary(JobService.method.interruptRun, {});
+  assert.equal(triggers, 16);
+  await connection.close();
+  assert.deepEqual(await Promise.all(calls), [...Array(16).fill("Indefinite"), ...Array(4).fill("AgentClosed")]);
+});
+
+test("only repeated overload outgrows the sidecar's delay", () => {
+  const failure = { kind: "Unavailable", message: "", reason: "OVERLOADED", retryDelayMs: 100 } as const;
+  assert.ok(retryDelayMs(failure, 0) <= 120);
+  assert.ok(retryDelayMs(failure, 9) >= 500);
+  assert.ok(retryDelayMs({ ...failure, retryDelayMs: 7_000 }, 9) >= 7_000);
+  assert.ok(retryDelayMs({ ...failure, reason: "NO_LEADER" }, 9) <= 120);
+});
