@@ -12,7 +12,7 @@ MANIFESTS := pyproject.toml $(CONSTRAINTS) clients/python/src/tenure/version.py
 # Which smoke tests `make smoke` runs.
 SMOKE ?= agent llm
 # Scenarios of `make chaos`, or a list of them.
-CHAOS ?= election poller sick-replicas leader-lost agents-stumble all-at-once disks-and-clocks disk-rolled-back slow-disks slow-names narrow-links
+CHAOS ?= election poller sick-replicas leader-lost agents-stumble all-at-once disks-and-clocks disk-rolled-back slow-disks slow-names narrow-links overload
 # Seeds and profiles of `make sim`.
 SEEDS ?= 0-9
 PROFILE ?= all
@@ -326,7 +326,7 @@ sim-handlers: $(VENV)/.dev $(TS_PACKAGES)  ## generated handlers under faults mu
 	@$(if $(filter typescript,$(FORMS)),cd $(TS) && npm run --silent pretest)
 	@$(BIN)/python -m chaos handlers --form $(FORMS) --seeds $(HANDLERS)
 
-chaos: $(VENV)/.run  ## leader election and real sidecars under load and faults, about twelve minutes, with a report (CHAOS="leader-lost ...")
+chaos: $(VENV)/.run  ## leader election and real sidecars under load, overload and faults, about fifteen minutes, with a report (CHAOS="leader-lost ...")
 	@$(BIN)/python -m chaos live $(CHAOS)
 
 chaos-emails: $(VENV)/.run  ## an agent emails 200 customers while everything fails; each must get exactly one; about three minutes

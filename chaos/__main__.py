@@ -13,6 +13,7 @@ from chaos.sim.releases import ReleaseError
 COMMANDS = {
     "sim": ("simulate whole clusters in virtual time, one run per seed", "chaos.sim.campaign"),
     "live": ("run real sidecars under load and faults, and check the results", "chaos.live.command"),
+    "overload": ("check that backlogs, floods and restarts end no healthy session", "chaos.live.overload.command"),
     "emails": ("check that an agent emails 200 customers exactly once under faults", "chaos.emails.command"),
     "handlers": ("check that generated handlers end as undisturbed runs would", "chaos.handlers.command"),
     "check": ("check saved histories", "chaos.checking.command"),

@@ -23,7 +23,7 @@ import datetime
 import os
 import shutil
 import signal
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -58,6 +58,7 @@ class Cluster:
         network: str = "proxies",
         settings: Mapping[str, str | int | bool] | None = None,
         equipment: Iterable[str] = (),
+        variables: Callable[[str], Mapping[str, str]] = lambda _: {},
     ) -> None:
         """Configure the cluster without starting it.
 
@@ -66,6 +67,7 @@ class Cluster:
         * ``settings`` apply to every sidecar and use the names of the configuration file.
         * ``equipment`` lists the optional node features that the planned faults need, such as an adjustable clock. The
           values are keys of ``EQUIPMENT``.
+        * ``variables`` returns further environment variables for a node, for example to select a release.
         """
         self.nodes = tuple(f"n{number}" for number in range(1, size + 1))
         self.folder = StateDir(root)
@@ -75,6 +77,7 @@ class Cluster:
         }
         self.processes: dict[str, Sidecar] = {}
         self._settings = {variable(name): str(value).lower() for name, value in (settings or {}).items()}
+        self._variables = variables
         # One lock per node, because one fault may start a node while another fault stops it.
         self._changing = {node: asyncio.Lock() for node in self.nodes}
         self.replacing = asyncio.Lock()  # held by a `replace` fault while the members that it removed are missing
@@ -211,7 +214,7 @@ class Cluster:
 
     def _sidecar(self, name: str) -> Sidecar:
         command: Sequence[str] = TAMPERED if MUTANT_VARIABLE in os.environ else SERVE
-        variables = dict(self._settings)
+        variables = {**self._settings, **self._variables(name)}
         peers = self.network.peers(name)
         for each in self.equipment.values():
             command = each.command(command)

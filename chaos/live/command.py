@@ -42,6 +42,8 @@ EXIT_SIGNALLED = 130
 STATE = Path(".tenure/chaos")
 REPORT = Path("chaos-report")
 STATUS_TIMEOUT_S = 5.0
+# This scenario is a program with its own command and report. It runs after the others.
+OVERLOAD = "overload"
 LOAD_HELP = "measure the cluster's maximum throughput, then run at this percentage of it (default: the scenario's rate)"
 
 
@@ -51,6 +53,20 @@ def main(arguments: Sequence[str]) -> int:
         return _list_scenarios()
     if options.faults:
         return _list_faults()
+    if OVERLOAD not in options.scenarios:
+        return _run_scenario_files(options)
+    options.scenarios = [name for name in options.scenarios if name != OVERLOAD]
+    status = _run_scenario_files(options) if options.scenarios else 0
+    if status in (EXIT_USAGE, EXIT_SIGNALLED):
+        return status
+    # Imported late, because it needs the package `scripts`, which the suite's image lacks.
+    from chaos.live.overload import command as overload
+
+    statuses = (status, overload.main(["--report", str(options.report), "--state-dir", str(options.state_dir)]))
+    return next((each for each in (EXIT_SIGNALLED, 1, EXIT_USAGE, 3) if each in statuses), 0)
+
+
+def _run_scenario_files(options: argparse.Namespace) -> int:
     try:
         return asyncio.run(_run_until_signal(options))
     except (ScenarioError, DevError, AgentsError, HistoryError, OSError) as error:
@@ -120,6 +136,10 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     if any(own := (options.agent, options.jobs, options.effects)) and not all(own):
         parser.error("--agent, --jobs and --effects must be used together")
+    if OVERLOAD in options.scenarios:
+        for name in ("against", "agent", "mistakes", "load", "minutes", "network"):
+            if getattr(options, name):
+                parser.error(f"{OVERLOAD} does not support --{name}; see 'python -m chaos {OVERLOAD} --help'")
     return options
 
 
@@ -141,6 +161,7 @@ def _absolute(path: str) -> str:
 def _list_scenarios() -> int:
     for name, path in scenario.built_in().items():
         print(f"{path.parent.name:<12} {name:<22} {scenario.find(name).about}")
+    print(f"{OVERLOAD:<12} {OVERLOAD:<22} A backlog, floods and restarts must end no healthy session.")
     return 0
 
 
