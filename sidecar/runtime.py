@@ -19,6 +19,7 @@ from sidecar.duties.member_health import MemberHealth
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.vitals import TEXT_MAX, WARNINGS_MAX, Vitals, VitalsDuty, memory_bytes
 from sidecar.observability.metrics import Metrics
+from sidecar.observability.overload import Overload
 from sidecar.observability.traces import Spans
 from sidecar.proposer import AsyncProposer
 from sidecar.text.frozen.api import DRAINING
@@ -45,6 +46,7 @@ class Runtime:
     levels: Levels
     vitals: VitalsDuty
     metrics: Metrics = field(default_factory=Metrics)
+    overload: Overload = field(default_factory=Overload)
     spans: Spans | None = None  # set before the API is served, if this node exports traces
     draining: bool = False
     drain_ends_s: float = 0.0  # on the monotonic clock

@@ -287,13 +287,15 @@ groups:
           next: "tenure status"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureLimitNearlyReached"
 
-      # A tenant's request quota is the remedy, so its rejections do not count.
+      # A tenant's request quota is the remedy, so its rejections do not count. A burst of up to ten minutes raises no alert.
       - alert: TenureOverloaded
-        expr: sum by (cluster, namespace, job, instance) (rate(tenure_shed_total{cause!="share"}[5m])) > 0
-        for: 5m
+        expr: >-
+          sum by (cluster, namespace, job, instance) (rate(tenure_overloaded_seconds_total[5m])) > 0.5
+          or sum by (cluster, namespace, job, instance) (rate(tenure_shed_total{cause!="share"}[5m])) > 0
+        for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses work to stay alive"
+          summary: "{{ $labels.instance }} delays or rejects work because it is overloaded"
           next: "tenure status"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureOverloaded"
 

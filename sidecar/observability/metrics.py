@@ -30,7 +30,7 @@ class _ExternalCounter(Collector):
     If the value is a mapping from cause to count, each cause becomes a label value.
     """
 
-    def __init__(self, name: str, description: str, read: Callable[[], int | Mapping[str, int]]) -> None:
+    def __init__(self, name: str, description: str, read: Callable[[], float | Mapping[str, int]]) -> None:
         self._name = name
         self._description = description
         self._read = read
@@ -186,7 +186,7 @@ class Metrics:
         self.registry.register(histogram)
         return histogram
 
-    def add_external_counter(self, name: str, description: str, read: Callable[[], int | Mapping[str, int]]) -> None:
+    def add_external_counter(self, name: str, description: str, read: Callable[[], float | Mapping[str, int]]) -> None:
         """Export a counter that another component maintains.
 
         ``read`` returns a total, or a mapping from cause to count. The causes must be a small, fixed set.

@@ -1,4 +1,4 @@
-"""Periodically checks readiness, disk space, clock skew, certificates and event loop lag, and updates the gauges."""
+"""Periodically checks readiness, disk space, clock skew, certificates and load, and updates the gauges."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from sidecar.core.kernel.events import Event, Kind
 from sidecar.duties.host_warnings import warn_of_clocks
 from sidecar.duties.timer import round_to_beat
 from sidecar.observability.logs import Log
+from sidecar.observability.overload import read_busy_s
 from sidecar.runtime import Runtime
 from sidecar.server.budget_metrics import BudgetMetrics
 from sidecar.server.cert_reload import CertReload, find_expiring
@@ -26,6 +27,7 @@ from sidecar.server.election_metrics import ElectionMetrics
 from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
 from sidecar.server.outcome_metrics import OutcomeMetrics
+from sidecar.server.overload_warning import describe_overload
 from sidecar.services.translate.webhooks import warn_of_drops
 from sidecar.version import VERSION
 
@@ -38,6 +40,7 @@ INTERRUPTS_MAX = 10_000
 # Multiples of PROBE_S.
 READY_EVERY = 2
 DISK_EVERY = 10
+OVERLOAD_EVERY = 10
 SKEW_EVERY = 50
 CERTIFICATES_EVERY = 600
 _SECONDS = re.compile(r"[\d.]+ s\b")
@@ -71,6 +74,11 @@ class Sampler:
         runtime.readiness_checks.append(lambda: self._low_disk_reason)
         self._disk_warnings: list[str] = []
         runtime.warnings.append(lambda: self._disk_warnings)
+        self._overload_warnings: list[str] = []
+        runtime.warnings.append(lambda: self._overload_warnings)
+        runtime.metrics.add_external_counter(
+            "overloaded_seconds", "time in which calls waited for this node", lambda: runtime.overload.total_s
+        )
         runtime.warnings += [reload.warnings for reload in cert_reloads]
         runtime.find_expiring = lambda: find_expiring(cert_reloads)
         runtime.proposer.subscribe(self.count, kinds=_JOB_EVENT_KINDS | _REPORT_KINDS)
@@ -156,6 +164,8 @@ class Sampler:
 
         if is_due(DISK_EVERY):
             self.check_disk()
+        if is_due(OVERLOAD_EVERY):
+            self.check_overload(read_busy_s())
         if is_due(READY_EVERY):
             self.check_ready()
         if is_due(SKEW_EVERY):
@@ -182,6 +192,17 @@ class Sampler:
             log.info("ready", leader=self._runtime.node.status().leader)
         for changed in self._runtime.on_ready_change:
             changed(reason)
+
+    def check_overload(self, busy_s: float) -> None:
+        """Update the warning about overload, and log when it starts and ends."""
+        runtime = self._runtime
+        runtime.overload.end_period(runtime.clock.monotonic_s(), busy_s)
+        found = [describe_overload(runtime)] if runtime.overload.is_overloaded else []
+        if found and not self._overload_warnings:
+            log.warning("overloaded", finding=found[0])
+        elif self._overload_warnings and not found:
+            log.info("no longer overloaded")
+        self._overload_warnings = found
 
     def check_disk(self) -> None:
         """Check the free disk space, because a full disk would stop the node.

@@ -44,7 +44,9 @@ from sidecar.services.calls.caller import Admission, Caller, Operation
 from sidecar.services.calls.handlers import Handlers
 from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.reads import Reads
+from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.unicode import NameNormalizer
+from sidecar.services.calls.window import Window
 from sidecar.services.calls.wire import SERVER_OPTIONS as SERVER_OPTIONS
 from sidecar.services.cluster import Cluster
 from sidecar.services.health import Health, Reflection
@@ -83,6 +85,7 @@ class Api:
     def __init__(self, runtime: Runtime) -> None:
         machine = runtime.proposer.machine
         self.notices = EventDispatcher(runtime.proposer)
+        self.turns = Turns(runtime, Window(runtime.proposer))
         reads = Reads(runtime)
         self.admission = Admission(
             runtime.settings.tenants,
@@ -104,7 +107,7 @@ class Api:
                     self.operations[method.name] = Operation(method, _find_operation(method, resources))
 
         # The stream comes last, because it carries the other operations.
-        connect = Streams(runtime, self.notices, self.admission, self.operations.values()).operation
+        connect = Streams(runtime, self.notices, self.admission, self.turns, self.operations.values()).operation
         self.operations[connect.name] = connect
         self._runtime = runtime
 
@@ -116,13 +119,14 @@ class Api:
 
         Call this on the event loop before the server starts.
         """
+        handlers_of = partial(Handlers, self._runtime, self.admission, self.turns, authenticator=authenticator)
         for service in self.services:
-            _register(server, Handlers(self._runtime, self.admission, service, authenticator), self.operations)
+            _register(server, handlers_of(service), self.operations)
         names = [service.full_name for service in self.services]
         for standard in (Health(self._runtime, names), Reflection(names)):
             methods = standard.service.methods
             operations = {method.name: Operation(method, _find_operation(method, [standard])) for method in methods}
-            _register(server, Handlers(self._runtime, self.admission, standard.service, authenticator), operations)
+            _register(server, handlers_of(standard.service), operations)
 
 
 def _find_operation(method: MethodDescriptor, resources: Sequence[object]) -> Callable[..., Any]:

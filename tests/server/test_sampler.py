@@ -36,11 +36,13 @@ async def test_idle_node_samples_loop_lag_less_often_but_runs_all_checks(monkeyp
     monkeypatch.setattr(sampler, "asyncio", Mock(sleep=sleep, get_running_loop=lambda: loop))
     tried = sampler.Sampler(runtime, Mock(), Mock(), Mock())
     checks = tried.check_disk, tried.check_skew, tried.check_rules, tried.check_certificates = [Mock() for _ in "1234"]
+    tried.check_overload = Mock()
     tried.check_ready()
     with pytest.raises(asyncio.CancelledError):
         await tried.run()
     assert runtime.proposer.pressure.note_lag.call_count == probes
     assert [check.call_count for check in checks] == [60, 12, 12, 2]
+    assert tried.check_overload.call_count == 60
 
 
 @pytest.mark.parametrize("cause", ["hung write", "slow write", "stalled loop", "late schedules"])

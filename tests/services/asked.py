@@ -12,6 +12,7 @@ from sidecar.clock import SystemClock
 from sidecar.config.settings import Settings
 from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
+from sidecar.observability.overload import Overload
 from sidecar.services.calls.caller import Access, Operation, Peer
 from sidecar.services.registration import Api
 
@@ -27,6 +28,8 @@ class Noting:
         self.halted = ""
         self.on_halt: list[Any] = []
         self.on_level: list[Any] = []
+        self.on_results: list[Any] = []
+        self.last_handle = 0
 
     def submit(self, command: Any, done: Any, **_: Any) -> int:
         self.commands.append(command)
@@ -41,6 +44,7 @@ def api_with(proposer: Noting, tenants: tuple[str, ...] = ("default", "other")) 
     runtime: Any = SimpleNamespace(
         settings=settings, proposer=proposer, clock=SystemClock(), draining=False, levels=SimpleNamespace(), spans=None
     )
+    runtime.overload = Overload()
     runtime.node = SimpleNamespace(describe_distrust=lambda: "")
     return Api(runtime)
 

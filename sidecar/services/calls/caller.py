@@ -30,12 +30,14 @@ from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.results import Reason
 from sidecar.link_tokens import is_link_name
+from sidecar.observability.overload import Source
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access import authority, roles
 from sidecar.services.calls.errors import ApiError, Problem, problem, rejection
 from sidecar.services.calls.open_calls import OpenCalls
 from sidecar.services.calls.unicode import NameNormalizer, names_in
 from sidecar.services.calls.unknown_fields import ITEMS_MAX, reject_unknown_fields
+from sidecar.services.calls.window import ENDINGS
 
 log = logging.getLogger("tenure.audit")
 
@@ -121,6 +123,13 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     acknowledged: int = 0
     given_up: bool = False
     anew: bool = False
+
+    @property
+    def source(self) -> Source:
+        """The queue in which this call waits for its turn."""
+        if self.session:
+            return Source(self.tenant, self.session)
+        return Source(self.tenant, "", self.operation, f"{self.peer.access.identity} at {self.peer.address}")
 
     def within(self, timeout_ms: int) -> Caller:
         """Return a copy of this caller with a different timeout."""
@@ -230,6 +239,7 @@ class Operation:
         self.strict = self.ours and request is None
         fields = (request or method.input_type).fields
         self.changes = any(field.name == "request_id" for field in fields)
+        self.ends_work = method.name in ENDINGS
         self.acts_as_session = self.needs is Role.AGENT and any(field.name == "session_id" for field in fields)
         self.names_tenant = any(field.name == "tenant" for field in fields)
         # The fields that hold names to normalize (rule 3).

@@ -25,6 +25,8 @@ from sidecar.services.calls.access.redaction import for_caller, is_slow_to_redac
 from sidecar.services.calls.batching import Batcher
 from sidecar.services.calls.caller import Admission, Caller, Operation
 from sidecar.services.calls.errors import ApiError, Problem, problem
+from sidecar.services.calls.queued_calls import QueuedCall
+from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.waiting import Running
 
 log = logging.getLogger("tenure.services")
@@ -65,12 +67,17 @@ def malformed_error(message: Malformed) -> ApiError:
 
 
 async def serve_unary(
-    operation: Operation, request: Any, caller: Caller, send: Callable[[Message], Awaitable[None]] | None = None
+    operation: Operation,
+    request: Any,
+    caller: Caller,
+    send: Callable[[Message], Awaitable[None]] | None = None,
+    turns: Turns | None = None,
 ) -> Message:
     """Run a unary operation and return its response, redacted for viewers. Raise ApiError if it fails.
 
     The operation is cancelled if the caller disconnects before the response is ready. If ``send`` is given, this
-    function also sends the response, and cancels the operation if sending fails.
+    function also sends the response, and cancels the operation if sending fails. With ``turns``, a write waits for its
+    turn.
     """
     running: Running | None = None
     answered: asyncio.Future[Message | ApiError] = asyncio.get_running_loop().create_future()
@@ -79,8 +86,14 @@ async def serve_unary(
         if not answered.done():
             answered.set_result(result)
 
+    def begin(waited_ms: int, _: bool) -> Any:
+        return operation.serve(request, caller.within(caller.timeout_ms - waited_ms) if waited_ms else caller, answer)
+
     if operation.is_coroutine:
         answer(await operation.serve(request, caller))
+    elif turns is not None and operation.changes:
+        running = call = QueuedCall(turns, operation, begin, answer)
+        call.enqueue(caller.source, caller.timeout_ms)
     else:
         running = operation.serve(request, caller, answer)
     try:
@@ -106,10 +119,16 @@ class Handlers:
     """The gRPC handlers of one service on one listener. Each handler admits the call before serving it."""
 
     def __init__(
-        self, runtime: Runtime, admission: Admission, service: ServiceDescriptor, authenticator: Authenticator = OPEN
+        self,
+        runtime: Runtime,
+        admission: Admission,
+        turns: Turns,
+        service: ServiceDescriptor,
+        authenticator: Authenticator = OPEN,
     ) -> None:
         self._runtime = runtime
         self._admission = admission
+        self._turns = turns
         self._authenticator = authenticator
         self._batcher = Batcher(lambda: runtime.proposer.in_flight > 0)
         self.service = service
@@ -215,9 +234,11 @@ class Handlers:
             if operation.changes:
                 await self._batcher.join()
             caller = await self._admit(operation, require_parsed(message), context, timed=True)
+            if operation.ends_work:  # Only gRPC's own limit on open calls applies, which leaves a reserve.
+                return await serve_unary(operation, message, caller, send, self._turns)
             release = self._admission.open_calls.acquire(caller.peer.socket_id, caller.tenants)
             try:
-                return await serve_unary(operation, message, caller, send)
+                return await serve_unary(operation, message, caller, send, self._turns)
             finally:
                 release()
         finally:

@@ -21,7 +21,7 @@ from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import object_of, with_audit_log, write_audit_line
 from sidecar.services.calls.caller import Answer, Caller, build_or_error
-from sidecar.services.calls.errors import ApiError, error_from_outcome
+from sidecar.services.calls.errors import error_from_outcome
 from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.repeats import find_original_result
@@ -141,7 +141,12 @@ class Resource:
         self, request: Any, caller: Caller, answer: Answer, produce: Callable[[lease_pb2.ReadInfo], Message]
     ) -> None:
         """Read with the consistency that the request specifies. The default is linearizable."""
-        self._reads.read(produce, answer, linearizable=is_linearizable(request), timeout_ms=caller.timeout_ms)
+        linearizable = is_linearizable(request)
+
+        def respond() -> None:
+            answer(produce(self._reads.info(linearizable=linearizable)))
+
+        self._reads.read(caller, respond, answer, linearizable=linearizable)
 
     def _read_then(self, caller: Caller, answer: Answer, proceed: Callable[[Caller], None]) -> None:
         """Wait until this node is up to date, then call ``proceed`` with the caller's remaining timeout.
@@ -151,17 +156,10 @@ class Resource:
         loop = asyncio.get_running_loop()
         started_s = loop.time()
 
-        def on_confirmed(error: ApiError | None) -> None:
-            if error is not None:
-                answer(error)
-                return
-            left_ms = max(1, caller.timeout_ms - int((loop.time() - started_s) * 1000))
-            try:
-                proceed(caller.within(left_ms))
-            except ApiError as refusal:
-                answer(refusal)
+        def respond() -> None:
+            proceed(caller.within(max(1, caller.timeout_ms - int((loop.time() - started_s) * 1000))))
 
-        self._reads.confirm(on_confirmed, caller.timeout_ms)
+        self._reads.read(caller, respond, answer, linearizable=True)
 
 
 def is_linearizable(request: Any) -> bool:

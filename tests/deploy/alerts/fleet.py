@@ -77,8 +77,8 @@ class Voter(ProposingHost):
         )
         hub = SimpleNamespace(count=0)  # A real one needs an event loop.
         duties = (self.scheduler, Levels(proposer, node, self.clock, 0), VitalsDuty(node, self.clock))
-        runtime = Runtime(self.settings, self.clock, node, proposer, hub, *duties, self.metrics)
-        self.sampler = Sampler(runtime, self.store, TransportCounters(), self._disk, self.certificates)
+        self.runtime = Runtime(self.settings, self.clock, node, proposer, hub, *duties, self.metrics)
+        self.sampler = Sampler(self.runtime, self.store, TransportCounters(), self._disk, self.certificates)
 
     def _disk(self):
         return DiskSpace(self.free_bytes, 20 << 30, self.free_bytes < self.settings.disk_reserve_bytes)

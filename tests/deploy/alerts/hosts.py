@@ -5,6 +5,7 @@ import datetime
 from msgspec.structs import replace
 
 from sidecar.core import commands as c
+from sidecar.observability.overload import Source
 from sidecar.server.cert_reload import CertReload
 from sidecar.tls.issue import renew_certificates, write_certificates
 from tests.core.job_world import WHO
@@ -151,6 +152,31 @@ def next_snapshot_does_not_fit(fleet):
     fill_disk(fleet, 3)
 
 
+def overloaded(host):
+    return node_alert(host, "Overloaded", "warning", "{} delays or rejects work because it is overloaded")
+
+
+@scenario("Overloaded")
+def calls_only_wait(fleet):
+    stop_schedules(fleet)
+    host = fleet["n1"]
+
+    def run(minutes, waited_s):
+        for _ in range(minutes):
+            host.runtime.overload.note_call(Source("t", "s"), 0.001, waited_s)
+            host.sampler.check_overload(busy_s=0.0)
+            fleet.wait(1)
+            if minutes <= 10:
+                fleet.expect(after=0)
+
+    run(10, waited_s=2.0)  # a morning's burst
+    run(7, waited_s=0.0)
+    run(20, waited_s=2.0)
+    fleet.expect(overloaded(host), after=0)
+    run(11, waited_s=0.0)
+    fleet.expect(after=0)
+
+
 @scenario("Overloaded")
 def caller_floods_until_it_has_a_quota(fleet):
     stop_schedules(fleet)
@@ -162,10 +188,11 @@ def caller_floods_until_it_has_a_quota(fleet):
             assert calls[-1].failed
             fleet.wait(1)
 
-    flood(1)
-    fleet.expect(after=7)
-    flood(7)
-    fleet.expect(node_alert(host, "Overloaded", "warning", "{} refuses work to stay alive"), after=0)
+    flood(10)
+    for _ in range(7):
+        fleet.expect(after=1)
+    flood(17)
+    fleet.expect(overloaded(host), after=0)
     fleet.do(c.SetQuotas(tenant="t", most=(("requests", 10),), **WHO))
     flood(6)
     fleet.expect(after=0)

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from tenure.v1 import dedup_pb2, error_pb2, lease_pb2, session_pb2
 
+from sidecar.services.sessions import pending
 from sidecar.services.sessions import stream as stream_module
 from sidecar.services.sessions.outbox import ITEMS_MAX
 from tests.services.api import (
@@ -240,7 +241,7 @@ async def test_too_many_open_operations_are_rejected(shared: Cluster) -> None:
     holder = await open_session(stubs)
     await acquire(stubs, holder, "full/stream")
     async with agent(stubs) as one:
-        count = stream_module.OPERATIONS_MAX
+        count = pending.OPERATIONS_MAX
         waiting = Acquire(name="full/stream", wait_ms=60_000)
         await one.send(
             operations=[

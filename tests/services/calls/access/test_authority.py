@@ -261,7 +261,9 @@ async def test_pause_override_and_audit_visibility_are_enforced_below_level_3():
         assert error.reason == "SWITCH_PROTECTED" and not proposer.commands
         serve("TriggerJob", Role.OPERATOR, "", tenant="t", name="j", despite_pause=True)
         assert proposer.commands == [c.TriggerJob(tenant="t", name="j", despite_pause=True, **WHO)]
-    with mock.patch.object(Reads, "read", lambda _, produce, answer, **options: answer(produce(None))):
+    with mock.patch.multiple(
+        Reads, read=lambda _, caller, respond, answer, **how: respond(), info=lambda *_, **how: None
+    ):
         assert [len(serve("ListChanges", Role.VIEWER, each, tenant="")[0].changes) for each in ("", "u")] == [1, 0]
 
 

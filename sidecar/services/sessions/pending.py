@@ -1,0 +1,193 @@
+"""The pending operations of one agent stream, from their arrival to their response.
+
+Rules:
+1. Operations start in order, each when its turn comes (calls/turns.py), and complete in any order. Each gets exactly
+   one response while the stream is open. Those that still wait when it ends never start, so the agent resends them.
+2. An operation that was rejected with a retry delay may be resent with the same id after that delay. Only the stream
+   that sent the rejection treats the resent operation as a new attempt. On another stream, the operation could be a
+   stale duplicate, and no agent would handle its result.
+3. An operation that may be a repeat is not reported as not applied when it leaves the queue unstarted. That covers
+   every id that this stream may have started before. After a resume, it also covers the first operations, as many as
+   an earlier stream can have left unanswered, because an agent resends those first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from google.protobuf.message import Message
+from msgspec.structs import replace
+from tenure.v1 import session_pb2
+
+from sidecar.observability.overload import Source
+from sidecar.runtime import Runtime
+from sidecar.services.calls import fields as check
+from sidecar.services.calls.caller import Admission, Answer, Operation, Peer
+from sidecar.services.calls.errors import ApiError, Problem, problem
+from sidecar.services.calls.queued_calls import QueuedCall
+from sidecar.services.calls.turns import Turns
+from sidecar.services.calls.unknown_fields import reject_unknown_fields
+from sidecar.services.sessions.outbox import Outbox
+
+OPERATIONS_MAX = 1_024
+# Operations that end work may exceed that limit by this many.
+ENDINGS_MAX = 1_024
+REJECTED_MAX = 4_096
+
+
+class StreamServices(NamedTuple):
+    """What all streams need to serve operations. ``by_body`` is keyed by the field names of ``Operation.body``."""
+
+    runtime: Runtime
+    admission: Admission
+    turns: Turns
+    by_body: dict[str, Operation]
+
+
+class PendingOperations:
+    """``on_start`` receives an operation's body name and request. ``on_answer`` also receives its result."""
+
+    def __init__(
+        self,
+        services: StreamServices,
+        peer: Peer,
+        outbox: Outbox,
+        on_start: Callable[[str, Any], None],
+        on_answer: Callable[[str, Any, Message | ApiError], None],
+    ) -> None:
+        self._services = services
+        self._peer = peer
+        self._outbox = outbox
+        self._on_start = on_start
+        self._on_answer = on_answer
+        self._loop = asyncio.get_running_loop()
+        self._source = Source("")
+        self._pending: dict[int, tuple[session_pb2.Operation, QueuedCall]] = {}
+        self._acknowledged = 0
+        # Rule 3: the highest id that may have been started, and how many more operations may be resent ones.
+        self._started_id = 0
+        self._resends_left = 0
+        # For each operation that was rejected with a retry delay, by id: the time at which the delay ends (rule 2).
+        self._retry_allowed_at_s: OrderedDict[int, float] = OrderedDict()
+
+    def open(self, source: Source, *, is_first_stream: bool) -> None:
+        self._source = source
+        self._started_id = self._services.runtime.proposer.machine.last_operation(source.session)
+        self._resends_left = 0 if is_first_stream else OPERATIONS_MAX + ENDINGS_MAX
+
+    def receive(self, request: session_pb2.ConnectRequest, arrived_s: float) -> None:
+        """Queue a message's operations, and then apply its cancellations. Raise ApiError if the stream must end."""
+        self._acknowledged = max(self._acknowledged, request.acknowledged_id)
+        if self._outbox.ended:
+            return
+        cancelled_ids = frozenset(request.cancelled_ids)
+        for operation in request.operations:
+            self._enqueue(operation, arrived_s, given_up=operation.id in cancelled_ids)
+        for number in request.cancelled_ids:
+            if number in self._pending:
+                self._pending[number][1].give_up()
+
+    def includes(self, body: str) -> bool:
+        return any(operation.WhichOneof("body") == body for operation, _ in self._pending.values())
+
+    def drop_queued(self) -> None:
+        for _, call in self._pending.values():
+            call.withdraw()
+
+    def drop(self) -> None:
+        for _, call in self._pending.values():
+            call.drop()
+
+    def _enqueue(self, operation: session_pb2.Operation, arrived_s: float, *, given_up: bool) -> None:
+        """Track an operation until its response, unless it is a duplicate."""
+        number = operation.id
+        if number < 1:
+            raise problem(Problem.STREAM_PROTOCOL, "ids of operations start at 1", field="id", value=number)
+        if number in self._pending:
+            if self._pending[number][0] != operation:
+                message = f"operation {number} is already running with a different body"
+                raise problem(Problem.STREAM_PROTOCOL, message, field="id")
+            return  # The operation in progress sends the response.
+        body = operation.WhichOneof("body") or "none"
+        answer = partial(self._answer, operation, body, arrived_s)
+        may_be_repeat = number <= self._started_id or self._resends_left > 0
+        self._resends_left -= 1
+        if may_be_repeat:
+            self._started_id = max(self._started_id, number)
+        try:
+            wanted = self._check(operation, body)
+        except ApiError as error:
+            answer(error)
+            return
+        is_retry = number in self._retry_allowed_at_s and arrived_s >= self._retry_allowed_at_s[number]
+        begin = partial(self._begin, operation, body, answer, self._acknowledged, is_retry)
+        call = QueuedCall(self._services.turns, wanted, begin, answer, may_be_repeat=may_be_repeat, given_up=given_up)
+        self._pending[number] = (operation, call)
+        call.enqueue(self._source, operation.timeout_ms)
+
+    def _check(self, operation: session_pb2.Operation, body: str) -> Operation:
+        """Return what serves the operation. Raise ApiError if it is malformed or the stream is full."""
+        wanted = self._services.by_body.get(body)
+        if len(self._pending) >= OPERATIONS_MAX + (ENDINGS_MAX if wanted and wanted.ends_work else 0):
+            message = f"{OPERATIONS_MAX} operations are already pending on this stream (a fixed limit)"
+            raise problem(Problem.STREAM_OPERATIONS_FULL, message, limit=OPERATIONS_MAX)
+        reject_unknown_fields(operation, deep=False)
+        if wanted is None:
+            raise problem(Problem.FIELD_REQUIRED, "the operation has no body", field="body")
+        if not operation.timeout_ms:
+            raise problem(Problem.DEADLINE_REQUIRED, "the operation has no timeout_ms", field="timeout_ms")
+        check.number(operation.timeout_ms, "timeout_ms", 1, check.DEADLINE_MAX_MS)
+        return wanted
+
+    def _begin(
+        self,
+        operation: session_pb2.Operation,
+        body: str,
+        answer: Answer,
+        acknowledged: int,
+        is_retry: bool,
+        waited_ms: int,
+        given_up: bool,
+    ) -> Any:
+        """Admit an operation, and call its service. Return its handle if it can be cancelled."""
+        number = operation.id
+        self._started_id = max(self._started_id, number)
+        request = getattr(operation, body)
+        wanted = self._services.by_body[body]
+        tenant, session, _, _ = self._source
+        caller = self._services.admission.admit(
+            wanted, request, self._peer, operation.timeout_ms - waited_ms, tenant, session, number, acknowledged
+        )
+        if given_up or is_retry:
+            caller = replace(caller, given_up=given_up, anew=is_retry)
+        self._on_start(body, request)
+        return wanted.serve(request, caller, answer)
+
+    def _answer(
+        self, operation: session_pb2.Operation, body: str, arrived_s: float, result: Message | ApiError
+    ) -> None:
+        """Queue an operation's response or error, and record its metrics."""
+        number = operation.id
+        self._pending.pop(number, None)
+        code = "OK"
+        if isinstance(result, ApiError):
+            code = result.code.name
+            error = result.on_stream()
+            self._note_rejected(number, result)
+            self._outbox.reserve(error).results.add(id=number, error=error)
+        else:
+            self._outbox.reserve(result).results.add(id=number, **{body: result})
+        seconds = self._loop.time() - arrived_s
+        self._services.runtime.observe_request("tenure.v1.SessionService", f"Connect/{body}", code, seconds)
+        self._on_answer(body, getattr(operation, body, None), result)
+
+    def _note_rejected(self, number: int, error: ApiError) -> None:
+        """Remember from when a resend of a rejected operation counts as a new attempt (rule 2)."""
+        if error.row.definite and error.retry_delay_ms:
+            self._retry_allowed_at_s.setdefault(number, self._loop.time() + error.retry_delay_ms / 1000)
+            if len(self._retry_allowed_at_s) > REJECTED_MAX:
+                self._retry_allowed_at_s.popitem(last=False)
