@@ -117,6 +117,8 @@ class Calls(grpc.GenericRpcHandler):
                     timer = asyncio.get_running_loop().call_later(lag.OVERDUE_S, self._voters.report_overdue, voter)
                     cleanup.callback(timer.cancel)
                 async for response in call:
+                    if method == _RENEW:
+                        voter.note_renewal()
                     self._record_unary(method, request, response)
                     await context.write(response)
         except ApiError as error:

@@ -20,6 +20,7 @@ from tests.support.waiting import eventually
 async def test_stopping_relay_keeps_listening_briefly_after_last_stream_ends(end, signal_comes, monkeypatch):
     """The voter shortens the session, but an agent that found the socket gone would rely on the full TTL."""
     voter = SimpleNamespace(address="n1", left=asyncio.Future(), call=lambda *_: End(ATTACHED))
+    voter.note_renewal = lambda: None
 
     async def wait_for_voter(_):
         return voter

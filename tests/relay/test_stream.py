@@ -47,7 +47,7 @@ class End:
 def relayed(agent, calls, stopping=None, generation=7, on_overdue=lambda _: None, on_agent_end=lambda: None, **attach):
     left = asyncio.Future()
     calls = iter(calls)
-    voter = SimpleNamespace(address="n1", left=left, call=lambda *_: next(calls))
+    voter = SimpleNamespace(address="n1", left=left, call=lambda *_: next(calls), note_renewal=lambda: None)
 
     async def wait_for_voter(_):
         return voter

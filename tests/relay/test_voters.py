@@ -39,10 +39,14 @@ class Channel:
         self.calls += 1
         if self.calls <= self.host.slow_calls:
             await asyncio.Event().wait()
+        if self.host.is_slow:  # New calls wait, but the connection stays.
+            await asyncio.Event().wait()
         if self.host.is_down:
             raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, trailing_metadata=grpc.aio.Metadata())
         if method.endswith("Check"):
-            return HealthCheckResponse(status="SERVING").SerializeToString()
+            return HealthCheckResponse(
+                status="SERVING" if self.host.status.ready else "NOT_SERVING"
+            ).SerializeToString()
         return self.host.status.SerializeToString()
 
     async def close(self):
@@ -58,6 +62,8 @@ def hosts(monkeypatch):
         )
         for name in ("a:1", "b:1")
     }
+    for host in hosts.values():
+        host.is_slow = False
     monkeypatch.setattr(grpc.aio, "insecure_channel", lambda target, _: Channel(hosts[target.removeprefix("dns:///")]))
     for name in ("CHECK_EVERY_S", "CHECK_TIMEOUT_S", "PROBE_INTERVAL_S", "PAUSE_MIN_S"):
         monkeypatch.setattr(voters, name, 0.01)
@@ -89,6 +95,69 @@ async def test_overdue_renewal_moves_only_to_a_voter_that_is_ahead(hosts, case):
         other.closed = 0
         await eventually(lambda: chooser.report_overdue(own) or chooser.moves or other.closed >= 2)
         assert (chooser.current is not own) == (case == "ahead")
+
+
+def confirm_always(voter, monkeypatch):
+    """Make the voter confirm a renewal just before anybody looks, and return the list of those looks."""
+    looks = []
+    has_renewed_since = voter.has_renewed_since
+
+    def look(since_s):
+        looks.append(since_s)
+        voter.note_renewal()
+        return has_renewed_since(since_s)
+
+    monkeypatch.setattr(voter, "has_renewed_since", look)
+    return looks
+
+
+async def test_renewals_excuse_an_unanswered_check(hosts, monkeypatch):
+    async with choosing(hosts) as chooser:
+        own = await chooser.wait_for_voter(30)
+        hosts[own.address].is_slow = True
+        looks = confirm_always(own, monkeypatch)
+        await eventually(lambda: len(looks) > 5)
+        assert (chooser.current, chooser.moves, chooser.trouble) == (own, 0, "")
+
+
+@pytest.mark.parametrize("case", ["hangs", "is cut off", "drains", "drains and is slow"])
+async def test_voter_is_left_despite_renewals(hosts, monkeypatch, case):
+    monkeypatch.setattr(voters, "RECOVERY_WAIT_S", 0.01)
+    async with choosing(hosts) as chooser:
+        own = await chooser.wait_for_voter(30)
+        host = hosts[own.address]
+        own.note_renewal()
+        host.is_slow = case in ("hangs", "drains and is slow")
+        host.status.MergeFrom(GetStatusResponse(not_ready_reason=case, draining=case == "drains"))
+        host.status.ready = False
+        if case.startswith("drains"):
+            own.is_draining = host.is_slow  # Its streams have heard of the drain.
+            confirm_always(own, monkeypatch)
+        await eventually(lambda: chooser.moves)
+        assert chooser.current.address != own.address
+
+
+async def test_only_a_later_renewal_excuses_a_check(hosts):
+    async with choosing(hosts) as chooser:
+        own = await chooser.wait_for_voter(30)
+        own.note_renewal()
+        assert own.has_renewed_since(own.confirmed_s - 0.001) and not own.has_renewed_since(own.confirmed_s)
+        hosts[own.address].status.ready = False
+        await own.get_status(1)
+        assert not own.has_renewed_since(0)
+
+
+async def test_connected_voter_is_left_only_for_a_ready_one(hosts, monkeypatch):
+    monkeypatch.setattr(voters, "RECOVERY_WAIT_S", 0.01)
+    async with choosing(hosts) as chooser:
+        own = await chooser.wait_for_voter(30)
+        (other,) = (host for name, host in hosts.items() if name != own.address)
+        hosts[own.address].is_slow = True
+        other.status.CopyFrom(GetStatusResponse(node_id="other", not_ready_reason="no leader"))
+        await eventually(lambda: chooser.trouble)
+        assert (chooser.current, chooser.moves) == (own, 0)
+        other.status.CopyFrom(GetStatusResponse(node_id="other", ready=True))
+        await eventually(lambda: chooser.moves == 1 and not chooser.trouble)
 
 
 @pytest.mark.parametrize("is_call_open", [False, True])
