@@ -20,7 +20,7 @@ from chaos.live.overload.figures import TTL_S, Calls, Figures, Flood
 from chaos.live.overload.observation import BASELINE_S, Observation
 from sidecar.dev.errors import DevError
 
-WORKERS_PER_CAPACITY = 0.35
+WORKERS_PER_CAPACITY = 0.55
 TRIGGERS_PER_CAPACITY = 12
 BYSTANDERS_PER_CAPACITY = 0.04  # the workers beside a flood
 RELAYS = 6
