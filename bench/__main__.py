@@ -14,7 +14,6 @@ from pathlib import Path
 import msgspec
 
 from bench import (
-    fleet,
     footprint,
     jobs,
     morning,
@@ -42,6 +41,7 @@ from bench.cost import timing as cost
 from bench.durable import soak
 from bench.etcd_cluster import CLUSTERS
 from bench.figures import HOW_TO_READ, Results, format_plain, table
+from bench.fleet import command as fleet_command
 from bench.schedulers import NotMeasured
 from bench.snapshots import catch_up, disk_writes
 from bench.targets import check_targets
@@ -54,7 +54,7 @@ STANDALONE = {
     "commits": commits.main,
     "cost": cost.main,
     "disk": disk_writes.main,
-    "fleet": fleet.main,
+    "fleet": fleet_command.main,
     "footprint": footprint.main,
     "jobs": jobs.main,
     "history": history.main,
@@ -74,7 +74,7 @@ outage       recovery from more leader and lock holder faults than failover cove
 jobs         scheduled jobs, steps, takeover, agent loops and replays, compared with DBOS, Celery and Temporal
 morning      10,000 customers with a budget and a task that are due together, compared with DBOS
 neighbours   the effect of a noisy tenant on another tenant
-fleet        thousands of agents behind relays (non-voting sidecars)
+fleet        the largest fleet that survives a restart of the Raft leader, beside etcd
 snapshot     how long a large snapshot blocks the event loop of each node
 commits      a lock, a step, an effect and a job in syncs and round trips, and what an idle voter writes
 disk         the bytes that a node writes for each byte of step results
