@@ -137,6 +137,19 @@ async def test_voter_is_left_despite_renewals(hosts, monkeypatch, case):
         assert chooser.current.address != own.address
 
 
+@pytest.mark.parametrize("chance", [0, 1])
+async def test_some_relays_leave_a_saturated_voter_for_a_prompt_one(hosts, monkeypatch, chance):
+    monkeypatch.setattr(voters, "SPREAD_CHANCE", chance)
+    async with choosing(hosts) as chooser:
+        own = await chooser.wait_for_voter(30)
+        (other,) = (host for name, host in hosts.items() if name != own.address)
+        hosts[own.address].is_slow = True
+        confirm_always(own, monkeypatch)
+        other.closed = 0
+        await eventually(lambda: chooser.report_overdue(own) or chooser.moves or other.closed >= 2)
+        assert chooser.moves == chance
+
+
 async def test_only_a_later_renewal_excuses_a_check(hosts):
     async with choosing(hosts) as chooser:
         own = await chooser.wait_for_voter(30)
