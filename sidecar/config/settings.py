@@ -197,8 +197,8 @@ class Settings:
     queue_max: int = _number(10_000, 1, 1_000_000, "maximum requests queued for the leader's log")
     rpcs_max: int = _number(20_000, 1, 1_000_000, "maximum open gRPC calls and streams per listener")
     watchers_max: int = _number(1_000, 1, 100_000, "maximum open watches")
-    shed_latency_ms: int = _number(1_000, 10, 60_000, "average commit latency at which new work is rejected")
-    shed_lag_ms: int = _number(200, 10, 10_000, "event loop lag at which new work is rejected")
+    shed_latency_ms: int = _number(1_000, 10, 60_000, "average commit latency at which less new work starts")
+    shed_lag_ms: int = _number(200, 10, 10_000, "event loop lag at which less new work starts")
     # Log.
     snapshot_entries: int = _number(50_000, 100, 10_000_000, "number of log entries that triggers a snapshot")
     snapshot_bytes: int = _number(8 << 20, 1 << 20, 1 << 34, "log size that triggers a snapshot")

@@ -95,7 +95,7 @@ PROBLEMS: Mapping[Problem, ErrorRow] = {
     Problem.WATCHERS_FULL: _row(Code.RESOURCE_EXHAUSTED, "This sidecar's limit (`watchers_max`, or `rpcs_max` for observers) or the tenant's quota of watches or lease observers is reached. Close some, or use another node.", retry_ms=5_000),
     Problem.DRAINING: _row(Code.UNAVAILABLE, "The sidecar is shutting down. It serves existing sessions but opens no new ones. Use another sidecar.", retry_ms=1_000),
     Problem.READ_NOT_CONFIRMED: _row(Code.UNAVAILABLE, "A linearizable read could not be confirmed: no leader, or no quorum. Try again, or read with `CONSISTENCY_LOCAL`.", retry_ms=500),
-    Problem.WAIT_CANCELLED: _row(Code.ABORTED, "The caller cancelled the wait and left the queue; the lease is not held."),
+    Problem.WAIT_CANCELLED: _row(Code.ABORTED, "The caller cancelled the call while it waited. It has left the queue, and had no effect."),
     Problem.NODE_NOT_FOUND: _row(Code.NOT_FOUND, "No node of the cluster has this id; the fact `nodes` lists them."),
     Problem.LEADERSHIP_NOT_TRANSFERRED: _row(Code.FAILED_PRECONDITION, "Leadership did not move: no leader is known, or the target is already the leader, is unreachable or has not caught up. The fact `leader` names the current leader.", retry_ms=1_000),
     Problem.MEMBERS_BUSY: _row(Code.UNAVAILABLE, "Membership cannot change yet: the node has not caught up, the leader is changing, or another change is in progress. Try again.", retry_ms=200),
@@ -178,7 +178,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
 # These rows apply to definite failures. An indefinite failure always uses the OUTCOME_UNKNOWN row.
 FAILURES: Mapping[Failure, ErrorRow] = {
     Failure.NO_LEADER: _row(Code.UNAVAILABLE, "No leader is known, or it cannot be reached. Elections take about a second.", retry_ms=500),
-    Failure.OVERLOADED: _row(Code.RESOURCE_EXHAUSTED, "The sidecar has too many requests in flight (`inflight_max`, `queue_max`, `rpcs_max`). Try again after the retry delay.", retry_ms=100),
+    Failure.OVERLOADED: _row(Code.RESOURCE_EXHAUSTED, "The call waited too long for its turn, or the sidecar has too many requests in flight (`inflight_max`, `queue_max`, `rpcs_max`). Try again after the retry delay.", retry_ms=100),
     Failure.DEADLINE: _row(Code.UNAVAILABLE, "The deadline passed before the request was sent to the cluster.", retry_ms=100),
     Failure.TOO_LARGE: _row(Code.INVALID_ARGUMENT, "The request does not fit into one Raft log entry (`entry_bytes_max`)."),
     Failure.OUTCOME_UNKNOWN: _row(Code.DEADLINE_EXCEEDED, "The deadline passed or the leader changed before the outcome was known, so the request may have been applied. Retry with the same request id to get the outcome.", definite=False),

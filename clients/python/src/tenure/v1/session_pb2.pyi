@@ -536,7 +536,8 @@ class ConnectRequest(_message.Message):
     @_builtins.property
     def cancelled_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Operations to cancel. A cancelled acquire leaves the lease's queue. If the lease was granted in the meantime, it is
-        released, unless the session already held it before the acquire.
+        released, unless the session already held it before the acquire. An operation of any kind that still waits for its
+        turn is not applied, unless an earlier try of it may have been.
 
         A cancelled operation still gets exactly one result. If the operation was undone, that result is ABORTED,
         WAIT_CANCELLED. An id is ignored if no such operation is running on this stream. Operations in the same message
@@ -637,7 +638,11 @@ class Operation(_message.Message):
     id: _builtins.int
     """The client chooses the id. Ids start at 1, increase, and are unique within the session. Together, the session and
     the id take the place of `request_id`. The body may leave `session_id` and `tenant` empty, because the stream
-    provides them. At most 1,024 operations per stream may be pending at a time. They may arrive in any order of ids.
+    provides them. At most 1,024 operations per stream may be pending at a time, and as many releases and outcomes beyond
+    that. They may arrive in any order of ids, and start in the order of their arrival.
+
+    An operation that has waited for its turn for half of its timeout, or for 30 s, is rejected with a retry delay. If an
+    earlier try may have been applied, its outcome is unknown instead. Releases and outcomes are never rejected for load.
 
     Resending an id with the same body returns the original outcome. However, the response never reports a lease or an
     attempt that the session has lost in the meantime. Resending a cancelled operation does not restart it.
