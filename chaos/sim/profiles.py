@@ -67,6 +67,7 @@ class Shape:
     retriers: int = 0  # number of agents whose first tries arrive late; they replace those agents too
     programs: int = 0  # number of agents that run the real Python client; their sidecars serve the whole API
     route: str = "direct"  # how those agents reach a voter: "direct", "forwarder" or "relay"
+    narrow_window: bool = False  # if True, a voter starts one of those agents' writes at a time, so the others queue
     second_cluster: bool = False  # if True, a second cluster takes over the addresses of voters at times
     program_kind: str = "careful"  # how those agents behave; see ``actors/deployments.py``
     job_count: int = 0
@@ -787,6 +788,16 @@ PROFILES: dict[str, Profile] = {
         "like client-reconnect, behind relays that are also killed just after a stream breaks",
         replace(_RECONNECTING, route="relay"),
         seconds=(20, 26),
+    ),
+    "client-queued": Profile(
+        "real clients whose operations queue and expire at slow voters, while streams break and leaders change",
+        replace(
+            _CLIENTS,
+            programs=8,
+            narrow_window=True,
+            faults=(("slow_disks", 20), ("isolate", 10), ("pause", 10), ("kill", 10), ("transfer", 10)),
+        ),
+        seconds=(14, 20),
     ),
     "client-freeze": Profile(
         "real clients that never check run.valid, and freeze when a run arrives or a keepalive has just left",

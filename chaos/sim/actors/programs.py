@@ -36,7 +36,7 @@ from chaos.sim.world.loops import running
 from chaos.sim.world.routes import Dialer, Routes
 from chaos.sim.world.wire import Channel, Connection, Tap
 from chaos.sim.world.world import HostClock, World
-from sidecar.services.calls import caller
+from sidecar.services.calls import caller, window
 from sidecar.services.sessions import operations, stream
 
 
@@ -143,4 +143,6 @@ def patch_client_and_api(world: World) -> Iterator[None]:
         put(operations, secrets=token)
         put(stream, secrets=token)
         put(caller, _NUMBERS=itertools.count())
+        if world.shape.narrow_window:
+            put(window, SLOTS=1, RESERVE=1)
         yield
