@@ -31,6 +31,7 @@ CONNECTING_MAX = 24
 # A caller waits this long after an error that names no delay.
 PAUSE_S = 0.1
 WARM_UP_S = 1.0
+CALLS = {"locks": ("acquire", "release"), "triggers": ("trigger_job",)}
 
 
 class Clients:
@@ -159,13 +160,15 @@ class Clients:
 
         async def call(client: tenure.Client) -> None:
             while (time.monotonic() - began_s) < seconds:
+                names = iter(CALLS[kind])
                 try:
                     async for _ in operation(client):
+                        next(names)
                         confirmed_s.append(time.monotonic() - began_s)
                 except tenure.TenureError as error:
                     is_definite = isinstance(error, tenure.Definite)
                     counts = unknown if not is_definite else rejected if error.retry_delay else failed
-                    counts[f"{type(error).__name__} ({error.reason})"] += 1
+                    counts[f"{type(error).__name__} ({error.reason}) in {next(names)}"] += 1
                     await asyncio.sleep(min(error.retry_delay or PAUSE_S, began_s + seconds - time.monotonic()))
 
         await asyncio.gather(*map(call, itertools.islice(itertools.cycle(self._clients), callers)))

@@ -8,7 +8,7 @@ TTL_S = 15.0  # the clients' default
 
 
 class Calls(msgspec.Struct, kw_only=True):
-    """The outcomes of a load's calls. A lock is two calls. The dictionaries count errors by class and reason."""
+    """The outcomes of a load's calls. A lock is two calls. The dictionaries count errors by class, reason and call."""
 
     callers: int = 0
     confirmed: int = 0

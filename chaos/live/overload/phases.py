@@ -33,6 +33,7 @@ CALM_RATE_S = 5.0
 FLOOD_S = TTL_S + 1
 IN_FLIGHT_S = {"locks": 8, "triggers": 24}
 FLOOD_CLIENTS = 4
+CALL_TIMEOUT_S = 10  # the clients' default
 # The time that defining the due jobs may take.
 SCHEDULING_S = 2.0
 
@@ -104,6 +105,8 @@ async def _run_flood(kind: str, deployment: Deployment, capacity: float) -> Figu
         try:
             await asyncio.wait([flood], timeout=FLOOD_S)
             cpu = read_cpu()
+            # Calls may wait in their clients, and the excess lasts while those hold more than a timeout's worth.
+            await asyncio.wait([flood], timeout=max(0, IN_FLIGHT_S[kind] - CALL_TIMEOUT_S))
             await observation.wait_for_calm(is_calling=lambda: not flood.done())
         except BaseException:
             flood.cancel()
