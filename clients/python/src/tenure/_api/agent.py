@@ -32,7 +32,7 @@ from tenure._api import wiring
 from tenure._api.agent_calls import AgentCalls
 from tenure._api.client import Client, ConnectOptions, read_options, state_of
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
-from tenure._api.jobs.checks import election_spec
+from tenure._api.jobs.labels import election_spec
 from tenure._api.jobs.messages import ShortTraceback
 from tenure._api.jobs.options import HandlerOptions, JobOptions
 from tenure._api.sync import SyncClient, SyncLease

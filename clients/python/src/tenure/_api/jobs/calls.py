@@ -18,7 +18,6 @@ from google.protobuf.message import Message
 from tenure._api import wiring
 from tenure._api.client_state import ClientState
 from tenure._api.jobs.budgets import BudgetInfo, budget_info, find_budget, parse_cap, put_cap
-from tenure._api.jobs.checks import reword_rejection
 from tenure._api.jobs.listing import (
     PAGE_SIZE_MAX,
     OccurrenceFilter,
@@ -400,6 +399,8 @@ class JobCalls:
         try:
             response = await self._send_definition(request, self._state.timeout(timeout))
         except errors.InvalidArgument as error:
+            from tenure._api.jobs.checks import reword_rejection  # Most programs never need it.
+
             raise reword_rejection(error, name, spec, options) from None
         for warning in response.jobs[0].warnings:
             if from_code and self._is_about_own_missing_job(warning):

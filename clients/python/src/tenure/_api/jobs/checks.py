@@ -11,15 +11,15 @@ from collections.abc import Iterator, Mapping
 from datetime import date, datetime, timedelta
 from operator import attrgetter
 from typing import Any, NamedTuple
-from urllib.parse import urlsplit
 
 from tenure._api.jobs.cron import LEAP_YEAR, minutes_of_day
+from tenure._api.jobs.labels import election_spec, is_url
 from tenure._api.jobs.messages import format_duration, option_of, reword
 from tenure._api.jobs.zones import describe_unknown_zone, is_surely_unknown_zone
 from tenure._base import errors
 from tenure._base.marks import Mark
 from tenure._base.text import format_value
-from tenure.v1 import election_pb2, job_pb2
+from tenure.v1 import job_pb2
 from tenure.v1._job_ranges import INTERVAL_MS, RANGES, SELECTOR_VALUES_MAX, WALL_MAX_MS
 
 __all__ = ["Problem", "election_spec", "find_problems", "reword_rejection"]
@@ -101,30 +101,8 @@ def _check_required(spec: job_pb2.JobSpec) -> Iterator[Problem]:
         yield Problem("owner", "owner is required: the person or team responsible for the job", "FIELD_REQUIRED")
     if not spec.runbook_url:
         yield Problem("runbook_url", "runbook_url is required: the page to read when the job fails", "FIELD_REQUIRED")
-    elif not _is_url(spec.runbook_url):
+    elif not is_url(spec.runbook_url):
         yield _wrong("runbook_url", spec.runbook_url, "an http or https URL")
-
-
-def election_spec(owner: str | None, runbook_url: str | None) -> election_pb2.ElectionSpec:
-    """Check the labels of an election, which are optional and have the limits of a job's."""
-    for field, text in (("owner", owner), ("runbook_url", runbook_url)):
-        if text is None:
-            continue
-        size = RANGES[field][1]
-        is_url = field == "runbook_url"
-        fits = isinstance(text, str) and text.isprintable() and text.strip() and len(text.encode()) <= size
-        if not fits or (is_url and not _is_url(text)):
-            allowed = f"{'an http or https URL' if is_url else 'printable text'} of 1 to {size:,} bytes"
-            raise errors.InvalidArgument(f"{field} must be {allowed}, not {format_value(text)}", facts={"field": field})
-    return election_pb2.ElectionSpec(owner=owner or "", runbook_url=runbook_url or "")
-
-
-def _is_url(text: str) -> bool:
-    try:
-        parts = urlsplit(text)
-    except ValueError:
-        return False
-    return parts.scheme in ("http", "https") and bool(parts.hostname) and text.isprintable() and " " not in text
 
 
 def _check_schedule(schedule: job_pb2.Schedule) -> Iterator[Problem]:
