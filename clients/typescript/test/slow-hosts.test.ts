@@ -140,6 +140,17 @@ test("large requests take turns, and keepalives pass between them", async (t) =>
   await eventually(() => sent().includes(2n));
 });
 
+test("the end of a session leaves only sent calls in doubt", async (t) => {
+  const { first, session } = await open(t, 7);
+  const save = (key: string) => session.call("saveStep", { key, result: new Uint8Array(800_000) }).catch((e) => e.name);
+  const calls = [save("sent"), save("waiting")];
+  // Calls time out in the session's thread, so it then has the earlier ones too.
+  await assert.rejects(session.call("getLease", { name: "a" }, { timeoutMs: 1 }));
+  await eventually(() => first.received.some(({ operations }) => operations.length));
+  first.call.write({ pushes: [{ kind: { case: "sessionLost", value: {} } }] });
+  assert.deepEqual(await Promise.all(calls), ["Indefinite", "SessionLost"]);
+});
+
 test("a hung lookup blocks no other address, and a slow one still connects", async (t) => {
   const { port } = await listen(t);
   const { lookup } = dns;

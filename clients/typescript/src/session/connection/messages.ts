@@ -37,7 +37,7 @@ export type FromThread =
   | { type: "failure"; call: number; failure: Failure }
   | { type: "log"; level: "info" | "warn"; message: string }
   /** `needsClosing` is true if the cluster may still have the session, so that it should be closed. */
-  | { type: "ended"; failure: Failure; needsClosing: boolean };
+  | { type: "ended"; failure: Failure; needsClosing: boolean; unsent: Set<number> };
 
 export type Answer = FromThread & { type: "result" | "failure" };
 

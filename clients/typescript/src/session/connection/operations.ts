@@ -251,6 +251,11 @@ export class Operations {
     return mayWait || this.window.admit(operationId, size);
   }
 
+  /** Returns the numbers of the calls that cannot have taken effect. */
+  listUnsent(): Set<number> {
+    return new Set([...this.awaited.values()].filter((call) => !call.timesSent).map((call) => call.number));
+  }
+
   /** Returns the id up to which no operation waits for an answer. */
   acknowledgedId(): bigint {
     const [oldest] = this.pending.keys();

@@ -244,7 +244,7 @@ export class ThreadSession implements Session {
         this.host.log[message.level](message.message);
         break;
       case "ended":
-        this.end(toError(message.failure), { retire: message.needsClosing });
+        this.end(toError(message.failure), { retire: message.needsClosing }, message.unsent);
     }
   }
 
@@ -302,7 +302,7 @@ export class ThreadSession implements Session {
   }
 
   /** Stops the session's work, and only then lets the cluster release what the session holds. */
-  private end(error: TenureError, { retire }: { retire: boolean }): void {
+  private end(error: TenureError, { retire }: { retire: boolean }, unsent?: Set<number>): void {
     if (this.closing) return;
     const closed = error instanceof AgentClosed;
     // This block is deferred, so that `ending.abort` below stops the holders of leases and runs first.
@@ -316,7 +316,7 @@ export class ThreadSession implements Session {
     });
 
     this.ending.abort(error);
-    this.rejectCallers(error);
+    this.rejectCallers(error, unsent);
     this.listeners.clear();
     this.port.close();
 
@@ -327,9 +327,9 @@ export class ThreadSession implements Session {
     this.host.sendLate();
   }
 
-  private rejectCallers(error: TenureError): void {
-    for (const { name, reject } of this.callers.values()) {
-      const hasNoEffect = name === "open" || isReadOnly(name) || ENDS_WITH_SESSION.includes(name);
+  private rejectCallers(error: TenureError, unsent?: Set<number>): void {
+    for (const [call, { name, reject }] of this.callers) {
+      const hasNoEffect = name === "open" || unsent?.has(call) || isReadOnly(name) || ENDS_WITH_SESSION.includes(name);
       const message = `the session ended before the answer to ${name} came; it may have happened`;
       reject(hasNoEffect ? error : new Indefinite(message, { reason: "SESSION_NOT_FOUND", cause: error }));
     }

@@ -411,7 +411,7 @@ class Keeper {
     this.ended.abort();
     this.validity.end();
     this.link?.stream.close();
-    post({ type: "ended", failure, needsClosing });
+    post({ type: "ended", failure, needsClosing, unsent: this.operations.listUnsent() });
   }
 }
 
