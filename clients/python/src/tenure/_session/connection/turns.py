@@ -8,6 +8,7 @@ moves, and an outage still fails all of them within their timeouts.
 from __future__ import annotations
 
 import asyncio
+import copy
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
@@ -33,7 +34,7 @@ class Turns:
         self._free = TURNS_MAX
         self._waiting: OrderedDict[asyncio.Future[bool], None] = OrderedDict()
         self._answered_at = -math.inf
-        self._problem: errors.TenureError | None = None  # the failure of the latest call, if it got no answer
+        self._problem: errors.TenureError | None = None  # the latest definite failure since the last answer
 
     async def run(self, call: Callable[[float, bool], Awaitable[T]], timeout: float) -> T:
         """Wait for a turn. Pass ``call`` its remaining time, and whether the turn's last call was just answered."""
@@ -55,7 +56,8 @@ class Turns:
                 response = await call(left, turn.result())
             except errors.TenureError as error:
                 is_answered = not isinstance(error, (*UNANSWERED, errors.ClientClosed))
-                self._problem = error
+                if isinstance(error, errors.Unavailable | errors.Overloaded):
+                    self._problem = copy.copy(error)  # without its traceback, which would keep the call's frames alive
                 raise
             is_answered = True
             return response
@@ -77,7 +79,7 @@ class Turns:
         """Return a definite error, of the same kind as that of the earlier calls if possible."""
         message = f"the call was not sent, because earlier calls of this client got no answer within {timeout:g} s"
         problem = self._problem
-        if isinstance(problem, errors.Unavailable | errors.Overloaded):
+        if problem is not None:
             return type(problem)(
                 f"{message}: {problem.message}", reason=problem.reason, retry_delay=problem.retry_delay
             )
