@@ -102,9 +102,13 @@ class ConnectOptions(TypedDict, total=False):
     connect_timeout: Seconds | None
     """Seconds to keep trying to reach a sidecar. Defaults to 10."""
     timeout: Seconds | None
-    """The default timeout of each call, in seconds. Defaults to 10."""
+    """The default timeout of each call, in seconds. Defaults to 10.
+
+    Keyed triggers, retries of jobs, budgets and listings are each sent 16 at a time, and the timeout of a waiting one
+    restarts whenever another is answered.
+    """
     in_flight_max: int
-    """The maximum number of calls that await a response at once. From 1 to 1,000, which is the default."""
+    """How many calls are sent before others must wait: 1 to 1,000, the default. Releases and outcomes get 24 more."""
     switch_staleness: Seconds
     """Stop runs and guarded blocks when the kill switch state is older than this many seconds (1 to 3,600).
 

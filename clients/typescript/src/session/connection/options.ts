@@ -25,7 +25,10 @@ export interface ConnectionOptions {
   tls?: TlsOptions | false;
   /** How long leases and runs can outlive a process that stops responding. From 500 ms to 1 hour; defaults to 15 s. */
   ttl?: Duration;
-  /** The time for each call and its retries. Defaults to 10 s. */
+  /**
+   * The time for each call and its retries. Defaults to 10 s. Triggers, retries of jobs, budgets and listings are each
+   * sent 16 at a time, and the time of a waiting one restarts whenever another is answered.
+   */
   timeout?: Duration;
   /** The version of your program. Operators see it, and a job's selector can match it. */
   version?: string;
