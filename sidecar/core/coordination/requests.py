@@ -27,7 +27,6 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Mapping
 from hashlib import blake2b
-from string import digits
 from typing import Any
 
 import msgspec
@@ -131,7 +130,7 @@ class Requests(Part):
         return answer.result
 
     def latest_round(self, key: RequestKey, derived: RequestKey) -> int:
-        prefix = derived.name.rstrip(digits)
+        prefix = derived.name.rstrip("0123456789")
         rounds = {each: int(each[1].removeprefix(prefix)) for each in self._rounds.after(key.tenant, prefix, "")}
         if (key.tenant, key.name) in self.unary:
             rounds[key.tenant, key.name] = 0
