@@ -199,6 +199,7 @@ class Machine(Reads):
         context = self._context
         before = context.stamp
         self._deadline_is_known = False
+        self._capacities.forget()
         # The requests of one batch share their stamp.
         if stamp is not before:
             context.move_to(stamp)

@@ -10,7 +10,7 @@ Rules
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from prometheus_client import CollectorRegistry
@@ -67,7 +67,7 @@ class JobSample:
     unreported_runs: int | None = None
     failures_ms: dict[str, int] = field(default_factory=dict)
 
-    def add(self, machine: Machine, job: Job, known_workers: dict[Hashable, int]) -> None:
+    def add(self, machine: Machine, job: Job) -> None:
         """Keep the worse of each value and that of ``job``."""
         key = (job.tenant, job.name)
         switch = machine.effective_switch(*key)
@@ -77,7 +77,7 @@ class JobSample:
             self.last_success_timestamp_seconds = job.last_success_ms / 1_000
         # The alert rules excuse a job that is stopped or never due. They cannot do that for one of the other jobs.
         if is_own or (switch is None and job.next_due_ms > 0):
-            workers = machine.count_workers(job, known_workers)
+            workers = machine.count_workers(job)
             self.workers = workers if self.workers is None else min(workers, self.workers)
             self.next_due_timestamp_seconds = _earlier(self.next_due_timestamp_seconds, job.next_due_ms)
         if job.spec.is_expected and (is_own or switch is None):
@@ -161,13 +161,12 @@ class JobMetrics(Collector):
         def row_for(tenant: str, name: str) -> JobSample:
             return rows.get((tenant, name)) or rows.get((tenant, "")) or rows.setdefault((tenant, ""), JobSample())
 
-        known_workers: dict[Hashable, int] = {}
         for number, job in enumerate(jobs):
             if not number % JOBS_PER_SLICE:
                 yield
             if (job.tenant, job.name) in named:
                 rows[job.tenant, job.name] = JobSample(job)
-            row_for(job.tenant, job.name).add(machine, job, known_workers)
+            row_for(job.tenant, job.name).add(machine, job)
         yield
         for key, count in machine.count_holds():
             row_for(*key).unknown += count

@@ -529,6 +529,10 @@ class Leases(Part):
         waiters = tuple(self.waiters[(*key, session, waiter)] for _, _, session, waiter in queue)
         return replace(lease, waiters=waiters)
 
+    def count_users(self, key: LeaseKey) -> int:
+        lease = self.table.get(key)
+        return len(lease.holders) + len(self._queues.get(key, ())) if lease else 0
+
     def page(self, tenant: str, prefix: str, after: str, limit: int) -> list[Lease]:
         keys = islice(self._order.after(tenant, prefix, after), limit)
         return [lease for lease in map(self.view, keys) if lease is not None]

@@ -116,7 +116,7 @@ class Views:
             unknown_total=row.unknown,
             defined_by_code=defined_by_code,
             definers=definers,
-            served=bool(workers or machine.workers_serving(row)),
+            served=machine.is_served(row),
             source=row.source,
             expected_wall_ms=expected_ms(row),
             cost=budget_views.job_cost(machine, row),

@@ -12,6 +12,8 @@ from sidecar.core.jobs.runs.backoff import AttemptKind
 from sidecar.core.jobs.specification import Canary, Mode
 from sidecar.core.kernel.ordering import Key, unindex
 
+Selector = tuple[tuple[str, tuple[str, ...]], ...]
+
 
 class Head(NamedTuple):
     """The sort key of a ready occurrence."""
@@ -28,7 +30,7 @@ class Head(NamedTuple):
 class Demand(msgspec.Struct, frozen=True, gc=False):
     """The requirements that an occurrence has of a worker."""
 
-    selector: tuple[tuple[str, tuple[str, ...]], ...]
+    selector: Selector
     canary: Canary | None  # the job's rollout
     needs_canary: bool
     limits: tuple[str, ...]  # the names of the shared limits
@@ -142,12 +144,14 @@ def fits(session: Session, demand: Demand) -> bool:
         is_canary = (demand.canary.label, demand.canary.value) in session.labels
         if is_canary != demand.needs_canary:
             return False
-    if not demand.selector:
-        return True
-    return all(_attribute(session, key) in values for key, values in demand.selector)
+    return not demand.selector or matches_selector(session, demand.selector)
 
 
-def _attribute(session: Session, key: str) -> str | None:
+def matches_selector(session: Session, selector: Selector) -> bool:
+    return all(attribute_of(session, key) in values for key, values in selector)
+
+
+def attribute_of(session: Session, key: str) -> str | None:
     """Return the session's field or label that a selector's key refers to, or None."""
     if key in ("agent", "version", "host"):
         value: str = getattr(session, key)

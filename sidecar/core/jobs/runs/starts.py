@@ -26,6 +26,8 @@ Terms
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
 from sidecar.core.coordination.leases import Leases
@@ -260,8 +262,11 @@ class RunStarts(Part):
         self._runs.put(replace(run, undelivered=False))
         return Done(revision=self._context.revision)
 
-    def waits_for(self, row: Occurrence) -> Waiting | None:
-        """Return why a ready occurrence cannot start, or None if it only waits for a free slot or the start rate."""
+    def waits_for(self, row: Occurrence, has_worker: Callable[[Job, bool], bool] | None = None) -> Waiting | None:
+        """Return why a ready occurrence cannot start, or None if it only waits for a free slot or the start rate.
+
+        A read passes the ``has_worker`` of its cache.
+        """
         job = self._jobs.table.get((row.tenant, row.job))
         index = self._occurrences.by_job.get((row.tenant, row.job))
         if job is None or index is None:
@@ -276,8 +281,7 @@ class RunStarts(Part):
             return Waiting(WaitCause.OVERLAP)
         if row.needs_newer_client:
             return Waiting(WaitCause.NEWER_CLIENT)
-        workers, _ = self._workers.capacity(job, row.canary)
-        if not workers:
+        if not (has_worker or self._workers.has_worker)(job, row.canary):
             return Waiting(WaitCause.NO_WORKER)
         limit = self._shared_limits.blocking_limit(row.tenant, needed_limits(job))
         if limit is None:

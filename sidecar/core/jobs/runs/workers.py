@@ -11,16 +11,17 @@ Rules
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import SetUnreachableNodes
-from sidecar.core.coordination.sessions import Sessions
+from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.runs.assignment import Assignment
 from sidecar.core.jobs.runs.commands import ServeJobs
-from sidecar.core.jobs.runs.groups import Free
+from sidecar.core.jobs.runs.groups import Free, Group, demand_of, fits
 from sidecar.core.jobs.runs.rows import Run, RunEnd, Worker
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
@@ -132,20 +133,19 @@ class Workers(JobListener):
             return None
         return (busy * _LOAD_SCALE // worker.slots, worker.assigned, session)
 
-    def capacity(self, job: Job, canary: bool | None = None) -> tuple[int, int]:
-        """Return the number of connected workers that match the job, and the number of their free slots.
-
-        ``canary`` selects the canary workers (True), the other workers (False), or both (None).
-        """
-        workers = 0
-        free_slots = 0
-        for session in self.assignment.workers_of(job, canary):
-            worker = self.table[session]
-            if worker.slots and self._sessions.can_be_given_work(session):
-                workers += 1
+    def list_connected(self, group: Group) -> Iterator[tuple[Session, int]]:
+        """Yield the session of each connected worker in a group, with the number of its free slots."""
+        for session in group.members:
+            slots = self.table[session].slots
+            if slots and self._sessions.can_be_given_work(session):
                 # A worker that has lowered its slots can have more runs than slots.
-                free_slots += max(0, worker.slots - self._busy.get(session, 0))
-        return workers, free_slots
+                yield self._sessions.table[session], max(0, slots - self._busy.get(session, 0))
+
+    def has_worker(self, job: Job, canary: bool) -> bool:
+        """Return whether a connected worker matches the job. ``canary`` selects the canary workers or the others."""
+        demand = demand_of(job, canary)
+        groups = self.assignment.groups.serving(job.tenant, job.name)
+        return any(fits(session, demand) for group in groups for session, _ in self.list_connected(group))
 
     def counts(self) -> dict[str, tuple[int, int, int]]:
         """Return (connected workers, free slots, runs) for each tenant."""
