@@ -11,6 +11,7 @@ Rules:
    ``FutureRevisionError``, after a read barrier has confirmed that no node can have reached it.
 4. The first delivery is sent immediately, even if it is empty. It confirms the watch and gives a revision to resume
    from. If the revision advances but no event matches the filter, an empty delivery is sent every few seconds.
+5. The watchers share one pace, so their number delays only themselves. That wait does not count as being busy.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ import msgspec
 from sidecar.core.coordination.tenants import OBSERVERS, WATCHES
 from sidecar.core.kernel.event_history import EventHistory
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.pacing import WRITE_COST, Pace
 from sidecar.proposer import Failed, Subscriber
 from sidecar.stream_quotas import StreamQuota
 
@@ -122,6 +124,7 @@ class WatchHub:
     # alone therefore drops no watcher.
     SLOW_AFTER_S = 1.0
     CONFIRM_TIMEOUT_MS = 2_000  # for the check of whether a requested revision is in the future
+    SLICE_EVENTS = 2_000
 
     def __init__(
         self,
@@ -148,6 +151,7 @@ class WatchHub:
         self._delivery_max = delivery_max
         self._progress_s = progress_s
         self._watchers: set[_Watcher] = set()
+        self._pace = Pace(self.SLICE_EVENTS)
         self._unsubscribe = changes.subscribe(self._on_events, self._wake_all)
         self._closed = False
 
@@ -181,6 +185,7 @@ class WatchHub:
                 # The time of the next empty delivery (rule 4), or None if there is no progress to report.
                 report_at_s = sent_s + self._progress_s if revision > sent_revision else None
                 if events or self._has_passed(report_at_s):
+                    await self._pace.admit(WRITE_COST + len(events))
                     sent_revision = revision
                     sent_s = self._now_s()
                     watcher.busy_since_s = sent_s

@@ -14,6 +14,7 @@ from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.costs import AMOUNT_MAX, Cost
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
+from sidecar.pacing import Pace
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
@@ -29,6 +30,9 @@ WHOLE_LIST_BYTES_MAX = 15 << 20  # Released clients accept 16 MiB.
 
 
 class Budgets(Resource):
+    def _set_up(self) -> None:
+        self._pace = Pace(3 * BUDGETS_STEP)
+
     @allows_empty_tenant
     async def list_budgets(
         self, request: budget_pb2.ListBudgetsRequest, caller: Caller
@@ -44,6 +48,7 @@ class Budgets(Resource):
         keys = list(islice(rest, page.limit if request.page_size else None))
         size = 0
         async for batch in in_batches(keys, BUDGETS_STEP):
+            await self._pace.admit(len(batch))
             for budget in self._describe(batch, caller):
                 if request.page_size and not page.take(f"{budget.tenant}/{budget.name}", budget):
                     response.next_page_token = page.next_token

@@ -34,6 +34,7 @@ from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, Reason, Rejected
+from sidecar.pacing import WRITE_COST, Pace
 from sidecar.proposer import AsyncProposer, Failed, Failure, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
@@ -59,6 +60,7 @@ from sidecar.stream_quotas import StreamsFullError
 # The maximum length of a lease's ``holders`` and ``waiters`` lists. SHOWN_MAX applies to a response with a single
 # lease, and SHOWN_IN_LIST_MAX to each lease in ListLeases.
 SHOWN_MAX = 1_000
+OBSERVE_SLICE_ROWS = 2_000
 SHOWN_IN_LIST_MAX = 20
 OBSERVE_CONFIRM_MS = 2_000
 # An observer checks this often that its node is current. Only a node that has been stale for as long asks the cluster.
@@ -71,6 +73,11 @@ _REPORTED_ENDS = {
 
 
 class Leases(Resource):
+    def _set_up(self) -> None:
+        self._observer_pace = Pace(OBSERVE_SLICE_ROWS)
+        # The responses to observers in this event loop iteration, by tenant, name and revision.
+        self._observed: dict[tuple[str, str, int], lease_pb2.ObserveLeaseResponse] = {}
+
     @undoable
     def acquire_lease(self, request: lease_pb2.AcquireLeaseRequest, caller: Caller, answer: Answer) -> Running:
         session = caller.session_of(request.session_id)
@@ -248,16 +255,26 @@ class Leases(Resource):
         try:
             await self._reads.wait_until_current(OBSERVE_CONFIRM_MS)  # ensures that the first state is up to date
             while True:
+                # A viewer's copy is redacted row by row. The others share one message, which is only encoded.
+                rows = min(SHOWN_MAX, self._machine.count_lease_users(caller.tenant, name))
+                await self._observer_pace.admit(WRITE_COST + (rows if caller.is_viewer else rows // 20))
                 changed.clear()
-                revision = self._machine.revision
-                response = lease_pb2.ObserveLeaseResponse(
-                    lease=self._current_lease(caller.tenant, name), revision=revision
-                )
-                await writer.write(response, revision + 1)  # the revision at which a slow reader resumes
+                response = self._observe(caller.tenant, name)
+                await writer.write(response, response.revision + 1)  # the revision at which a slow reader resumes
                 await self._wait_while_current(changed)
         finally:
             remove()
             observers.release((caller.tenant,))
+
+    def _observe(self, tenant: str, name: str) -> lease_pb2.ObserveLeaseResponse:
+        """Return a lease's state. Its observers wake together, and each would otherwise build its whole queue."""
+        revision = self._machine.revision
+        if not self._observed:
+            asyncio.get_running_loop().call_soon(self._observed.clear)
+        if (key := (tenant, name, revision)) not in self._observed:
+            lease = self._current_lease(tenant, name)
+            self._observed[key] = lease_pb2.ObserveLeaseResponse(lease=lease, revision=revision)
+        return self._observed[key]
 
     async def _wait_while_current(self, changed: asyncio.Event) -> None:
         """Wait for a change. Raise ApiError if this node loses contact with the majority, and would see none."""

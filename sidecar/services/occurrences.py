@@ -17,6 +17,7 @@ from sidecar.core.jobs.repeats import SUPERSEDED
 from sidecar.core.jobs.specification import PAYLOAD_BYTES_MAX
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.levels import Feature
+from sidecar.pacing import Pace
 from sidecar.scheduling import schedules
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import write_audit_line
@@ -37,12 +38,14 @@ from sidecar.text import durations
 from sidecar.text.clauses import Wording
 
 WAIT_MAX_MS = 60_000
+SLICE_READS = 40
 
 
 class Occurrences(Resource):
     def _set_up(self) -> None:
         self._views = Views(self._runtime)
         self._explainer = Explainer(self._runtime)
+        self._pace = Pace(SLICE_READS)
 
     # ---- trigger and backfill ---------------------------------------------------------------------------------------
 
@@ -210,6 +213,7 @@ class Occurrences(Resource):
         wait_ms = min(check.number(request.wait_ms, "wait_ms", 0, WAIT_MAX_MS), caller.timeout_ms)
         until_s = asyncio.get_running_loop().time() + wait_ms / 1000
         await self._reads.wait_until_current(caller.timeout_ms)
+        await self._pace.admit(1)  # One read barrier can release thousands of callers.
         key = self._select(request, caller.tenant)
         await self._wait_until_finished(key, until_s)
 

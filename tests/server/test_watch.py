@@ -292,3 +292,20 @@ def test_every_event_is_delivered_once_or_reported_as_compacted(
         await reader.end()
 
     asyncio.run(scenario())
+
+
+async def test_many_watchers_get_every_event_in_slices() -> None:
+    source = Source()
+    source.write(300)
+    hub = source.hub()
+    readers = [Reader(hub, 1) for _ in range(30)]
+    delivered = 0
+    while delivered < 30 * 300:
+        before = delivered
+        await asyncio.sleep(0)
+        delivered = sum(len(delivery.events) for reader in readers for delivery in reader.deliveries)
+        assert delivered - before <= hub.SLICE_EVENTS + 256
+        assert not any(reader.task.done() for reader in readers)
+    for reader in readers:
+        assert reader.revisions == list(range(1, 301))
+        await reader.end()

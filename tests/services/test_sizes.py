@@ -1,10 +1,11 @@
 """Thousands of customers: reads take turns with other work, and full tables lose nothing silently."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from prometheus_client import CollectorRegistry
-from tenure.v1 import budget_pb2, budget_pb2_grpc, cluster_pb2
+from tenure.v1 import budget_pb2, budget_pb2_grpc, cluster_pb2, job_pb2, lease_pb2
 
 from sidecar.core import commands as c
 from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy
@@ -12,6 +13,7 @@ from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Reason, SwitchIsSet
 from sidecar.server import budget_metrics
+from sidecar.services.calls.caller import Access, Peer
 from sidecar.services.translate import webhooks
 from tests.core.cost_world import CostWorld, usd
 from tests.core.extensions.budget_helpers import budget
@@ -60,6 +62,45 @@ async def test_reads_take_turns_with_other_work(cluster):
     runtime.metrics.before_scrape.append(metrics.scan)
     _, most = await most_per_turn(runtime.metrics.render_async(), "Budget.at")
     assert 0 < most <= 200
+
+
+def call_together(cluster, count, name, request, *writer):
+    """Start calls in one turn of the event loop, as after a read barrier that has taken long."""
+    api = cluster[0].api
+    operation = api.operations[name]
+    caller = api.admission.admit(operation, request, Peer("unix:", Access("ann", Role.OPERATOR, "")), 60_000)
+    return asyncio.gather(*(operation.serve(request, caller, *writer) for _ in range(count)), return_exceptions=True)
+
+
+async def test_concurrent_reads_share_their_turns(cluster):
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    for number in range(50):
+        put(cluster, budget(f"b{number}", 1, "default"))
+    calls = call_together(cluster, 6, "ListBudgets", budget_pb2.ListBudgetsRequest())
+    pages, most = await most_per_turn(calls, "Budgets._describe")
+    assert [len(page.budgets) for page in pages] == [50] * 6 and 0 < most <= 3
+
+    await apply(cluster.stubs(), definition("j"))
+    row = await trigger(cluster.stubs(), "j")
+    request = job_pb2.GetOccurrenceRequest(
+        tenant="default", job="j", due_wall_ms=row.due_wall_ms, sequence=row.sequence
+    )
+    answers, most = await most_per_turn(call_together(cluster, 60, "GetOccurrence", request), "Views.occurrence_at")
+    assert all(each.occurrence.job == "j" for each in answers) and 0 < most <= 40
+
+
+async def test_observers_share_a_message_and_take_turns(cluster):
+    written = []
+
+    async def write(message, _):
+        written.append(message)
+        raise ConnectionError
+
+    request = lease_pb2.ObserveLeaseRequest(tenant="default", name="leader")
+    calls = call_together(cluster, 200, "ObserveLease", request, SimpleNamespace(write=write))
+    _, most = await most_per_turn(calls, "Leases._observe")
+    assert len(written) == 200 and 0 < most <= 80
+    assert len(set(map(id, written))) == 3
 
 
 def test_further_budgets_share_their_series(monkeypatch):
