@@ -5,6 +5,7 @@ Liveness and readiness differ on purpose. A node without a quorum is not ready, 
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -32,6 +33,7 @@ class HealthServer(HttpServer):
     def __init__(self, metrics: MetricsSource, live: Callable[[], Health], ready: Callable[[], Health]) -> None:
         super().__init__()
         self._metrics = metrics
+        self._scrape: asyncio.Task[bytes] | None = None
         self.paths: dict[str, Callable[[], Health] | None] = {"/metrics": None, "/healthz": live, "/readyz": ready}
 
     async def handle(self, request: h11.Request, body: bytes, client: str) -> Response:
@@ -42,7 +44,10 @@ class HealthServer(HttpServer):
             return text_response(405, "only GET and HEAD are allowed")
         probe = self.paths[path]
         if probe is None:  # /metrics
-            return Response(200, Metrics.CONTENT_TYPE, await self._metrics.render_async())
+            # Concurrent callers share one scrape, which reads every job. One that leaves must not cancel it.
+            if self._scrape is None or self._scrape.done():
+                self._scrape = asyncio.create_task(self._metrics.render_async())
+            return Response(200, Metrics.CONTENT_TYPE, await asyncio.shield(self._scrape))
         health = probe()
         report = {"status": "failing" if health.reason else "ok", "reason": health.reason, **health.facts}
         return Response(503 if health.reason else 200, "application/json", json.dumps(report).encode() + b"\n")

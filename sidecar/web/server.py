@@ -88,6 +88,7 @@ class DashboardServer(HttpServer):
         self._hosts = ("localhost", "127.0.0.1", "::1", *hosts)
         # Recent overview responses, each with its JSON encoding.
         self._overviews: deque[tuple[Message, bytes]] = deque(maxlen=OVERVIEWS_MAX)
+        self._encoding = asyncio.Lock()
         directory = Path(__file__).with_name("page")
         self._files = {f"/{each.relative_to(directory)}": each.read_bytes() for each in directory.rglob("*.*")}
         self._files["/"] = self._files["/index.html"]
@@ -185,16 +186,16 @@ class DashboardServer(HttpServer):
         caller = self._api.admission.admit(operation, request, peer, CALL_MS)
         result = await serve_unary(operation, request, caller)
 
-        if not isinstance(result, overview_pb2.GetOverviewResponse):
+        async with self._encoding:  # Each further thread would take its turn at the GIL from the event loop.
+            # The overview is large and shared by all open dashboards, so encode it only once.
+            for known, encoded in self._overviews:
+                if result is known:
+                    return encoded
             # A long story takes a tenth of a second to convert, which would delay heartbeats on the event loop.
-            return await asyncio.to_thread(_encode, result)
-        # The overview is large and shared by all open dashboards, so encode it only once.
-        for known, encoded in self._overviews:
-            if result is known:
-                return encoded
-        encoded = await asyncio.to_thread(_encode, result)
-        self._overviews.append((result, encoded))
-        return encoded
+            encoded = await asyncio.to_thread(_encode, result)
+            if isinstance(result, overview_pb2.GetOverviewResponse):
+                self._overviews.append((result, encoded))
+            return encoded
 
 
 def _encode(message: Message) -> bytes:

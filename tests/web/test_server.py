@@ -144,3 +144,13 @@ async def test_dashboard_calls_require_their_role(page: Page) -> None:
         if needed > Role.VIEWER:
             status, _ = await page.call(name)
             assert status == (404 if name in streams else 403), name
+
+
+async def test_concurrent_dashboards_share_one_encoding(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    encoded: list[Any] = []
+    monkeypatch.setattr("sidecar.web.server._encode", lambda message: encoded.append(message) or b"{}")
+    monkeypatch.setattr("sidecar.services.overview.operations.SCAN_INTERVAL_S", 600)
+    server = DashboardServer(cluster[0].api, "default", ())
+    calls = (server._respond_to_call("OverviewService.GetOverview", {}, b"{}", "test") for _ in range(10))
+    assert [each.status for each in await asyncio.gather(*calls)] == [200] * 10
+    assert len(encoded) == 1
