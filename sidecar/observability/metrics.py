@@ -30,7 +30,7 @@ class _ExternalCounter(Collector):
     If the value is a mapping from cause to count, each cause becomes a label value.
     """
 
-    def __init__(self, name: str, description: str, read: Callable[[], float | Mapping[str, int]]) -> None:
+    def __init__(self, name: str, description: str, read: Callable[[], int | Mapping[str, int]]) -> None:
         self._name = name
         self._description = description
         self._read = read
@@ -126,6 +126,9 @@ class Metrics:
         self.batch_items = self._histogram("batch_items", "requests per log entry", ITEMS)
         self.batch_bytes = self._counter("batch_bytes", "bytes of log entries proposed by this node")
         self.shed = self._counter("shed", "requests rejected due to overload", "cause")
+        self.overloaded = self._counter(
+            "overloaded_seconds", "time in which calls waited long, or no CPU time was idle"
+        )
         self.failures = self._counter("proposal_failures", "proposals that failed without a result", "failure")
         self.forwarded_dropped = self._counter(
             "forwarded_dropped", "requests forwarded by followers that were dropped", "cause"
@@ -186,7 +189,7 @@ class Metrics:
         self.registry.register(histogram)
         return histogram
 
-    def add_external_counter(self, name: str, description: str, read: Callable[[], float | Mapping[str, int]]) -> None:
+    def add_external_counter(self, name: str, description: str, read: Callable[[], int | Mapping[str, int]]) -> None:
         """Export a counter that another component maintains.
 
         ``read`` returns a total, or a mapping from cause to count. The causes must be a small, fixed set.

@@ -45,7 +45,6 @@ def read_busy_s() -> float:
 
 class Overload:
     def __init__(self) -> None:
-        self.total_s = 0.0  # the length of all overloaded periods
         self._periods: deque[_Period] = deque(maxlen=PERIODS)
         self._began: tuple[float, float] | None = None  # the current period's start, and the busy time until then
         self._waited_s = 0.0
@@ -56,17 +55,17 @@ class Overload:
         if len(self._spent_s) < SOURCES_MAX:
             self._spent_s[source] = self._spent_s.get(source, 0.0) + spent_s
 
-    def end_period(self, now_s: float, busy_s: float) -> None:
-        """Judge the time since the last call. ``busy_s`` is the result of ``read_busy_s`` on the event loop."""
+    def end_period(self, now_s: float, busy_s: float) -> float:
+        """Return the time since the last call if it was overloaded, or else 0. Pass the loop's ``read_busy_s``."""
         began_s, was_busy_s = self._began or (now_s, busy_s)
         length_s = now_s - began_s
         is_overloaded = self._waited_s > WAIT_LONG_S or busy_s - was_busy_s > BUSY_PART * length_s
-        self.total_s += length_s * is_overloaded
         busiest, spent_s = max(self._spent_s.items(), key=lambda each: each[1], default=(None, 0.0))
         self._periods.append(_Period(is_overloaded, self._waited_s, busiest, spent_s))
         self._began = (now_s, busy_s)
         self._waited_s = 0.0
         self._spent_s = {}
+        return length_s * is_overloaded
 
     @property
     def is_overloaded(self) -> bool:

@@ -76,9 +76,6 @@ class Sampler:
         runtime.warnings.append(lambda: self._disk_warnings)
         self._overload_warnings: list[str] = []
         runtime.warnings.append(lambda: self._overload_warnings)
-        runtime.metrics.add_external_counter(
-            "overloaded_seconds", "time in which calls waited for this node", lambda: runtime.overload.total_s
-        )
         runtime.warnings += [reload.warnings for reload in cert_reloads]
         runtime.find_expiring = lambda: find_expiring(cert_reloads)
         runtime.proposer.subscribe(self.count, kinds=_JOB_EVENT_KINDS | _REPORT_KINDS)
@@ -196,7 +193,7 @@ class Sampler:
     def check_overload(self, busy_s: float) -> None:
         """Update the warning about overload, and log when it starts and ends."""
         runtime = self._runtime
-        runtime.overload.end_period(runtime.clock.monotonic_s(), busy_s)
+        runtime.metrics.overloaded.inc(runtime.overload.end_period(runtime.clock.monotonic_s(), busy_s))
         found = [describe_overload(runtime)] if runtime.overload.is_overloaded else []
         if found and not self._overload_warnings:
             log.warning("overloaded", finding=found[0])

@@ -158,7 +158,7 @@ class Turns:
         if (call := turn.call) is not None and turn.expires:
             self.withdraw(turn)
             self._runtime.metrics.request_shed("waiting")
-            message = f"this node is overloaded: the call waited {now_s - turn.arrived_s:.1f} s for its turn"
+            message = "this node is overloaded: the call did not get its turn early enough to finish in time"
             shed = Failed(failure=Failure.OVERLOADED, definite=True, message=message, retry_delay_ms=RETRY_DELAY_MS)
             call.reject(error_from_failure(shed))
             self._charge(turn.source, now_s, now_s - turn.arrived_s)
