@@ -130,6 +130,11 @@ class Clients:
     async def count_queued(self, job: str) -> int:
         return (await self._clients[0].get_job(job, timeout=2 * TTL_S)).pending
 
+    async def wait_for_workers(self, job: str) -> None:
+        async with asyncio.timeout(2 * TTL_S):
+            while (await self._clients[0].get_job(job)).workers < len(self._clients):  # noqa: ASYNC110
+                await asyncio.sleep(PAUSE_S)
+
     async def work(self, slots: int, jobs: list[str]) -> None:
         """Let every client serve these jobs. The runs of the job ``long`` never end."""
         for client in self._clients:

@@ -10,6 +10,8 @@ from chaos.live.overload.deployment import ClientProcess, Deployment
 from chaos.live.overload.figures import TTL_S, Figures, Flood
 
 BASELINE_S = 2.0
+BASELINE_TRIES = 5
+BASELINE_CPU_MAX = 0.7
 # In a calm cluster, a lock takes less than this on every address.
 PROBE_LIMIT_S = 1.0
 PROBE_EVERY_S = 1.0
@@ -31,9 +33,13 @@ class Observation:
         self._unrest = ""
 
     async def measure_baseline(self) -> None:
-        read_cpu = self._deployment.meter_cpu()
-        await asyncio.sleep(BASELINE_S)
-        self._cpu_before = read_cpu()
+        """Measure what the open sessions cost. Try again if it is much, because the setup's work may not be over."""
+        for _ in range(BASELINE_TRIES):
+            read_cpu = self._deployment.meter_cpu()
+            await asyncio.sleep(BASELINE_S)
+            self._cpu_before = read_cpu()
+            if self._cpu_before <= BASELINE_CPU_MAX:
+                break
         self._moves_before = await self._deployment.count_relay_moves()
 
     async def wait_for_calm(self, *, finished_runs: int = 0, is_calling: Callable[[], bool] = lambda: False) -> None:

@@ -17,7 +17,7 @@ from chaos.live.cluster import RESTART_DELAY_S
 from chaos.live.overload.clients import CONCURRENT_MAX
 from chaos.live.overload.deployment import POLL_S, ClientProcess, Deployment
 from chaos.live.overload.figures import TTL_S, Calls, Figures, Flood
-from chaos.live.overload.observation import BASELINE_S, Observation
+from chaos.live.overload.observation import Observation
 from sidecar.dev.errors import DevError
 
 WORKERS_PER_CAPACITY = 0.55
@@ -67,6 +67,7 @@ async def _start_long_runs(fleet: ClientProcess, workers: int, *other_jobs: str)
     runs = min(workers, CONCURRENT_MAX)
     await fleet.do("queue", "long", 0)
     await fleet.do("work", 2, ["long", *other_jobs])
+    await fleet.do("wait_for_workers", "long")  # Otherwise the first workers would take two runs each.
     await fleet.do("queue", "long", runs)
     await _wait_for_runs(fleet, runs)
     return runs
@@ -123,12 +124,12 @@ async def _run_restart(name: str, deployment: Deployment, capacity: float, *, of
     fleet, workers = await _start_fleet(deployment, WORKERS_PER_CAPACITY * capacity)
     await fleet.do("schedule", None)
     runs = await _start_long_runs(fleet, workers, "short-*")
-    due_wall_s = math.ceil(time.time() + SCHEDULING_S + BASELINE_S)
-    await fleet.do("schedule", due_wall_s)
     observation = Observation(deployment, fleet)
+    await observation.measure_baseline()
+    due_wall_s = math.ceil(time.time() + SCHEDULING_S)
+    await fleet.do("schedule", due_wall_s)
     with deployment.limit_voters():
-        await asyncio.sleep(due_wall_s - time.time() - BASELINE_S)
-        await observation.measure_baseline()
+        await asyncio.sleep(due_wall_s - time.time())
         killed_s = time.monotonic()
         await asyncio.gather(*map(deployment.cluster.kill, nodes))
         if not of_all:
