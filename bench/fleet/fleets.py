@@ -19,7 +19,7 @@ from bench.clusters import NEW_CLUSTER, Cluster, Tenure
 from bench.etcd_cluster import Etcd
 from bench.fleet.notes import CONFIRMED, FINISHED, LOST, MOVED, SERVING, STARTED, TTL_MS, Events, note
 from bench.schedulers import NotMeasured
-from chaos.live.cpu_limit import CpuLimit, read_cpu_seconds
+from scripts.cpu_limit import CpuLimit, read_cpu_seconds
 from scripts.relays import RelayProcess, relay_environment, voter_environment
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import Process

@@ -21,12 +21,12 @@ from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
 from chaos.history import Leadership, Line, StoreWrite, Writer, read_lines
 from chaos.live.cluster import CLUSTER_ID, Cluster
-from chaos.live.cpu_limit import CpuLimit, read_cpu_seconds
 from chaos.live.election.replicas import ElectionPlan, Replicas
 from chaos.live.election.store import FencedStore
 from chaos.live.overload import clients
 from chaos.live.overload.figures import TTL_S, Holders, Leader
 from chaos.sim import releases
+from scripts.cpu_limit import CpuLimit, read_cpu_seconds
 from scripts.relays import RelayProcess, relay_environment, voter_environment
 from sidecar.dev.errors import DevError
 from sidecar.dev.ports import free_ports

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.live.cpu_limit import CpuLimit, read_cpu_seconds
+from scripts.cpu_limit import CpuLimit, read_cpu_seconds
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
