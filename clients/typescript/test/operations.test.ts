@@ -15,15 +15,15 @@ const checkpoint = (bytes = 1): Body => ({ case: "checkpointLease", value: { sta
 function queue(t: TestContext, ...bodies: Body[]) {
   const operations = new Operations(t.mock.fn(), () => {});
   let calls = 0;
-  const submit = (body: Body): void => {
+  const submit = (body: Body, leftMs = 60_000): void => {
     const call = calls++;
     const operation = toBinary(OperationSchema, create(OperationSchema, { body }));
-    operations.submit({ type: "call", call, operation, timeoutMs: 60_000, expiresAt: now() + 60_000 });
+    operations.submit({ type: "call", call, operation, timeoutMs: 60_000, expiresAt: now() + leftMs });
   };
   t.after(() => {
     for (let call = 0; call < calls; call++) operations.abandon(call);
   });
-  bodies.forEach(submit);
+  for (const body of bodies) submit(body);
   const sent = (): string[] => {
     const batch = operations.nextMessage().operations.map(({ id, body }) => `${id} ${body.case}`);
     return batch.length ? [...batch, ...sent()] : [];
@@ -87,6 +87,28 @@ test("an end never passes the progress of its own run or lease", (t) => {
   assert.deepEqual(sent(), ["1001 failRun", "1002 releaseLease"]);
   for (let id = 1n; id <= 6n; id++) answer(id);
   assert.deepEqual(sent(), ["1003 saveStep", "1004 checkpointLease", "1005 failRun", "1006 releaseLease"]);
+});
+
+test("a call that has waited for a slot is not sent at the end of its timeout", (t) => {
+  const { sent, submit, answer } = queue(t, ...acquires(1_000));
+  sent();
+  submit({ case: "triggerJob", value: {} }, 1_999);
+  submit(release(), 1_999);
+  submit({ case: "checkLease", value: {} });
+  for (const id of [1n, 2n]) answer(id);
+  assert.deepEqual(sent(), ["1001 releaseLease", "1002 checkLease"]);
+});
+
+test("the stream pauses while many messages may be unread", (t) => {
+  const { operations, sent, submit, answer } = queue(t);
+  const pauses = acquires(34).map((body) => {
+    submit(body);
+    sent();
+    return operations.opensAt > 0;
+  });
+  assert.equal(pauses.indexOf(true), 32);
+  answer(2n); // The first one is queued for a lease, but was read too.
+  assert.equal(operations.opensAt, 0);
 });
 
 test("a checkpoint takes earlier reports along", (t) => {

@@ -7,7 +7,8 @@ Rules:
 2. One event loop iteration starts calls for at most SLICE_S. Listings then rest for as long as they took.
 3. A call that brings new work also needs room in the window (window.py). A call that ends work waits only for the
    earlier calls of its own queue.
-4. A call that has waited for its ``wait_max_s`` is rejected, and never starts.
+4. A call that has waited for its ``wait_max_s`` is rejected, and never starts. Its retry delay is as long as its wait,
+   because an earlier retry would only join the same queue with less time left.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ SLICE_S = 0.01
 # Waiting calls are checked this often, besides after each commit.
 CHECK_S = 0.05
 WAIT_MAX_S = 30.0
-RETRY_DELAY_MS = 1_000
+RETRY_DELAY_MIN_S = 0.1
+RETRY_DELAY_MAX_S = 5.0
 
 
 class Call(Protocol):
@@ -159,9 +161,11 @@ class Turns:
             self.withdraw(turn)
             self._runtime.metrics.request_shed("waiting")
             message = "this node is overloaded: the call did not get its turn early enough to finish in time"
-            shed = Failed(failure=Failure.OVERLOADED, definite=True, message=message, retry_delay_ms=RETRY_DELAY_MS)
+            waited_s = now_s - turn.arrived_s
+            delay_ms = int(min(max(waited_s, RETRY_DELAY_MIN_S), RETRY_DELAY_MAX_S) * 1000)
+            shed = Failed(failure=Failure.OVERLOADED, definite=True, message=message, retry_delay_ms=delay_ms)
             call.reject(error_from_failure(shed))
-            self._charge(turn.source, now_s, now_s - turn.arrived_s)
+            self._charge(turn.source, now_s, waited_s)
         return True
 
     def _start_next(self) -> bool:

@@ -151,7 +151,7 @@ async def test_call_is_rejected_on_time_behind_a_longer_wait():
     await eventually(lambda: node.rejected)  # No commit wakes the queue.
     error = node.rejected["short"]
     assert (error.reason, error.row.definite, node.shed) == ("OVERLOADED", True, ["waiting"])
-    assert error.retry_delay_ms > 0
+    assert error.retry_delay_ms == 1_000
     await node.commit()
     assert (node.started, list(node.rejected)) == (["long", "exempt"], ["short"])
 

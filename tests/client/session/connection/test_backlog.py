@@ -9,6 +9,7 @@ import pytest
 import tenure
 from tenure._session.connection import session as kinds
 from tenure._session.connection.session import ACQUIRE, CHECK, RELEASE, TRIGGER, Operation
+from tenure._session.connection.window import UNREAD_MAX
 from tenure.v1 import session_pb2
 
 from tests.client.session_helpers import Clock, attached_session
@@ -66,6 +67,28 @@ def test_releases_stay_within_the_sidecars_limit(full):
     assert len(sent(full)) == 24
     answer(full, *range(1, 27))
     assert sent(full) == ["35 release_lease", "36 acquire_lease"]
+
+
+def test_operation_is_not_sent_at_the_end_of_its_timeout(full):
+    late, release, timely = (submit(full, kind) for kind in (TRIGGER, RELEASE, CHECK))
+    late.send_by = release.send_by = -1
+    answer(full, 1, 2)
+    assert sent(full) == ["11 release_lease", "12 check_lease"]
+    error = late.deliver.call_args.args[1]
+    assert isinstance(error, tenure.Overloaded) and error.retry_delay and not timely.deliver.called
+
+
+def test_stream_pauses_while_many_messages_may_be_unread():
+    session = attached_session(Clock())
+    session.in_flight_max = 1_000
+    pauses = []
+    for _ in range(UNREAD_MAX + 2):
+        submit(session, ACQUIRE)
+        sent(session)
+        pauses.append(session.pause_s > 0)
+    assert pauses == [False] * UNREAD_MAX + [True] * 2
+    answer(session, 2)  # The first one is queued for a lease, but was read too.
+    assert not session.pause_s
 
 
 def test_backlog_delays_no_keepalive(full):

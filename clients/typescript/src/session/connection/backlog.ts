@@ -8,6 +8,8 @@ const ENDING_RESERVE = 24;
 /** These go first, because they free what the others may wait for. A run's last report must precede its outcome. */
 const ENDING = /^(releaseLease|(complete|fail)(Record|Run)|acknowledgeInterrupt|reportCalls)$/;
 
+export const endsWork = (body: Operation["body"]): boolean => ENDING.test(`${body.case}`);
+
 /** Returns the run or lease whose progress the call saves, or that it ends. */
 function subjectOf(body: Operation["body"]): string {
   if (body.case === "checkpointLease" || body.case === "releaseLease") return `lease ${body.value.name}`;
@@ -23,12 +25,17 @@ export class Backlog<Call extends { readonly body: Operation["body"] }> {
   add(call: Call): void {
     this.#all.add(call);
     this.#count(call, 1);
-    if (ENDING.test(`${call.body.case}`) && !this.#saves.has(subjectOf(call.body))) this.#ending.add(call);
+    if (endsWork(call.body) && !this.#saves.has(subjectOf(call.body))) this.#ending.add(call);
   }
 
   delete(call: Call): void {
     if (this.#all.delete(call)) this.#count(call, -1);
     this.#ending.delete(call);
+  }
+
+  /** Returns whether a further call would have to wait for a slot. */
+  isFull(pending: number): boolean {
+    return pending + this.#all.size >= PENDING_MAX;
   }
 
   /** Yields the calls that may be sent while `pending` operations are unanswered. */

@@ -14,8 +14,8 @@ import {
   type OperationResult,
   OperationSchema,
 } from "../../base/generated/tenure/v1/session_pb.js";
-import { Backlog } from "./backlog.js";
-import { type Failure, fromDetail, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
+import { Backlog, endsWork } from "./backlog.js";
+import { type Failure, fromDetail, isOverload, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
 import type { Answer, ToThread } from "./messages.js";
 import { Window } from "./window.js";
 
@@ -23,12 +23,26 @@ const BATCH_BYTES = 1024 * 1024;
 const BATCH_OPERATIONS = 512;
 const REPEAT_MS = 100;
 const UNDO_TIMEOUT_MS = 10_000;
+/** Under overload, a call is not sent in this last part of its timeout. That would only make its outcome unknown. */
+const LATE_PART = 0.2;
+const LATE_MAX_MS = 2_000;
+
+const BACKLOGGED: Failure = {
+  kind: "Unavailable",
+  message: "the call was not sent, because too many calls of this client are unanswered",
+  reason: "CLIENT_IN_FLIGHT",
+  retryDelayMs: 50,
+};
 
 interface Call {
   readonly number: number;
   readonly body: Operation["body"];
   readonly size: number;
   readonly expiresAt: number;
+  /** The last time at which it may be sent under overload. */
+  readonly sendBy: number;
+  /** Whether it has had to wait for a slot. */
+  readonly isBacklogged: boolean;
   /** The end of an acquire's wait in the queue. Sending it again must not start the wait over. */
   readonly waitsUntil: number;
   readonly timer: NodeJS.Timeout;
@@ -82,6 +96,8 @@ export class Operations {
       body,
       size,
       expiresAt,
+      sendBy: endsWork(body) ? expiresAt : expiresAt - Math.min(timeoutMs * LATE_PART, LATE_MAX_MS),
+      isBacklogged: this.unsent.isFull(this.pending.size),
       waitsUntil,
       timer,
       operationId: 0n,
@@ -115,6 +131,11 @@ export class Operations {
     this.overtaking = new Window();
   }
 
+  /** The earliest time for the next message. */
+  get opensAt(): number {
+    return this.window.opensAt;
+  }
+
   /** Returns the next message. Call it until one has neither operations nor cancellations. */
   nextMessage(): ConnectRequest {
     const message = create(ConnectRequestSchema, { acknowledgedId: this.acknowledgedId() });
@@ -138,12 +159,13 @@ export class Operations {
       call.timesSent += 1;
       size += call.size;
     }
+    if (message.operations[0]) this.window.noteMessage(message.operations[0].id, now());
     return message;
   }
 
   /** Handles a result. Returns false if it shows that the session has ended. */
   receive({ id, outcome }: OperationResult): boolean {
-    this.window.release(id);
+    this.window.noteAnswer(id);
     this.overtaking.release(id);
     const call = this.pending.get(id);
     if (!call) return true;
@@ -174,7 +196,8 @@ export class Operations {
     call.rejections += 1;
     const mayHaveHappened = failure.kind === "Indefinite";
     const delayMs = Math.max(retryDelayMs(failure, call.rejections), mayHaveHappened ? REPEAT_MS : 0);
-    const inTime = !call.abandoned && now() + delayMs < call.expiresAt;
+    const inTime =
+      !call.abandoned && now() + delayMs < (isOverload(failure) && !mayHaveHappened ? call.sendBy : call.expiresAt);
     // A repeat keeps the operation's id, so that it takes effect only once. A retry is a new operation.
     const repeat = mayHaveHappened && (inTime || needsUndo(call));
     const retry = failure.kind === "Unavailable" && inTime;
@@ -212,6 +235,10 @@ export class Operations {
   /** Takes the next call to send: a repeat with its old id, or else an unsent call, which gets a new one. */
   private nextCall(): Call | undefined {
     let [call] = this.queued();
+    for (; call?.isBacklogged && !call.operationId && now() > call.sendBy; [call] = this.queued()) {
+      this.post({ type: "failure", call: call.number, failure: BACKLOGGED });
+      this.abandon(call.number);
+    }
     if (!call) return undefined;
     const idOf = ({ operationId }: Call): bigint => operationId || this.lastId + 1n;
     if (!this.admit(call, idOf(call))) {

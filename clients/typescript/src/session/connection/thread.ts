@@ -177,12 +177,13 @@ class Keeper {
       link.keptAliveAt + (stalled ? stallMs / 2 : link.beat.intervalMs(link.keptAliveAt, keepAliveMs));
     if (now() >= dueAt()) this.sendKeepAlive(link);
 
+    const wakeAt = stalled ? dueAt() : Math.min(dueAt(), this.stallsAt(link));
     for (;;) {
+      if (now() < this.operations.opensAt) return Math.min(wakeAt, this.operations.opensAt);
       const message = this.operations.nextMessage();
-      if (!message.operations.length && !message.cancelledIds.length) break;
+      if (!message.operations.length && !message.cancelledIds.length) return wakeAt;
       link.stream.write(message);
     }
-    return stalled ? dueAt() : Math.min(dueAt(), this.stallsAt(link));
   }
 
   private sendKeepAlive(link: Link): void {

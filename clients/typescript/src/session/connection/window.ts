@@ -1,14 +1,38 @@
-/** Limits the bytes of unanswered requests on one stream. */
+/** Limits the bytes of unanswered requests on one stream, and notices when its messages pile up. */
 
 /**
  * A renewal waits behind every request that was sent before it, here and between the voters. So only this much is sent
  * ahead of the answers, or a single larger request. That takes a few seconds at 10 Mbit/s.
  */
 const UNANSWERED_BYTES_MAX = 1024 * 1024;
+/**
+ * A message costs a sidecar more than an operation, and a keepalive waits behind those that it has not read. Beyond this
+ * many, the stream pauses after each message, so that the next one carries more.
+ */
+const UNREAD_MAX = 32;
+const PAUSE_MS = 50;
 
 export class Window {
   private readonly sizes = new Map<bigint, number>();
   private total = 0;
+  /** The first operation id of each message that the sidecar may not have read. */
+  private readonly unread: bigint[] = [];
+  private sentAt = 0;
+
+  /** The earliest time for the next message with operations. */
+  get opensAt(): number {
+    return this.unread.length > UNREAD_MAX ? this.sentAt + PAUSE_MS : 0;
+  }
+
+  noteMessage(firstId: bigint, sentAt: number): void {
+    this.unread.push(firstId);
+    this.sentAt = sentAt;
+  }
+
+  noteAnswer(operationId: bigint): void {
+    this.release(operationId);
+    while (this.unread[0] !== undefined && this.unread[0] <= operationId) this.unread.shift();
+  }
 
   /** Counts a request until its answer, or returns false if it must wait. */
   admit(operationId: bigint, size: number): boolean {

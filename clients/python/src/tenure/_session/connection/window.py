@@ -1,16 +1,35 @@
-"""Limits the bytes of unanswered requests on one stream."""
+"""Limits the bytes of unanswered requests on one stream, and notices when its messages pile up."""
 
 from __future__ import annotations
+
+from collections import deque
 
 # A renewal waits behind every request that was sent before it, here and between the voters. So only this much is sent
 # ahead of the answers, or a single larger request. That takes a few seconds at 10 Mbit/s.
 UNANSWERED_BYTES_MAX = 1024 * 1024
+# A message costs a sidecar more than an operation, and a keepalive waits behind those that it has not read. Beyond this
+# many, the stream pauses after each message, so that the next one carries more.
+UNREAD_MAX = 32
+PAUSE_S = 0.05
 
 
 class Window:
     def __init__(self) -> None:
         self._sizes: dict[int, int] = {}
         self._total = 0
+        self._unread: deque[int] = deque()  # the first operation id of each message that the sidecar may not have read
+
+    @property
+    def pause_s(self) -> float:
+        return PAUSE_S if len(self._unread) > UNREAD_MAX else 0.0
+
+    def note_message(self, first_id: int) -> None:
+        self._unread.append(first_id)
+
+    def note_answer(self, operation_id: int) -> None:
+        self.release(operation_id)
+        while self._unread and self._unread[0] <= operation_id:
+            self._unread.popleft()
 
     def admit(self, operation_id: int, size: int) -> bool:
         """Count a request until its answer, or return False if it must wait."""
