@@ -16,6 +16,7 @@ import grpc
 from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.relay import lag, rejections
+from sidecar.relay.pacing import Pacing
 from sidecar.relay.rejections import Code, Context
 from sidecar.relay.stream import CONNECT, RelayedStream, read_first_message
 from sidecar.relay.voters import Voters
@@ -48,6 +49,7 @@ _TRACKED_CALLS: dict[str, tuple[str, Any, Any]] = {
 class Calls(grpc.GenericRpcHandler):
     def __init__(self, voters: Voters) -> None:
         self._voters = voters
+        self._pacing = Pacing()
         self._now = asyncio.get_running_loop().time
         self.streams: set[RelayedStream] = set()
         self.draining = False
@@ -107,11 +109,13 @@ class Calls(grpc.GenericRpcHandler):
                 # An agent without a stream shows its presence only through these calls.
                 self.had_agents = True
                 self._mark_busy(UNARY_QUIET_S)
-            remaining_s = context.time_remaining() or math.inf
-            # Wait for at most half of the agent's timeout, so that it gets a definite error before its deadline.
-            voter = await self._voters.wait_for_voter(min(VOTER_WAIT_S, remaining_s / 2))
-            call = voter.call(kind, method, request, context.time_remaining(), context)
-            with contextlib.ExitStack() as cleanup:
+            async with (
+                self._pacing.take_turn(method, context.time_remaining() or math.inf),
+                contextlib.AsyncExitStack() as cleanup,
+            ):
+                # Wait for at most half of the agent's timeout, so that it gets a definite error before its deadline.
+                voter = await self._voters.wait_for_voter(min(VOTER_WAIT_S, (context.time_remaining() or math.inf) / 2))
+                call = voter.call(kind, method, request, context.time_remaining(), context)
                 cleanup.callback(call.cancel)  # Propagate the agent's cancellation to the voter.
                 if method in (_OPEN, _RENEW):
                     timer = asyncio.get_running_loop().call_later(lag.OVERDUE_S, self._voters.report_overdue, voter)

@@ -18,6 +18,7 @@ Rejection: TypeAlias = ApiError | grpc.aio.AioRpcError
 ROWS = {
     "NO_LEADER": ErrorRow(Code.UNAVAILABLE, True, 500, ""),
     "DRAINING": ErrorRow(Code.UNAVAILABLE, True, 1_000, ""),
+    "OVERLOADED": ErrorRow(Code.RESOURCE_EXHAUSTED, True, 100, ""),
     "OUTCOME_UNKNOWN": ErrorRow(Code.DEADLINE_EXCEEDED, False, 0, ""),
     "MALFORMED_MESSAGE": ErrorRow(Code.INVALID_ARGUMENT, True, 0, ""),
     "STREAM_PROTOCOL": ErrorRow(Code.INVALID_ARGUMENT, True, 0, ""),

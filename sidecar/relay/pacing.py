@@ -1,0 +1,46 @@
+"""Limits how many unary calls of one method a relay forwards at once.
+
+A voter accepts calls one at a time, and cannot see or reject those that wait inside gRPC. Attaches and health checks
+would wait behind them. Clients from 0.9.0 on pace themselves, but older ones do not, and a relay can have many.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+from sidecar.relay.rejections import rejection
+
+FORWARDED_MAX = 64
+WAIT_MAX_S = 5.0
+# These calls bring new work or list state, and none of them waits for an event.
+PACED = (
+    "TriggerJob", "TriggerJobOnce", "ApplyJobs", "RetryOccurrence", "SetBudget",
+    "ListJobs", "ListOccurrences", "ListRecords", "ListBudgets", "GetJob", "ExplainOccurrence",
+)  # fmt: skip
+
+
+class Pacing:
+    def __init__(self) -> None:
+        self._slots = {name: asyncio.Semaphore(FORWARDED_MAX) for name in PACED}
+
+    @contextlib.asynccontextmanager
+    async def take_turn(self, method: str, remaining_s: float) -> AsyncIterator[None]:
+        """Wait for a slot, for at most half of the call's timeout. Then raise ApiError, with as long a retry delay."""
+        slots = self._slots.get(method.rpartition("/")[2])
+        if slots is None:
+            yield
+            return
+        wait_s = min(WAIT_MAX_S, remaining_s / 2)
+        try:
+            async with asyncio.timeout(wait_s):
+                await slots.acquire()
+        except TimeoutError:
+            error = rejection("OVERLOADED", "this relay's voter is overloaded: the call did not get its turn in time")
+            error.retry_delay_ms = max(error.retry_delay_ms, int(wait_s * 1000))
+            raise error from None
+        try:
+            yield
+        finally:
+            slots.release()
