@@ -65,8 +65,9 @@ def hosts(monkeypatch):
     for host in hosts.values():
         host.is_slow = False
     monkeypatch.setattr(grpc.aio, "insecure_channel", lambda target, _: Channel(hosts[target.removeprefix("dns:///")]))
-    for name in ("CHECK_EVERY_S", "CHECK_TIMEOUT_S", "PROBE_INTERVAL_S", "PAUSE_MIN_S"):
+    for name in ("CHECK_EVERY_S", "CHECK_TIMEOUT_S", "PROBE_INTERVAL_S", "PAUSE_MIN_S", "POSTPONE_S"):
         monkeypatch.setattr(voters, name, 0.01)
+    monkeypatch.setattr(voters, "STATUS_EVERY_S", 0.1)
     monkeypatch.setattr(lag, "SAMPLE_EVERY_S", 0)
     yield hosts
     assert not any(each.open for each in hosts.values())
@@ -148,6 +149,18 @@ async def test_some_relays_leave_a_saturated_voter_for_a_prompt_one(hosts, monke
         other.closed = 0
         await eventually(lambda: chooser.report_overdue(own) or chooser.moves or other.closed >= 2)
         assert chooser.moves == chance
+
+
+async def test_renewals_postpone_health_checks_but_not_a_requested_one(hosts, monkeypatch):
+    monkeypatch.setattr(voters, "STATUS_EVERY_S", 3_600)
+    monkeypatch.setattr(voters, "POSTPONE_S", 3_600)
+    async with choosing(hosts) as chooser:
+        own = await chooser.wait_for_voter(30)
+        own.note_renewal()
+        await eventually(lambda: chooser._is_postponed)
+        hosts[own.address].status.CopyFrom(GetStatusResponse(draining=True, not_ready_reason="draining"))
+        chooser.request_check()
+        await eventually(lambda: chooser.moves)
 
 
 async def test_only_a_later_renewal_excuses_a_check(hosts):
