@@ -65,7 +65,7 @@ def hosts(monkeypatch):
     for host in hosts.values():
         host.is_slow = False
     monkeypatch.setattr(grpc.aio, "insecure_channel", lambda target, _: Channel(hosts[target.removeprefix("dns:///")]))
-    for name in ("CHECK_EVERY_S", "CHECK_TIMEOUT_S", "PROBE_INTERVAL_S", "PAUSE_MIN_S", "POSTPONE_S"):
+    for name in ("CHECK_EVERY_S", "CHECK_TIMEOUT_S", "PROBE_INTERVAL_S", "PAUSE_MIN_S", "POSTPONE_S", "SETTLE_S"):
         monkeypatch.setattr(voters, name, 0.01)
     monkeypatch.setattr(voters, "STATUS_EVERY_S", 0.1)
     monkeypatch.setattr(lag, "SAMPLE_EVERY_S", 0)
@@ -161,6 +161,15 @@ async def test_renewals_postpone_health_checks_but_not_a_requested_one(hosts, mo
         hosts[own.address].status.CopyFrom(GetStatusResponse(draining=True, not_ready_reason="draining"))
         chooser.request_check()
         await eventually(lambda: chooser.moves)
+
+
+async def test_overdue_renewals_start_no_comparison_after_a_failover(hosts, monkeypatch):
+    monkeypatch.setattr(voters, "SETTLE_S", 3_600)
+    async with choosing(hosts) as chooser:
+        hosts[(await chooser.wait_for_voter(30)).address].is_down = True
+        await eventually(lambda: chooser.moves)
+        chooser.report_overdue(chooser.current)
+        assert not chooser._overdue.is_set()
 
 
 async def test_only_a_later_renewal_excuses_a_check(hosts):
