@@ -51,7 +51,8 @@ class Overload:
         self._spent_s: dict[Source, float] = {}
 
     def note_call(self, source: Source, spent_s: float, waited_s: float) -> None:
-        self._waited_s = max(self._waited_s, waited_s)
+        if waited_s > self._waited_s:
+            self._waited_s = waited_s
         if len(self._spent_s) < SOURCES_MAX:
             self._spent_s[source] = self._spent_s.get(source, 0.0) + spent_s
 

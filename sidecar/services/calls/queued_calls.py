@@ -27,7 +27,6 @@ class QueuedCall:
         operation: Operation,
         begin: Callable[[int, bool], Any],
         answer: Answer,
-        *,
         may_be_repeat: bool = False,
         given_up: bool = False,
     ) -> None:

@@ -76,9 +76,10 @@ class Turns:
 
     def add(self, call: Call, source: Source, wait_max_s: float | None, *, needs_room: bool = False) -> Turn | None:
         """Start the call and return None, or else queue it. Without ``wait_max_s``, it is never rejected."""
-        has_earlier = source in self._queues or (needs_room and source.tenant in self._rounds)
-        if not has_earlier and self._spent_s < SLICE_S and self._has_room(source.tenant if needs_room else None):
-            self._start(call, source, needs_room, 0.0)
+        window = self._window if needs_room else None
+        has_earlier = self._queues and (source in self._queues or (needs_room and source.tenant in self._rounds))
+        if not has_earlier and self._spent_s < SLICE_S and (window is None or window.has_room(source.tenant)):
+            self._start(call, source, window, 0.0)
             return None
         turn = Turn(call, source, needs_room, self._now())
         queue = self._queues.setdefault(source, OrderedDict())
@@ -116,19 +117,15 @@ class Turns:
         if not self._rounds[key]:
             del self._rounds[key]
 
-    def _has_room(self, tenant: str | None) -> bool:
-        return tenant is None or self._window is None or self._window.has_room(tenant)
-
     # ---- slices -----------------------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
-        if self._queues:
+        if self._queues and not self._is_slice_open:
             self._open_slice()
 
     def _open_slice(self) -> None:
-        if not self._is_slice_open:
-            self._is_slice_open = True
-            asyncio.get_running_loop().call_soon(self._close_slice)
+        self._is_slice_open = True
+        asyncio.get_running_loop().call_soon(self._close_slice)
 
     def _close_slice(self) -> None:
         if self._rests and self._spent_s:
@@ -141,6 +138,8 @@ class Turns:
         """Begin a slice: reject the calls that have waited too long, and start others while there is room."""
         self._is_slice_open = False
         self._spent_s = 0.0
+        if self._queues and self._window is not None:
+            self._window.free_finished()  # Proposals may have failed.
         while self._queues and self._spent_s < SLICE_S and (self._reject_next() or self._start_next()):
             pass
         if not self._queues:
@@ -170,7 +169,7 @@ class Turns:
 
     def _start_next(self) -> bool:
         for key in self._rounds:
-            if self._has_room(key):
+            if key is None or self._window is None or self._window.has_room(key):
                 break
         else:
             return False
@@ -181,10 +180,10 @@ class Turns:
         call = turn.call
         assert call is not None
         self.withdraw(turn)
-        self._start(call, source, turn.needs_room, self._now() - turn.arrived_s)
+        self._start(call, source, self._window if turn.needs_room else None, self._now() - turn.arrived_s)
         return True
 
-    def _start(self, call: Call, source: Source, needs_room: bool, waited_s: float) -> None:
+    def _start(self, call: Call, source: Source, window: Window | None, waited_s: float) -> None:
         began_s = self._now()
         last_handle = self._runtime.proposer.last_handle
         try:
@@ -194,15 +193,16 @@ class Turns:
         except Exception:  # One call's bug must not strand the others.
             log.exception("%s failed", source.method or "a stream operation")
             call.reject(problem(Problem.INTERNAL, "internal error; see the sidecar's log for details"))
-        if needs_room and self._window is not None:
-            self._window.take(source.tenant, after=last_handle)
+        if window is not None:
+            window.take(source.tenant, last_handle)
         self._charge(source, began_s, waited_s)
 
     def _charge(self, source: Source, began_s: float, waited_s: float) -> None:
         spent_s = self._now() - began_s
         self._spent_s += spent_s
         self._runtime.overload.note_call(source, spent_s, waited_s)
-        self._open_slice()
+        if not self._is_slice_open:
+            self._open_slice()
 
 
 def _round_of(turn: Turn) -> str | None:

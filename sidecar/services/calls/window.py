@@ -6,7 +6,7 @@ therefore cannot keep the window closed.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import defaultdict, deque
 
 from sidecar.proposer import Proposer
 
@@ -26,10 +26,11 @@ class Window:
     def __init__(self, proposer: Proposer) -> None:
         self._proposer = proposer
         self._taken: deque[tuple[int, str, int]] = deque()  # a proposal's handle, tenant and slots, oldest first
-        self._slots_of = Counter[str]()
+        self._slots_of = defaultdict[str, int](int)
         self._slots = 0
+        proposer.on_results.append(self.free_finished)
 
-    def take(self, tenant: str, *, after: int) -> None:
+    def take(self, tenant: str, after: int) -> None:
         """Count the proposals that were submitted since the handle ``after``."""
         for handle in range(after + 1, self._proposer.last_handle + 1):
             slots = 1 + self._proposer.pending_bytes(handle) // SLOT_BYTES
@@ -37,12 +38,14 @@ class Window:
             self._slots_of[tenant] += slots
             self._slots += slots
 
-    def has_room(self, tenant: str) -> bool:
-        # Proposals finish in the order of the log. One that fails early keeps its slot a little longer.
+    def free_finished(self) -> None:
+        """Free the slots of finished proposals, in the order of the log. One that fails early stays a little longer."""
         while self._taken and not self._proposer.pending_bytes(self._taken[0][0]):
-            _, owner, slots = self._taken.popleft()
-            self._slots_of[owner] -= slots
+            _, tenant, slots = self._taken.popleft()
+            self._slots_of[tenant] -= slots
             self._slots -= slots
+
+    def has_room(self, tenant: str) -> bool:
         if self._slots_of[tenant] < RESERVE:
             return True
         # The window shrinks while commits are slow or the event loop lags.

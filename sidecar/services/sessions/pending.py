@@ -49,7 +49,7 @@ class StreamServices(NamedTuple):
 
 
 class PendingOperations:
-    """``on_start`` receives an operation's body name and request. ``on_answer`` also receives its result."""
+    """``on_start`` receives an operation's body name and request. ``on_answer`` gets the operation and its result."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class PendingOperations:
         peer: Peer,
         outbox: Outbox,
         on_start: Callable[[str, Any], None],
-        on_answer: Callable[[str, Any, Message | ApiError], None],
+        on_answer: Callable[[str, session_pb2.Operation, Message | ApiError], None],
     ) -> None:
         self._services = services
         self._peer = peer
@@ -125,7 +125,7 @@ class PendingOperations:
             return
         is_retry = number in self._retry_allowed_at_s and arrived_s >= self._retry_allowed_at_s[number]
         begin = partial(self._begin, operation, body, answer, self._acknowledged, is_retry)
-        call = QueuedCall(self._services.turns, wanted, begin, answer, may_be_repeat=may_be_repeat, given_up=given_up)
+        call = QueuedCall(self._services.turns, wanted, begin, answer, may_be_repeat, given_up)
         self._pending[number] = (operation, call)
         call.enqueue(self._source, operation.timeout_ms)
 
@@ -155,7 +155,8 @@ class PendingOperations:
     ) -> Any:
         """Admit an operation, and call its service. Return its handle if it can be cancelled."""
         number = operation.id
-        self._started_id = max(self._started_id, number)
+        if number > self._started_id:
+            self._started_id = number
         request = getattr(operation, body)
         wanted = self._services.by_body[body]
         tenant, session, _, _ = self._source
@@ -183,7 +184,7 @@ class PendingOperations:
             self._outbox.reserve(result).results.add(id=number, **{body: result})
         seconds = self._loop.time() - arrived_s
         self._services.runtime.observe_request("tenure.v1.SessionService", f"Connect/{body}", code, seconds)
-        self._on_answer(body, getattr(operation, body, None), result)
+        self._on_answer(body, operation, result)
 
     def _note_rejected(self, number: int, error: ApiError) -> None:
         """Remember from when a resend of a rejected operation counts as a new attempt (rule 2)."""
