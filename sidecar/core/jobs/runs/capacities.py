@@ -46,8 +46,9 @@ class Capacities:
         self._totals: dict[tuple[Group, ...], dict[Selector, tuple[int, int]]] = {}
 
     def forget(self) -> None:
-        self._pools.clear()
-        self._totals.clear()
+        if self._totals:
+            self._pools.clear()
+            self._totals.clear()
 
     def count(self, job: Job) -> tuple[int, int]:
         """Return the number of connected workers that match the job, and the number of their free slots."""

@@ -22,20 +22,21 @@ class Backlog(Generic[T]):
         self._in_flight_max = in_flight_max
         self._ending: OrderedDict[T, None] = OrderedDict()
         self._others: OrderedDict[T, None] = OrderedDict()
-
-    def __len__(self) -> int:
-        return len(self._ending) + len(self._others)
+        self.size = 0  # An attribute, because every operation reads it.
 
     def add(self, operation: T, field: str) -> None:
         (self._ending if field in ENDING else self._others)[operation] = None
+        self.size += 1
 
     def discard(self, operation: T) -> None:
         self._ending.pop(operation, None)
         self._others.pop(operation, None)
+        self.size = len(self._ending) + len(self._others)
 
     def take(self, in_flight: int) -> T | None:
         """Remove and return the next operation, if a slot is free for it."""
         for queue, reserve in ((self._ending, ENDING_RESERVE), (self._others, 0)):
             if queue and in_flight < self._in_flight_max + reserve:
+                self.size -= 1
                 return queue.popitem(last=False)[0]
         return None

@@ -27,7 +27,7 @@ class Window:
         self._unread.append(first_id)
 
     def note_answer(self, operation_id: int) -> None:
-        self.release(operation_id)
+        self._total -= self._sizes.pop(operation_id, 0)
         while self._unread and self._unread[0] <= operation_id:
             self._unread.popleft()
 
