@@ -19,7 +19,7 @@ voters:
   restore: false  # a voter with an empty volume waits for a backup
   settings: {}  # from docs/reference/settings.md, such as {log_level: debug}
   resources:
-    requests: {cpu: 250m, memory: 512Mi}
+    requests: {cpu: 250m, memory: 512Mi}  # for about 400 agent pods; see docs/operate/scale.md#size-the-voters
     limits: {memory: 5Gi}  # holds a state that fills all default limits. A CPU limit would delay heartbeats
   storage: {size: 5Gi, className: ""}
   backups: {enabled: false, size: 10Gi, className: ""}  # a second volume for daily backups. Decide at installation
