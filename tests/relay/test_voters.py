@@ -172,6 +172,20 @@ async def test_overdue_renewals_start_no_comparison_after_a_failover(hosts, monk
         assert not chooser._overdue.is_set()
 
 
+async def test_announced_drain_waits_for_no_check(hosts, monkeypatch):
+    monkeypatch.setattr(voters, "STATUS_EVERY_S", 3_600)
+    monkeypatch.setattr(voters, "POSTPONE_S", 3_600)
+    async with choosing(hosts) as chooser:
+        own = await chooser.wait_for_voter(30)
+        own.note_renewal()
+        await eventually(lambda: chooser._is_postponed)  # No check is under way.
+        for name in ("CHECK_TIMEOUT_S", "RECOVERY_WAIT_S"):
+            monkeypatch.setattr(voters, name, 3_600)
+        hosts[own.address].is_slow = own.is_draining = True
+        chooser.request_check()
+        await eventually(lambda: chooser.moves)
+
+
 async def test_only_a_later_renewal_excuses_a_check(hosts):
     async with choosing(hosts) as chooser:
         own = await chooser.wait_for_voter(30)
