@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from sidecar.core.commands import CloseSession, DetachSession, SetLevel, SetQuotas
-from sidecar.core.kernel.results import Done
+from sidecar.core.commands import CloseSession, DetachSession, OpenSession, SetLevel, SetQuotas
+from sidecar.core.kernel.results import Done, Reason, SessionOpened
 from tests.support.proposing import ProposingCluster
 
 
@@ -22,9 +22,10 @@ def test_zero_request_quota_is_reversible_and_spares_cluster():
     assert isinstance(ask(SetLevel(level=2, release="0.2.0", actor="ann")), Done)
     for tenant in ("", "other"):
         assert isinstance(ask(share(tenant, ("requests", 0))), Done)
-    close = CloseSession(tenant="other", session="s")
-    assert "its quota of 0 changes" in ask(close).message
+    opening = OpenSession(tenant="other", suffix="s")
+    assert "its quota of 0 changes" in ask(opening).message
+    assert ask(CloseSession(tenant="other", session="s")).reason is Reason.SESSION_NOT_FOUND  # It reached the core.
     assert isinstance(ask(DetachSession(session="s", connection="c")), Done)
     for tenant in ("", "other"):
         assert isinstance(ask(share(tenant)), Done)
-    assert "share" not in ask(close).message
+    assert isinstance(ask(opening), SessionOpened)

@@ -141,11 +141,13 @@ async def test_voter_is_left_despite_renewals(hosts, monkeypatch, case):
 @pytest.mark.parametrize("chance", [0, 1])
 async def test_some_relays_leave_a_saturated_voter_for_a_prompt_one(hosts, monkeypatch, chance):
     monkeypatch.setattr(voters, "SPREAD_CHANCE", chance)
+    monkeypatch.setattr(voters, "PROMPT_S", 60)
     async with choosing(hosts) as chooser:
         own = await chooser.wait_for_voter(30)
         (other,) = (host for name, host in hosts.items() if name != own.address)
         hosts[own.address].is_slow = True
-        confirm_always(own, monkeypatch)
+        looks = confirm_always(own, monkeypatch)
+        await eventually(lambda: looks)  # A check is waiting for its answer.
         other.closed = 0
         await eventually(lambda: chooser.report_overdue(own) or chooser.moves or other.closed >= 2)
         assert chooser.moves == chance

@@ -36,7 +36,7 @@ class _Pool:
             self._by_attribute[key] = {}
             for worker in self._workers:
                 self._by_attribute[key].setdefault(attribute_of(worker[0], key), []).append(worker)
-        return [worker for value in set(values) for worker in self._by_attribute[key].get(value, ())]
+        return [worker for value in dict.fromkeys(values) for worker in self._by_attribute[key].get(value, ())]
 
 
 class Capacities:
