@@ -7,7 +7,7 @@ latter reveals the calls that wait inside gRPC, which reports no queue.
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import Counter, deque
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -32,7 +32,6 @@ class _Period(NamedTuple):
     is_overloaded: bool
     waited_s: float
     busiest: Source | None
-    spent_s: float
 
 
 def read_busy_s() -> float:
@@ -61,8 +60,8 @@ class Overload:
         began_s, was_busy_s = self._began or (now_s, busy_s)
         length_s = now_s - began_s
         is_overloaded = self._waited_s > WAIT_LONG_S or busy_s - was_busy_s > BUSY_PART * length_s
-        busiest, spent_s = max(self._spent_s.items(), key=lambda each: each[1], default=(None, 0.0))
-        self._periods.append(_Period(is_overloaded, self._waited_s, busiest, spent_s))
+        busiest = max(self._spent_s, key=self._spent_s.__getitem__, default=None)
+        self._periods.append(_Period(is_overloaded, self._waited_s, busiest))
         self._began = (now_s, busy_s)
         self._waited_s = 0.0
         self._spent_s = {}
@@ -77,5 +76,6 @@ class Overload:
         return max((each.waited_s for each in self._periods), default=0.0)
 
     def find_busiest(self) -> Source | None:
-        """Return the caller whose calls took the most time in a recent period."""
-        return max(self._periods, key=lambda each: each.spent_s).busiest if self._periods else None
+        """Return the caller whose calls took the most time in the most overloaded periods. The latest wins a tie."""
+        counts = Counter(each.busiest for each in reversed(self._periods) if each.is_overloaded and each.busiest)
+        return max(counts, key=counts.__getitem__, default=None)

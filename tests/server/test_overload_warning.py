@@ -36,6 +36,7 @@ async def test_status_names_the_busiest_caller_while_overloaded(tmp_path, sign, 
             return [each for each in status.warnings if "overloaded" in each]
 
         assert await run_periods(PERIODS, is_overloaded=False) == []
+        runtime.overload.note_call(Source("default", "", "ApplyJobs", "a finished deploy"), 60.0, 0.0)
         assert await run_periods(PERIODS // 2, is_overloaded=True) == [], "a short burst"
         (warning,) = await run_periods(1, is_overloaded=True)
         assert f"n1 is overloaded: {sign}" in warning and caller in warning
