@@ -131,12 +131,14 @@ class MemoryConnection:
     def spawn(self, work: Coroutine[Any, Any, object]) -> None:
         self.io_thread.run(lambda: work)
 
-    async def unary(self, call: object, **options: object) -> dedup_pb2.ListRecordsResponse:
+    async def unary(self, *call: object, **options: object) -> dedup_pb2.ListRecordsResponse:
         """Answer every unary call with the occurrence's effects.
 
         A run makes only two such calls. One lists its effects. The other holds a limit, and ignores the response.
         """
         return dedup_pb2.ListRecordsResponse(records=self._store.effects(self._run.idempotency_key))
+
+    unary_in_turn = unary
 
     async def call(
         self,
