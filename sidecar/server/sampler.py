@@ -37,6 +37,7 @@ PROBE_S = 0.1
 REST_PROBES = 5
 REST_LAG_S = 0.02
 INTERRUPTS_MAX = 10_000
+OVERLOAD_LOG_S = 30.0  # A lasting overload is logged again, because its busiest caller can change.
 # Multiples of PROBE_S.
 READY_EVERY = 2
 DISK_EVERY = 10
@@ -75,6 +76,7 @@ class Sampler:
         self._disk_warnings: list[str] = []
         runtime.warnings.append(lambda: self._disk_warnings)
         self._overload_warnings: list[str] = []
+        self._overload_logged_s = 0.0
         runtime.warnings.append(lambda: self._overload_warnings)
         runtime.warnings += [reload.warnings for reload in cert_reloads]
         runtime.find_expiring = lambda: find_expiring(cert_reloads)
@@ -193,9 +195,11 @@ class Sampler:
     def check_overload(self, busy_s: float) -> None:
         """Update the warning about overload, and log when it starts and ends."""
         runtime = self._runtime
-        runtime.metrics.overloaded.inc(runtime.overload.end_period(runtime.clock.monotonic_s(), busy_s))
+        now_s = runtime.clock.monotonic_s()
+        runtime.metrics.overloaded.inc(runtime.overload.end_period(now_s, busy_s))
         found = [describe_overload(runtime)] if runtime.overload.is_overloaded else []
-        if found and not self._overload_warnings:
+        if found and (not self._overload_warnings or now_s >= self._overload_logged_s + OVERLOAD_LOG_S):
+            self._overload_logged_s = now_s
             log.warning("overloaded", finding=found[0])
         elif self._overload_warnings and not found:
             log.info("no longer overloaded")
