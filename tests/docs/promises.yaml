@@ -321,6 +321,17 @@ docs/start/guarantees.md:
       - chaos/live/scenarios/failover/failover.yaml::pod-kill
 
   - quotes:
+      - "Overload deposes no healthy leader, and restarts no run"
+      - "Excess work waits, or is rejected with a retry delay"
+    reading: A backlog, floods and restarts on voters with a CPU quota cost no session, and leave no outcome unknown.
+    tests:
+      - chaos/live/overload/phases.py::_run_backlog
+      - chaos/live/overload/phases.py::_run_flood
+      - chaos/live/overload/phases.py::_run_restart
+      - tests/services/sessions/test_pending.py::test_operation_that_waited_too_long_is_rejected_with_a_delay
+      - tests/services/sessions/test_pending.py::test_release_waits_only_behind_its_own_stream
+
+  - quotes:
       - "A hung leader is replaced only if it has a `heartbeat_timeout`"
     reading: The process lives and renews its session, while its function waits, blocks or ignores its stop.
     tests:

@@ -7,6 +7,7 @@ import ast
 import dataclasses
 import datetime
 import re
+import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
@@ -98,6 +99,7 @@ class Site:
 async def site(tmp_path, monkeypatch):
     monkeypatch.setattr(operations, "SCAN_INTERVAL_S", 0)
     monkeypatch.setattr(operations, "SCAN_PAUSE_FACTOR", 0)
+    monkeypatch.setattr(sampler, "read_busy_s", lambda: 0.0)  # The sidecar shares its thread with the test's commands.
     async with AsyncExitStack() as cleanup:
         yield Site(tmp_path, monkeypatch, cleanup)
 
@@ -130,6 +132,15 @@ async def small_disk(site):
     await site.serve()
     with site.patch.context() as fault:
         fault.setattr(process, "disk_space", lambda *_: DiskSpace(1, 1 << 32, False))
+        yield
+
+
+@case("is overloaded: it has no idle CPU time")
+async def saturated_voter(site):
+    site.patch.setattr(sampler, "OVERLOAD_EVERY", 1)
+    await site.serve()
+    with site.patch.context() as fault:
+        fault.setattr(sampler, "read_busy_s", time.monotonic)
         yield
 
 
@@ -464,7 +475,7 @@ def test_every_warning_has_a_case():
     files = [file for directory in ("consensus", "duties", "server") for file in (root / directory).rglob("*.py")]
     files += (root / name for name in ("services/cluster.py", "services/members.py", "text/warnings.py"))
     sources = [text for text in map(Path.read_text, files) if "warn" in text]
-    assert len(re.findall(r"runtime\.warnings(?:\.append| \+=)", "".join(sources))) == 8, "add a case for a new check"
+    assert len(re.findall(r"runtime\.warnings(?:\.append| \+=)", "".join(sources))) == 9, "add a case for a new check"
 
     nodes = (node for text in sources if re.search(r"def \w*warn", text) for node in ast.walk(ast.parse(text)))
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef) and "warn" in node.name]
