@@ -6,7 +6,7 @@ Rules:
 1. Each caller has a queue, whose calls start in order. Tenants take turns, and so do the callers of a tenant.
 2. One event loop iteration starts calls for at most SLICE_S. Listings then rest for as long as they took.
 3. A call that brings new work also needs room in the window (window.py). A call that ends work waits only for the
-   earlier calls of its own queue.
+   earlier calls of its own caller.
 4. A call that has waited for its ``wait_max_s`` is rejected, and never starts. Its retry delay is as long as its wait,
    because an earlier retry would only join the same queue with less time left.
 """
@@ -26,7 +26,7 @@ from sidecar.observability.overload import Source
 from sidecar.proposer import Failed, Failure
 from sidecar.runtime import Runtime
 from sidecar.services.calls.errors import ApiError, Problem, error_from_failure, problem
-from sidecar.services.calls.window import Window
+from sidecar.services.calls.window import Owner, Window
 
 log = logging.getLogger("tenure.services")
 
@@ -51,7 +51,7 @@ class Turn:
 
     call: Call | None
     source: Source
-    needs_room: bool
+    owner: Owner
     arrived_s: float
     expires: bool = True
 
@@ -63,9 +63,8 @@ class Turns:
         self._window = window
         self._rests = rests
         self._queues: dict[Source, OrderedDict[Turn, None]] = {}
-        # The callers that have a queue, in the order of their turns, by tenant. Under the key None are those whose
-        # first call needs no room.
-        self._rounds: OrderedDict[str | None, OrderedDict[Source, None]] = OrderedDict()
+        # The callers that have a queue, in the order of their turns, by the owner of their first call's slot.
+        self._rounds: OrderedDict[Owner, OrderedDict[Source, None]] = OrderedDict()
         self._deadlines: list[tuple[float, int, Turn]] = []  # a heap, which keeps turns that have left
         self._numbers = itertools.count()
         self._spent_s = 0.0  # of the current slice
@@ -76,12 +75,12 @@ class Turns:
 
     def add(self, call: Call, source: Source, wait_max_s: float | None, *, needs_room: bool = False) -> Turn | None:
         """Start the call and return None, or else queue it. Without ``wait_max_s``, it is never rejected."""
-        window = self._window if needs_room else None
-        has_earlier = self._queues and (source in self._queues or (needs_room and source.tenant in self._rounds))
-        if not has_earlier and self._spent_s < SLICE_S and (window is None or window.has_room(source.tenant)):
-            self._start(call, source, window, 0.0)
+        owner = source.tenant if needs_room else source
+        has_earlier = self._queues and (source in self._queues or owner in self._rounds)
+        if not has_earlier and self._spent_s < SLICE_S and (self._window is None or self._window.has_room(owner)):
+            self._start(call, source, owner, 0.0)
             return None
-        turn = Turn(call, source, needs_room, self._now())
+        turn = Turn(call, source, owner, self._now())
         queue = self._queues.setdefault(source, OrderedDict())
         queue[turn] = None
         if len(queue) == 1:
@@ -100,7 +99,7 @@ class Turns:
         first = next(iter(queue))
         del queue[turn]
         following = next(iter(queue), None)
-        if following is None or following.needs_room != first.needs_room:
+        if following is None or following.owner != first.owner:
             self._leave_round(first)
             if following is None:
                 del self._queues[turn.source]
@@ -109,13 +108,12 @@ class Turns:
                 self._wake()
 
     def _join_round(self, first: Turn) -> None:
-        self._rounds.setdefault(_round_of(first), OrderedDict())[first.source] = None
+        self._rounds.setdefault(first.owner, OrderedDict())[first.source] = None
 
     def _leave_round(self, first: Turn) -> None:
-        key = _round_of(first)
-        del self._rounds[key][first.source]
-        if not self._rounds[key]:
-            del self._rounds[key]
+        del self._rounds[first.owner][first.source]
+        if not self._rounds[first.owner]:
+            del self._rounds[first.owner]
 
     # ---- slices -----------------------------------------------------------------------------------------------------
 
@@ -169,7 +167,7 @@ class Turns:
 
     def _start_next(self) -> bool:
         for key in self._rounds:
-            if key is None or self._window is None or self._window.has_room(key):
+            if self._window is None or self._window.has_room(key):
                 break
         else:
             return False
@@ -180,10 +178,10 @@ class Turns:
         call = turn.call
         assert call is not None
         self.withdraw(turn)
-        self._start(call, source, self._window if turn.needs_room else None, self._now() - turn.arrived_s)
+        self._start(call, source, turn.owner, self._now() - turn.arrived_s)
         return True
 
-    def _start(self, call: Call, source: Source, window: Window | None, waited_s: float) -> None:
+    def _start(self, call: Call, source: Source, owner: Owner, waited_s: float) -> None:
         began_s = self._now()
         last_handle = self._runtime.proposer.last_handle
         try:
@@ -193,8 +191,8 @@ class Turns:
         except Exception:  # One call's bug must not strand the others.
             log.exception("%s failed", source.method or "a stream operation")
             call.reject(problem(Problem.INTERNAL, "internal error; see the sidecar's log for details"))
-        if window is not None:
-            window.take(source.tenant, last_handle)
+        if self._window is not None:
+            self._window.take(owner, last_handle)
         self._charge(source, began_s, waited_s)
 
     def _charge(self, source: Source, began_s: float, waited_s: float) -> None:
@@ -203,7 +201,3 @@ class Turns:
         self._runtime.overload.note_call(source, spent_s, waited_s)
         if not self._is_slice_open:
             self._open_slice()
-
-
-def _round_of(turn: Turn) -> str | None:
-    return turn.source.tenant if turn.needs_room else None

@@ -12,7 +12,7 @@ from sidecar.observability.overload import Overload, Source
 from sidecar.proposer.pressure import IN_FLIGHT_FREE, Pressure
 from sidecar.services.calls import turns as turns_module
 from sidecar.services.calls.turns import SLICE_S, Turns
-from sidecar.services.calls.window import RESERVE, SLOT_BYTES, SLOTS, Window
+from sidecar.services.calls.window import OWN_SLOTS, RESERVE, SLOT_BYTES, SLOTS, Window
 from tests.support.waiting import eventually
 
 A, B, OTHER = Source("t", "a"), Source("t", "b"), Source("other", "c")
@@ -123,9 +123,19 @@ async def test_ending_waits_only_for_its_own_stream():
 
 async def test_endings_do_not_close_the_window():
     node = Node()
-    for _ in range(10 * SLOTS):
-        node.add("release", A, needs_room=False)
+    for number in range(10 * SLOTS):
+        assert node.add("release", Source("t", f"s{number}"), needs_room=False) is None
     node.fill()
+
+
+async def test_wave_of_endings_waits_only_for_its_own_commits():
+    node = Node()
+    for _ in range(3 * OWN_SLOTS):
+        node.add("wave", A, needs_room=False)
+    node.add("other", B, needs_room=False)
+    assert node.started == ["wave"] * OWN_SLOTS + ["other"]
+    await node.commit()
+    assert node.started.count("wave") == 2 * OWN_SLOTS
 
 
 async def test_large_proposals_take_more_slots():

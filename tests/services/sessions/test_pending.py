@@ -26,7 +26,7 @@ BODIES = {
 @pytest.fixture
 def window(monkeypatch):
     gate = SimpleNamespace(is_open=True)
-    monkeypatch.setattr(Window, "has_room", lambda *_: gate.is_open)
+    monkeypatch.setattr(Window, "has_room", lambda _, owner: gate.is_open or not isinstance(owner, str))
     return gate
 
 
