@@ -18,6 +18,7 @@ SLOT_BYTES = 8 << 10
 RESERVE = 16
 # The slots of one caller for its ENDINGS. Without a limit, a wave of releases would delay renewals by seconds.
 OWN_SLOTS = 128
+OWN_SLOTS_MIN = 32  # while the window has shrunk
 # The calls that end or stop work. They free capacity and would only be sent again, so no other caller delays them.
 ENDINGS = frozenset((
     "ReleaseLease", "TransferLease", "CompleteRecord", "FailRecord", "CompleteRun", "FailRun", "AcknowledgeInterrupt",
@@ -56,7 +57,7 @@ class Window:
     def has_room(self, owner: Owner) -> bool:
         taken = self._slots_of.get(owner, 0)
         if not isinstance(owner, str):
-            return taken < OWN_SLOTS
+            return taken < OWN_SLOTS_MIN or (taken < OWN_SLOTS and not self._proposer.pressure.retry_delay_ms(SLOTS))
         if taken < RESERVE:
             return True
         # The window shrinks while commits are slow or the event loop lags.

@@ -12,7 +12,7 @@ from sidecar.observability.overload import Overload, Source
 from sidecar.proposer.pressure import IN_FLIGHT_FREE, Pressure
 from sidecar.services.calls import turns as turns_module
 from sidecar.services.calls.turns import SLICE_S, Turns
-from sidecar.services.calls.window import OWN_SLOTS, RESERVE, SLOT_BYTES, SLOTS, Window
+from sidecar.services.calls.window import OWN_SLOTS, OWN_SLOTS_MIN, RESERVE, SLOT_BYTES, SLOTS, Window
 from tests.support.waiting import eventually
 
 A, B, OTHER = Source("t", "a"), Source("t", "b"), Source("other", "c")
@@ -148,7 +148,8 @@ async def test_window_shrinks_while_the_loop_lags():
     node.pressure.note_lag(5_000)
     for _ in range(SLOTS):
         node.add("call", A)
-    assert len(node.started) == IN_FLIGHT_FREE + 1
+        node.add("release", B, needs_room=False)
+    assert [node.started.count(each) for each in ("call", "release")] == [IN_FLIGHT_FREE + 1, OWN_SLOTS_MIN]
 
 
 async def test_call_is_rejected_on_time_behind_a_longer_wait():
