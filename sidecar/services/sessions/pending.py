@@ -40,7 +40,7 @@ REJECTED_MAX = 4_096
 
 
 class StreamServices(NamedTuple):
-    """What all streams need to serve operations. ``by_body`` is keyed by the field names of ``Operation.body``."""
+    """The services that all streams share. ``by_body`` is keyed by the field names of ``Operation.body``."""
 
     runtime: Runtime
     admission: Admission
