@@ -43,6 +43,7 @@ class Clients:
         self._started: set[tuple[str, int]] = set()
         self._restarted: set[tuple[str, int]] = set()
         self._finished = 0
+        self._callers = 0
 
     async def serve(self, path: str) -> None:
         requests: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
@@ -175,7 +176,9 @@ class Clients:
                     counts = unknown if not is_definite else rejected if error.retry_delay else failed
                     counts[f"{type(error).__name__} ({error.reason}) in {next(names)}"] += 1
                     await asyncio.sleep(min(error.retry_delay or PAUSE_S, began_s + seconds - time.monotonic()))
+            self._callers -= 1
 
+        self._callers = callers
         await asyncio.gather(*map(call, itertools.islice(itertools.cycle(self._clients), callers)))
         return Calls(
             callers=callers,
@@ -185,6 +188,10 @@ class Clients:
             failed=failed,
             unknown=unknown,
         )
+
+    async def count_callers(self) -> int:
+        """Return how many callers of the flood have not finished."""
+        return self._callers
 
 
 async def _lock(client: tenure.Client) -> AsyncIterator[None]:

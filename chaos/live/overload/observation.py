@@ -15,8 +15,7 @@ BASELINE_CPU_MAX = 0.7
 # In a calm cluster, a lock takes less than this on every address.
 PROBE_LIMIT_S = 1.0
 PROBE_EVERY_S = 1.0
-# A calm must last this long, to cover reactions that start late. A worker checks its slots three seconds after the last
-# one was taken.
+# A calm must last this long, to cover reactions that start late. The workers' checks of their slots start after 3 s.
 CALM_S = 4.0
 
 

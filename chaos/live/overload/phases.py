@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 from chaos.live.cluster import RESTART_DELAY_S
+from chaos.live.overload.checker import GOODPUT_MIN
 from chaos.live.overload.clients import CONCURRENT_MAX
 from chaos.live.overload.deployment import POLL_S, ClientProcess, Deployment
 from chaos.live.overload.figures import TTL_S, Calls, Figures, Flood
@@ -33,7 +34,8 @@ CALM_RATE_S = 5.0
 FLOOD_S = TTL_S + 1
 IN_FLIGHT_S = {"locks": 8, "triggers": 24}
 FLOOD_CLIENTS = 4
-CALL_TIMEOUT_S = 10  # the clients' default
+# Calls that wait in their clients still arrive, so an excess lasts until only this many seconds of work are left.
+REMAINDER_S = 10
 # The time that defining the due jobs may take.
 SCHEDULING_S = 2.0
 
@@ -88,6 +90,13 @@ async def _run_backlog(name: str, deployment: Deployment, capacity: float) -> Fi
     return await observation.collect(name, f"{triggers:,} queued triggers, {workers} workers", runs)
 
 
+async def _wait_for_remainder(callers: ClientProcess, in_flight_s: float, calm: Calls) -> None:
+    """Wait until a flood's excess has ended, but no longer than that may take at the guaranteed goodput."""
+    late_s = time.monotonic() + (in_flight_s - REMAINDER_S) / GOODPUT_MIN
+    while time.monotonic() < late_s and await callers.ask(int, "count_callers") > REMAINDER_S * calm.per_s:  # noqa: ASYNC110
+        await asyncio.sleep(4 * POLL_S)
+
+
 async def _run_flood(kind: str, deployment: Deployment, capacity: float) -> Figures:
     """Measure the calm rate, and then flood the same sidecar from the same clients."""
     (fleet, workers), callers = await asyncio.gather(
@@ -106,8 +115,7 @@ async def _run_flood(kind: str, deployment: Deployment, capacity: float) -> Figu
         try:
             await asyncio.wait([flood], timeout=FLOOD_S)
             cpu = read_cpu()
-            # Calls may wait in their clients, and the excess lasts while those hold more than a timeout's worth.
-            await asyncio.wait([flood], timeout=max(0, IN_FLIGHT_S[kind] - CALL_TIMEOUT_S))
+            await _wait_for_remainder(callers, IN_FLIGHT_S[kind], calm)
             await observation.wait_for_calm(is_calling=lambda: not flood.done())
         except BaseException:
             flood.cancel()
