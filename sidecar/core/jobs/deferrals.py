@@ -10,6 +10,8 @@ Rules
   * A budget stop does not count as a consecutive deferral.
   * A request may itself cause its provider's failure. So such deferrals last only for the job's starting deadline, even
     for accepted work. They then become ordinary failures, and never make the occurrence missed.
+  * Progress or a handler's own deferral ends such an outage. Neither resets the attempts, or a handler that buys,
+    defers and then fails would buy forever.
 """
 
 from __future__ import annotations
@@ -33,9 +35,14 @@ def backs_off(command: FailRun, level: int) -> bool:
     return level >= Feature.DEFERRAL_BACKOFF and not is_budget_stop
 
 
-def count_in_a_row(row: Occurrence, command: FailRun, now_ms: int) -> Occurrence:
+def is_own(command: FailRun) -> bool:
+    """Return whether the handler has chosen to defer, and no provider, limit or budget has made it."""
+    return command.delay_source is DelaySource.HANDLER and not command.provider_failed and not command.needed
+
+
+def count_in_a_row(row: Occurrence, command: FailRun, now_ms: int, level: int) -> Occurrence:
     """Return the row with one more consecutive deferral. The first failure of a provider starts an outage."""
-    since_ms = _outage_since_ms(row)
+    since_ms = 0 if level >= Feature.ENDED_OUTAGES and is_own(command) else _outage_since_ms(row)
     if not since_ms and command.provider_failed:
         since_ms = now_ms
     return replace(row, deferrals_in_a_row=row.deferrals_in_a_row + 1, outage_since_ms=since_ms)

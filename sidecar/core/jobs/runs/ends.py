@@ -434,7 +434,7 @@ class RunEnds(JobListener):
 
         row = replace(row, needed=command.needed)
         if deferrals.backs_off(command, self._context.level):
-            row = deferrals.count_in_a_row(row, command, self._context.now_ms)
+            row = deferrals.count_in_a_row(row, command, self._context.now_ms, self._context.level)
         self._occurrences.postpone(row, job, run.started_ms, command, _agent_name(session))
         self._hold_limit(run, command)
 
