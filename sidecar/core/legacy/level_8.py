@@ -5,4 +5,5 @@ Features that level 8 lacks
   * REMEMBERED_WAITS: the result of a unary request expires even while the request is queued. Its retry then takes a
     second position in a lease's queue, or takes from a shared limit twice. Raising the level restores no such result.
     The retry of a long claim may miss the run that an earlier try has received.
+  * WAKES: nothing ends a deferral early.
 """
