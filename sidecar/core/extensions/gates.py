@@ -84,6 +84,9 @@ class Gates(Part, StartChecks):
     def approved_effects(self, row: Occurrence) -> list[str]:
         return [each.effect for each in self._actions.decisions(row) if each.approved and each.effect]
 
+    def is_only_rejected(self, row: Occurrence) -> bool:
+        return self._actions.is_only_rejected(row)
+
     def find_claim(self, row: Occurrence, key: str) -> Rejected | None:
         return self._actions.claims.find(row, key)
 

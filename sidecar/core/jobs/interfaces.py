@@ -46,6 +46,10 @@ class StartChecks(ABC):
         """Return the record keys of the effects that a person has approved for the occurrence."""
 
     @abstractmethod
+    def is_only_rejected(self, row: Occurrence) -> bool:
+        """Return whether a person's rejection of a call is all that has failed the occurrence's last attempt."""
+
+    @abstractmethod
     def find_claim(self, row: Occurrence, key: str) -> Rejected | None:
         """Return a rejection if another occurrence's request keeps this one from an effect with job scope."""
 

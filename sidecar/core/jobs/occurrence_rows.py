@@ -103,6 +103,7 @@ STORED_ORDER = (
     "one_shot", "lost_allowance", "deferrals_in_a_row", "triggered_by", "by_operator", "reports_costs",
     "checkpoint_revision", "needs_paths", "asked", "forgotten", "spared", "result_type", "restarts", "restart_series",
     "succeeded_token", "handed_over", "outage_since_ms", "key_words", "capped_by_unconfirmed", "kept_payload",
+    "rejected_attempt",
 )  # fmt: skip
 
 # A field keeps the position that a base class has given it. So ``Occurrence`` can declare its fields in any order.
@@ -246,6 +247,8 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     # If the occurrence was cancelled while the outcome of one of its effects was unknown, the reason for the
     # cancellation. The occurrence ends as cancelled once all such effects are resolved.
     cancelled_for: Annotated[str, Since(Feature.EFFECTS)] = ""
+    # The latest attempt that has failed only because a person rejected its call, or 0.
+    rejected_attempt: Annotated[int, Since(Feature.REJECTED_CALLS)] = 0
 
     # ---- costs: the amounts that were spent, and that the next attempt needs (extensions/budgets) --------------------
     # * A start uses up ``needed`` and ``may_exceed``, so a RUNNING row has neither.
@@ -395,9 +398,14 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def is_undone_trigger(self) -> bool:
         """True if a trigger with its own payload has ended with work left, and no operator has given it up."""
-        is_payload_trigger = self.origin is Origin.TRIGGER and self.payload is not None
+        is_payload_trigger = self.origin is Origin.TRIGGER and self.payload is not None and not self.is_rejected
         has_lost_too_many = self.reason == reasons.LOST_TOO_MANY
         return is_payload_trigger and (self.resumable or has_lost_too_many) and not self.is_resolved
+
+    @property
+    def is_rejected(self) -> bool:
+        """True if the occurrence has failed only because a person rejected its call."""
+        return 0 < self.rejected_attempt == self.attempt and self.reason == Why.NOT_RETRYABLE
 
     @property
     def is_resolved(self) -> bool:

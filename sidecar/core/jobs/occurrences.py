@@ -845,7 +845,7 @@ class Occurrences(OccurrenceTable):
         in_a_row = job.failed_in_row
         if row.state is OccurrenceState.SUCCEEDED:
             in_a_row = 0
-        elif row.state in (OccurrenceState.FAILED, OccurrenceState.UNKNOWN):
+        elif row.state in (OccurrenceState.FAILED, OccurrenceState.UNKNOWN) and not row.is_rejected:
             in_a_row += 1
             if in_a_row >= job.spec.pause_after_failures:
                 # The machine pauses the job before this apply ends, and quotes this error.

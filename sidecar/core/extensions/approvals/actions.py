@@ -24,15 +24,17 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
+from sidecar.core.coordination.records import Records
 from sidecar.core.extensions.approvals.action_rows import Action
 from sidecar.core.extensions.approvals.claims import Claims
 from sidecar.core.extensions.approvals.policies import within_ms_of
 from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
-from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, progress_key, row_key
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.runs.commands import ActionRequest
+from sidecar.core.jobs.runs.call_log import CallLog
+from sidecar.core.jobs.runs.commands import ActionRequest, CallState
 from sidecar.core.jobs.specification import Decision, Delivery, notify_of
 from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest, Wait
 from sidecar.core.kernel.context import Context
@@ -49,6 +51,7 @@ FULL_REASONS_MAX = 400
 SHORT_REASON_BYTES = 100
 AUDITED_BYTES_MAX = 1_000  # of the arguments
 NOTIFIED_MAX = 20
+_CALL_KIND_EFFECT = 2
 
 
 ACTIONS = Table(36, list[Action], since=Feature.ACTION_APPROVALS)
@@ -79,6 +82,24 @@ class Actions(JobListener):
 
     def open_requests(self, row: Occurrence) -> Mapping[str, ApprovalRequest]:
         return self._open.get(row_key(row), {})
+
+    def is_only_rejected(self, row: Occurrence) -> bool:
+        """Return whether a person's rejection has ended the last attempt, no other call failed, and none expired."""
+        actions = self.of(row)
+        rejected = {each.effect: True for each in actions if each.actor}
+        if not rejected or any(each.is_expired for each in actions):
+            return False
+        logged = self._context.part(CallLog).of(row_key(row))
+        latest = {each.call.key or each.call.number: each.call for each in logged if each.attempt == row.attempt}
+        failed = [call for call in latest.values() if call.state is CallState.FAILED]
+        if "" in rejected:  # A request of release 0.4.0 names no effect, but a rejected effect never gets a record.
+            rejected = {call.key: True for call in failed if call.kind == _CALL_KIND_EFFECT}
+            rejected |= {each.key: False for each in self._context.part(Records).effects(progress_key(row))}
+        rejected |= {each.effect: False for each in actions if each.approved}  # It was approved with other arguments.
+        # A rejection also fails the calls that it passes through, with the same error.
+        errors = {call.error: None for call in failed if rejected.get(call.key)}
+        is_fatal = any(call.fatal and rejected.get(call.key) for call in failed)
+        return is_fatal and all(call.error in errors for call in failed)
 
     def count_further_requests(self, tenants: Collection[str], job: str, prefix: str) -> int:
         """Count the open requests beyond each occurrence's first one. Job "" means all jobs."""

@@ -282,6 +282,9 @@ class RunEnds(JobListener):
         if why_not == Why.OVER_CAP:
             # Record whether settling an unconfirmed cost would free enough of the cap for a retry.
             row = replace(row, capped_by_unconfirmed=run.share.capped_by_unconfirmed)
+        may_be_rejected = why_not == Why.NOT_RETRYABLE and self._context.has(Feature.REJECTED_CALLS)
+        if may_be_rejected and start_checks(self._context).is_only_rejected(row):
+            row = replace(row, rejected_attempt=row.attempt)
         if why_not:
             self._end_occurrence(run, row, OccurrenceState.FAILED, why_not, error=command.error)
             return
