@@ -34,6 +34,8 @@ export interface Occurrence {
   readonly held: boolean;
   readonly cost: { usd: number; tokens: number };
   readonly approvalId: string;
+  /** True while the occurrence cannot start, because its budget has too little left. */
+  readonly waitsForBudget?: boolean;
   /** True if `retryJob` can continue the occurrence. Otherwise `whyNoRetry` has the reason. */
   readonly canRetry: boolean;
   readonly whyNoRetry: string;
@@ -109,6 +111,7 @@ export function toOccurrence(message: pb.Occurrence): Occurrence {
     whyNoRetry,
     restored,
     retries,
+    waitsForBudget: message.waitsForBudget ?? false,
     lostSteps: message.lostSteps,
     repeated: false,
     ref: `${job}@${message.dueWallMs}.${message.sequence}`,

@@ -472,6 +472,8 @@ class OccurrenceInfo:
     """True if `trigger_job` started nothing, because an earlier call with the same key created this occurrence."""
     checkpoint: bytes = b""
     """The latest checkpoint, also between runs. Only `get_occurrence` sets it, with sidecars from 0.8.0 on."""
+    waits_for_budget: bool = False
+    """True while the occurrence cannot start, because its budget has too little left."""
 
     @property
     def ref(self) -> str:
@@ -527,6 +529,7 @@ def occurrence_info(message: job_pb2.Occurrence, *, repeated: bool = False, chec
         lost_steps=message.lost_steps,
         repeated=repeated,
         checkpoint=checkpoint,
+        waits_for_budget=message.waits_for_budget,
     )
 
 
