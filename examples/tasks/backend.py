@@ -103,6 +103,8 @@ async def pause_or_resume(job: Job, enabled: Flag) -> None:
 
 @app.post("/tasks/{task}/runs")
 async def run_now(job: Job) -> None:
+    if any(each.waits_for_budget for each in await backend.occurrences(job, state=UNFINISHED)):
+        raise HTTPException(409, "Your budget for this month is spent. The task continues when there is more.")
     await backend.trigger_job(job, must_run=True)
 
 
@@ -151,7 +153,11 @@ async def describe_task(job: str) -> dict[str, Any]:
         is_open = run.state in UNFINISHED
         text = (run.checkpoint if is_open else run.result).decode()
         state = "needs approval" if run.approval_id else run.state
-        runs.append({"id": run.ref.rpartition("@")[2], "state": state, "open": is_open, "text": text})
+        if run.waits_for_budget:
+            state = "waits for budget"
+            text = ""
+        run_id = run.ref.rpartition("@")[2]
+        runs.append({"id": run_id, "due": run.due_wall_ms, "state": state, "open": is_open, "text": text})
     return {**json.loads(options["payload"]), "id": job.rpartition(":")[2], "enabled": options["enabled"], "runs": runs}
 
 
@@ -162,6 +168,7 @@ async def describe_account(customer: Customer) -> dict[str, Any]:
         budget = await backend.get_budget(f"customer:{customer}")
         spending = f"${budget.spent.usd:.2f} of ${budget.cap.usd:.2f} spent this month"
     tasks = await asyncio.gather(*map(describe_task, await jobs_of(customer)))
+    tasks.sort(key=lambda task: (task["time"], task["prompt"]))
     return {"tasks": tasks, "approvals": await requests_of(customer), "spending": spending}
 
 

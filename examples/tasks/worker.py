@@ -29,7 +29,10 @@ async def task(run: tenure.Run) -> str:
     text = await write(run, payload["prompt"])
     if payload["email"]:
         await run.checkpoint("The report is ready to send")
-        await send_email(payload["customer"], text)
+        try:
+            await send_email(payload["customer"], text)
+        except tenure.ApprovalRejected:  # The customer has declined, or has not answered in time.
+            return f"{text} (not emailed)"
     return text
 
 
