@@ -55,6 +55,8 @@ def check_waiting(row: Occurrence) -> None:
         assert row.waited, row
     if row.waited:
         assert row.state in WAITING, row
+    if row.woken:
+        assert row.attempt, row
 
 
 def check_attempts(row: Occurrence) -> None:

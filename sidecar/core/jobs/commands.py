@@ -333,7 +333,8 @@ class ResolveOccurrence(Command, frozen=True, tag=57):
 class RetryOccurrence(Command, frozen=True, tag=49):
     """Give new attempts to an occurrence that ended without success (see retries.py).
 
-    If ``attempt`` is not None, it must be the number of the occurrence's last attempt.
+    If ``attempt`` is not None, it must be the number of the occurrence's last attempt. With ``wake``, the command only
+    ends a deferral.
     """
 
     LEVEL = Feature.ACCEPTED_WORK
@@ -349,6 +350,7 @@ class RetryOccurrence(Command, frozen=True, tag=49):
     repeat_at_most_once: bool = False
     nothing_since_backup: bool = False
     drop_from_step: Annotated[Key, Since(Feature.REPAIRS)] = ""
+    wake: Annotated[bool, Since(Feature.WAKES)] = False
 
 
 def _definition_problem(job: JobDefinition) -> str | None:

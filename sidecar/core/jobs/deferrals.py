@@ -68,6 +68,9 @@ def _outage_since_ms(row: Occurrence) -> int:
 
 def delay_ms(row: Occurrence, retry: Retry, command: FailRun, left_ms: int, level: int) -> int:
     """Return the delay before jitter. ``row`` already counts this deferral, and must start within ``left_ms``."""
+    # After a wake, a worker that reports no source gets the benefit of the doubt, because a lost wake costs more.
+    if row.woken and is_own(replace(command, delay_source=command.delay_source or DelaySource.HANDLER)):
+        return 0
     requested_ms = command.retry_after_ms
     # A budget stop is no consecutive deferral, so its requested delay does not grow.
     if not backs_off(command, level):

@@ -103,6 +103,7 @@ STORED_ORDER = (
     "one_shot", "lost_allowance", "deferrals_in_a_row", "triggered_by", "by_operator", "reports_costs",
     "checkpoint_revision", "needs_paths", "asked", "forgotten", "spared", "result_type", "restarts", "restart_series",
     "succeeded_token", "handed_over", "outage_since_ms", "key_words", "capped_by_unconfirmed", "kept_payload",
+    "woken",
     "rejected_attempt",
 )  # fmt: skip
 
@@ -168,6 +169,7 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     # ---- waiting: when the next attempt may start --------------------------------------------------------------------
     # * Only a PENDING row is ``parked``.
     # * A row with a ``wait`` has ``waited``, and a row that has ``waited`` is PENDING or RETRYING.
+    # * Only a row that has started is ``woken``.
 
     # The earliest start and the starting deadline, in cluster milliseconds. See ``has_deadline``.
     ready_ms: int
@@ -181,6 +183,8 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     # was such a wait, and stays true until the next attempt starts.
     wait: Annotated[Wait | None, Since(Feature.BUDGETS)] = None
     waited: Annotated[bool, Since(Feature.BUDGETS)] = False
+    # True if a wake has come since the latest attempt started (retries.py).
+    woken: Annotated[bool, Since(Feature.WAKES)] = False
     # The revision of the job for which the occurrence was approved, or 0.
     approved_revision: Annotated[int, Since(Feature.APPROVALS)] = 0
 

@@ -4,8 +4,8 @@ Rules
   * Only an operator sets or removes ``protected``, and changes or deletes a protected job.
   * An agent's apply that differs from a protected job in nothing but ``protected`` succeeds and changes nothing,
     because released clients cannot send that field.
-  * An agent may trigger and retry a protected job. It cannot give the job another payload, and cannot pause, drain or
-    kill it.
+  * An agent may trigger, retry and wake a protected job. It cannot give the job another payload, and cannot pause,
+    drain or kill it.
   * A definition from code never changes a protected job and never protects one, whichever role its session has
     (definitions.py).
   * A notification carries text of the job that it reports on. So only a protected job or a default webhook can notify a

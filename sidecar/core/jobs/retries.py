@@ -13,6 +13,8 @@ Rules
   * A success can be retried if it left effects not done. Its result is dropped, and its runs get ``succeeded_token``.
   * An agent may retry only failed and missed occurrences. Any other outcome either resulted from an operator's decision
     or requires one. An approval does not cover an agent's retry: if the job needs approvals, it asks again.
+  * A *wake* only ends the delay of a deferral, or of the handler's own deferral at the end of the active run. Every
+    check before a start still applies, so agents may wake. A wake that changes nothing leaves no timeline entry.
 
 Terms
   * ``nothing_since_backup`` is an operator's statement that no unrecorded effect happened before the last restore.
@@ -81,6 +83,9 @@ class Retries(Part):
         row = self.check(command, role)
         if isinstance(row, Rejected):
             return row
+        if command.wake:
+            self._wake(row, command)
+            return Done(revision=self._context.revision)
 
         key = (row.tenant, row.job)
         # The retry withdraws these outcomes from the job's totals, so that no occurrence succeeds twice.
@@ -105,6 +110,13 @@ class Retries(Part):
         if dropped:
             return StepsDropped(revision=revision, summary=f"steps dropped: {dropped}, starting with {name}")
         return Done(revision=revision)
+
+    def _wake(self, row: Occurrence, command: RetryOccurrence) -> None:
+        now_ms = self._context.now_ms
+        has_effect = row.ready_ms > now_ms if row.is_deferred else bool(row.run) and not row.woken
+        if has_effect:
+            row = self._occurrences.with_timeline_entry(row, "woken", actor=command.actor, reason=command.reason)
+            self._occurrences.put(replace(row, woken=True, ready_ms=min(row.ready_ms, now_ms)))
 
     def _reopened(self, row: Occurrence, command: RetryOccurrence, role: Role) -> Occurrence:
         """Return the row without its outcome, with a new deadline and restarted counts of attempts."""
@@ -146,6 +158,8 @@ class Retries(Part):
         if row is None:
             return occurrence_not_found(command.job)
         row = self._occurrences.as_swept(row)  # A dry run cannot sweep early.
+        if command.wake:
+            return row
         if command.attempt not in (None, row.attempt):
             message = f"attempt {command.attempt} is not the occurrence's last attempt, which is {row.attempt}"
             return Rejected(reason=Reason.ATTEMPT_STALE, message=message, facts=facts_of(row))

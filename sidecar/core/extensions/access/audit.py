@@ -24,7 +24,7 @@ import msgspec
 
 from sidecar.core.coordination.commands import ClearSwitch, SetSwitch
 from sidecar.core.extensions.access.commands import AuditOperation
-from sidecar.core.jobs.commands import ApplyJobs, DeleteJob
+from sidecar.core.jobs.commands import ApplyJobs, DeleteJob, RetryOccurrence
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import format_change
@@ -127,6 +127,8 @@ def jobs_by_tenant(command: Command) -> dict[str, list[str]]:
 def detail_of(command: Command, result: object) -> str:
     if isinstance(command, DeleteJob) and command.erases:
         return "with erasure"
+    if isinstance(command, RetryOccurrence) and command.wake:
+        return "only a wake"
     if isinstance(result, TokenRevoked) and result.descendants:
         return f"descendants revoked: {len(result.descendants)}"
     if isinstance(result, ActionDecided | StepsDropped):

@@ -303,9 +303,8 @@ class RunStarts(Part):
     def _as_running(self, row: Occurrence, run: Run) -> Occurrence:
         """Return the row as RUNNING, without the fields that applied only to the wait for this start."""
         row = replace(row, state=OccurrenceState.RUNNING, attempt=run.attempt, run=run.run, shadow=False, reason="")
-        return replace(
-            row, waited=False, needed=NOTHING, may_exceed=(), needs_plain_keys=False, needs_paths=False, forgotten=()
-        )
+        row = replace(row, waited=False, woken=False, needed=NOTHING, may_exceed=())
+        return replace(row, needs_plain_keys=False, needs_paths=False, forgotten=())
 
     def _find_record(self, row: Occurrence) -> Record | None:
         """Return the record under the occurrence's own idempotency key, in today's format or else in the older one."""
