@@ -120,3 +120,42 @@ async def test_poller_keeps_messages_while_its_job_is_off(tmp_path, monkeypatch,
             await eventually(lambda: offsets[-1] == 2 and answer.await_count >= 2, 30)
             assert "failures" not in (await asyncio.to_thread(console.tenure, "lease get poller")).text
         assert sorted(call.args[0]["id"] for call in answer.await_args_list) == [1, 2]
+
+
+@pytest.mark.process
+async def test_poller_passes_a_changed_message(tmp_path, monkeypatch):
+    async with running(tmp_path) as node, tenure.connect(node.address) as client:
+        monkeypatch.setenv("TENURE_ADDRESS", node.address)
+        # An earlier leader triggered the first message, and crashed before its checkpoint.
+        await client.apply_job("reply", owner="support", runbook_url="https://wiki.example/reply")
+        await client.trigger_job("reply", key="1", payload={"id": 1, "link": "old"})
+        offsets, answer = [], AsyncMock()
+
+        async def fetch_messages(after):
+            offsets.append(after)
+            return [{"id": number, "link": "new"} for number in (1, 2, 3)][after:]
+
+        names = load(block("guide/leader-election.md", "fetch_messages"))
+        names.update(fetch_messages=fetch_messages, answer=answer)
+        async with names["agent"].lifespan():
+            await eventually(lambda: 3 in offsets and answer.await_count >= 3, 30)
+        assert sorted(call.args[0]["id"] for call in answer.await_args_list) == [1, 2, 3]
+
+
+@pytest.mark.process
+async def test_bots_messages_outlive_its_process(tmp_path, monkeypatch):
+    async with running(tmp_path) as node:
+        monkeypatch.setenv("TENURE_ADDRESS", node.address)
+        names = load(block("guide/leader-election.md", "bot.start()"))
+        async with tenure.connect(node.address) as names["agent"]:
+            await names["agent"].apply_job("reply", owner="support", runbook_url="https://wiki.example/reply")
+            for number, text in ((1, "a"), (2, "b"), (2, "b"), (2, "changed"), (3, "c")):
+                await names["enqueue"](SimpleNamespace(update_id=number, to_dict={"text": text}.copy), None)
+
+        answer = AsyncMock()
+        successor = load(block("guide/leader-election.md", "fetch_messages"))
+        successor.update(fetch_messages=AsyncMock(return_value=[]), answer=answer)
+        async with successor["agent"].lifespan():
+            await eventually(lambda: answer.await_count >= 3, 30)
+            assert len(await successor["agent"].occurrences("reply")) == 3
+        assert sorted(call.args[0]["text"] for call in answer.await_args_list) == ["a", "b", "c"]

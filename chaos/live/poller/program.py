@@ -35,6 +35,8 @@ async def poll(lease: tenure.Lease) -> None:
         for message in await fetch_messages(after=offset):
             try:
                 await agent.trigger_job("reply", key=str(message["id"]), payload=message)
+            except tenure.RecordMismatch:
+                pass  # it was accepted before, and only a detail such as a signed link has changed
             except (tenure.LimitReached, tenure.SwitchedOff):
                 break  # the queue is full or the job is paused, so fetch this message again
             offset = message["id"]

@@ -18,7 +18,7 @@ def list_definitions(source: str) -> list[str]:
 
 def test_guide_shows_the_same_leader_and_job() -> None:
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/leader-election.md").read_text(), re.DOTALL)
-    shown = [list_definitions(block) for block in blocks if "agent.trigger_job(" in block]
+    shown = [list_definitions(block) for block in blocks if "fetch_messages(" in block]
     assert shown == [list_definitions(PROGRAM.read_text())]
 
 
