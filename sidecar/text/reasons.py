@@ -15,7 +15,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.RECORD_COMPLETED: "its dedup record shows that the effect has already completed",
     Why.RECORD_FAILED: "its dedup record shows that the effect failed permanently",
     Why.RECORD_UNKNOWN: "its dedup record shows that the effect is in doubt",
-    Why.STARTING_DEADLINE: "it did not start within its starting deadline",
+    Why.STARTING_DEADLINE: "it could not start or continue within its starting deadline",
     Why.DEFERRED: "its handler deferred it",
     Why.OVER_BUDGET: "its budget was exhausted",
     Why.REJECTED: "a reviewer rejected it",

@@ -42,7 +42,7 @@ CASES = {
     "failed": ("1 occurrence of mail failed (no route).", "no route", "JOB_CAUSE_FAILED ATTENTION_KIND_FAILED"),
     "failed_twice": ("2 occurrences of mail failed", "2  failed: no route", ""),
     "failed_jobs": ("2 occurrences of 2 jobs failed", "2  failed: no route", ""),
-    "missed": ("missed: it did not start", "missed", "JOB_CAUSE_MISSED ATTENTION_KIND_MISSED"),
+    "missed": ("missed: it could not start or continue", "missed", "JOB_CAUSE_MISSED ATTENTION_KIND_MISSED"),
     "paused_itself": ("Repeated failures have paused mail", GONE, "JOB_CAUSE_AUTOMATIC_PAUSE"),
     "paused_jobs": ("Repeated failures have paused 2 jobs", "2 jobs", ""),
     "failed_at_most_once": ("2 occurrences of 2 jobs failed", "--repeat-at-most-once", ""),

@@ -58,8 +58,8 @@ class NotNow(Retry):
     """Raise this in a handler to defer the run without using up an attempt, for example after an HTTP 429.
 
     The run ends, and starts again on any agent after ``after`` seconds. Without ``after``, the job's retry backoff
-    applies. The occurrence is missed if it cannot start within the job's ``starting_deadline``; time spent running does
-    not count toward that deadline. ``tenure explain`` shows ``reason``. `tenure.providers.patient` raises this for you.
+    applies. The occurrence is missed if it cannot continue within the job's ``starting_deadline``; time spent running
+    does not count toward that. ``tenure explain`` shows ``reason``. `tenure.providers.patient` raises this for you.
 
     Consecutive deferrals back off until the run saves a new step or checkpoint. A number of at least 5 seconds is
     taken for polling, and does not grow.
