@@ -14,6 +14,7 @@ Grouping
   5. Chats and PagerDuty get a repeat of the same news only after half an hour, or together with other news.
   6. Grouping only delays notifications, which stay in the outbox until they are delivered. So the leader's memory is
      enough for it, and a new leader merely sends sooner.
+  7. In a chat, that message overtakes the approval requests of other jobs, each of which takes a second.
 
 *News* is one kind of event about a subject (formats/wording.py). A
 *stream* holds a target's notifications that are planned together, and its *pace* is the gap to its next message.
@@ -116,23 +117,31 @@ class Outbox:
         pending = [row for row in rows.values() if self.is_pending(row)]
         receivers = {target: receiver_of(target) for target in {row.target for row in pending}}
         free, overtakes = _order_across_targets(_cut_requests(pending, now_ms), receivers, now_ms)
+        due_requests = (row for row in reversed(pending) if row.approval and row.next_ms <= now_ms)
+        first_requests = {(row.target, row.job): row.number for row in due_requests}
         streams: dict[_Stream, list[Notification]] = {}
         for row in free:
             streams.setdefault(_stream(row, receivers[row.target]), []).append(row)
 
         batches: list[Batch] = []
+        first_in_line: set[int] = set()
         for stream, queued in streams.items():
-            target, _ = stream
+            target, approval = stream
             receiver = receivers[target]
             if receiver is Receiver.GENERIC:
                 batches += self._one_by_one(queued, now_ms)
                 continue
             is_urgent = _crowds_outbox(len(queued), len(pending), quota)
-            if group := self._group(queued, receiver, now_ms, urgent=is_urgent):
+            candidates = queued
+            if receiver in CHATS and not approval:
+                ahead = _not_behind_requests(queued, first_requests)
+                first_in_line.update(row.number for row in ahead)
+                candidates = ahead or queued[:1]
+            if group := self._group(candidates, receiver, now_ms, urgent=is_urgent):
                 batches.append(Batch(group))
 
         plan: dict[str, deque[Batch]] = {}
-        for batch in sorted(batches, key=lambda each: each.rows[0].number):
+        for batch in sorted(batches, key=lambda each: (each.rows[0].number not in first_in_line, each.rows[0].number)):
             for row in batch.rows:
                 batch.overtakes.extend(overtakes.get(row.number, ()))
             plan.setdefault(batch.rows[0].target, deque()).append(batch)
@@ -193,6 +202,11 @@ def _cut_requests(rows: list[Notification], now_ms: int) -> list[Notification]:
             due[row.target] += row.next_ms <= now_ms
             kept.append(row)
     return kept
+
+
+def _not_behind_requests(rows: list[Notification], first: Mapping[tuple[str, str], int]) -> list[Notification]:
+    """Return the notifications that are older than their job's ``first`` approval request at the same target."""
+    return [row for row in rows if row.number <= first.get((row.target, row.job), row.number)]
 
 
 def _news(row: Notification) -> tuple[str, Subject, str, int]:

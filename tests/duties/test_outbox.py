@@ -8,6 +8,7 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.coordination.tenants import NOTIFICATIONS_KIND
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
+from sidecar.core.extensions.notifications.notifications import FAILED, NEEDS_APPROVAL, Notification
 from sidecar.core.jobs.specification import ApprovalPolicy
 from sidecar.core.kernel.costs import Unit
 from sidecar.duties.http_client import Response
@@ -289,6 +290,22 @@ def test_approval_requests_are_separate_and_pager_gets_no_link():
     world.do(c.Tick())
     world.run(1)
     assert not pager(world).open
+
+
+def test_failure_overtakes_only_other_jobs_requests():
+    def plan(*rows):
+        shared = dict(target=CHAT, tenant="t", owner="", runbook_url="", wall_ms=0, since_ms=0, due_ms=0)
+        outbox = {
+            number: Notification(number=number, job=job, what=what, approval=f"a{number}" * (what != FAILED), **shared)
+            for number, (job, what) in enumerate(rows)
+        }
+        return [[row.number for row in each.rows] for each in Outbox().plan(outbox, 10_000, 60_000)[CHAT]]
+
+    ask, fail, other = ("j", NEEDS_APPROVAL), ("j", FAILED), ("k", FAILED)
+    assert plan(ask, ask, other) == [[2], [0], [1]]
+    assert plan(ask, fail, ask) == [[0], [1], [2]]
+    assert plan(fail, ask, fail, other) == [[0, 3], [1]]
+    assert plan(*[("k", NEEDS_APPROVAL)] * 600, ask, fail, ("m", FAILED))[0] == [602]
 
 
 @pytest.mark.gate
