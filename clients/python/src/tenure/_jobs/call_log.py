@@ -161,6 +161,10 @@ class LogEntry:
         self.log.running.pop(self, None)
 
 
+def _is_rejection(error: BaseException) -> bool:
+    return any(isinstance(each, errors.ApprovalRejected) for each in (error, error.__cause__))
+
+
 class CallLog:
     """The calls of one run. Thread-safe."""
 
@@ -404,9 +408,13 @@ class CallLog:
         hides_causes = error.__suppress_context__ and error.__cause__ is None  # `raise ... from None`
         found: LogEntry | None = None
         shown = error
+        # A rejection is no incident, so it must not take the blame for another error beside or after it.
+        is_only_rejection = all(map(_is_rejection, errors.flatten_group(error)))
         for cause in list_causes(error):
             entry = self._raised.get(identify_error(cause))
             if entry is None or not entry.message.number:  # A call without a number was never reported.
+                continue
+            if isinstance(cause, errors.ApprovalRejected) and not is_only_rejection:
                 continue
             if found is None or entry.is_inside(found):
                 found = entry

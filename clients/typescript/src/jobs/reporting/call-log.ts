@@ -9,7 +9,7 @@
 import { AMOUNT_MAX, type Amount } from "../../base/amounts.js";
 import { now } from "../../base/clock.js";
 import { describeArguments, errorText, shorten } from "../../base/descriptions.js";
-import { Indefinite, RunEnded, Unavailable } from "../../base/errors.js";
+import { ApprovalRejected, Indefinite, RunEnded, Unavailable } from "../../base/errors.js";
 import type { Run as RunMessage } from "../../base/generated/tenure/v1/job_pb.js";
 import { CallKind, CallNotice, CallState } from "../../base/generated/tenure/v1/job_pb.js";
 import { formatStack, listCauses, type Site } from "../../base/stacks.js";
@@ -17,6 +17,8 @@ import { isHandedOver, isWaiting } from "../../base/suspensions.js";
 import type { Session } from "../../session/connection/types.js";
 import { supports } from "../../session/older-sidecars.js";
 import { inCallSpan } from "./tracing.js";
+
+const isRejection = (error: unknown): boolean => error instanceof ApprovalRejected;
 
 const INTERVAL_MS = 1_000;
 /** A shorter wait cannot be told from the round trip to the cluster, and is left out. */
@@ -321,9 +323,12 @@ export class CallLog {
 
   #findInnermostThrower(error: unknown): Entry | undefined {
     let found: Entry | undefined;
+    // A rejection is no incident, so it must not take the blame for another error beside it.
+    const members = listCauses(error).flatMap((each) => (each instanceof AggregateError ? each.errors : []));
+    const isOnlyRejection = members.every((each) => listCauses(each).some(isRejection));
     for (const cause of listCauses(error)) {
       const entry = this.#findThrower(cause);
-      if (!entry) continue;
+      if (!entry || (isRejection(cause) && !isOnlyRejection)) continue;
       if (!found || entry.isInside(found)) found = entry;
     }
     return found;
