@@ -1,4 +1,4 @@
-"""The default output of ``tenure status``: the verdict, then each problem, switch and warning."""
+"""The default output of ``tenure status``: the verdict, then each problem, switch and warning, and the approvals."""
 
 from __future__ import annotations
 
@@ -59,6 +59,9 @@ def print_verdict(
         print_brief(switch)
     if warnings:
         output.lines(["", *warnings])
+    if pending := known.approvals_total:
+        approvals = f"{display.pluralize(pending, 'approval')} {'is' if pending == 1 else 'are'} pending"
+        output.lines(["", f"{approvals}: {target.shell.command('approval ls --all-tenants')}"])
     if known.doubtful_successes.latest and (shown or switches or warnings):
         print()
     doubtful_successes.print_line(target, known)

@@ -62,8 +62,8 @@ def count_problems(attention: Iterable[pb.Attention], groups: Sequence[Group], r
     """Return the number of entries that ``tenure status`` and the dashboard would show if their lists had no caps."""
     totals = Counter({each.kind: each.count for each in attention})
     of_jobs = sum(group.members[0].shortage is None for group in groups)
-    shared = bool(totals[pb.ATTENTION_KIND_BUDGETS]) + bool(totals[pb.ATTENTION_KIND_APPROVALS])
-    return totals[pb.ATTENTION_KIND_NODES] + totals[pb.ATTENTION_KIND_ELECTIONS] + replica_signs + of_jobs + shared
+    budgets = bool(totals[pb.ATTENTION_KIND_BUDGETS])
+    return totals[pb.ATTENTION_KIND_NODES] + totals[pb.ATTENTION_KIND_ELECTIONS] + replica_signs + of_jobs + budgets
 
 
 def _total(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import chain, islice, takewhile
+from itertools import chain, filterfalse, islice, takewhile
 
 from tenure.v1.overview_pb2 import JobCause
 
@@ -34,4 +34,5 @@ def describe_place(machine: Machine, members: Sequence[JobHealth]) -> str:
 
 
 def _list_failed(machine: Machine, health: JobHealth) -> Iterator[Occurrence]:
-    return takewhile(lambda row: row.ended_wall_ms >= health.since_ms, machine.walk_failures(health.job))
+    recent = takewhile(lambda row: row.ended_wall_ms >= health.since_ms, machine.walk_failures(health.job))
+    return filterfalse(machine.is_rejected, recent)

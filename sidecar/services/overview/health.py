@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import lru_cache
-from itertools import islice, takewhile
+from itertools import filterfalse, islice, takewhile
 from typing import NamedTuple
 
 from tenure.v1.overview_pb2 import JobCause, JobCondition
@@ -31,7 +31,7 @@ from sidecar.text.reasons import describe, in_words
 # An occurrence that has waited longer than this is late.
 LATE_MS = 60_000
 RECENT_SCAN_MAX = 30
-# The most held, skipped and cancelled occurrences that the search for a failure passes over.
+# The most held, skipped, cancelled and rejected occurrences that the search for a failure passes over.
 PASSED_OVER_MAX = 1_000
 
 _BAD_STATES = (OccurrenceState.FAILED, OccurrenceState.UNKNOWN, OccurrenceState.MISSED)
@@ -296,10 +296,10 @@ class HealthCheck:
         return JobHealth(job, _LATE, JobCause.JOB_CAUSE_WAITING, waiting, waiting.due_ms, detail)
 
     def _list_finished(self, job: Job) -> Iterator[Occurrence]:
-        """Yield a job's recent finished occurrences, newest first, except for held, skipped and cancelled ones."""
+        """Yield a job's recent finished occurrences, newest first, except for held and neutral ones."""
         rows = self._machine.recent_occurrences(job.tenant, job.name, RECENT_SCAN_MAX + PASSED_OVER_MAX)
         relevant = (row for row in rows if not row.held and row.state not in _NEUTRAL_STATES)
-        newest = islice(relevant, RECENT_SCAN_MAX)
+        newest = islice(filterfalse(self._machine.is_rejected, relevant), RECENT_SCAN_MAX)
         return (row for row in newest if row.state in ENDED)
 
 

@@ -15,6 +15,7 @@ from tenure.v1 import overview_pb2
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.machine import Machine
 from sidecar.runtime import Runtime
 
 EVERY_MS = 5 * 60_000
@@ -55,7 +56,7 @@ class OccurrenceCounts:
         counts = Counts()
         for row in self._walk_since(job, from_bucket):
             for bucket, count in _spread(row, from_bucket):
-                counts[bucket, _KINDS.get(row.state, "open")] += count
+                counts[bucket, _KINDS.get(shown_state(self._machine, row), "open")] += count
                 if row.held:
                     counts[bucket, "held"] += count
 
@@ -95,6 +96,11 @@ class OccurrenceCounts:
             if len(rows) < SCAN_STEP:
                 return
             before = (rows[-1].due_ms, rows[-1].sequence)
+
+
+def shown_state(machine: Machine, row: Occurrence) -> OccurrenceState:
+    """Return the state for a summary, in which a rejected call counts as skipped, as a rejected run does."""
+    return OccurrenceState.SKIPPED if machine.is_rejected(row) else row.state
 
 
 def first_bucket(wall_ms: int) -> int:

@@ -45,6 +45,12 @@ def state_problem(members: Sequence[JobHealth], place: str = "", *, lone_tenant:
     return f"{_describe_obstacle(first, jobs, 'is' if len(members) == 1 else 'are')}."
 
 
+def state_headline(members: Sequence[JobHealth], place: str) -> str:
+    """Return what has happened to a group's occurrences without the jobs and the error, or "" if it counts none."""
+    count = sum(each.occurrences for each in members)
+    return f"{count:,} {_describe_outcome(members[0]._replace(error=''), count)}{place}" if count else ""
+
+
 def _describe_outcome(health: JobHealth, count: int) -> str:
     error = brief_error(without_advice(health.error))
     evidence = secret(f" ({error})", instead="") if error else ""

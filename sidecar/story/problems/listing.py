@@ -35,13 +35,12 @@ def list_problems(now: pb.GetOverviewResponse, shell: Shell) -> list[pb.Problem]
         *(describe_replica(sick, shell) for sick in now.sick_replicas),
         *(describe_group(group, shell, now.switches) for group in groups if group.example.cause != _EXHAUSTED),
         *_describe_budgets(now, shell),
-        *_describe_approvals(now, shell),
     ]
 
 
 def count_unlisted(now: pb.GetOverviewResponse) -> int:
     """Return the number of problems that the caps of the overview's lists have left out."""
-    if now.problems:
+    if now.problems:  # Release 0.8.0 has pending approvals in both numbers.
         return now.verdict.problems - len(now.problems)
 
     # A sidecar before release 0.8.0 counts in another way, so estimate the number from its totals.
@@ -108,22 +107,3 @@ def _offer_raise(now: pb.GetOverviewResponse, tenant: str, name: str, shell: She
     raise_ = Action(name="raise", label="Raise the budget", subject=f"{tenant}/{name}", command=command)
     # An unconfirmed cost may need settling instead of a raise, and 'budget show' offers both.
     return [show, raise_] if any(use.in_doubt for use in budget.uses) else [raise_, show]
-
-
-def _describe_approvals(now: pb.GetOverviewResponse, shell: Shell) -> Iterator[pb.Problem]:
-    if not now.approvals:
-        return
-    first = now.approvals[0]
-    job = qualify(shell, first.tenant, first.job)
-    work = f"call of {first.function} in {job}" if first.function else f"run of {job}"
-    outcome = "approved" if display.enum(first, "otherwise") == "approve" else "rejected"
-    end = f"is {outcome} unless you decide by {display.wall(first.deadline_wall_ms)[:16]} UTC"
-    if now.approvals_total > 1:
-        sentence = f"{now.approvals_total} approvals are pending; the first, for a {work}, {end}."
-        command = shell.command("approval ls --all-tenants")
-    else:
-        sentence = f"A {work} awaits approval, and {end}."
-        command = shell.command(f"approval show {shell.name(first.tenant, first.approval_id)}")
-    decide = Action(name="decide", label="Decide", command=command)
-    guide = "docs/operate/on-call.md#something-else"
-    yield pb.Problem(kind="approval", state="pending", sentence=sentence, actions=[decide], guide=guide)

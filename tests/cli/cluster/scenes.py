@@ -60,8 +60,6 @@ CASES = {
     "waiting": ("has waited for over a minute", "waits for the occurrence", "JOB_CAUSE_WAITING"),
     "clock_was_ahead": ("A clock was ahead, so mail is not due", "clock-repair.yaml", ""),
     "overdue": ("mail is overdue", "should have succeeded", "JOB_CAUSE_OVERDUE"),
-    "approval": ("A run of mail awaits approval, and is rejected unless", "ann", "ATTENTION_KIND_APPROVALS"),
-    "approvals": ("2 approvals are pending", "ann", ""),
     "failing_terms": ("3 terms in a row", "KeyError", "ELECTION_PROBLEM_FAILING ATTENTION_KIND_ELECTIONS"),
     "no_leader": ("there is no leader", "tenure lease retire", "ELECTION_PROBLEM_NO_LEADER"),
     "stalled": ("its leader is stalled", GONE, "ELECTION_PROBLEM_STALLED"),

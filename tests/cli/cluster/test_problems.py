@@ -22,6 +22,7 @@ def test_every_kind_of_problem_has_a_case():
     enums = (overview_pb2.JobCause, overview_pb2.AttentionKind, election_pb2.ElectionProblem)
     enums += (switch_pb2.SwitchMode, switch_pb2.SwitchScope, job_pb2.DoubtCause)
     kinds = {name for enum in enums for name, number in enum.items() if number}
+    kinds.remove("ATTENTION_KIND_APPROVALS")  # A pending approval is no problem.
     assert kinds == {name for _, _, names in CASES.values() for name in names.split()}
 
 

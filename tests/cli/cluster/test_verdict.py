@@ -143,11 +143,10 @@ REPAIRS = {
     serve: "no_worker no_worker_ahead no_slot",
     stop_replicas: "waiting stuck_loop failing_replica",
     succeed_in_time: "missed overdue",
-    approve: "approval approvals",
     lead: "failing_terms no_leader",
     unblock: "stalled stuck_handler stuck_standby",
     start_node: "lost_node",
-    delete: "failed missed no_budget dear_next_run no_worker no_slot overdue approval losing lost_for_good "
+    delete: "failed missed no_budget dear_next_run no_worker no_slot overdue losing lost_for_good "
     "failed_at_most_once two_budgets",
     recreate: "clock_was_ahead",
     delete_and_resume: "paused_itself pause",
@@ -187,7 +186,7 @@ async def test_problem_is_counted_and_clears(scene, case, repair):
         pytest.fail(text)
 
 
-async def cause_six_problems(scene):
+async def cause_five_problems(scene):
     await scene.in_doubt()
     await scene.stuck_loop()
     await scene.failing_terms()
@@ -201,16 +200,16 @@ async def cause_six_problems(scene):
 
 @pytest.mark.gate
 async def test_count_ignores_caps_and_filters(scene):
-    await cause_six_problems(scene)
+    await cause_five_problems(scene)
     for module, cap in ((groups, "GROUPS"), (attention, "NAMES"), (operations, "SICK"), (operations, "ELECTIONS")):
         scene.patch.setattr(module, f"{cap}_MAX", 0)
         for form in ("", "--all -o wide"):
-            assert count_in((await paste(f"tenure status {form}")).text) == 6
+            assert count_in((await paste(f"tenure status {form}")).text) == 5
     assert "and 4 more" in await do("status")
-    assert "problems  6" in await do("status -o wide")
+    assert "problems  5" in await do("status -o wide")
     get = overview_pb2_grpc.OverviewServiceStub(scene.stubs.channel).GetOverview
-    assert (await get(overview_pb2.GetOverviewRequest(search="none"), timeout=DEADLINE_S)).verdict.problems == 6
-    for tenant, count in (("default", 6), ("other", 0)):
+    assert (await get(overview_pb2.GetOverviewRequest(search="none"), timeout=DEADLINE_S)).verdict.problems == 5
+    for tenant, count in (("default", 5), ("other", 0)):
         token = await do(f"auth token create ann --role viewer --tenant {tenant} --reason test")
         with scene.patch.context() as viewer:
             viewer.setenv("TENURE_TOKEN", token.strip())
@@ -225,13 +224,26 @@ async def test_older_sidecar_gets_the_same_output(scene):
         now.ClearField("problems")
         return now
 
-    await cause_six_problems(scene)
+    await cause_five_problems(scene)
     await scene.two_budgets()
     scene.patch.setattr(groups, "GROUPS_MAX", 3)
     scene.cluster[0].runtime.warnings.append(lambda: ["the disk is small"])
     text = await do("status")
     scene.patch.setattr(status, "fetch_overview", fetch_older)
     assert await do("status") == text
+
+
+async def test_pending_approvals_get_a_line_and_are_no_problem(scene):
+    await scene.approvals()
+    found = await paste("tenure status --all")
+    verdict, line = found.text.split("\n\n")
+    assert found.status == 0 and verdict.startswith("Nothing needs attention")
+    assert (await paste(line.removeprefix("2 approvals are pending: "))).text.count("mail") == 2
+    now = (await paste("tenure status --all --json")).json()
+    assert not now.get("problems") and not now["verdict"].get("problems")
+    assert len(now["approvals"]) == 2 and [each["text"] for each in now["attention"]] == ["2 approvals pending"]
+    await approve(scene)
+    assert "pending" not in await do("status")
 
 
 async def test_lone_tenant_is_not_named(scene):

@@ -188,9 +188,9 @@ async def test_trigger_waits_for_its_budget(client, name):
     async with working(client):
         first = await client.trigger_job(name)
         await client.set_budget(name, tokens="10/month")
-        await reaches(client, first, state="retrying")
+        await reaches(client, first, state="retrying", waits_for_budget=True)
         await client.set_budget(name, tokens="100/month")
-        await reaches(client, first, state="succeeded", cost=Cost(0, 60))
+        await reaches(client, first, state="succeeded", waits_for_budget=False, cost=Cost(0, 60))
         second = await client.trigger_job(name)
         assert (await client.get_budget(name)).left == Cost(0, 40)
         assert (await client.get_occurrence(second.ref)).state == "pending"
