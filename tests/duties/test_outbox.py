@@ -294,7 +294,15 @@ def test_approval_requests_are_separate_and_pager_gets_no_link():
 
 def test_failure_overtakes_only_other_jobs_requests():
     def plan(*rows):
-        shared = dict(target=CHAT, tenant="t", owner="", runbook_url="", wall_ms=0, since_ms=0, due_ms=0)
+        shared = {
+            "target": CHAT,
+            "tenant": "t",
+            "owner": "",
+            "runbook_url": "",
+            "wall_ms": 0,
+            "since_ms": 0,
+            "due_ms": 0,
+        }
         outbox = {
             number: Notification(number=number, job=job, what=what, approval=f"a{number}" * (what != FAILED), **shared)
             for number, (job, what) in enumerate(rows)
