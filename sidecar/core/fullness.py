@@ -1,8 +1,8 @@
 """How close each limit is to rejecting something. Every warning about a limit comes from here.
 
 Rules
-  * What gives way to a new entry does not count: finished one-shot jobs, the history of occurrences, their large
-    results, retry inputs and steps, and expired access tokens. The rest is *pinned*.
+  * What gives way to a new entry does not count: finished one-shot jobs, the history of occurrences with all
+    that it stores, and expired access tokens. The rest is *pinned*.
   * A tenant can evict only from larger tenants and from itself. So for the tenant that has pinned the most, every other
     tenant keeps up to as much, pinned or not, and that counts against the cluster's limit.
   * Stores that always evict have no fullness: events, call logs, tombstones, notifications and the audit log.
@@ -70,7 +70,9 @@ def _measure_budgets(context: Context) -> Iterator[Fullness]:
 def _count_pinned(context: Context, usage: Usage) -> Mapping[str, int]:
     if usage.kind in _EVICTS_SINCE and not context.has(_EVICTS_SINCE[usage.kind]):
         return usage.used
-    pinned = {tenant: used - usage.evictable.get(tenant, 0) for tenant, used in usage.used.items()}
+    rows_give_way = usage.kind == "occurrences" or context.has(Feature.HISTORY_GIVES_WAY)
+    evictable = usage.in_history if usage.in_history and rows_give_way else usage.evictable
+    pinned = {tenant: used - evictable.get(tenant, 0) for tenant, used in usage.used.items()}
     if usage.kind == "jobs" and usage.evictable:
         # A job that will not be due again stays while it has work.
         jobs = context.part(Jobs).table

@@ -28,6 +28,7 @@ from sidecar.services.calls.resource import Resource, is_linearizable
 from sidecar.services.overview.shortened_keys import warn_of_shortened_keys
 from sidecar.services.translate import job_specs, webhooks
 from sidecar.services.translate.clock_warnings import describe_repair
+from sidecar.services.translate.history_warnings import warn_of_shortened_history
 from sidecar.services.translate.token_warnings import warn_of_tokens
 from sidecar.text import display, durations
 from sidecar.version import VERSION
@@ -127,6 +128,7 @@ class Cluster(Resource):
             ),
         )
         answer.warnings.extend(warn_of_shortened_keys(machine, caller.peer.access.tenant))
+        answer.warnings.extend(warn_of_shortened_history(machine, caller.peer.access.tenant, answer.cluster_ms))
         answer.warnings.extend(webhooks.warn_of_drops(machine, caller.peer.access.tenant, answer.wall_ms))
         answer.warnings.extend(warn_of_tokens(machine.tokens(), caller.peer, answer.wall_ms))
         levels.fill_upgrade_status(runtime, answer)

@@ -88,6 +88,7 @@ UNORDERED = {
     "Switches._active", "Switches._kills", "Workers._busy", "Workers.outdated",
     "Elections._by_tenant", "Backoff.served", "Usage.evictable", "SpentEffects._extended",
     "Budgets._spent_from", "Coverage._terms", "References._names", "References._users", "Notifications._by_topic",
+    "Occurrences._attached", "Occurrences._ends_of",
     # Commands sort or count their entries, or take an extreme without ties.
     "Backlog.groups", "CallLog._used", "Claims._by_scope[]", "Definitions._waiting", "EventHistory._evicted",
     "EventHistory._older", "JobIndex.counted", "JobIndex.special", "Leases._queues", "Leases.held[]",
@@ -96,6 +97,7 @@ UNORDERED = {
     "RunCosts.unsettled", "ScopeIndex._by_scope[]", "StepSpace._by_size", "Usage.used",
     "RecordSpace.shortened", "RecordSpace.wanting_month", "SpentEffects._succeeded",
     "LongHistories._bytes", "LongHistories._rows", "Usage.extra", "References._users[]",
+    "Occurrences.shortenings", "Usage.in_history", "Usage.over_quota",
     # Commands treat each entry independently of the others, and emit no event for it.
     "Definitions._of_session[]", "Notifications._repeated[]", "Records._effects[]", "Budgets._spent_from[]",
     "Notifications._by_topic[]",
@@ -111,7 +113,7 @@ ORDERED_BEFORE = {"JobIndex.counted": Feature.ORDERED_TRIMS}
 # The dicts that keep a key whose value has become empty or 0, which means the same as no key.
 KEEP_EMPTY = {
     "Definitions._of_session", "EventHistory.used", "JobIndex.counted", "JobIndex.undone", "LimitQueues._waiting",
-    "Occurrences._expiries_of", "Occurrences._large", "Requests.used", "RunCosts.unsettled",
+    "Occurrences._expiries_of", "Occurrences._large", "Requests.used", "RunCosts.unsettled", "Occurrences._ends_of",
 }  # fmt: skip
 
 

@@ -7,6 +7,8 @@ Rules
   * Each limit has an extra reserve of 25% for small tenants. When the limit is reached, a tenant may still grow while
     it uses less than a quarter of the remaining reserve. One tenant that fills a limit therefore does not block the
     others, and many small tenants fit into the reserve.
+  * The history of occurrences counts as free when a tenant asks for capacity, because it is evicted afterwards
+    (jobs/eviction.py). A tenant cannot displace the history of those that use less than it needs.
   * A new quota applies from the next request on. The tenant keeps what it already has.
   * Tenants start runs round-robin (``rank``). Priorities apply only within a tenant.
 """
@@ -97,8 +99,6 @@ RANKS = Value[list[LastStart]](10, list[LastStart], [], since=Feature.QUOTAS)
 class Usage:
     """The usage of one kind of resource, per tenant and in total, with the checks against its limit and quotas."""
 
-    __slots__ = ("_tenants", "evictable", "extra", "kind", "limit_name", "reason", "total", "used", "what")
-
     def __init__(self, tenants: Tenants, kind: str) -> None:
         self._tenants = tenants
         self.kind = kind
@@ -107,6 +107,8 @@ class Usage:
         self.extra: dict[str, int] = {}  # the part of ``used`` that counts as free (long_histories.py)
         self.used: dict[str, int] = {}
         self.evictable: dict[str, int] = {}  # the part of ``used`` that can give way to new entries (fullness.py)
+        self.in_history: dict[str, int] = {}  # the part of ``used`` that belongs to the history of occurrences
+        self.over_quota: dict[str, None] = {}
 
     @property
     def limit(self) -> int:
@@ -121,6 +123,7 @@ class Usage:
         copy.total = self.total
         copy.used = dict(self.used)
         copy.extra = dict(self.extra)
+        copy.in_history = self.in_history
         return copy
 
     def most(self, tenant: str) -> int:
@@ -130,26 +133,29 @@ class Usage:
 
     def add(self, tenant: str, change: int) -> None:
         """Add ``change``, which may be negative, to a tenant's usage."""
-        if not change:
-            return
-        self.total += change
-        used = self.used.get(tenant, 0) + change
-        if used:
-            self.used[tenant] = used
+        if change:
+            self.total += change
+            _add(self.used, tenant, change)
+            if self._tenants.quotas:
+                self.check_quota(tenant)
+
+    def check_quota(self, tenant: str) -> None:
+        """Update ``over_quota``, which saves each apply a search of all tenants."""
+        quota = self._tenants.quota(tenant, self.kind) if self._tenants.quotas else None
+        if quota is not None and self.used.get(tenant, 0) > quota:
+            self.over_quota[tenant] = None
         else:
-            self.used.pop(tenant, None)
+            self.over_quota.pop(tenant, None)
 
     def add_evictable(self, tenant: str, change: int) -> None:
         """Add ``change``, which may be negative, to the part of a tenant's usage that can give way."""
-        if evictable := self.evictable.get(tenant, 0) + change:
-            self.evictable[tenant] = evictable
-        else:
-            self.evictable.pop(tenant, None)
+        _add(self.evictable, tenant, change)
 
     def add_extra(self, tenant: str, change: int) -> None:
-        self.extra[tenant] = self.extra.get(tenant, 0) + change
-        if not self.extra[tenant]:
-            del self.extra[tenant]
+        _add(self.extra, tenant, change)
+
+    def add_in_history(self, tenant: str, change: int) -> None:
+        _add(self.in_history, tenant, change)
 
     def _after(self, tenant: str, growth: int) -> tuple[int, int]:
         """Return the tenant's usage and the total after a growth, without the parts that count as free."""
@@ -158,6 +164,27 @@ class Usage:
         if self.extra and self._tenants.has_long_histories:
             return used - self.extra.get(tenant, 0), total - sum(self.extra.values())
         return used, total
+
+    def _after_eviction(self, tenant: str, growth: int) -> tuple[int, int]:
+        """Like ``_after``, without the history that would give way to the tenant."""
+        needed = self.used.get(tenant, 0) - self.in_history.get(tenant, 0) + growth
+        total = self.total + growth
+        for owner, history in self.in_history.items():
+            beyond_needed = max(self.used.get(owner, 0) - needed, self.extra.get(owner, 0))
+            total -= history if owner == tenant else min(history, beyond_needed)
+        return needed, total
+
+    def tenant_to_shorten(self) -> str:
+        """Return the tenant that must lose history to a quota or to the cluster's limit, or ""."""
+        for tenant in sorted(self.over_quota):
+            if tenant in self.in_history and not self._allows(tenant, *self._after(tenant, 0)):
+                return tenant
+        if self.total <= self.limit or not self.in_history:
+            return ""
+        tenant = max(self.in_history, key=lambda each: (self.used[each], each))
+        used, total = self._after(tenant, 0)
+        may_use_reserve = tenant != self.largest_user() and fits_reserve(self.limit, total, used)
+        return "" if total <= self.limit or may_use_reserve else tenant
 
     def tenant_to_evict(self, tenant: str, growth: int) -> str:
         """Return the tenant that must free capacity before ``tenant`` can grow by ``growth``, or "" if the growth fits.
@@ -177,11 +204,18 @@ class Usage:
         ``beside`` is the amount by which other tenants grow in the same command.
         """
         used, total = self._after(tenant, growth)
+        if self._allows(tenant, used, total + beside):
+            return True
+        if not self._tenants.history_gives_way:
+            return False
+        used, total = self._after_eviction(tenant, growth)
+        return self._allows(tenant, used, total + beside)
+
+    def _allows(self, tenant: str, used: int, total: int) -> bool:
         quota = self._tenants.quota(tenant, self.kind)
         if quota is not None and used > quota:
             return False
         limit = self.limit
-        total += beside
         if total <= limit:
             return True
         # The cluster's limit is exceeded, so only the reserve for small tenants is left.
@@ -228,6 +262,13 @@ class Usage:
         return max(self.used, key=lambda tenant: (self.used[tenant], tenant))
 
 
+def _add(amounts: dict[str, int], tenant: str, change: int) -> None:
+    if amount := amounts.get(tenant, 0) + change:
+        amounts[tenant] = amount
+    else:
+        amounts.pop(tenant, None)
+
+
 class Tenants(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -258,6 +299,10 @@ class Tenants(Part):
         return self._context.has(Feature.LONG_HISTORIES)
 
     @property
+    def history_gives_way(self) -> bool:
+        return self._context.has(Feature.HISTORY_GIVES_WAY)
+
+    @property
     def fairness_enabled(self) -> bool:
         """True if small tenants have a capacity reserve and tenants start runs round-robin."""
         return self._context.has(Feature.QUOTAS)
@@ -274,6 +319,9 @@ class Tenants(Part):
                 wall_ms=self._context.stamp.wall_ms,
             )
         self._update_event_quotas()
+        for usage in self.usage.values():
+            for tenant in usage.used:
+                usage.check_quota(tenant)
         return Done(revision=self._context.revision)
 
     def _update_event_quotas(self) -> None:

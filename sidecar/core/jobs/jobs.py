@@ -18,6 +18,7 @@ Rules
     killed, because skipped due times are recorded. A change that keeps the schedule does not affect due times.
   * A disabled job has no due times, and is never deleted automatically. Disabling and enabling count as changes of the
     schedule, so nothing is caught up. Existing occurrences and triggers are not affected.
+  * A change that only disables a job needs no capacity. In a full store, its revision displaces the job's oldest ones.
   * ``ApplyJobs`` is atomic. A specification that equals the current one changes nothing, whatever revision was
     expected. A rollback creates a new revision with an old specification.
   * An omitted starting deadline covers the catch-up window. A revision from before CATCH_UP_DEADLINES has an hour
@@ -785,10 +786,21 @@ class Jobs(Part):
         # Further changes must not hide the last approved revision, or the first change after it, from an approver.
         pinned = (job.approved_revision, job.approved_revision + 1) if job.approved_revision else ()
         evictable = [each for each in earlier if each.revision not in pinned]
+        size = size_of(job.spec)
+        if earlier and self._only_disables(earlier[-1].spec, job.spec) and not self._bytes.fits(job.tenant, size):
+            while surplus < len(evictable) and sum(size_of(each.spec) for each in evictable[:surplus]) < size:
+                surplus += 1
         evicted = {each.revision: size_of(each.spec) for each in evictable[:surplus]}
-        self._bytes.add(job.tenant, size_of(job.spec) - sum(evicted.values()))
+        self._bytes.add(job.tenant, size - sum(evicted.values()))
         kept = [each for each in earlier if each.revision not in evicted]
         self.revisions[key] = (*kept, revision)
+
+    def _only_disables(self, before: JobSpec, after: JobSpec) -> bool:
+        """Return whether a change disables a job, and at most gives it today's default deadline besides."""
+        if not after.is_disabled or not self._context.has(Feature.FREE_DISABLING):
+            return False
+        enabled = replace(after, enabled=None)
+        return before in (enabled, enabled.with_old_deadline())
 
     def _check_capacity(
         self,
@@ -808,7 +820,7 @@ class Jobs(Part):
         for definition in definitions:
             tenant = definition.tenant
             job = self.table.get((tenant, definition.name))
-            if job is None or job.spec != definition.spec:
+            if job is None or not (job.spec == definition.spec or self._only_disables(job.spec, definition.spec)):
                 new_rows = 1 if job is None else 0
                 rows[tenant] = rows.get(tenant, 0) + new_rows
                 sizes[tenant] = sizes.get(tenant, 0) + size_of(definition.spec)
@@ -820,7 +832,8 @@ class Jobs(Part):
             fits_after_eviction = self._evict_for(rows, named, used_rows, evict)
             if not fits_after_eviction:
                 return refusal
-        if self._context.has(Feature.DEFINITIONS_EVICT) and used_bytes.refusal_of(sizes) is not None:
+        drops_results = Feature.DEFINITIONS_EVICT <= self._context.level < Feature.HISTORY_GIVES_WAY
+        if drops_results and used_bytes.refusal_of(sizes) is not None:
             emptied = used_bytes.copy()
             for tenant, size in self._bytes.evictable.items():
                 emptied.add(tenant, -size)

@@ -57,6 +57,13 @@ class LongHistories:
                 return history
         return None
 
+    def find_shortage(self, history: History) -> Usage | None:
+        """Return the capacity for which ``next_to_shorten`` has chosen this history, or None if it is too long."""
+        if self._exceeds_count(history):
+            return None
+        rows = self._tenants.usage["occurrences"]
+        return rows if room_left(rows, history[0]) < 0 else self._tenants.usage["job_bytes"]
+
     def _exceeds_count(self, history: History) -> bool:
         job = self._jobs.table.get(history[:2])
         return job is not None and ORDINARY_ROWS + self._rows[history] > job.spec.history_count

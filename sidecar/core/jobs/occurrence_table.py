@@ -6,10 +6,8 @@ Rules
   * A long history gives way to everything else, and shrinks gradually (long_histories.py).
   * Occurrences that are held for review are never removed.
   * ``history_count`` does not apply to unsuccessful occurrences with their own payload, so all of them can be retried.
-  * When the table is full, the history row that would expire first is evicted. If no row can be evicted, scheduled
-    occurrences are recorded as missed, and triggers and backfills are rejected.
-  * When the byte limit is reached, large results and the inputs of finished occurrences are dropped, oldest first.
-    Their rows stay, but an occurrence without its payload and checkpoint can no longer be retried.
+  * The history gives way when the table or the byte limit is full (eviction.py). If unfinished and held work fills
+    them, scheduled occurrences are recorded as missed, and triggers and backfills are rejected.
   * The outcome of a run can always be stored.
   * The steps and effects of an occurrence are kept until it has left the history, or has succeeded and cannot be
     retried. Once it has ended, its steps can also be evicted (step_space.py).
@@ -30,13 +28,14 @@ from bisect import bisect_left, bisect_right, insort
 from collections import Counter
 from collections.abc import Collection, Container, Iterator
 from itertools import chain
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from sidecar.core.coordination.records import ProgressKey, Records
 from sidecar.core.coordination.step_space import Need
 from sidecar.core.coordination.steps import Steps
-from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.long_histories import ORDINARY_ROWS, REMOVED_PER_REQUEST_MAX, REMOVED_PER_TICK_MAX, LongHistories
@@ -51,7 +50,7 @@ from sidecar.core.jobs.occurrence_rows import (
     progress_key,
 )
 from sidecar.core.jobs.reasons import Why
-from sidecar.core.jobs.seams import OldHistory
+from sidecar.core.jobs.seams import OldEviction, OldHistory
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, SLICE_MS, SWEEPS, Backlog, Group, Sweep
 from sidecar.core.jobs.trimmed import Trimmed
@@ -64,11 +63,11 @@ from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, unindex
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Reason, Rejected
-from sidecar.core.kernel.snapshot import Saved, Table
+from sidecar.core.kernel.snapshot import Saved, Table, Value
 
-# The maximum number of history rows that are evicted to fit one new occurrence.
+# The most history rows that are evicted to fit one new occurrence, without HISTORY_GIVES_WAY (legacy/).
 EVICTIONS_MAX = 100
-# When the byte limit is reached, results of at least this size are dropped first, before whole rows are evicted.
+# Results of at least this size can be dropped without their rows (eviction.py).
 LARGE_BYTES = 4_096
 # An occurrence needs attention once it has lost this many replicas in a row.
 LOSSES_SHOWN = 5
@@ -106,7 +105,19 @@ class JobIndex:
         self.ready: dict[Lane, list[Position]] = {}
 
 
+class Shortening(NamedTuple):
+    """A tenant's latest loss of history that its job would have kept."""
+
+    tenant: str
+    at_ms: int
+    age_ms: int
+    wanted_ms: int
+    kind: str  # of the capacity that was short
+    most: int  # the tenant's limit of that kind
+
+
 OCCURRENCES = Table(11, list[Occurrence])
+SHORTENINGS = Value[list[Shortening]](20, list[Shortening], [], since=Feature.HISTORY_GIVES_WAY)
 
 
 class OccurrenceTable(Part, ABC):
@@ -118,6 +129,7 @@ class OccurrenceTable(Part, ABC):
         self._records = context.part(Records)
         self._steps = context.part(Steps)
         self._old_history = context.seam(OldHistory)
+        self._old_eviction = context.seam(OldEviction)
         self._start_by = context.agenda.kind(Rank.OCCURRENCE_START, self._start_due_ms, self._on_start_deadline)
         self._becomes_ready = context.agenda.kind(Rank.OCCURRENCE_READY, self._ready_due_ms, self._become_ready)
         self.table: dict[OccurrenceKey, Occurrence] = {}
@@ -127,6 +139,7 @@ class OccurrenceTable(Part, ABC):
         self.sweeps: dict[Key, list[Sweep]] = {}
         for saved in context.stored.rows(SWEEPS):
             self.sweeps.setdefault(saved.job, []).append(saved.loaded())
+        self.shortenings = {each.tenant: each for each in context.stored.value(SHORTENINGS)}
         # The remaining attributes are derived from the table.
         self._tenants = context.part(Tenants)
         self._rows = self._tenants.usage["occurrences"]
@@ -148,6 +161,8 @@ class OccurrenceTable(Part, ABC):
         self._ending_requests = Counter[Key]()  # how many rows of each ``approval_order`` a sweep is to end
         self.expiries: Deadlines[Key] = Deadlines(self._expires_ms)
         self._expiries_of: dict[str, Deadlines[Key]] = {}  # like ``expiries``, per tenant
+        self._ends_of: dict[str, Deadlines[Key]] = {}  # for each tenant, its jobs by the end of their oldest rows
+        self._attached: dict[OccurrenceKey, int] = {}  # see ``count_bytes``
         # Jobs to recheck at the end of the apply, because a change may let one of their occurrences start. The
         # table marks a job whenever one of its rows is stored, becomes ready or goes into a sweep.
         self.changed: dict[Key, None] = {}
@@ -162,7 +177,7 @@ class OccurrenceTable(Part, ABC):
 
     def collect_state(self) -> Saved:
         sweeps = [sweep.saved(job) for job, of_job in self.sweeps.items() for sweep in of_job]
-        return {OCCURRENCES: list(self.table.values()), SWEEPS: sweeps}
+        return {OCCURRENCES: list(self.table.values()), SWEEPS: sweeps, SHORTENINGS: sorted(self.shortenings.values())}
 
     def on_jobs_erased(self, jobs: Collection[Key]) -> None:
         self.trimmed.forget(jobs)
@@ -195,6 +210,8 @@ class OccurrenceTable(Part, ABC):
         while left and (history := self._long.next_to_shorten()):
             tenant, job, outcome = history
             positions = self.by_job[tenant, job].counted[outcome]
+            if usage := self._long.find_shortage(history):
+                self.note_shortening((tenant, job), positions[0][0], usage)
             self._trim_oldest((tenant, job), positions)
             if not self._is_long(len(positions)):
                 self.trim_history((tenant, job))
@@ -220,6 +237,10 @@ class OccurrenceTable(Part, ABC):
     def _has_expired_rows(self) -> bool:
         at_ms = self.expiries.next_ms()
         return at_ms is not None and at_ms <= self._context.now_ms
+
+    def _first_end_ms(self, key: Key) -> int | None:
+        index = self.by_job.get(key)
+        return index.history[0][0] if index is not None and index.history else None
 
     def _expires_ms(self, key: Key) -> int | None:
         """Return when the job's oldest history row expires.
@@ -478,7 +499,8 @@ class OccurrenceTable(Part, ABC):
     def _add_to_history(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         position = (row.ended_ms, row.due_ms, row.sequence)
         self.history_rows += 1
-        self._rows.add_evictable(row.tenant, 1)
+        self._rows.add_in_history(row.tenant, 1)
+        self._bytes.add_in_history(row.tenant, _size_of(row) + self._attached.get(key, 0))
         insort(index.history, position)
         if row.is_undone_trigger:
             insort(index.undone.setdefault(row.state, []), position)
@@ -534,7 +556,8 @@ class OccurrenceTable(Part, ABC):
     def _remove_from_history(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         position = (row.ended_ms, row.due_ms, row.sequence)
         self.history_rows -= 1
-        self._rows.add_evictable(row.tenant, -1)
+        self._rows.add_in_history(row.tenant, -1)
+        self._bytes.add_in_history(row.tenant, -_size_of(row) - self._attached.get(key, 0))
         del index.history[bisect_left(index.history, position)]
         if row.is_undone_trigger:
             undone = index.undone[row.state]
@@ -707,8 +730,11 @@ class OccurrenceTable(Part, ABC):
 
     def drop_oldest(self, key: Key) -> None:
         """Remove the job's history row that ended first."""
+        self.remove(self.oldest(key))
+
+    def oldest(self, key: Key) -> Occurrence:
         _, due_ms, sequence = self.by_job[key].history[0]
-        self.remove(self.table[(*key, due_ms, sequence)])
+        return self.table[(*key, due_ms, sequence)]
 
     def _arm_expiry(self, index: JobIndex) -> None:
         """Schedule the expiry of the job's oldest history row, in the cluster's heap and in its tenant's."""
@@ -716,117 +742,88 @@ class OccurrenceTable(Part, ABC):
         tenant = index.key[0]
         if tenant not in self._expiries_of:
             self._expiries_of[tenant] = Deadlines(self._expires_ms)
-        for expiries in (self.expiries, self._expiries_of[tenant]):
-            if expires_ms is None:
-                expiries.disarm(index.key)
-            else:
-                expiries.arm(index.key, expires_ms)
+            self._ends_of[tenant] = Deadlines(self._first_end_ms)
+        if expires_ms is None:
+            for heap in (self.expiries, self._expiries_of[tenant], self._ends_of[tenant]):
+                heap.disarm(index.key)
+        else:
+            self.expiries.arm(index.key, expires_ms)
+            self._expiries_of[tenant].arm(index.key, expires_ms)
+            self._ends_of[tenant].arm(index.key, index.history[0][0])
 
-    def _evict_for(self, tenant: str, count: int = 1) -> bool:
-        """Evict history rows until ``count`` new rows fit, and return whether they do.
-
-        Rows are taken first from the tenant that uses the most space, in the order in which they would expire.
-        """
-        if not self._context.has(Feature.HISTORY_BY_OUTCOME):
-            return self._old_history.evict_for_one()
-
-        # Over the byte limit, large results go before whole rows. A growth of 0 asks whether that limit is exceeded.
-        self._drop_results(tenant, growth=0)
-        for _ in range(EVICTIONS_MAX + count):
-            largest_user = self._rows.tenant_to_evict(tenant, count) or self._bytes.tenant_to_evict(tenant, 0)
-            if not largest_user:  # Both the rows and the bytes fit.
-                return True
-            oldest = self._next_to_expire(largest_user)
-            if oldest is None:
-                # The largest user has no history left, so use the reserve, or else the tenant's own history.
-                if self._rows.fits(tenant, count) and self._bytes.fits(tenant, 0):
-                    return True  # in the reserve for small tenants
-                oldest = self._next_to_expire(tenant)
-            if oldest is None:
-                return False
-            self.drop_oldest(oldest)
-        return False
-
-    def _next_to_expire(self, tenant: str) -> Key | None:
+    def next_to_expire(self, tenant: str) -> Key | None:
         """Return the tenant's job whose history row expires next."""
         expiries = self._expiries_of.get(tenant)
         return None if expiries is None else expiries.first()
 
+    def first_to_end(self, tenant: str) -> Key | None:
+        """Return the job with the oldest history row of a tenant that has any."""
+        return self._ends_of[tenant].first()
+
+    def oldest_large(self, tenant: str) -> Occurrence | None:
+        """Return the tenant's oldest history row that has a large result or the inputs of a retry."""
+        large = self._large.get(tenant)
+        return self.table[large.first()[1:]] if large else None
+
+    def drop_large(self, row: Occurrence) -> None:
+        """Drop the inputs that a row keeps for a retry, or else its result. A success keeps its result until then."""
+        if row.resumable:
+            result = row.result if row.state is OccurrenceState.SUCCEEDED else b""
+            self.put(replace(row, result=result, payload=None, checkpoint=b"", resumable=False))
+            # Without its payload, the row counts against ``history_count``.
+            self.trim_history((row.tenant, row.job))
+        else:
+            reason = row.reason or reasons.write(Why.RESULT_NOT_KEPT, "it has made room for later ones")
+            result_type = ResultType.NOT_KEPT if self._context.has(Feature.RESULT_TYPES) else row.result_type
+            self.put(replace(row, result=b"", reason=reason, result_type=result_type))
+
+    def note_shortening(self, key: Key, ended_ms: int, usage: Usage) -> None:
+        """Record that a job loses history for lack of capacity, unless that history has expired anyway."""
+        job = self._jobs.table.get(key)
+        now_ms = self._context.now_ms
+        if job and now_ms - ended_ms < job.spec.history_age_ms and self._context.has(Feature.HISTORY_GIVES_WAY):
+            limit = (usage.kind, usage.most(job.tenant))
+            shortening = Shortening(job.tenant, now_ms, now_ms - ended_ms, job.spec.history_age_ms, *limit)
+            self.shortenings[job.tenant] = shortening
+
+    def _ensure_capacity(self, tenant: str, count: int = 1) -> bool:
+        """Return whether ``count`` new rows fit, if need be in place of the history."""
+        if not self._context.has(Feature.HISTORY_GIVES_WAY):
+            return self._old_eviction.evict_for(tenant, count)
+        return self._rows.fits(tenant, count) and self._bytes.fits(tenant, 0)
+
     def _reserve(self, tenant: str, count: int, size: int) -> Rejected | None:
-        """Free capacity for the rows and payloads of a trigger or a backfill. Return a rejection if they do not fit."""
+        """Return a rejection if the rows and payloads of a trigger or a backfill do not fit."""
         if not self._context.has(Feature.HISTORY_BY_OUTCOME):
             return self._old_history.reserve(tenant, count, size)
         if refusal := self.free_bytes_for(tenant, size):
             return refusal
-        if self._evict_for(tenant, count):
-            return None
-        return self._rows.refusal(tenant, count)
+        return None if self._ensure_capacity(tenant, count) else self._rows.refusal(tenant, count)
 
     def _check_reserve(self, tenant: str, count: int) -> Rejected | None:
-        """Return the rejection that ``_reserve`` would give for rows without payloads, but evict nothing."""
-        rows = self._rows.copy()
-        if not rows.tenant_to_evict(tenant, count):
-            return None
-        # Simulate the evictions on counts: ``history`` is the number of rows that each tenant could lose.
-        history: dict[str, int] = {}
-        for (owner, _), index in self.by_job.items():
-            history[owner] = history.get(owner, 0) + len(index.history)
-        for _ in range(EVICTIONS_MAX + count):
-            largest_user = rows.tenant_to_evict(tenant, count)
-            if not largest_user:  # The new rows fit.
-                break
-            candidates = [largest_user, tenant]
-            if not self._context.has(Feature.HISTORY_BY_OUTCOME):
-                candidates += history.keys()  # Without the feature, any tenant can lose a row.
-            owner = next((each for each in candidates if history.get(each)), "")
-            if not owner:  # No candidate has history left.
-                break
-            history[owner] -= 1
-            rows.add(owner, -1)
-        return rows.refusal(tenant, count)
+        """Return the rejection that ``_reserve`` would give for rows without payloads, but change nothing."""
+        if not self._context.has(Feature.HISTORY_GIVES_WAY):
+            return self._old_eviction.check_rows(tenant, count)
+        return self._rows.refusal(tenant, count)
 
     def free_bytes_for(self, tenant: str, growth: int) -> Rejected | None:
-        """Free ``growth`` bytes for a payload, a checkpoint or a result. Return a rejection if they do not fit."""
-        if growth > 0 and self._context.has(Feature.HISTORY_BY_OUTCOME):
-            self._drop_results(tenant, growth)
+        """Return a rejection if a payload, a checkpoint or a result does not fit, even in place of the history."""
+        if growth > 0 and not self._context.has(Feature.HISTORY_GIVES_WAY):
+            self._old_eviction.drop_results(tenant, growth)
         refusal = self._bytes.refusal(tenant, growth, "no room for what it carries")
         if refusal is None:
             return None
         # Jobs share this byte limit, so its own rejection is JOBS_FULL.
         return replace(refusal, reason=Reason.OCCURRENCES_FULL)
 
-    def count_bytes(self, tenant: str, growth: int) -> None:
-        """Count data that an extension keeps for an occurrence against ``job_bytes_max``."""
-        self._bytes.add(tenant, growth)
-
-    def _drop_results(self, tenant: str, growth: int) -> None:
-        """Drop large results, oldest first, until ``growth`` bytes fit. Start with the tenant that uses the most."""
-        while True:
-            largest_user = self._bytes.tenant_to_evict(tenant, growth)
-            if not largest_user:  # The growth fits.
-                return
-            # If the largest user has nothing to drop, the tenant loses its own results.
-            large = self._large.get(largest_user) or self._large.get(tenant)
-            if not large:
-                return
-            _, owner, job, due_ms, sequence = next(iter(large))
-            row = self.table[owner, job, due_ms, sequence]
-            if row.resumable:
-                self._drop_retry_inputs(row)
-            else:
-                self._drop_result(row)
-
-    def _drop_retry_inputs(self, row: Occurrence) -> None:
-        """Drop the payload and the checkpoint that a row keeps for a retry. A success keeps its result for now."""
-        result = row.result if row.state is OccurrenceState.SUCCEEDED else b""
-        self.put(replace(row, result=result, payload=None, checkpoint=b"", resumable=False))
-        # Without its payload, the row counts against ``history_count``.
-        self.trim_history((row.tenant, row.job))
-
-    def _drop_result(self, row: Occurrence) -> None:
-        reason = row.reason or reasons.write(Why.RESULT_NOT_KEPT, "it has made room for later ones")
-        result_type = ResultType.NOT_KEPT if self._context.has(Feature.RESULT_TYPES) else row.result_type
-        self.put(replace(row, result=b"", reason=reason, result_type=result_type))
+    def count_bytes(self, key: OccurrenceKey, growth: int) -> None:
+        """Count data against ``job_bytes_max`` that an extension keeps, at most for as long as the occurrence."""
+        self._bytes.add(key[0], growth)
+        if attached := self._attached.pop(key, 0) + growth:
+            self._attached[key] = attached
+        row = self.table.get(key)
+        if row is not None and row.state not in UNFINISHED and not row.held:
+            self._bytes.add_in_history(row.tenant, growth)
 
 
 def lane_of(row: Occurrence) -> Lane:

@@ -422,7 +422,7 @@ class Occurrences(OccurrenceTable):
         """
         scheduled = origin in (Origin.SCHEDULE, Origin.CATCH_UP)
         if scheduled:  # A trigger or a backfill has already reserved its capacity.
-            fits = self._evict_for(job.tenant)
+            fits = self._ensure_capacity(job.tenant)
             if not fits and not self._may_exceed_capacity(job, due_ms):
                 self._miss(job, due_ms, due_ms, count=1, reason=reasons.write(Why.TABLE_FULL))
                 return
@@ -1046,7 +1046,7 @@ class Occurrences(OccurrenceTable):
         *earlier, _ = self._jobs.revisions[job.tenant, job.name]
         is_new_time = not earlier or earlier[-1].spec.schedule.at_ms != at_ms
         if is_new_time and not self._evidence(job, at_ms) and self._obstacle(job, at_ms) is None:
-            self._evict_for(job.tenant)
+            self._ensure_capacity(job.tenant)
             self._miss(job, at_ms, at_ms, count=1, reason=reasons.write(Why.ALREADY_PAST))
 
     def is_idle(self, key: Key) -> bool:

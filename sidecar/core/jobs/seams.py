@@ -52,6 +52,22 @@ class OldHistory(ABC):
         """Free capacity for the rows and payloads of a trigger or a backfill. Return a rejection if they do not fit."""
 
 
+class OldEviction(ABC):
+    """The eviction of history by the command that needs its capacity, while the cluster lacks HISTORY_GIVES_WAY."""
+
+    @abstractmethod
+    def evict_for(self, tenant: str, count: int) -> bool:
+        """Evict history rows until ``count`` new rows fit, and return whether they do."""
+
+    @abstractmethod
+    def check_rows(self, tenant: str, count: int) -> Rejected | None:
+        """Return a rejection if ``evict_for`` would find no space for the rows, but evict nothing."""
+
+    @abstractmethod
+    def drop_results(self, tenant: str, growth: int) -> None:
+        """Drop large results and retry inputs, oldest first, until ``growth`` bytes fit."""
+
+
 class OldEvidence(ABC):
     """The knowledge about past due times, while the cluster lacks SAFE_REPEATS and so records no forgotten ones."""
 

@@ -266,7 +266,7 @@ class Actions(JobListener):
         before = actions.get(action.key)
         actions[action.key] = action
         replaced_size = 0 if before is None else _size_of(before)
-        self._occurrences.count_bytes(action.occurrence[0], _size_of(action) - replaced_size)
+        self._occurrences.count_bytes(action.occurrence, _size_of(action) - replaced_size)
         self.claims.put(action)
         if action.question is not None:
             self.by_approval[action.question.approval] = action
@@ -277,7 +277,7 @@ class Actions(JobListener):
     def _forget(self, actions: list[Action]) -> None:
         for action in actions:
             unindex(self._table, action.occurrence, action.key)
-            self._occurrences.count_bytes(action.occurrence[0], -_size_of(action))
+            self._occurrences.count_bytes(action.occurrence, -_size_of(action))
             self._close(action)
             self.claims.remove(action)
 

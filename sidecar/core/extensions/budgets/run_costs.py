@@ -19,7 +19,6 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.extensions.budgets.portions import Booked, Portion, corrected_portion
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.extensions.budgets.windows import DAY_MS
@@ -126,7 +125,6 @@ class RunCosts(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._occurrences = context.part(Occurrences)
-        self._bytes = context.part(Tenants).usage["job_bytes"]
         # Each row is in one of these two. ``unsettled`` is keyed by tenant and then by run, oldest first.
         self.unsettled: dict[str, dict[str, RunCost]] = {}
         self.table: dict[str, RunCost] = {}
@@ -294,7 +292,7 @@ class RunCosts(JobListener):
             self._retired_order[row.run] = None
         else:
             self._of_occurrence.setdefault(row.occurrence, []).append(row.run)
-            self._bytes.add(row.tenant, ROW_BYTES)
+            self._occurrences.count_bytes(row.occurrence, ROW_BYTES)
 
     def _remove(self, run: str) -> RunCost:
         row = self.table.pop(run)
@@ -308,7 +306,7 @@ class RunCosts(JobListener):
                 del self._retired[row.job_key]
         else:
             self._of_occurrence[row.occurrence].remove(run)
-            self._bytes.add(row.tenant, -ROW_BYTES)
+            self._occurrences.count_bytes(row.occurrence, -ROW_BYTES)
             if not self._of_occurrence[row.occurrence]:
                 del self._of_occurrence[row.occurrence]
         return row
