@@ -169,22 +169,26 @@ class Occurrences(Resource):
 
     def retry_occurrence(self, request: job_pb2.RetryOccurrenceRequest, caller: Caller, answer: Answer) -> None:
         """Queue a finished occurrence again. A dry run returns the warnings and notes to read before confirming."""
+        if request.wake and (request.repeat_at_most_once or request.nothing_since_backup or request.drop_from_step):
+            raise check.invalid(Problem.FIELD_INVALID, "wake", True, "only without the options of a retry")
+        names_attempt = request.HasField("attempt") and not request.wake
         command = commands.RetryOccurrence(
             tenant=caller.tenant,
             job=check.job_name(request.job, "job"),
             due_ms=check.wall_ms(request.due_wall_ms, "due_wall_ms"),
             sequence=check.number(request.sequence, "sequence", 0, field_bounds.COUNT_MAX),
-            attempt=check.number(request.attempt, "attempt", 0, 2**31 - 1) if request.HasField("attempt") else None,
+            attempt=check.number(request.attempt, "attempt", 0, 2**31 - 1) if names_attempt else None,
             **caller.attribution(request),
             repeat_at_most_once=request.repeat_at_most_once,
             nothing_since_backup=request.nothing_since_backup,
             drop_from_step=check.text(request.drop_from_step, "drop_from_step", field_bounds.KEY_BYTES_MAX),
+            wake=request.wake,
         )
 
         def build_response(result: results.Done) -> Message:
             occurrence = self._views.occurrence_at(caller.tenant, command.job, command.due_ms, command.sequence)
             response = job_pb2.RetryOccurrenceResponse(occurrence=occurrence, revision=result.revision)
-            if request.dry_run:
+            if request.dry_run and not request.wake:
                 self._add_retry_cautions(command, response)
             return response
 

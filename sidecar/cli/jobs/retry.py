@@ -6,6 +6,7 @@ from typing import Annotated
 
 from sidecar.cli.jobs import later_effects, retry_advice, retry_batch, retry_from_step, retry_selection, review
 from sidecar.cli.jobs.retry_selection import DEFAULT_OUTCOMES, Outcome
+from sidecar.cli.jobs.retry_wake import wake_one
 from sidecar.cli.terminal import calls, failures, job_helpers, output, patterns, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
@@ -60,6 +61,9 @@ async def retry(
             "shows it, or a key.",
         ),
     ] = "",
+    wake: Annotated[
+        bool, Option("--wake", help="Retry nothing, and only end the deferral of the occurrence at TIME.")
+    ] = False,
     dry_run: DryRun = False,
     yes: Annotated[bool, Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
@@ -77,13 +81,17 @@ async def retry(
         raise _usage("missing option '--reason'")
     if sequence is not None and not time:
         raise _usage("--sequence needs TIME")
+    if wake and not time:
+        raise UsageError("--wake needs the TIME of one occurrence", todo="list them with 'tenure job occurrences JOB'")
+    if wake and (repeat_at_most_once or nothing_since_backup or from_step):
+        raise _usage("--wake repeats nothing: leave out --repeat-at-most-once, --nothing-since-backup and --from-step")
     template = job_pb2.RetryOccurrenceRequest(
         actor=actor, reason=reason or "dry run", dry_run=dry_run, repeat_at_most_once=repeat_at_most_once,
         nothing_since_backup=nothing_since_backup,
     )  # fmt: skip
 
     async with target.channel() as channel:
-        await require_retries(target, channel)
+        await require_retries(target, channel, wake=wake)
         selection = await patterns.select(target, channel, job)
         is_batch = all_ or selection.is_pattern
         is_search = bool(is_batch or outcomes or since)
@@ -100,7 +108,7 @@ async def retry(
             definition = await job_helpers.get_job(target, channel, selection.tenant, selection.name)
         if time:
             due_ms = job_helpers.parse_time(time, definition.spec.schedule.zone, "TIME")
-            found = [await retry_selection.find_at(target, channel, selection, due_ms, sequence)]
+            found = [await retry_selection.find_at(target, channel, selection, due_ms, sequence, exact=wake)]
         elif is_search:
             since_ms = job_helpers.parse_since(since, definition.spec.schedule.zone) if since else 0
             found = await retry_selection.find_all(target, channel, selection, outcomes or DEFAULT_OUTCOMES, since_ms)
@@ -108,7 +116,9 @@ async def retry(
             latest = await retry_selection.find_latest(target, channel, selection)
             found = [latest] if latest is not None else []
 
-        if is_batch:
+        if wake:
+            await wake_one(target, channel, found[0], template)
+        elif is_batch:
             status = await retry_batch.retry_all(target, channel, found, template, yes=yes)
             if status != DONE:
                 raise SystemExit(status)
@@ -136,19 +146,20 @@ def _require_one(
     return found[0]
 
 
-async def require_retries(target: Target, channel: Channel) -> None:
-    """Raise CliError if the sidecar or the cluster is too old for retries."""
+async def require_retries(target: Target, channel: Channel, *, wake: bool = False) -> None:
+    """Raise CliError if the sidecar or the cluster is too old for retries, or for wakes."""
     from sidecar.core.kernel.levels import RELEASES, Feature
 
+    what, needed = ("wake", Feature.WAKES) if wake else ("retry", Feature.ACCEPTED_WORK)
     status = await calls.send(target, cluster_pb2.GetStatusRequest(), channel)
     # A node that is not ready may not know the cluster's feature level yet, so skip the check. The next call then
     # reports why the node is not ready.
-    if status.ready and status.feature_level.level < Feature.ACCEPTED_WORK:
+    if status.ready and status.feature_level.level < needed:
         # A sidecar that reports no feature level is at the first one.
         level = status.feature_level.level or 1
-        release = RELEASES[Feature.ACCEPTED_WORK]
+        release = RELEASES[needed]
         raise CliError(
-            f"a retry needs feature level {Feature.ACCEPTED_WORK}, and the cluster is at level {level}",
+            f"a {what} needs feature level {needed}, and the cluster is at level {level}",
             reason="NOT_UPGRADED",
             todo=f"finish the upgrade to {release}. To see what you can do until then:\ntenure explain JOB",
         )

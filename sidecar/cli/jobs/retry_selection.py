@@ -119,15 +119,15 @@ async def find_latest(target: Target, channel: Channel, job: Selection) -> job_p
 
 
 async def find_at(
-    target: Target, channel: Channel, job: Selection, due_ms: int, sequence: int | None
+    target: Target, channel: Channel, job: Selection, due_ms: int, sequence: int | None, *, exact: bool = False
 ) -> job_pb2.Occurrence:
-    """Return the occurrence at a due time. Raise CliError if there is none, or if the time is ambiguous."""
+    """Return the occurrence at a due time: unless ``exact``, the undone one. Raise CliError for none or several."""
     response = await job_helpers.explain_at(target, channel, job.tenant, job.name, due_ms)
     found = [each for each in response.occurrences if sequence in (None, each.sequence)]
     if not found:
         why = f"none has the sequence number {sequence}" if response.occurrences else response.explanation
         raise CliError(f"{job} has no such occurrence: {why}", reason="OCCURRENCE_NOT_FOUND")
-    undone = [each for each in found if is_unsuccessful(each)]
+    undone = [each for each in found if exact or is_unsuccessful(each)]
     if not undone:
         undone = [each for each in found if count_not_done(each)]  # successes with effects not done
     # Keep one occurrence for each idempotency key. A backfill has the same key as the scheduled occurrence that it
@@ -135,7 +135,7 @@ async def find_at(
     candidates = list({each.idempotency_key: each for each in undone}.values())
     if len(candidates) > 1:
         choices = " or ".join(str(each.sequence) for each in candidates)
-        message = f"{len(candidates)} occurrences at that time did not succeed: add --sequence {choices}"
-        raise UsageError(message)
+        which = "are due at that time" if exact else "at that time did not succeed"
+        raise UsageError(f"{len(candidates)} occurrences {which}: add --sequence {choices}")
     # If nothing is undone, return an occurrence anyway. The sidecar then explains why it cannot be retried.
     return candidates[0] if candidates else found[-1]

@@ -360,7 +360,10 @@ export class Agent implements AsyncDisposable {
     return jobs().cancelOccurrence(this.#connection, occurrence, options);
   }
 
-  /** Continues an unsuccessful occurrence with its payload, checkpoint, steps and effects. A name means the latest. */
+  /**
+   * Continues an unsuccessful occurrence with its payload, checkpoint, steps and effects. A name means the latest.
+   * With `wake`, this only ends a deferral.
+   */
   retryJob(job: string | listing.Occurrence, options?: calls.RetryOptions): Promise<listing.Occurrence> {
     return jobs().retryJob(this.#connection, job, options);
   }

@@ -61,7 +61,7 @@ export function notEnabled(subject: string, level: number, feature: keyof typeof
   return new TenureError(message, { reason: "NOT_ENABLED_YET" });
 }
 
-export function needsLevel8(subject: string): TenureError {
-  const message = `nothing was done, because ${subject} needs feature level 8 (release 0.8.0). Upgrade all sidecars`;
-  return new TenureError(message, { reason: "NOT_ENABLED_YET" });
+export function needsLevel(level: number, subject: string): TenureError {
+  const message = `nothing was done, because ${subject} needs feature level ${level} (release 0.${level}.0)`;
+  return new TenureError(`${message}. Upgrade all sidecars`, { reason: "NOT_ENABLED_YET" });
 }

@@ -181,7 +181,7 @@ UNRESTRICTED: Mapping[str, str] = {
     "Queues work, which then passes switches, approvals, limits and budgets.": """
         TriggerJob: name traceparent
         TriggerJobOnce: name traceparent key
-        RetryOccurrence: attempt
+        RetryOccurrence: attempt wake
     """,
     "Changes only the session's running attempt. A record that an operator resolved has none.": """
         BeginRecord: key fingerprint owner_loss retention_ms wait_ms fence name detail placement peek

@@ -17,7 +17,7 @@ __all__ = [
     "drop_new_fields",
     "effects_not_enabled",
     "metadata_not_changed",
-    "needs_level_8",
+    "needs_level",
     "retry_if_supported",
     "scope_not_enabled",
 ]
@@ -74,10 +74,12 @@ def drop_new_fields(request: Message, error: errors.TenureError) -> bool:
 async def retry_if_supported(
     channel: grpc.aio.Channel, request: job_pb2.RetryOccurrenceRequest, timeout: float
 ) -> job_pb2.RetryOccurrenceResponse:
-    """Call RetryOccurrence. If the sidecar lacks that method, raise Definite, because nothing has happened."""
+    """Call RetryOccurrence. If the sidecar lacks that method or wakes, raise Definite, as nothing has happened."""
     try:
         return await job_pb2_grpc.JobServiceStub(channel).RetryOccurrence(request, timeout=timeout)
     except grpc.aio.AioRpcError as error:
+        if request.wake and _is_too_old(error):
+            raise needs_level(9, "wake=True") from None
         if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
             raise
         message = "this sidecar is too old to retry an occurrence: upgrade the cluster"
@@ -93,14 +95,18 @@ async def call_at_level_8(channel: grpc.aio.Channel, request: Any, what: str, ti
         await budget_pb2_grpc.BudgetServiceStub(channel).ListBudgets(probe, timeout=timeout)
         return await method(request, timeout=timeout)
     except grpc.aio.AioRpcError as error:
-        if errors.from_rpc_error(error, error.trailing_metadata()).reason in ("UNIMPLEMENTED", "UNKNOWN_FIELD"):
-            raise needs_level_8(what) from None
+        if _is_too_old(error):
+            raise needs_level(8, what) from None
         raise
 
 
-def needs_level_8(what: str) -> errors.Definite:
-    message = f"nothing was done, because {what} needs feature level 8 (release 0.8.0). Upgrade all sidecars"
-    return errors.Definite(message, reason="NOT_ENABLED_YET")
+def _is_too_old(error: grpc.aio.AioRpcError) -> bool:
+    return errors.from_rpc_error(error, error.trailing_metadata()).reason in ("UNIMPLEMENTED", "UNKNOWN_FIELD")
+
+
+def needs_level(level: int, what: str) -> errors.Definite:
+    message = f"nothing was done, because {what} needs feature level {level} (release 0.{level}.0)"
+    return errors.Definite(f"{message}. Upgrade all sidecars", reason="NOT_ENABLED_YET")
 
 
 def effects_not_enabled(name: str) -> errors.Definite:

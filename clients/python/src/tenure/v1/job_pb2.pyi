@@ -1474,7 +1474,7 @@ class OccurrenceStep(_message.Message):
     wall_ms: _builtins.int
     what: _builtins.str
     """The kind of event, such as created, assigned, checkpointed, interrupted, acknowledged, run_ended, ended,
-    late_outcome, cancelled or resolved.
+    late_outcome, cancelled, woken or resolved.
     """
     attempt: _builtins.int
     run_id: _builtins.str
@@ -3153,6 +3153,7 @@ class RetryOccurrenceRequest(_message.Message):
     REPEAT_AT_MOST_ONCE_FIELD_NUMBER: _builtins.int
     NOTHING_SINCE_BACKUP_FIELD_NUMBER: _builtins.int
     DROP_FROM_STEP_FIELD_NUMBER: _builtins.int
+    WAKE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
     due_wall_ms: _builtins.int
@@ -3177,6 +3178,11 @@ class RetryOccurrenceRequest(_message.Message):
     """The key of a stored step. That step and all steps that were saved after it are dropped, so they run again. Effects
     are kept. Needs the operator role and feature level 4.
     """
+    wake: _builtins.bool
+    """Instead of a retry, ends the delay of a deferral. During a run, the handler's own deferral at its end then has no
+    delay. Any other occurrence is left unchanged, without an error. Agents may wake. Needs feature level 9, and
+    excludes the three fields above. It ignores `attempt`: send -1, which every sidecar rejects in a plain retry.
+    """
     def __init__(
         self,
         *,
@@ -3192,10 +3198,11 @@ class RetryOccurrenceRequest(_message.Message):
         repeat_at_most_once: _builtins.bool = ...,
         nothing_since_backup: _builtins.bool = ...,
         drop_from_step: _builtins.str = ...,
+        wake: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_attempt", b"_attempt", "attempt", b"attempt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempt", b"_attempt", "actor", b"actor", "attempt", b"attempt", "drop_from_step", b"drop_from_step", "dry_run", b"dry_run", "due_wall_ms", b"due_wall_ms", "job", b"job", "nothing_since_backup", b"nothing_since_backup", "reason", b"reason", "repeat_at_most_once", b"repeat_at_most_once", "request_id", b"request_id", "sequence", b"sequence", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempt", b"_attempt", "actor", b"actor", "attempt", b"attempt", "drop_from_step", b"drop_from_step", "dry_run", b"dry_run", "due_wall_ms", b"due_wall_ms", "job", b"job", "nothing_since_backup", b"nothing_since_backup", "reason", b"reason", "repeat_at_most_once", b"repeat_at_most_once", "request_id", b"request_id", "sequence", b"sequence", "tenant", b"tenant", "wake", b"wake"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__attempt: _TypeAlias = _typing.Literal["attempt"]  # noqa: Y015
     _WhichOneofArgType__attempt: _TypeAlias = _typing.Literal["_attempt", b"_attempt"]  # noqa: Y015

@@ -213,7 +213,8 @@ function checkCrashesHappened({ counts }: MemoryCluster, crashes: Crashes, resul
 
 /**
  * Makes the agent's calls for jobs, occurrences, approvals and budgets work without a cluster, until the result is
- * disposed. `retryJob` still needs a sidecar. Each key of `handlers` is a job's name, or a pattern such as "task:*".
+ * disposed. `retryJob` needs a sidecar, except with `wake`. Each key of `handlers` is a job's name, or a pattern such
+ * as "task:*".
  *
  * A job with a handler under its own name needs no definition. Each trigger that is not a repeat runs it at once, as
  * `runHandler` does, with the job's `attemptsMax`. Its requests are approved, until the test calls `listApprovals`.
@@ -237,6 +238,7 @@ export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>)
   });
   const connection = sidecar.connect();
   const client = jobs();
+  const retryInCluster = agent.retryJob.bind(agent);
   const calls: Partial<Agent> = {
     triggerJob: (...args) => client.triggerJob(connection, silent, ...args),
     waitForResult: (...args) => client.waitForResult(connection, ...args) as Promise<never>,
@@ -250,6 +252,8 @@ export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>)
     occurrences: (...args) => client.occurrences(connection, ...args),
     getOccurrence: (...args) => client.getOccurrence(connection, ...args),
     cancelOccurrence: (...args) => client.cancelOccurrence(connection, ...args),
+    retryJob: (job, options) =>
+      options?.wake ? client.retryJob(connection, job, options) : retryInCluster(job, options),
     setBudget: (...args) => client.setBudget(connection, ...args),
     getBudget: (...args) => client.getBudget(connection, ...args),
     deleteBudget: (...args) => client.deleteBudget(connection, ...args),

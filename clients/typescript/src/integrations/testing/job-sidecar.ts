@@ -245,6 +245,13 @@ export class JobSidecar {
     return { occurrence: found.occurrence };
   }
 
+  /** Answers only wakes. */
+  retryOccurrence(request: pb.RetryOccurrenceRequest) {
+    const found = this.#find(request);
+    if (!request.dryRun) found.wake();
+    return { occurrence: found.occurrence };
+  }
+
   listApprovals() {
     this.hasApprover = true;
     return { approvals: this.#triggered.flatMap((each) => each.approvals) };

@@ -20,6 +20,10 @@ export class Triggered {
   #onEnd = (_?: unknown): void => {};
   /** Starts the attempt that waits for its turn. */
   #start?: () => void;
+  /** Ends the delay of the current deferral. */
+  #endDelay?: () => void;
+  /** True if a wake has come during the latest run. */
+  #isWoken = false;
   #budget?: Budget;
   #failure?: pb.FailRunRequest;
   #decideByMs = 0n;
@@ -59,14 +63,23 @@ export class Triggered {
   turn(): Promise<void> {
     return new Promise((start) => {
       const ready = (): void => {
+        this.#endDelay = undefined;
         this.#start = start;
         this.update(this.history.run.attempt ? { state: RETRYING } : {});
       };
       if (!this.isApplied || this.history.outcome !== "deferred" || this.#failure?.needed) return ready();
+      const isOwn = this.#failure?.delaySource === pb.DelaySource.HANDLER && !this.#failure.providerFailed;
+      if (this.#isWoken && isOwn) return ready();
+      this.#endDelay = ready;
       this.update({ state: RETRYING });
       const delayMs = Math.min(Number(this.#failure?.retryAfterMs) || BACKOFF_MS, DAY_MS);
-      setTimeout(() => this.isUnfinished && ready(), delayMs).unref();
+      setTimeout(() => this.#endDelay === ready && this.wake(), delayMs).unref();
     });
+  }
+
+  wake(): void {
+    this.#isWoken = true;
+    if (this.isUnfinished) this.#endDelay?.();
   }
 
   /** Starts the next attempt, unless it waits for its time or its budget. `spec` is the job's current definition. */
@@ -76,6 +89,7 @@ export class Triggered {
     const isFunded = budget ? budget.admit(history, this.#failure?.needed) : !(this.isApplied && spec.budget);
     if (!isFunded) return;
     this.#budget = budget;
+    this.#isWoken = false;
     history.cap.budget = budget && {
       name: spec.budget,
       units: budget.uses().map((each) => each.unit),

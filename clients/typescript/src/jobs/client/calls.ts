@@ -8,7 +8,7 @@ import { BudgetService } from "../../base/generated/tenure/v1/budget_pb.js";
 import { JobService, type Occurrence as OccurrenceMessage } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, standardError } from "../../base/log.js";
 import type { Connection } from "../../session/connection/types.js";
-import { needsLevel8 } from "../../session/older-sidecars.js";
+import { needsLevel } from "../../session/older-sidecars.js";
 import { applyDefinition, defaultActor } from "../definitions/definitions.js";
 import { editSpec } from "../definitions/edits.js";
 import type { AppliedOptions } from "../definitions/options.js";
@@ -61,6 +61,12 @@ export interface TriggerOptions extends ChangeOptions {
 export interface RetryOptions extends ChangeOptions {
   /** Selects the occurrence of a job that is given by name. Defaults to the latest one without success. */
   due?: Date;
+  /**
+   * Retries nothing, and takes an occurrence or its `ref`. It ends the delay of a deferral. During a run, the handler's
+   * own deferral at its end then has no delay. Any other occurrence is returned unchanged. Agents may wake. Attempts, the
+   * starting deadline, pauses, approvals, budgets and shared limits still apply.
+   */
+  wake?: boolean;
   /** Makes all checks and changes nothing. */
   dryRun?: boolean;
   /** Lets an at-most-once occurrence start again. It needs the operator role. */
@@ -191,7 +197,8 @@ export async function retryJob(
   options: RetryOptions = {},
 ): Promise<Occurrence> {
   const flags = { dryRun: "boolean", repeatAtMostOnce: "boolean", nothingSinceBackup: "boolean" } as const;
-  checkOptions(options, "retryJob", { due: "any", ...flags, ...CHANGE_OPTIONS });
+  checkOptions(options, "retryJob", { due: "any", wake: "boolean", ...flags, ...CHANGE_OPTIONS });
+  if (options.wake) return wake(connection, job, options);
   const isOccurrence = typeof job === "object" && job !== null;
   if (isOccurrence && options.due != null) {
     throw new InvalidArgument("an occurrence has its own due time: pass due only with the name of a job");
@@ -211,6 +218,24 @@ export async function retryJob(
   return toOccurrence(response.occurrence as OccurrenceMessage);
 }
 
+async function wake(connection: Connection, occurrence: Occurrence | string, options: RetryOptions) {
+  const { dryRun, signal } = options;
+  if (options.due != null || options.repeatAtMostOnce || options.nothingSinceBackup) {
+    throw new InvalidArgument("wake excludes due, repeatAtMostOnce and nothingSinceBackup: leave them out");
+  }
+  const which = select(occurrence, undefined, connection.tenant, "wake needs one occurrence, as triggerJob returns it");
+  // No sidecar accepts this attempt in a plain retry.
+  const request = { ...which, wake: true, attempt: -1, dryRun, ...audit(options, "woken") };
+  const response = await connection.unary(JobService.method.retryOccurrence, request, { signal }).catch((error) => {
+    throw isTooOld(error) ? needsLevel(9, "wake: true") : error;
+  });
+  return toOccurrence(response.occurrence as OccurrenceMessage);
+}
+
+function isTooOld(error: unknown): boolean {
+  return error instanceof TenureError && ["UNIMPLEMENTED", "UNKNOWN_FIELD"].includes(error.reason);
+}
+
 /** Sends a request that has a field of release 0.8.0, unless the sidecar is older. */
 async function sendAtLevel8<T>(connection: Connection, subject: string, send: () => Promise<T>, signal?: AbortSignal) {
   try {
@@ -218,8 +243,7 @@ async function sendAtLevel8<T>(connection: Connection, subject: string, send: ()
     await connection.unary(BudgetService.method.listBudgets, { name: "any" }, { signal });
     return await send();
   } catch (error) {
-    const isOlder = error instanceof TenureError && ["UNIMPLEMENTED", "UNKNOWN_FIELD"].includes(error.reason);
-    throw isOlder ? needsLevel8(subject) : error;
+    throw isTooOld(error) ? needsLevel(8, subject) : error;
   }
 }
 

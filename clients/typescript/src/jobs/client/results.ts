@@ -49,15 +49,17 @@ const ERRORS: Record<string, typeof TenureError> = {
 };
 
 /** Returns the fields of a request that name the occurrence: its job with a trigger's key, or the parts of its ref. */
-export function select(occurrence: Occurrence | string, key: string | undefined, tenant: string) {
+export function select(
+  occurrence: Occurrence | string,
+  key: string | undefined,
+  tenant: string,
+  remedy = "To wait with the name of a job, also pass key",
+) {
   if (typeof occurrence === "string" && key !== undefined) return { job: jobName(occurrence, tenant), key };
   const ref = typeof occurrence === "string" ? occurrence : occurrence?.ref;
   const [, job, due, sequence] = /^(.+)@(\d{1,18})\.(\d{1,18})$/.exec(ref) ?? [];
   if (job && due && sequence) return { job, dueWallMs: BigInt(due), sequence: BigInt(sequence) };
-  throw invalid(
-    "occurrence",
-    `${JSON.stringify(ref)} is not the ref of an occurrence. To wait with the name of a job, also pass key`,
-  );
+  throw invalid("occurrence", `${JSON.stringify(ref)} is not the ref of an occurrence. ${remedy}`);
 }
 
 export async function getOccurrence(

@@ -6,7 +6,7 @@ import { InvalidArgument, LimitReached, PermissionDenied, TenureError } from "..
 import type { AppliedJob, JobSpec } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, warnOnce } from "../../base/log.js";
 import type { CallOptions, Connection, Session } from "../../session/connection/types.js";
-import { isUnknownField, needsLevel8 } from "../../session/older-sidecars.js";
+import { isUnknownField, needsLevel } from "../../session/older-sidecars.js";
 import { featureLevelOf } from "../../session/switches.js";
 import type { AppliedOptions, JobOptions } from "./options.js";
 import { buildSpec, inOptionTerms, rewordWarning } from "./spec.js";
@@ -52,12 +52,12 @@ export async function applyDefinition(
 ): Promise<AppliedJob> {
   const { enabled } = job.spec;
   // A sidecar that states no feature level may be of 0.1.0, which ignores unknown fields.
-  if (enabled === false && !featureLevelOf(session)) throw needsLevel8("enabled: false");
+  if (enabled === false && !featureLevelOf(session)) throw needsLevel(8, "enabled: false");
   const send = (spec: JobSpec) => session.call("applyJobs", { jobs: [{ ...job, spec }], ...origin }, options);
   try {
     const response = await send(job.spec).catch((error) => {
       if (!isUnknownField(error) || enabled === undefined) throw error;
-      if (!enabled) throw needsLevel8("enabled: false");
+      if (!enabled) throw needsLevel(8, "enabled: false");
       return send({ ...job.spec, enabled: undefined }); // All jobs of an older sidecar are enabled.
     });
     const applied = response.jobs[0] as AppliedJob;

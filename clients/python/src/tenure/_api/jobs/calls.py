@@ -46,7 +46,7 @@ from tenure._base.names import job_name, normalize_name
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary
-from tenure._session.older_sidecars import Feature, call_at_level_8, needs_level_8, retry_if_supported
+from tenure._session.older_sidecars import Feature, call_at_level_8, needs_level, retry_if_supported
 from tenure._session.serving.serving import DefaultTimeout
 from tenure.durations import LONGEST, Seconds, milliseconds, seconds
 from tenure.switches import Guard, SwitchInfo, SwitchMode, SwitchState, switch_info
@@ -420,7 +420,7 @@ class JobCalls:
                 if error.reason != "UNKNOWN_FIELD" or not spec.HasField("enabled"):
                     raise
         if disables:
-            raise needs_level_8("enabled=False")
+            raise needs_level(8, "enabled=False")
         spec.ClearField("enabled")
         return await self._connection.call(APPLY_JOBS, lambda: request, timeout=timeout)
 
@@ -566,6 +566,7 @@ class JobCalls:
         job: str | OccurrenceInfo,
         due: datetime | None = None,
         *,
+        wake: bool = False,
         dry_run: bool = False,
         repeat_at_most_once: bool = False,
         nothing_since_backup: bool = False,
@@ -590,22 +591,28 @@ class JobCalls:
         Raises NotFound or PermissionDenied. Raises SwitchedOff if a kill switch applies, and AttemptStale if the given
         occurrence has run again since it was read. If the occurrence cannot continue for another reason, raises
         Definite with that reason in ``facts["cause"]``.
+
+        ``wake=True`` retries nothing, and takes an occurrence or its ``ref``. It ends the delay of a deferral. During a
+        run, the handler's own deferral at its end then has no delay. Any other occurrence is returned unchanged. Agents
+        may wake. Attempts, the starting deadline, pauses, approvals, budgets and shared limits still apply.
         """
         tenant = self._connection.options.tenant
-        if not isinstance(job, OccurrenceInfo):
+        if not wake and not isinstance(job, OccurrenceInfo):
             job = await find_occurrence_to_retry(
                 self._connection, job_name(job, tenant), due, self._state.timeout(timeout)
             )
         elif due is not None:
-            raise ValueError("an occurrence has its own due time: pass due only with the name of a job")
+            raise ValueError("an occurrence has its own due time: pass due only with the name of a job, without wake")
+        which = select_occurrence(job, None, tenant, "wake=True needs one occurrence, as trigger_job returns it")
         request = job_pb2.RetryOccurrenceRequest(
             tenant=tenant,
-            job=job.job,
-            due_wall_ms=job.due_wall_ms,
-            sequence=job.sequence,
-            attempt=job.attempt,
+            job=which.job,
+            due_wall_ms=which.due_wall_ms,
+            sequence=which.sequence,
+            attempt=-1 if wake or isinstance(job, str) else job.attempt,  # No sidecar accepts -1 in a plain retry.
+            wake=wake,
             actor=resolve_actor(actor),
-            reason=reason,
+            reason="woken by a program" if wake and reason == RETRY_REASON else reason,
             request_id=uuid.uuid4().hex,
             dry_run=dry_run,
             repeat_at_most_once=repeat_at_most_once,

@@ -41,7 +41,12 @@ def check_key(key: object) -> str:
     return key
 
 
-def select_occurrence(occurrence: OccurrenceInfo | str, key: str | None, tenant: str) -> job_pb2.GetOccurrenceRequest:
+def select_occurrence(
+    occurrence: OccurrenceInfo | str,
+    key: str | None,
+    tenant: str,
+    remedy: str = "To wait by the name of a job, also pass key",
+) -> job_pb2.GetOccurrenceRequest:
     """Build the request for an occurrence, given as an object, as a ref, or as a job's name with a trigger's key."""
     if isinstance(occurrence, OccurrenceInfo):
         occurrence = occurrence.ref
@@ -50,7 +55,7 @@ def select_occurrence(occurrence: OccurrenceInfo | str, key: str | None, tenant:
         return job_pb2.GetOccurrenceRequest(tenant=tenant, job=job_name(occurrence, tenant), key=check_key(key))
     ref = re.fullmatch(r"(.+)@(\d{1,18})\.(\d{1,18})", str(occurrence))
     if ref is None:
-        message = f"{occurrence!r} is not the ref of an occurrence. To wait by the name of a job, also pass key"
+        message = f"{occurrence!r} is not the ref of an occurrence. {remedy}"
         raise errors.InvalidArgument(message, facts={"field": "occurrence"})
     job, due_wall_ms, sequence = ref.groups()
     return job_pb2.GetOccurrenceRequest(tenant=tenant, job=job, due_wall_ms=int(due_wall_ms), sequence=int(sequence))

@@ -22,6 +22,7 @@ from tenure.testing._fake.checks import (
     check_reason,
     check_sizes,
     conflict,
+    invalid_error,
     not_found,
     unsupported_error,
 )
@@ -49,7 +50,8 @@ class _Triggered:
     occurrence: job_pb2.Occurrence
     history: History
     has_own_payload: bool
-    backing_off: bool = False
+    backoff: object = None  # identifies the delay that the next attempt waits for
+    is_woken: bool = False  # a wake has come during the latest run
 
 
 class FakeJobs(FakeRuns):
@@ -255,6 +257,9 @@ class FakeJobs(FakeRuns):
         check_reason(request)
         triggered = self._require_triggered(request.job, request.due_wall_ms, request.sequence)
         occurrence = triggered.occurrence
+        if request.wake:
+            self._wake(triggered, request)
+            return job_pb2.RetryOccurrenceResponse(occurrence=self._describe_occurrence(occurrence))
 
         if request.HasField("attempt") and request.attempt != occurrence.attempt:
             raise conflict("ATTEMPT_STALE", f"the occurrence's last attempt is {occurrence.attempt}")
@@ -269,12 +274,22 @@ class FakeJobs(FakeRuns):
             check_can_trigger(spec)
             triggered.history.retry()
             triggered.history.spec = spec
-            triggered.backing_off = False
+            triggered.backoff = None
             occurrence.error = ""
             self._apply_outcome(triggered, Outcome(PENDING))
             occurrence.retries = triggered.history.run.retries
             self._dispatch()
         return job_pb2.RetryOccurrenceResponse(occurrence=self._describe_occurrence(occurrence))
+
+    def _wake(self, triggered: _Triggered, request: job_pb2.RetryOccurrenceRequest) -> None:
+        if request.repeat_at_most_once or request.nothing_since_backup:
+            raise invalid_error("wake", True, "only without the options of a retry")
+        if request.dry_run:
+            return
+        triggered.is_woken = True
+        if triggered.occurrence.state == RETRYING and triggered.history.attempts[-1].failure.not_now:
+            triggered.backoff = None
+            self._dispatch()
 
     async def _call_interrupt_run(self, request: job_pb2.InterruptRunRequest, context: Any) -> Any:
         if request.run_id:
@@ -382,7 +397,7 @@ class FakeJobs(FakeRuns):
             if occurrence.state not in _UNFINISHED or history.open_requests:
                 continue
             unfinished[job] = unfinished.get(job, 0) + 1
-            is_ready = occurrence.state in _QUEUED and not each.backing_off
+            is_ready = occurrence.state in _QUEUED and each.backoff is None
             if not is_ready or self._strongest_switch(job) is not None:
                 continue
             free_workers = [session_id for session_id, slots in self._workers(job).items() if slots]
@@ -406,6 +421,7 @@ class FakeJobs(FakeRuns):
         if not triggered.has_own_payload and not any(each.waits for each in history.attempts):
             history.run.payload = history.spec.payload
         run = self.start_run(session_id, history)
+        triggered.is_woken = False
         occurrence = triggered.occurrence
         occurrence.state = RUNNING
         occurrence.reason = ""
@@ -437,7 +453,8 @@ class FakeJobs(FakeRuns):
         occurrence.error = outcome.error or occurrence.error
         occurrence.ended_wall_ms = 0 if outcome.state in _UNFINISHED else self.wall_ms()
         if outcome.state == RETRYING:
-            self._retry(each, outcome.delay_ms)
+            skips_delay = each.is_woken and each.history.attempts[-1].is_own_deferral
+            self._retry(each, 0 if skips_delay else outcome.delay_ms)
         elif outcome.state != PENDING:
             each.history.open_requests.clear()
             if standing := self.store.scope.occurrences.get(occurrence.idempotency_key):
@@ -445,10 +462,11 @@ class FakeJobs(FakeRuns):
 
     def _retry(self, each: _Triggered, wait_ms: float) -> None:
         def ready() -> None:
-            each.backing_off = False
-            self._dispatch()
+            if each.backoff is ready:  # After a wake, a later delay may have begun.
+                each.backoff = None
+                self._dispatch()
 
-        each.backing_off = True
+        each.backoff = ready
         self._schedule_after(wait_ms, ready)
 
     def _on_record_resolved(self, record: dedup_pb2.Record) -> None:

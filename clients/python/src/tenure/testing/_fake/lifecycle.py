@@ -71,6 +71,13 @@ class Attempt:
         return failure.worker_stopped or self.report is None
 
     @property
+    def is_own_deferral(self) -> bool:
+        """True if the handler chose to defer, and no provider or budget made it."""
+        failure = self.failure
+        is_forced = failure.provider_failed or failure.needed.ByteSize() > 0
+        return failure.not_now and failure.delay_source in _CHOSEN_BY_HANDLER and not is_forced
+
+    @property
     def waits(self) -> bool:
         """True if the attempt has filed approval requests."""
         return bool(self.failure.actions) and not self.cause and not self.has_doubts
