@@ -183,8 +183,10 @@ for (const where of ["fake", "real"]) {
     assert.equal(await state(first), "pending");
     await agent.setBudget("ann", { usd: "1/month" });
     await reaches(first, "retrying");
+    await eventually(async () => (await agent.getOccurrence(first)).waitsForBudget);
     await agent.setBudget("ann", { usd: "3/month" });
     await agent.waitForResult(first);
+    assert.equal((await agent.getOccurrence(first)).waitsForBudget, false);
     const second = await agent.triggerJob(job);
     const { cap, spent, left, resets } = await agent.getBudget("ann");
     assert.deepEqual([cap.usd, spent.usd, left.usd, resets.getUTCDate(), await state(second)], [3, 2, 1, 1, "pending"]);

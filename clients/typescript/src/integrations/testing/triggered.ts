@@ -87,6 +87,7 @@ export class Triggered {
     const { history } = this;
     if (!this.#start) return;
     const isFunded = budget ? budget.admit(history, this.#failure?.needed) : !(this.isApplied && spec.budget);
+    this.occurrence.waitsForBudget = !isFunded;
     if (!isFunded) return;
     this.#budget = budget;
     this.#isWoken = false;
@@ -133,6 +134,7 @@ export class Triggered {
     }
     if (!this.isUnfinished) {
       occurrence.endedWallMs ||= BigInt(Date.now());
+      occurrence.waitsForBudget = false;
       this.requests.clear();
       this.#onEnd();
     }

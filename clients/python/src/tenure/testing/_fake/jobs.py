@@ -221,6 +221,7 @@ class FakeJobs(FakeRuns):
     def _describe_occurrence(self, occurrence: job_pb2.Occurrence) -> job_pb2.Occurrence:
         """Update the fields that report what the occurrence waits for and whether it can be retried, and return it."""
         occurrence.approval_id = next(iter(self._history_of(occurrence).open_requests), "")
+        occurrence.waits_for_budget &= occurrence.state in _QUEUED
         unsuccessful = occurrence.state not in _UNFINISHED and not self._is_plain_success(occurrence)
         obstacle = self._find_retry_obstacle(occurrence) if unsuccessful else None
         occurrence.can_retry = unsuccessful and obstacle is None
@@ -409,8 +410,10 @@ class FakeJobs(FakeRuns):
             if history.cap.error:  # Earlier attempts have used up the job's cap.
                 self._apply_outcome(each, Outcome(FAILED, OVER_CAP, error=history.cap.error))
                 unfinished[job] -= 1
-            elif self._reserve_funds(history):
-                self._start_occurrence(each, session_id=free_workers[0])
+            else:
+                occurrence.waits_for_budget = not self._reserve_funds(history)
+                if not occurrence.waits_for_budget:
+                    self._start_occurrence(each, session_id=free_workers[0])
 
     def _reserve_funds(self, history: History) -> bool:
         """Reserve the next run's estimated cost, or return False if its budget lacks that much."""
