@@ -607,6 +607,7 @@ class ListBudgetsRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty means all tenants that the caller may see."""
     consistency: _lease_pb2.Consistency.ValueType
@@ -615,6 +616,8 @@ class ListBudgetsRequest(_message.Message):
     page_size: _builtins.int
     """At most 1,000; a page can be shorter. 0 means all budgets in one response."""
     page_token: _builtins.str
+    search: _builtins.str
+    """If set, return only the budgets whose name contains this text, in any case."""
     def __init__(
         self,
         *,
@@ -623,10 +626,11 @@ class ListBudgetsRequest(_message.Message):
         name: _builtins.str = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        search: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "name", b"name", "page_size", b"page_size", "page_token", b"page_token", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "name", b"name", "page_size", b"page_size", "page_token", b"page_token", "search", b"search", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

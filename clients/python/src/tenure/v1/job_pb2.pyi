@@ -1701,6 +1701,7 @@ class Occurrence(_message.Message):
     PAYLOAD_EXCERPT_FIELD_NUMBER: _builtins.int
     EFFECTS_MERGED_FIELD_NUMBER: _builtins.int
     REMEMBERED_FIELD_NUMBER: _builtins.int
+    REJECTED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
     due_wall_ms: _builtins.int
@@ -1763,6 +1764,8 @@ class Occurrence(_message.Message):
     """
     effects_merged: _builtins.bool
     """True if the occurrence has succeeded, and its calls that are still kept include one with CALL_NOTICE_MERGED."""
+    rejected: _builtins.bool
+    """True if the occurrence has failed only because a person rejected its call. A retry would meet the same decision."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___OccurrenceStep]: ...
     @_builtins.property
@@ -1825,10 +1828,11 @@ class Occurrence(_message.Message):
         payload_excerpt: _builtins.str = ...,
         effects_merged: _builtins.bool = ...,
         remembered: Global___RememberedKey | None = ...,
+        rejected: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_may_have_started", b"_may_have_started", "_waits_for_budget", b"_waits_for_budget", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "in_doubt", b"in_doubt", "may_have_started", b"may_have_started", "progress", b"progress", "remembered", b"remembered", "waits_for_budget", b"waits_for_budget"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_may_have_started", b"_may_have_started", "_waits_for_budget", b"_waits_for_budget", "approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "effects_merged", b"effects_merged", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "may_have_started", b"may_have_started", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "payload_excerpt", b"payload_excerpt", "progress", b"progress", "reason", b"reason", "remembered", b"remembered", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "waits_for_budget", b"waits_for_budget", "why_no_retry", b"why_no_retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_may_have_started", b"_may_have_started", "_waits_for_budget", b"_waits_for_budget", "approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "effects_merged", b"effects_merged", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "may_have_started", b"may_have_started", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "payload_excerpt", b"payload_excerpt", "progress", b"progress", "reason", b"reason", "rejected", b"rejected", "remembered", b"remembered", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "waits_for_budget", b"waits_for_budget", "why_no_retry", b"why_no_retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["capped_by_unconfirmed"]  # noqa: Y015
     _WhichOneofArgType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed"]  # noqa: Y015

@@ -204,6 +204,7 @@ class JobSummary(_message.Message):
     AWAITING_APPROVAL_FIELD_NUMBER: _builtins.int
     DISABLED_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    SWITCH_MODE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     owner: _builtins.str
@@ -247,9 +248,11 @@ class JobSummary(_message.Message):
     """As in Job."""
     disabled: _builtins.bool
     """True if `JobSpec.enabled` is false."""
+    switch_mode: _switch_pb2.SwitchMode.ValueType
+    """The mode of the switch `switch_id`."""
     @_builtins.property
     def recent(self) -> _containers.RepeatedScalarFieldContainer[_job_pb2.OccurrenceState.ValueType]:
-        """The states of the last 12 occurrences at most, oldest first."""
+        """The states of the last 12 occurrences at most, oldest first. One that is `Occurrence.rejected` is SKIPPED here."""
 
     @_builtins.property
     def cost(self) -> _job_pb2.JobCost:
@@ -297,10 +300,11 @@ class JobSummary(_message.Message):
         awaiting_approval: _builtins.int = ...,
         disabled: _builtins.bool = ...,
         problem: Global___Problem | None = ...,
+        switch_mode: _switch_pb2.SwitchMode.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "problem", b"problem"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "awaiting_approval", b"awaiting_approval", "can_retry", b"can_retry", "cause", b"cause", "caveat", b"caveat", "condition", b"condition", "cost", b"cost", "disabled", b"disabled", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "payload_excerpt", b"payload_excerpt", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "problem", b"problem", "recent", b"recent", "recent_held", b"recent_held", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "switch_id", b"switch_id", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "awaiting_approval", b"awaiting_approval", "can_retry", b"can_retry", "cause", b"cause", "caveat", b"caveat", "condition", b"condition", "cost", b"cost", "disabled", b"disabled", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "payload_excerpt", b"payload_excerpt", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "problem", b"problem", "recent", b"recent", "recent_held", b"recent_held", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -333,6 +337,8 @@ class JobGroup(_message.Message):
     EXAMPLE_ERROR_FIELD_NUMBER: _builtins.int
     SENTENCE_FIELD_NUMBER: _builtins.int
     EXAMPLE_DETAIL_FIELD_NUMBER: _builtins.int
+    BRIEF_ERROR_FIELD_NUMBER: _builtins.int
+    HEADLINE_FIELD_NUMBER: _builtins.int
     group_id: _builtins.str
     """Selects the group in GetOverviewRequest. It is valid on the responding node until that node restarts."""
     count: _builtins.int
@@ -361,6 +367,10 @@ class JobGroup(_message.Message):
     """The problem in one sentence for people. Its wording can change in any release."""
     example_detail: _builtins.str
     """With `doubt`: an excerpt of the detail of the example's effect, such as its customer. Empty for viewers."""
+    brief_error: _builtins.str
+    """`example_error` in one short line, as `sentence` quotes it. Empty for viewers."""
+    headline: _builtins.str
+    """With `occurrences`: `sentence` without the jobs and the error, such as "25 failed"."""
     @_builtins.property
     def example(self) -> Global___JobSummary:
         """The group's first job by name. All jobs of the group have the same tenant, condition and cause as this job."""
@@ -403,10 +413,12 @@ class JobGroup(_message.Message):
         example_error: _builtins.str = ...,
         sentence: _builtins.str = ...,
         example_detail: _builtins.str = ...,
+        brief_error: _builtins.str = ...,
+        headline: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "example", b"example", "question", b"question"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "example_detail", b"example_detail", "example_error", b"example_error", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "question", b"question", "retry_state", b"retry_state", "retry_states", b"retry_states", "sentence", b"sentence", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief_error", b"brief_error", "budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "example_detail", b"example_detail", "example_error", b"example_error", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "headline", b"headline", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "question", b"question", "retry_state", b"retry_state", "retry_states", b"retry_states", "sentence", b"sentence", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -553,7 +565,7 @@ class Lately(_message.Message):
     def missed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def skipped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Occurrences that were deliberately skipped or cancelled."""
+        """Occurrences that were deliberately skipped, cancelled or rejected."""
 
     @_builtins.property
     def open(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1050,7 +1062,7 @@ class Problem(_message.Message):
     GUIDE_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """"node", "election", "replica", "budget", "approval", or a JobCause in words, such as "no worker"."""
+    """"node", "election", "replica", "budget", or a JobCause in words, such as "no worker"."""
     tenant: _builtins.str
     name: _builtins.str
     """The node, the election, the replica's session or the budget."""
@@ -1151,7 +1163,7 @@ class Verdict(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     problems: _builtins.int
     """One for each unavailable node, troubled election, entry of `sick_replicas` and group of jobs, but only one for all
-    exhausted budgets with their groups, and one for all pending approvals. Switches and warnings are not problems.
+    exhausted budgets with their groups. Pending approvals, switches and warnings are not problems.
     """
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
