@@ -39,13 +39,15 @@ class Budgets(Resource):
     ) -> budget_pb2.ListBudgetsResponse:
         """Return a page, or without a page size all budgets, which released callers expect."""
         name = request.name and check.job_name(request.name)
-        page = Page(("budgets", caller.tenant, name), request.page_size, request.page_token)
+        search = check.text(request.search, "search", field_bounds.NAME_BYTES_MAX).casefold()
+        page = Page(("budgets", caller.tenant, name, *filter(None, [search])), request.page_size, request.page_token)
         if linearizable := is_linearizable(request):
             await self._reads.wait_until_current(caller.timeout_ms)
         response = budget_pb2.ListBudgetsResponse(read=self._reads.info(linearizable=linearizable))
         tenant, _, after = page.after.partition("/")
         rest = budget_views.keys_after(self._machine, caller.tenants, name, (tenant, after))
-        keys = list(islice(rest, page.limit if request.page_size else None))
+        matching = (key for key in rest if search in key[1].casefold())
+        keys = list(islice(matching, page.limit if request.page_size else None))
         size = 0
         async for batch in in_batches(keys, BUDGETS_STEP):
             await self._pace.admit(len(batch))

@@ -107,7 +107,6 @@ class StoryReader:
             settled={each.key for each in machine.effects_of(row) if each.resolved},
             with_result=self.results(row),
             settle_command="" if job is None else unconfirmed_costs.blocking_command(machine, row, job),
-            rejected=self._list_rejected(row),
             later_effects=find_later_effects(machine, row) if row.attempt and may_continue else None,
             can_drop=lambda key: machine.can_drop_step(row, key),
             past_doubts=self._list_past_doubts(row),
@@ -143,19 +142,6 @@ class StoryReader:
     def _list_past_doubts(self, row: Occurrence) -> list[SettledDoubt]:
         effects = ((each.key, each.effect) for each in self._machine.effects_of(row) if each.effect is not None)
         return [SettledDoubt(key, **asdict(doubt)) for key, effect in effects for doubt in effect.past_doubts]
-
-    def _list_rejected(self, row: Occurrence) -> set[str]:
-        """Return the keys of the effects that a reviewer has rejected, and has not approved with other arguments."""
-        actions = self._machine.actions_of(row)
-        rejected = {each.effect for each in actions if each.actor}  # Only a person's rejection has an actor.
-        if "" in rejected:
-            # An approval request from release 0.4.0 does not name its effect. A rejected effect never starts, so take
-            # the effects that the handler has called and that have no record.
-            calls = (each.call for each in self._machine.calls_of(row))
-            called = {each.key for each in calls if each.kind == job_pb2.CALL_KIND_EFFECT}
-            recorded = {each.key for each in self._machine.effects_of(row)}
-            rejected = called - recorded
-        return rejected - {each.effect for each in actions if each.approved}
 
     def results(self, row: Occurrence) -> dict[str, bytes]:
         """Return the stored results of an occurrence's steps and effects, by key."""

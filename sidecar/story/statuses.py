@@ -16,6 +16,8 @@ def describe_status(occurrence: Occurrence) -> str:
     state = display.enum(occurrence, "state")
     if not_done := facts.count_not_done(occurrence):
         return f"{state} ({display.pluralize(not_done, 'effect')} not known to be done)"
+    if occurrence.rejected:
+        return "rejected"
     if occurrence.held:
         return "held for review"
     if state == "succeeded" and occurrence.effects_merged:

@@ -30,7 +30,6 @@ def build_story(
     settled: Container[str] = (),
     with_result: Iterable[str] = (),
     settle_command: str = "",
-    rejected: Container[str] = (),
     later_effects: story_pb2.EffectList | None = None,
     can_drop: Callable[[str], bool] = lambda _: True,
     past_doubts: Iterable[calls.SettledDoubt] = (),
@@ -38,8 +37,8 @@ def build_story(
     """Return the story, without its explanation.
 
     ``reported`` has the calls with their attempts, in order. ``settled`` and ``with_result`` are keys of steps and
-    effects. ``settle_command`` is set if an unconfirmed cost keeps the occurrence from running. ``rejected`` has the
-    keys of the effects that a reviewer has rejected. ``can_drop`` tells whether a retry can start from a step.
+    effects. ``settle_command`` is set if an unconfirmed cost keeps the occurrence from running.
+    ``can_drop`` tells whether a retry can start from a step.
     """
     steps = path_holds.rename_answers(occurrence)
     periods = list_periods(steps, now_ms, undecided=bool(occurrence.approval_id), held=occurrence.held)
@@ -48,6 +47,7 @@ def build_story(
         periods=periods,
         settle_command=settle_command,
         later_effects=later_effects,
+        rejected_by_reviewer=occurrence.rejected,
     )
 
     # Give each attempt its calls: first the reported ones, then the stored ones.
@@ -69,7 +69,7 @@ def build_story(
     _remove_advice_from_errors(story)
 
     calls.mark_results(attempts, set(with_result))
-    _add_failed_call(story, occurrence, attempts, rejected)
+    _add_failed_call(story, occurrence, attempts)
     # Mark past doubts only after the failed call is chosen. Otherwise a settled doubt would be chosen.
     calls.mark_doubts(attempts, occurrence.progress.entries, past_doubts)
     # ``last_input`` is the step that the advice offers to retry from.
@@ -107,10 +107,8 @@ def _remove_advice_from_errors(story: story_pb2.Story) -> None:
             call.error = stored.without_advice(call.error)
 
 
-def _add_failed_call(
-    story: story_pb2.Story, occurrence: Occurrence, attempts: Sequence[story_pb2.Period], rejected: Container[str]
-) -> None:
-    """Set the call to blame, and whether a reviewer rejected it.
+def _add_failed_call(story: story_pb2.Story, occurrence: Occurrence, attempts: Sequence[story_pb2.Period]) -> None:
+    """Set the call to blame.
 
     After a failure of the handler, also set ``last_input``: the last stored step, whose result may be the cause.
     """
@@ -124,10 +122,6 @@ def _add_failed_call(
         failed = None
     if failed is not None:
         story.failed_call.CopyFrom(failed)
-        # An uncaught rejection ends the occurrence as NOT_RETRYABLE. With another reason, the failure has another
-        # cause, such as a bug in the code that caught the rejection.
-        is_final = reasons.parse(occurrence.reason).why is reasons.Why.NOT_RETRYABLE
-        story.rejected_by_reviewer = is_final and failed.key in rejected
 
     has_failed = occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED
     if has_failed and causes.is_handlers_fault(occurrence, story) and attempts:

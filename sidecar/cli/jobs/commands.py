@@ -316,7 +316,7 @@ def format_last_outcome(job: job_pb2.Job, now_ms: int) -> str:
         return caveat or ("-" if has_outcome else "none yet")
     last = job.recent[0]
     if caveat:
-        return caveat if last.held else f"{caveat}; last {display.enum(last, 'state')}"
+        return caveat if last.held else f"{caveat}; last {'rejected' if last.rejected else display.enum(last, 'state')}"
     return f"{format_outcome(last)}, due {format_relative(last.due_wall_ms, now_ms)}"
 
 

@@ -236,7 +236,8 @@ async def fetch_unsettled(
 def _is_unsettled(occurrence: job_pb2.Occurrence) -> bool:
     if occurrence.held or occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         return True
-    if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED and not count_not_done(occurrence):
+    is_success = occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED and not count_not_done(occurrence)
+    if is_success or occurrence.rejected:
         return False
     # The next due time replaces a scheduled occurrence, but each trigger is work of its own.
     return occurrence.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER and not is_resolved(occurrence)

@@ -20,7 +20,7 @@ from sidecar.text import display
 
 def list_footer(occurrences: Sequence[job_pb2.Occurrence], selection: Selection, state: str, flags: str) -> list[str]:
     """Return the commands that retry the listed occurrences, one for each tenant. ``state`` is the list's filter."""
-    retryable = [each for each in occurrences if each.can_retry]
+    retryable = [each for each in occurrences if each.can_retry and not each.rejected]
     if not state:
         retryable = [each for each in retryable if has_outcome(each, DEFAULT_OUTCOMES)]
     if not retryable:
@@ -95,4 +95,4 @@ def _is_unrepaired(occurrence: job_pb2.Occurrence, *, last_success_ms: int) -> b
     # A later success makes a scheduled occurrence obsolete, but each trigger is work of its own.
     is_triggered = occurrence.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER
     is_still_needed = is_triggered or occurrence.due_wall_ms > last_success_ms
-    return occurrence.can_retry and is_still_needed
+    return occurrence.can_retry and is_still_needed and not occurrence.rejected

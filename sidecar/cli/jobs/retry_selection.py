@@ -37,8 +37,8 @@ def parse_outcomes(text: str) -> tuple[Outcome, ...]:
 
 
 def is_unsuccessful(occurrence: job_pb2.Occurrence) -> bool:
-    """Return whether the occurrence ended without success. Shadow occurrences do not count: they never run."""
-    return occurrence.state > job_pb2.OCCURRENCE_STATE_SUCCEEDED and not occurrence.shadow
+    """Return whether the occurrence ended without success. Shadow and rejected ones do not count: no work is left."""
+    return occurrence.state > job_pb2.OCCURRENCE_STATE_SUCCEEDED and not (occurrence.shadow or occurrence.rejected)
 
 
 def has_outcome(occurrence: job_pb2.Occurrence, outcomes: Collection[Outcome]) -> bool:

@@ -88,7 +88,7 @@ class Filters:
             found = await calls.fetch_all(target, request, "occurrences", channel)
 
         # Filter by time here too, because sidecars of releases 0.1.0 and 0.2.0 have not done so.
-        failed = {(each.tenant, each.job) for each in found if each.ended_wall_ms >= since_ms}
+        failed = {(each.tenant, each.job) for each in found if each.ended_wall_ms >= since_ms and not each.rejected}
         return [job for job in kept if (job.tenant, job.name) in failed]
 
 

@@ -109,6 +109,8 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
 
     if not occurrence.state:  # It has left the history.
         return occurrence.remembered.outcome or "ended"
+    if occurrence.rejected:
+        return "rejected (a reviewer declined its call)"
     state = "held for review" if occurrence.held else display.enum(occurrence, "state")
     not_done = facts.count_not_done(occurrence)
     why = occurrence.reason

@@ -17,11 +17,11 @@ from tenure.v1.overview_pb2 import JobCause
 
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.services.overview.health import JobHealth
-from sidecar.services.overview.sentences import state_problem
+from sidecar.services.overview.sentences import state_headline, state_problem
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.story.doubts import ask_group
 from sidecar.story.path_holds import OF_ONE_CALL
-from sidecar.text.brief_errors import error_with_remedy, shorten
+from sidecar.text.brief_errors import brief_error, error_with_remedy, shorten
 from sidecar.text.frozen.stored import cut_command, without_advice
 
 GROUPS_MAX = 20
@@ -92,6 +92,8 @@ class Group(NamedTuple):
             owners=len({health.job.spec.owner for health in self.members}),
             occurrences=sum(health.occurrences for health in self.members),
             example_error=shorten(cut_command(without_advice(first.error), "…")),
+            brief_error=brief_error(without_advice(first.error)),
+            headline=state_headline(self.members, place),
         )
         message.example.explanation += place
         if first.doubt is not None:

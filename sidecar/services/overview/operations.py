@@ -14,7 +14,7 @@ from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
-from tenure.v1 import cluster_pb2, job_pb2, overview_pb2
+from tenure.v1 import cluster_pb2, job_pb2, overview_pb2, switch_pb2
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
@@ -34,7 +34,7 @@ from sidecar.services.overview.changes import list_changes
 from sidecar.services.overview.failure_places import describe_place
 from sidecar.services.overview.groups import Group, group_by_cause, most_important
 from sidecar.services.overview.health import RECENT_SCAN_MAX, HealthCheck, JobHealth
-from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket
+from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket, shown_state
 from sidecar.services.overview.holds import JobHolds
 from sidecar.services.overview.nodes import Nodes
 from sidecar.services.translate import approval_views, budget_views, doubtful_successes, job_specs, replica_views
@@ -375,7 +375,7 @@ class Overviews(Resource):
             last_success_wall_ms=job.last_success_ms,
             workers=workers,
             free_slots=free_slots,
-            recent=[job_pb2.OccurrenceState.ValueType(row.state) for row in reversed(recent)],
+            recent=[job_pb2.OccurrenceState.ValueType(shown_state(self._machine, row)) for row in reversed(recent)],
             recent_held=[row.held for row in reversed(recent)],
             caveat=describe_caveat(self._machine, job, recent, self._views.now_ms()),
             awaiting_approval=self._machine.count_approvals((job.tenant,), job.name),
@@ -386,6 +386,7 @@ class Overviews(Resource):
             can_retry=about is not None and about.state in ENDED and not self._machine.why_no_retry(about),
             at_most_once=job.spec.delivery is Delivery.AT_MOST_ONCE,
             switch_id=health.pause_id or ("" if switch is None else switch.switch),
+            switch_mode=switch_pb2.SwitchMode.ValueType(switch.mode if switch else 0),
             disabled=job.spec.is_disabled,
         )
         if health.troubled:

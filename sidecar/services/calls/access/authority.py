@@ -153,7 +153,7 @@ UNRESTRICTED: Mapping[str, str] = {
         GetSwitch: switch_id
         ListSwitches: include_ended
         ListApprovals: job approval_id job_prefix
-        ListBudgets: name
+        ListBudgets: name search
         ApplyJobs: earlier_growth
         JobGrowth: job_count job_bytes
     """,

@@ -27,7 +27,7 @@ class Visibility(Enum):
 # Each line has the name of a message, followed by names of its fields.
 _TABLE: Mapping[Visibility, str] = {
     Visibility.OMITTED: """
-        JobGroup example_detail
+        JobGroup example_detail brief_error
         JobSummary payload_excerpt
         Occurrence payload_excerpt
         Problem work error
@@ -67,7 +67,7 @@ _TABLE: Mapping[Visibility, str] = {
     Visibility.SENTENCE: """
         ExplainOccurrenceResponse explanation brief_explanation
         GetStatusResponse warnings
-        JobGroup sentence
+        JobGroup sentence headline
         JobSummary explanation postponed_by
         Period text brief_text
         Problem sentence
