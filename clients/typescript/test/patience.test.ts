@@ -52,6 +52,17 @@ describe("a limit", () => {
     world.assertPaidOnce(3);
   });
 
+  test("of a metered fetch counts only model requests", async () => {
+    const world = new World({ perMinute: 1, callSeconds: 1 });
+    const send = world.fetch({ ...LIMITED, fetch: async () => new Response() });
+    await world.serve(async () => {
+      await send(`${BASE_URL}/files`, { method: "POST" });
+      await world.ask("file", LIMITED);
+      await send(`${BASE_URL}/files/f`, { method: "DELETE" });
+    });
+    assert.deepEqual(ending(world), ["succeeded", 1]);
+  });
+
   test("defers a run that only waits", async () => {
     const world = new World({ perMinute: 24 });
     await world.serve(() => {

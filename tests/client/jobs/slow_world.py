@@ -59,7 +59,7 @@ def in_virtual_time(test):
                 task = program.user.loop.create_task(main())
             try:
                 while not task.done():
-                    assert cluster.now_us < LONGEST_S * SECOND, "the test hangs"
+                    assert cluster.now_us < world.longest_s * SECOND, "the test hangs"
                     cluster.run_until(cluster.now_us + SECOND)
                 task.result()
                 assert not cluster.checkers.violations
@@ -76,6 +76,7 @@ class SlowWorld:
         self.attempts = []  # when each has started, in seconds after the trigger
         self.approval_rounds = []  # when a person was asked, and about how many calls
         self.slots = 1
+        self.longest_s = LONGEST_S
         self.stop = asyncio.Event()
         self.rivals = []  # the tasks that use the limit outside of any run
         self._job = dict(JOB)

@@ -160,6 +160,26 @@ def test_progress_restarts_the_wait_for_a_provider():
     assert world.row.attempts_counted == 1
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("level", "between", "is_ended"),
+    [
+        (9, {"delay_source": Source.HANDLER}, True),
+        (8, {"delay_source": Source.HANDLER}, False),
+        (9, {"delay_source": Source.HANDLER, "provider_failed": True}, False),
+        (9, {"delay_source": Source.HANDLER, "needed": Cost(tokens=1)}, False),
+        *[(9, {"delay_source": each}, False) for each in (Source.PROVIDER, Source.GUESS, Source.UNKNOWN)],
+    ],
+)
+def test_only_own_deferral_ends_an_outage(level, between, is_ended):
+    world = started(level=level, starting_deadline_ms=20_000)
+    fail_at_provider(world)
+    world.fail(not_now=True, retry_after_ms=5_000, **between)
+    world.wait(30_000)
+    fail_at_provider(world)
+    assert (world.row.attempt, world.row.attempts_counted) == (4, 1 if is_ended else 2)
+
+
 def started_after_report(level=5, late_ms=0):
     """Start an occurrence that has waited for the previous run's report. It came due at level 4."""
     world = scheduled(level=4, starting_deadline_ms=60_000)

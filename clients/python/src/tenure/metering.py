@@ -4,8 +4,9 @@
 
     openai = AsyncOpenAI(http_client=tenure.metering.async_client(limit="openai"))
 
-Before each request, the client reserves its highest cost and waits for the shared limit. It then settles the cost from
-the response or the stream. One client serves all runs of a process. See docs/guide/models.md.
+Before each model request, the client reserves its highest cost and waits for the shared limit. It then settles the cost
+from the response or the stream. Other requests, such as those for batches and files, wait for neither. One client
+serves all runs of a process. See docs/guide/models.md.
 """
 
 from __future__ import annotations

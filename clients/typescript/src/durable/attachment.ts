@@ -38,9 +38,9 @@ class Attachment implements Durable {
     return this.state.approvals.requests.size > 0;
   }
 
-  get hasOnlyReplayed(): boolean {
-    const { observer, storedSteps, replay } = this.state;
-    return !observer.hasPerformed && storedSteps.size > 0 && !replay.replayedErrors.size;
+  get isPollingInStep(): boolean {
+    const { observer, replay } = this.state;
+    return observer.hasReplayedPoll && !observer.hasPerformed && !replay.replayedErrors.size;
   }
 
   get isInsideEffect(): boolean {

@@ -429,6 +429,7 @@ class Effect<T> {
     const { callLog } = state.context;
     state.facts.noteReplay(key);
     state.observer.hasReplayed = true;
+    state.observer.hasReplayedPoll = false;
     if (call.shown) callLog.current.state = CallState.REUSED;
     let result: T;
     try {

@@ -22,6 +22,7 @@ import { decideStep, decideStepResult } from "./decisions.js";
 import { show } from "./facts.js";
 import { JournaledCall } from "./journaled-calls.js";
 import type { KeyedTry } from "./keyed-tries.js";
+import { isPendingPoll } from "./polls.js";
 import type { Stored } from "./read-ahead.js";
 import type { RunState } from "./state.js";
 
@@ -107,7 +108,7 @@ class Step<T> {
     const decoded = result && this.#decode(result);
     const decision = decideStep({ wasSaved: savedMs > 0n, isUsable: decoded !== undefined });
     if (decision.action === "replay") {
-      this.#noteReplay(savedMs, position);
+      this.#noteReplay(savedMs, position, decoded?.value);
       await journaled?.loadChanges(readChanges(result));
       this.#noteStored();
       return decoded?.value as T;
@@ -133,11 +134,12 @@ class Step<T> {
     }
   }
 
-  #noteReplay(savedMs: bigint, position: bigint): void {
+  #noteReplay(savedMs: bigint, position: bigint, value: unknown): void {
     const { context, facts, observer } = this.state;
     facts.noteReplay(this.key);
     this.journaled?.noteStored(savedMs, position);
     observer.hasReplayed = true;
+    observer.hasReplayedPoll = isPendingPoll(value, this.call.given);
     if (this.call.shown) context.callLog.current.state = CallState.REUSED;
   }
 

@@ -69,6 +69,7 @@ export interface Reservation extends AsyncDisposable {
 export class Account implements Costs {
   /** Whether a step or an effect has returned its stored result. */
   hasReplayed = false;
+  hasReplayedPoll = false;
   /** Whether the function of a step or an effect has been called. */
   hasPerformed = false;
   readonly #context: RunContext;
@@ -133,6 +134,10 @@ export class Account implements Costs {
   /** True if a budget or the job's own cap limits dollars, and the job is not declared free. */
   get capsDollars(): boolean {
     return this.#allowance.usdMicros !== undefined && !this.#allowance.free;
+  }
+
+  get hasSpentOrReserved(): boolean {
+    return UNITS.some((unit) => this.#total()[unit] > 0);
   }
 
   get hasPaidForFailure(): boolean {

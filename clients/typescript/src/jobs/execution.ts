@@ -151,12 +151,12 @@ function wrapHandler(attempt: Attempt, handler: () => unknown): () => Promise<un
   };
 }
 
-/** Warns if a handler defers after only replaying steps. It would get the same results and defer forever. */
+/** Warns if a handler defers because of a stored result, which every later attempt gets again. */
 function warnIfPollingInStep({ message, log, label, providers, durable }: Attempt, error: unknown): void {
-  if (!durable?.hasOnlyReplayed) return;
+  if (!durable?.isPollingInStep) return;
   const isPoll = (each: unknown) => each instanceof NotNow && !providers.isOutage(each);
   if (!unwrap(error, providers).every(isPoll)) return;
-  const problem = `${label} has only replayed steps, and is deferred again`;
+  const problem = `${label} is deferred after a step has replayed a result that means "not ready"`;
   warnOnce(log, `poll ${message.job}`, `${problem}. A step keeps its first result, so poll with a plain function`);
 }
 

@@ -14,8 +14,8 @@ export type Suspension =
 /** The steps, effects and approvals of one run. */
 export interface Durable {
   readonly hasRequests: boolean;
-  /** True if steps were replayed, and the handler has got no new result and no replayed error. */
-  readonly hasOnlyReplayed: boolean;
+  /** True if a step has replayed "not ready", and the handler has got no new result and no replayed error. */
+  readonly isPollingInStep: boolean;
   /** True if the calling code belongs to an open effect. */
   readonly isInsideEffect: boolean;
   /** The explanation for a step that this attempt has repeated because of its result's size, or "". */
@@ -44,6 +44,8 @@ export interface Durable {
 export interface CallObserver {
   /** Set when a call returns its stored result. */
   hasReplayed: boolean;
+  /** True while the handler's latest answer is a stored "not ready". */
+  hasReplayedPoll: boolean;
   /** Set when the function of a call starts. */
   hasPerformed: boolean;
   /** Encloses one try of the call with this key. */

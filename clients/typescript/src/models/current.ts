@@ -19,6 +19,10 @@ export class RunRequests {
   readonly failed = new Map<string, boolean>();
   /** By request, for its last try. */
   readonly bodyErrors = new Map<string, BodyError>();
+  /** By URL, whether the last try of a GET has failed. That can change while its body is read. */
+  readonly reads = new Map<string, () => boolean>();
+  /** True after a request outside any effect that may have cost money. */
+  hasUnmeteredPost = false;
 }
 
 export interface MeteredRun extends CurrentRun {

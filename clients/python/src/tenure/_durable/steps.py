@@ -31,6 +31,7 @@ from tenure._durable.codec import codec
 from tenure._durable.decisions import Action
 from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
 from tenure._durable.journaled_calls import JournaledCall
+from tenure._durable.polls import is_pending_poll
 from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.state import RunState
 from tenure._jobs.call_log import NAME_BYTES_MAX
@@ -136,7 +137,7 @@ class Step:
         is_usable = value is not MISSING and not lost_changes
         decision = decisions.decide_step(was_saved=bool(step.saved_ms), is_usable=is_usable)
         if decision.action is Action.REPLAY:
-            self._note_replayed(step)
+            self._note_replayed(step, value)
             return value
         # An earlier attempt may already have run the step again, and stored that result under a further key.
         if lost_changes:
@@ -181,11 +182,11 @@ class Step:
             log.warning("step %r runs again, to repeat what it has changed in %s", self._call.name, why)
         return value
 
-    def _note_replayed(self, step: job_pb2.GetStepResponse) -> None:
+    def _note_replayed(self, step: job_pb2.GetStepResponse, value: object) -> None:
         state = self._state
         state.saved_steps.add(self._key)
-        state.active.replayed_step = True
-        state.account.note_replayed()
+        arguments = (*self._function.args, *self._function.keywords.values())
+        state.account.note_replayed(is_poll=is_pending_poll(value, arguments))
         state.facts.note_replay(self._key)
         if self.journaled is not None:
             self.journaled.note_stored(step.saved_ms, step.position)

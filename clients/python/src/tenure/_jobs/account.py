@@ -100,6 +100,7 @@ class Account:
         self._notes: dict[type, Any] = {}
         self.has_replayed = False  # whether a step or an effect has returned its stored result
         self.has_performed = False  # whether the function of one has been called
+        self.has_replayed_poll = False  # whether the handler's latest answer is a stored "not ready"
         self._closing_callbacks: set[Callable[[Account], None]] | None = set()  # None once `close` has called them
         # The run's budgets have already changed, so the cluster waits for a confirmation of this version.
         if run.share.version:
@@ -117,6 +118,10 @@ class Account:
     def caps_dollars(self) -> bool:
         """True if a budget or the job's own cap limits dollars, and the job is not declared free."""
         return self._allowance.usd < math.inf and not self._granted.free
+
+    @property
+    def has_spent_or_reserved(self) -> bool:
+        return any((self._usd, self._tokens, self._open_usd, self._open_tokens))
 
     @property
     def has_paid_for_failure(self) -> bool:
@@ -140,8 +145,9 @@ class Account:
                 return
         callback(self)
 
-    def note_replayed(self) -> None:
+    def note_replayed(self, *, is_poll: bool = False) -> None:
         self.has_replayed = True
+        self.has_replayed_poll = is_poll
 
     def note_performed(self) -> None:
         self.has_performed = True

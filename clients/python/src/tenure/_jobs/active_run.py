@@ -128,7 +128,6 @@ class ActiveRun(RunRight):
         self.rejections: dict[str, BaseException] = {}  # the errors of the calls that Tenure has stopped, by key
         self.requests: dict[str, job_pb2.ActionRequest] = {}  # for approval, by their keys
         self.open_effects: set[Any] = set()  # the attempts at effects whose outcome the cluster may not know yet
-        self.replayed_step = False
         # The call log keeps this function. A method would form a reference cycle, and keep the payload in memory.
         self.is_deferred = functools.partial(is_deferred, unwrap=unwrap)
         self.starting = False  # set before the last check of an async handler, so a later cancellation may be too late

@@ -78,9 +78,9 @@ OUTCOME_TEXTS = {
 }
 # Cancellation causes that are not the handler's fault.
 EXTERNAL_CAUSES = (causes.STOPPED, causes.CLIENT_CLOSED, causes.SESSION_IN_DANGER, causes.SWITCH_STATE_UNKNOWN)
-ONLY_REPLAYED = (
-    "an attempt at job %s only replayed stored steps, and was deferred again. If it polls with a step, it will get the "
-    "same result forever: poll with a plain function"
+REPLAYED_POLL = (
+    "an attempt at job %s was deferred after a step had replayed a result that means 'not ready'. A step keeps its "
+    "first result forever, so poll with a plain function"
 )
 TRIAL_REPLAY = "replays before it asks"
 NEEDED_FACTS = ("needed_usd_micros", "needed_tokens")
@@ -173,7 +173,7 @@ class Reports:
             source = delay_source(longest)
             await hold_limits(run, retries)
             if not provider_failed:
-                _warn_if_only_replayed(run)
+                _warn_if_polling_in_step(run)
         await self.report_failure(
             run,
             text,
@@ -373,10 +373,10 @@ def _encode_result(value: object) -> tuple[bytes, str]:
     return result, encoded.not_kept
 
 
-def _warn_if_only_replayed(run: ActiveRun) -> None:
+def _warn_if_polling_in_step(run: ActiveRun) -> None:
     """Warn about a handler that defers because of a stored result, which every later attempt gets again."""
-    if run.replayed_step and not run.account.has_performed:
-        warn_once(ONLY_REPLAYED, run.job)
+    if run.account.has_replayed_poll and not run.account.has_performed:
+        warn_once(REPLAYED_POLL, run.job)
 
 
 def _check_awaited(run: ActiveRun) -> Permanent | None:

@@ -47,6 +47,17 @@ export function observeBody(
   return withBody(response, body);
 }
 
+/** Returns the response with its whole body in memory. Only an abort is thrown, because SDKs retry what `fetch` throws. */
+export async function readAhead(response: Response, signal: AbortSignal | undefined): Promise<Response> {
+  if (!response.body) return response;
+  try {
+    return withBody(response, new Response(await response.arrayBuffer()).body);
+  } catch (error) {
+    if (signal?.aborted) throw error;
+    return withBody(response, new ReadableStream({ start: (body) => body.error(error) }));
+  }
+}
+
 /** Returns the start of a body, which stays readable. */
 export async function peekAtBody(response: Response): Promise<string> {
   const source = response.clone().body?.getReader();

@@ -1,5 +1,6 @@
 /** A `fetch` that reserves the highest cost of each model request, and charges its real cost to the current run. */
 
+import { isErrored } from "node:stream";
 import { checkTokens } from "../../base/amounts.js";
 import { checkChoice, checkOptions, wrongValue } from "../../base/arguments.js";
 import { type Duration, toMs } from "../../base/durations.js";
@@ -10,7 +11,7 @@ import { deferralOf, LIMIT_HEADER } from "../providers/deferrals.js";
 import { failWithoutRetry, lastFailures } from "../providers/rejections.js";
 import { countFinished } from "./background.js";
 import { Try } from "./backoff.js";
-import { observeBody, peekAtBody } from "./bodies.js";
+import { observeBody, peekAtBody, readAhead } from "./bodies.js";
 import { Meter } from "./meter.js";
 import { ModelCall, type Target } from "./model-call.js";
 import { checkModels, completePrice, type Price, type Pricing } from "./prices.js";
@@ -36,7 +37,7 @@ export interface MeteredFetchOptions {
    * those that act need `effect`.
    */
   record?: boolean;
-  /** A shared limit that each request waits for, as in `agent.limit`. A 429 with a delay holds it on all replicas. */
+  /** A shared limit that each model request waits for, as in `agent.limit`. A 429 with a delay holds it everywhere. */
   limit?: string;
   /** The price of all models that this function calls. By default, @pydantic/genai-prices has the prices. */
   price?: Price;
@@ -91,6 +92,7 @@ function toSettings(options: MeteredFetchOptions) {
 }
 
 type Input = Parameters<typeof fetch>[0];
+type Send = () => Promise<Response>;
 
 /** The arguments of one call of `fetch`. `original` is `input` if that is a `Request`. */
 interface Arguments {
@@ -119,18 +121,21 @@ class MeteredSender {
   /** Decides whether a request is passed on, rejected or metered. */
   #route(args: Arguments): Response | Promise<Response> {
     const { input, init, original } = args;
-    const { send, outsideRun } = this.settings;
-    const target = this.#targetOf(new URL(original?.url ?? String(input)));
+    const { send: sendRequest, outsideRun } = this.settings;
+    const url = new URL(original?.url ?? String(input));
+    const target = this.#targetOf(url);
     const method = init?.method ?? original?.method ?? "GET";
     const run = currentMeteredRun();
+    const sendAsIs = () => sendRequest(input, init);
+    const send = run && method.toUpperCase() === "GET" ? () => read(run, url.href, sendAsIs) : sendAsIs;
 
     const storedId = storedResponseId(method, target.path);
-    if (storedId) return this.#fetchStored(run, args, target, storedId);
+    if (storedId) return this.#fetchStored(run, send, target, storedId);
 
     const kind = kindOf(method, target.path);
-    if (kind === "unknown") this.#warnUnmetered(run, target.path);
-    if (kind === "free" || kind === "unknown") return send(input, init);
-    if (!run && outsideRun === "allow") return send(input, init);
+    if (kind === "unknown") this.#noteUnmetered(run, target.path);
+    if (kind === "free" || kind === "unknown") return send();
+    if (!run && outsideRun === "allow") return send();
 
     const headers = new Headers(init?.headers ?? original?.headers);
     if (!run) return rejectOutsideRun(target.path, headers);
@@ -145,16 +150,17 @@ class MeteredSender {
     return { host: url.host, path, endpoint, pricing: { seller: provider ?? endpoint, price, models } };
   }
 
-  #warnUnmetered(run: MeteredRun | undefined, path: string): void {
+  #noteUnmetered(run: MeteredRun | undefined, path: string): void {
+    // An effect keeps the next attempt from sending the request again.
+    if (run && !run.context.durable?.isInsideEffect) run.requests.hasUnmeteredPost = true;
     // Without its IDs, each endpoint gives only one warning.
     const shown = path.replace(/\/[^/]*\d[^/]{7,}/g, "/ID");
     this.#meter.warnOnce(run, `POST ${shown} is not metered. If it costs money, record that with run.spend({ usd })`);
   }
 
   /** Fetches a response that an earlier request has started, and counts it if it has finished in the background. */
-  async #fetchStored(run: MeteredRun | undefined, args: Arguments, target: Target, id: string): Promise<Response> {
-    const { send } = this.settings;
-    const response = await send(args.input, args.init);
+  async #fetchStored(run: MeteredRun | undefined, send: Send, target: Target, id: string): Promise<Response> {
+    const response = await send();
     if (!response.ok) return response;
     const choices = 1;
     const hidesUsage = false;
@@ -213,6 +219,7 @@ class MeteredSender {
     let response: Response;
     try {
       response = await send(input, { ...init, signal, headers: [...headers], body: bodyWithUsage ?? content });
+      if (timeout.mustCoverBody) response = await readAhead(response, signal);
     } catch (error) {
       call.endWithoutResponse(thisTry, error);
       if (signal?.aborted && run.context.valid && timeout.queuedMs > LONG_QUEUE_MS) this.#meter.warnOnce(run, CUT_OFF);
@@ -254,6 +261,20 @@ class MeteredSender {
     const failure = { status: response.status, headers: failed.headers, responseBody: text, url: endpoint };
     lastFailures.set(run.account, failure);
     return { failed, deferral: deferralOf(failure) };
+  }
+}
+
+/** Sends a GET, and notes how it ends, so that `patient` can wait out its failure. */
+async function read({ account, requests }: MeteredRun, url: string, send: Send): Promise<Response> {
+  account.hasReplayedPoll = false;
+  try {
+    const response = await send();
+    const { status, body } = response;
+    requests.reads.set(url, () => status >= 500 || status === 408 || isErrored(body as never));
+    return response;
+  } catch (error) {
+    requests.reads.set(url, () => true);
+    throw error;
   }
 }
 

@@ -3,6 +3,9 @@
  *
  * Their timer starts before `fetch`. After nine minutes in a queue, it would cut off a paid request after one, and the
  * SDK would send that again. The timer shares its signal with the caller's cancellation, so only its time identifies it.
+ *
+ * A second timer gives the body what is left of the timeout, which may be nothing. It starts when `fetch` returns, so it
+ * cannot cut off a body that is in memory by then.
  */
 
 import { now } from "../../base/clock.js";
@@ -48,6 +51,11 @@ export class SdkTimeout {
 
   get queuedMs(): number {
     return (this.#sentAt ?? now()) - this.#startedAt;
+  }
+
+  /** True if the body must be read under this timeout, because the queue has shortened the SDK's time for it. */
+  get mustCoverBody(): boolean {
+    return this.signal === this.#own.signal && this.queuedMs > ROUNDING_MS;
   }
 
   noteSent(): void {

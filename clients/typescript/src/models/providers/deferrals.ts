@@ -130,7 +130,10 @@ function deferForOutage(cause: unknown, deferral: NotNow | undefined): NotNow | 
   const failed = [...(requests?.failed.values() ?? [])];
   const isRequestAtFault = failed.includes(true);
   if (isRequestAtFault) return undefined;
-  const isMetered = failed.length > 0 || findBodyError(cause) !== undefined;
+  // A failed GET counts only in an attempt without any cost, which every deferred try could repeat.
+  const isFree = !account?.hasSpentOrReserved && !requests?.hasUnmeteredPost;
+  const hasFailedFreeRead = isFree && [...(requests?.reads.values() ?? [])].some((hasFailed) => hasFailed());
+  const isMetered = failed.length > 0 || hasFailedFreeRead || findBodyError(cause) !== undefined;
   // If each try may be billed, only the backoff of a metered `fetch` makes it safe to keep trying.
   if (!isMetered && account?.hasPaidForFailure) return undefined;
   if (deferral) return asOutage(deferral);
@@ -152,7 +155,7 @@ function describeUnanswered(error: unknown, isMetered: boolean): string | undefi
   const last = chain.findLast((each) => each.status || each.isUnanswered);
   if (!isMetered) return undefined; // The error may not come from a model at all.
   if (!last?.isUnanswered || chain.some((each) => each.isPermanent)) return undefined;
-  return `the model has not answered: ${last.status ? `HTTP ${last.status}` : last.text.slice(0, 300)}`;
+  return `the provider has not answered: ${last.status ? `HTTP ${last.status}` : last.text.slice(0, 300)}`;
 }
 
 /** Returns a deferral if the backoff has kept the run from trying the model at all. This needs no `patient`. */

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tenure._base.marks import Mark
+from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.handler_errors import NotNow, Permanent, Retry
 from tenure._jobs.library_errors.provider_errors import classify, is_unanswered
 from tenure._jobs.library_errors.rejections import rejection_in
@@ -56,9 +57,17 @@ def not_now(error: BaseException) -> NotNow | None:
     # What remains is an outage. Only the provider's own error can name a delay.
     if verdict is not None and verdict.defer:
         deferral = NotNow(verdict.reason, after=error if verdict.failed else None)
-    elif cause is not None or (failed and is_unanswered(error)):
-        deferral = NotNow(verdict.reason if verdict else f"the model has not answered: {type(error).__name__}")
+    elif cause is not None or ((failed or _has_failed_free_read(run)) and is_unanswered(error)):
+        deferral = NotNow(verdict.reason if verdict else f"the provider has not answered: {type(error).__name__}")
     else:
         return None
     Mark.PROVIDER_FAILED.put_on(deferral)
     return deferral
+
+
+def _has_failed_free_read(run: ActiveRun | None) -> bool:
+    """Return whether a GET has failed in an attempt without any cost, which every deferred try could repeat."""
+    if run is None or run.account.has_spent_or_reserved:
+        return False
+    requests = run.account.notes(RunRequests)
+    return bool(requests.failed_reads) and not requests.has_unmetered_post

@@ -17,15 +17,19 @@ from typing import Any, Self
 
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, await_if_needed, run_blocking
 from tenure._durable.attachment import current_run
+from tenure._durable.calls import current_call
 from tenure._durable.library_errors.error_outcomes import NOT_DONE, RETRY_HEADER, Outcome, outcome_of, outcome_of_status
+from tenure._jobs import views
 from tenure._jobs.library_errors.provider_errors import LEFT_LIMIT, is_own_error
 from tenure._jobs.library_errors.rejections import carried
 from tenure._models.metering import background
 from tenure._models.metering.backoff import Try
 from tenure._models.metering.meter import Meter, MeteredCall
+from tenure._models.metering.reads import Read
 from tenure._models.metering.requests import fetched_id, kind_of, parse_json
 from tenure._models.metering.responses import COST_HEADER, ResponseReader
 from tenure._models.providers.body_errors import BodyError
+from tenure._models.providers.outages import RunRequests
 
 __all__ = ["METERED", "AsyncTransport", "Transport", "bind", "guard_for"]
 
@@ -267,6 +271,14 @@ def _end(call: MeteredCall, outcome: Outcome | None) -> None:
         call.finish()
 
 
+def _note_unmetered_post() -> None:
+    """Note a request that may cost money, unless an effect keeps the next attempt from sending it again."""
+    call = current_call.get()
+    is_in_effect = call is not None and any(each.has_begun for each in call.with_parents())
+    if not is_in_effect and (run := views.current_run()) is not None:
+        run.account.notes(RunRequests).has_unmetered_post = True
+
+
 def guard_for(request: Any) -> AbstractContextManager[None]:
     """Return a block whose errors of Tenure pass through the SDK that has made the request."""
     is_retry = request.headers.get(RETRY_HEADER, "0") != "0"
@@ -402,7 +414,20 @@ class BaseTransport:
         if kind == "unknown":
             path = IDENTIFIER.sub("/ID", request.url.path)
             self._meter.warn_once(f"POST {path} is not metered. If it costs money, record that with run.spend(usd=...)")
+            _note_unmetered_post()
         return Exchange(self._library, self._meter, request) if kind == "model" else None
+
+    async def _send_unmetered(self, request: Any, driver: Driver, send: Callable[[Any], Any]) -> Any:
+        run = views.current_run()
+        if run is None or request.method != "GET":
+            return await await_if_needed(send(request))
+        run.account.has_replayed_poll = False
+        stream_class = self._library.SyncByteStream if driver is IN_THREAD else self._library.AsyncByteStream
+        read = bind(Read, stream_class)(run.account.notes(RunRequests).failed_reads, str(request.url))
+        with read.noting_errors():
+            response = await await_if_needed(send(request))
+        read.receive(response)
+        return response
 
     def _watch(self, request: Any, response: Any, make_body: Any) -> Any:
         """Return the response to a free request. If it is a stored response, read its usage on the way."""
@@ -427,7 +452,7 @@ class BaseTransport:
                     return withheld
         # The request is not metered, but it may fetch a background response that has yet to be counted.
         if exchange is None or call is None:
-            return self._watch(request, await await_if_needed(send(request)), make_body)
+            return self._watch(request, await self._send_unmetered(request, driver, send), make_body)
         try:
             response = await await_if_needed(send(exchange.outgoing(call)))
         except BaseException as error:

@@ -41,6 +41,8 @@ class RunRequests:
     failed: dict[int, bool] = field(default_factory=dict)
     # The requests whose last try has had an error inside a response with status 200.
     body_errors: dict[int, BodyError] = field(default_factory=dict)
+    failed_reads: set[str] = field(default_factory=set)  # see metering/reads.py
+    has_unmetered_post: bool = False  # outside any effect
 
 
 @dataclass
