@@ -27,7 +27,9 @@ MILLISECOND = timedelta(milliseconds=1)
 _OFFSET = re.compile(r"(?:UTC|GMT|Z)?\s*([+-])\s*(\d{1,2})(?::?(\d\d))?", re.IGNORECASE)
 # In tzdata, these zones never observe DST. People often use their names by mistake for regions that do, such as EST for
 # New York.
-WITHOUT_SUMMER = {"EST": ("UTC-5", "America/New_York"), "MST": ("UTC-7", "America/Denver")}
+WITHOUT_SUMMER = {
+    "EST": ("UTC-5", "America/New_York"), "MST": ("UTC-7", "America/Denver"), "GMT": ("UTC", "Europe/London"),
+}  # fmt: skip
 # Common abbreviations that are not IANA names, mapped to the zones that use them.
 ABBREVIATIONS = {
     "PST": "America/Los_Angeles", "PDT": "America/Los_Angeles", "PT": "America/Los_Angeles", "MDT": "America/Denver",
@@ -155,6 +157,9 @@ def _explain_offset(name: str) -> str:
 
 def warning(name: str) -> str:
     """Return a warning if the zone's name is commonly misunderstood, or "" otherwise."""
+    if etc := re.fullmatch(r"Etc/GMT([+-])([1-9]\d?)", name):
+        offset = f"UTC{'-' if etc[1] == '+' else '+'}{etc[2]}"
+        return f"{name} is {offset} all year, because its sign is inverted; name a city, such as Europe/Berlin"
     if name not in WITHOUT_SUMMER:
         return ""
     offset, city = WITHOUT_SUMMER[name]

@@ -30,6 +30,7 @@ from sidecar.services.translate.budget_specs import cost_message
 from sidecar.services.translate.caveats import describe_caveat, has_merged_effects
 from sidecar.services.translate.clock_warnings import warn_of_clock
 from sidecar.services.translate.excerpts import excerpt_of
+from sidecar.services.translate.schedule_warnings import warn_of_new_zone
 from sidecar.services.translate.unconfirmed_costs import (
     booked_by,
     is_capped_by_unconfirmed,
@@ -103,6 +104,7 @@ class Views:
                 *job_specs.warnings_of(row.spec, wall_ms, row.flag_since_ms),
                 *(() if listed else warn_of_clock(row, wall_ms)),
                 *(() if listed else option_warnings.warnings(row.spec)),
+                *(() if listed else warn_of_new_zone(self.spec_of(row.tenant, row.name, row.revision - 1), row.spec)),
                 *budget_views.warnings(machine, row.tenant, row.name, row.spec),
                 *(() if listed else webhooks.job_warnings(self._runtime, row.tenant, row.name, row.spec)),
                 *webhooks.link_warnings(row, row.spec),
@@ -159,6 +161,7 @@ class Views:
                     definition.spec, self.wall_ms(), flag_since_ms, applied=done.change is not JobChange.UNCHANGED
                 ),
                 *option_warnings.warnings(merged or definition.spec),
+                *warn_of_new_zone(before, definition.spec),
                 *webhooks.job_warnings(self._runtime, done.tenant, done.name, definition.spec),
                 *webhooks.link_warnings(job, definition.spec),
                 *budget_views.warnings(self._machine, done.tenant, done.name, definition.spec),

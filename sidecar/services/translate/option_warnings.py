@@ -15,10 +15,11 @@ from operator import attrgetter
 
 from sidecar.core.jobs import specification as s
 from sidecar.core.jobs.specification import DAY_MS, HOUR_MS, JobSpec, Misfire, Overlap, Schedule, ScheduleKind
-from sidecar.scheduling.cron import MINUTE_MS, CronError
+from sidecar.scheduling.cron import CronError
 from sidecar.scheduling.density import most_due
-from sidecar.scheduling.schedules import RECENT_MS
-from sidecar.scheduling.zones import UnknownZoneError, zone
+from sidecar.scheduling.schedules import ScheduleError
+from sidecar.scheduling.zones import UnknownZoneError
+from sidecar.services.translate import schedule_warnings
 from sidecar.services.translate.job_specs import CORE_NAMES, SCHEDULE_FIELDS
 from sidecar.text.durations import exact_duration
 
@@ -36,7 +37,8 @@ def warnings(spec: JobSpec) -> list[str]:
     for path, checks in CHECKS.items():
         if not checks or not _is_chosen(spec, path):
             continue
-        with suppress(CronError, UnknownZoneError):  # A peer may have accepted what this node cannot compute.
+        # A peer may have accepted what this node cannot compute.
+        with suppress(CronError, ScheduleError, UnknownZoneError):
             if text := next(filter(None, (check(spec) for check in checks)), ""):
                 found.append(f"{_API_FIELDS.get(path, path)}: {text}")
     return found
@@ -63,21 +65,6 @@ def _needs_schedule(spec: JobSpec) -> str:
     if spec.schedule.kind is not ScheduleKind.MANUAL:
         return ""
     return "it does not apply to triggers, and the job has no schedule. Add a schedule, or remove this option"
-
-
-def _zone_on_interval(spec: JobSpec) -> str:
-    schedule = spec.schedule
-    every_ms = schedule.interval_ms
-    has_other_use = schedule.anchor_ms or schedule.start_ms or schedule.end_ms or schedule.exclude or spec.expected_by
-    if has_other_use or not 0 < every_ms < DAY_MS or DAY_MS % every_ms:
-        return ""
-    seasons = [zone(schedule.zone).clock(RECENT_MS + days * DAY_MS) for days in (0, 182)]
-    if not any((local.hour * HOUR_MS + local.minute * MINUTE_MS) % every_ms for local in seasons):
-        return ""
-    return (
-        f"an interval of {_format(every_ms)} counts from midnight in UTC, not in {schedule.zone}. "
-        "Use a cron expression for local times, or set anchor"
-    )
 
 
 def _dst_without_local_times(spec: JobSpec) -> str:
@@ -346,7 +333,10 @@ def _unchecked(paths: str) -> dict[str, tuple[()]]:
 
 # Each check returns a warning or "". The first warning counts.
 CHECKS: dict[str, tuple[Callable[[JobSpec], str], ...]] = {
-    "schedule.zone": (_zone_on_interval,),
+    "schedule.cron": (schedule_warnings.check_cron,),
+    "schedule.interval_ms": (schedule_warnings.check_origin_of_interval, schedule_warnings.check_longest_duration),
+    "schedule.after_ms": (schedule_warnings.check_longest_duration,),
+    "schedule.zone": (schedule_warnings.check_zone_of_interval,),
     "schedule.dst": (_dst_without_local_times,),
     "schedule.start_ms": (_needs_schedule,),
     "schedule.end_ms": (_needs_schedule,),
@@ -376,7 +366,7 @@ CHECKS: dict[str, tuple[Callable[[JobSpec], str], ...]] = {
     # These have timers of their own, which the starting deadline does not shorten.
     **_unchecked("timeout_ms interrupt_grace_ms approval.within_ms"),
     # Nothing overrules these, except shadow mode, whose purpose is to run nothing.
-    **_unchecked("schedule.kind schedule.cron schedule.interval_ms schedule.anchor_ms"),
-    **_unchecked("schedule.at_ms schedule.after_ms retry.on_failure retry.on_timeout approval.required enabled"),
+    **_unchecked("schedule.kind schedule.anchor_ms schedule.at_ms"),
+    **_unchecked("retry.on_failure retry.on_timeout approval.required enabled"),
     **_unchecked("owner runbook_url description labels payload priority selector mode protected pause_after_failures"),
 }

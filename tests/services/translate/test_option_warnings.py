@@ -87,7 +87,7 @@ def test_every_option_is_classified():
         {"schedule": MANUAL},
         {"schedule": MANUAL, "starting_deadline_ms": DAY_MS, "history_count": 5_000, "buffer_max": 500, **QUEUED},
         {"schedule": every(600_000, zone="Europe/Berlin"), **QUEUED},
-        {"schedule": every(DAY_MS, zone="Europe/Berlin", dst=s.DstPolicy.SHIFT)},
+        {"schedule": every(DAY_MS, anchor_ms=EPOCH_MS, zone="Europe/Berlin", dst=s.DstPolicy.SHIFT)},
         {"starting_deadline_ms": 30_000},
         {"starting_deadline_ms": DAY_MS},
         {"history_age_ms": 7 * DAY_MS},

@@ -1,0 +1,80 @@
+"""Warns of valid schedules that are due at other times than their authors probably mean. See option_warnings.py."""
+
+from __future__ import annotations
+
+import re
+
+from sidecar.core.jobs.specification import DAY_MS, HOUR_MS, INTERVAL_MAX_MS, JobSpec
+from sidecar.scheduling import cron, zones
+from sidecar.scheduling.schedules import RECENT_MS, compile_schedule
+from sidecar.text.durations import write_duration
+
+# A step through a whole field, such as */45, 5/45 or 0-59/45.
+_STEP = re.compile(r"(?:\*|\w+|0-59|0-23|1-31)/(\d+)")
+_PERIODS = ("hour", "day", "month", "year", "week")
+
+
+def check_zone_of_interval(spec: JobSpec) -> str:
+    schedule = spec.schedule
+    every_ms = schedule.interval_ms
+    if schedule.anchor_ms or schedule.start_ms or not every_ms or DAY_MS % every_ms:
+        return ""
+    seasons = (0,) if every_ms == DAY_MS else (0, 182)  # Whole days keep their local time.
+    if not any(zones.zone(schedule.zone).offset_ms(RECENT_MS + days * DAY_MS) % every_ms for days in seasons):
+        return ""
+    return (
+        f"an interval of {write_duration(every_ms)} counts from midnight in UTC, not in {schedule.zone}. "
+        'Use a cron expression for local times, such as "0 9 * * *", or set anchor'
+    )
+
+
+def check_origin_of_interval(spec: JobSpec) -> str:
+    schedule = spec.schedule
+    if schedule.anchor_ms or schedule.interval_ms < (HOUR_MS if schedule.start_ms else DAY_MS + 1):
+        return ""
+    if schedule.start_ms and compile_schedule(schedule).is_due(schedule.start_ms):
+        return ""
+    return (
+        f"an interval of {write_duration(schedule.interval_ms)} counts from 1970-01-01 00:00 UTC, not from "
+        f"{'start' if schedule.start_ms else 'today'}. Set anchor to a time at which the job should be due, "
+        'or use a cron expression such as "0 9 * * MON"'
+    )
+
+
+def check_longest_duration(spec: JobSpec) -> str:
+    if INTERVAL_MAX_MS not in (spec.schedule.interval_ms, spec.schedule.after_ms):
+        return ""
+    return "the clients shorten any longer duration to 366d. For a later time, give the schedule a date and time"
+
+
+def check_cron(spec: JobSpec) -> str:
+    pattern = cron.pattern(spec.schedule.cron)
+    minute, hour, day, month, weekday = pattern.fields
+    if pattern.day_fields_or:
+        return (
+            f"it is due on day {day} of the month, and also on every weekday {weekday}. Set one of them to *. "
+            'The first Monday of a month is "0 9 * * MON#1"'
+        )
+    for field, name, size, period in zip(pattern.fields, cron.FIELDS, cron.SIZES, _PERIODS, strict=True):
+        for step in filter(None, map(_STEP.fullmatch, field.split(","))):
+            if size % int(step[1]):
+                return (
+                    f"the {name} {step[0]} starts again in each {period}, so the gaps are uneven. "
+                    'List the values, or use an interval such as "every 45m" or "every 2d", with anchor'
+                )
+    if minute == "*" and hour != "*" and "-" not in hour:
+        return f"it is due 60 times in each hour that matches {hour}. For once, set the minute to 0"
+    if month == "*" and day in ("29", "30", "31"):
+        return f"it skips each month that has no day {day}. For the last day of every month, write L"
+    return ""
+
+
+def warn_of_new_zone(before: JobSpec | None, spec: JobSpec) -> list[str]:
+    """Report that a change of the zone has moved the local time of a one-shot job or of an anchor."""
+    fixed_ms = spec.schedule.at_ms or spec.schedule.anchor_ms
+    if before is None or not fixed_ms or fixed_ms != (before.schedule.at_ms or before.schedule.anchor_ms):
+        return []
+    old, new = (zones.iso(fixed_ms, each.schedule.zone) for each in (before, spec))
+    option = "schedule" if spec.schedule.at_ms else "anchor"
+    text = f"schedule.zone: {option} stays at {old}, which is {new} in the new zone. To move it, set {option} too"
+    return [] if old == new else [text]

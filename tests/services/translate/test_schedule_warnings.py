@@ -1,0 +1,64 @@
+"""A schedule that is due at times that its author did not choose has a warning."""
+
+import random
+from itertools import pairwise
+
+import pytest
+
+from sidecar.core.jobs.specification import DAY_MS, HOUR_MS, WALL_MAX_MS
+from sidecar.scheduling import zones
+from sidecar.scheduling.schedules import RECENT_MS, compile_schedule
+from sidecar.services.translate.option_warnings import warnings
+from tests.services.translate.test_option_warnings import cron, every, job
+
+NEW_YORK = "America/New_York"
+
+
+@pytest.mark.parametrize(
+    ("schedule", "warning"),
+    [
+        (every(DAY_MS, zone=NEW_YORK), "counts from midnight in UTC"),
+        (every(6 * HOUR_MS, zone=NEW_YORK, exclude=("12-25",)), "counts from midnight in UTC"),
+        (every(7 * DAY_MS), "not from today"),
+        (every(36 * HOUR_MS, zone=NEW_YORK), "not from today"),
+        (every(DAY_MS, start_ms=RECENT_MS + HOUR_MS), "not from start"),
+        (every(366 * DAY_MS, anchor_ms=RECENT_MS), "shorten any longer duration"),
+        (cron("0 9 13 * FRI"), "and also on every weekday FRI"),
+        (cron("0 9 1-31/2 * *"), "1-31/2 starts again in each month"),
+        (cron("0 9 1 */5 *"), "*/5 starts again in each year"),
+        (cron("* */2 * * *"), "60 times"),
+        (cron("0 9 30 * *"), "no day 30"),
+    ],
+)
+def test_surprising_schedule_has_one_warning(schedule, warning):
+    (found,) = warnings(job(schedule=schedule))
+    assert warning in found
+
+
+def test_plain_schedule_has_no_warning():
+    expressions = ("@monthly", "*/15 9-17/2 * * 1-5", "5/10 * * * *", "* 9-17 * * *", "0 9 1 */3 *", "0 9 31 12 *")
+    intervals = (every(DAY_MS), every(DAY_MS, zone="Europe/London"), every(7 * DAY_MS, start_ms=RECENT_MS))
+    for schedule in (*map(cron, expressions), *intervals, every(600_000, start_ms=RECENT_MS + 1)):
+        assert warnings(job(schedule=schedule)) == [], schedule
+
+
+def test_step_has_even_gaps_or_a_warning():
+    for form, most in (("*/{} * * * *", 60), ("0 */{} * * *", 24), ("0 0 */{} * *", 30), ("0 0 * * */{}", 7)):
+        for step in range(1, most + 1):
+            schedule = cron(form.format(step))
+            due = compile_schedule(schedule).due(RECENT_MS, WALL_MAX_MS, 64)
+            is_even = len({later - earlier for earlier, later in pairwise(due)}) == 1
+            assert is_even != bool(warnings(job(schedule=schedule))), schedule
+
+
+def test_daily_interval_is_at_midnight_or_warns():
+    for name in ("Europe/London", "Atlantic/Azores", *random.Random(0).sample(sorted(zones.names()), 20)):
+        schedule = every(DAY_MS, zone=name)
+        due_ms = compile_schedule(schedule).next_after(RECENT_MS + 180 * DAY_MS)
+        is_midnight = f"{zones.zone(name).clock(due_ms):%H:%M}" == "00:00"
+        assert is_midnight != bool(warnings(job(schedule=schedule))), name
+
+
+def test_zone_with_inverted_sign_has_a_warning():
+    assert "is UTC+3 all year" in zones.warning("Etc/GMT-3")
+    assert zones.warning("Etc/GMT+0") == ""
