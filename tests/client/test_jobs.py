@@ -47,7 +47,7 @@ def test_each_schedule_kind_is_converted() -> None:
     [
         ({"initial": 5}, TypeError, "did you mean retry_initial"),
         ({"ownr": "x"}, TypeError, r"did you mean owner\?"),
-        ({"schedule": "every 5 minutes"}, ValueError, "schedule must be a duration such as '90s'"),
+        ({"schedule": "every 5 minutes"}, ValueError, "schedule must be a cron expression such as"),
         ({"schedule": datetime(2030, 1, 1)}, ValueError, "time zone"),
         ({"run_timeout": [20]}, ValueError, "run_timeout must be a number, a timedelta or text"),
         ({"overlap_policy": "forbid"}, ValueError, "one of skip, buffer_one"),

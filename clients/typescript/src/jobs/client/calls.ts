@@ -10,7 +10,7 @@ import { type Logger, standardError } from "../../base/log.js";
 import type { Connection } from "../../session/connection/types.js";
 import { needsLevel } from "../../session/older-sidecars.js";
 import { applyDefinition, defaultActor } from "../definitions/definitions.js";
-import { editSpec } from "../definitions/edits.js";
+import { editSpec, warnOfBlanks } from "../definitions/edits.js";
 import type { AppliedOptions } from "../definitions/options.js";
 import { buildSpec } from "../definitions/spec.js";
 import { fetchJob, type Occurrence, occurrences, toOccurrence } from "./listing.js";
@@ -91,12 +91,12 @@ export async function applyJob(
   entries(options, "the options of applyJob"); // Throws unless they are an object.
   const { expectedRevision, actor, signal, ...define } = options;
   checkOptions({ actor, signal }, "applyJob", CHANGE_OPTIONS);
-  const runsOnce = define.after != null || define.schedule instanceof Date;
-  if (runsOnce) define.removeWhenOver ??= true;
+  const spec = buildSpec(define);
+  if (spec.schedule?.kind.case?.startsWith("once")) spec.removeWhenOver = define.removeWhenOver ?? true;
   const job = {
     tenant: connection.tenant,
     name: jobName(name, connection.tenant),
-    spec: buildSpec(define),
+    spec,
     expectedRevision: expectedRevision == null ? undefined : BigInt(whole(expectedRevision, "expectedRevision")),
   };
   const origin = { actor: actor ?? defaultActor() };
@@ -125,7 +125,9 @@ export async function editJob(
     const job = { tenant, name: own, spec: editSpec(spec, changes), expectedRevision: revision };
     try {
       const session = await connection.session({ signal });
-      return Number((await applyDefinition(session, log, job, audit(options, "changed"), { signal })).revision);
+      const applied = await applyDefinition(session, log, job, audit(options, "changed"), { signal });
+      for (const warning of warnOfBlanks(spec, job.spec, changes)) log.warn(`job ${JSON.stringify(own)}: ${warning}`);
+      return Number(applied.revision);
     } catch (error) {
       const isConflict = error instanceof TenureError && error.reason === "JOB_REVISION_MISMATCH";
       if (!isConflict || now() >= deadline) throw error;

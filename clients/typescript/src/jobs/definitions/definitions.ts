@@ -9,6 +9,7 @@ import type { CallOptions, Connection, Session } from "../../session/connection/
 import { isUnknownField, needsLevel } from "../../session/older-sidecars.js";
 import { featureLevelOf } from "../../session/switches.js";
 import type { AppliedOptions, JobOptions } from "./options.js";
+import { LOOKS_LIKE_CRON, unreadable } from "./schedule-text.js";
 import { buildSpec, inOptionTerms, rewordWarning } from "./spec.js";
 
 interface Definition {
@@ -71,7 +72,11 @@ export async function applyDefinition(
     if (!(error instanceof InvalidArgument)) throw error;
     const field = error.facts.field ?? "";
     const unit = field.endsWith("_micros") ? " (amounts are in millionths of a dollar)" : "";
-    throw new InvalidArgument(`job ${JSON.stringify(job.name)}: ${inOptionTerms(error.message)}${unit}`, {
+    const kind = job.spec.schedule?.kind;
+    const isUnreadable =
+      inOptionTerms(field) === "schedule" && kind?.case === "cron" && !LOOKS_LIKE_CRON.test(kind.value);
+    const message = isUnreadable ? unreadable(kind.value).message : inOptionTerms(error.message);
+    throw new InvalidArgument(`job ${JSON.stringify(job.name)}: ${message}${unit}`, {
       reason: error.reason,
       facts: { ...error.facts, field: inOptionTerms(field) },
     });

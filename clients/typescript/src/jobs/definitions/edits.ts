@@ -73,6 +73,18 @@ export function editSpec(stored: JobSpec, changes: Options): JobSpec {
   return { ...stored, ...Object.fromEntries(changed.map((name) => [name, after[name]])) };
 }
 
+/** Reports the values that a form or a model sends for "unchanged", if they have replaced something. */
+export function* warnOfBlanks(stored: JobSpec, edited: JobSpec, changes: Options): Generator<string> {
+  const { zone = "UTC", schedule } = readOptions(stored);
+  if (changes.zone === "" && zone !== "UTC") {
+    yield `an empty zone has replaced ${zone} with UTC. To keep a job's zone, omit the option`;
+  }
+  const kind = edited.schedule?.kind;
+  if (kind?.case === "onceAfterMs" && !kind.value && typeof schedule === "string") {
+    yield `after: 0 has replaced the schedule "${schedule}" with one run, now. To keep a schedule, omit after`;
+  }
+}
+
 /** Leaves out the followers of the changed options, except for a value that somebody has chosen over its default. */
 function withoutOutdated(options: Options, changes: Options): Options {
   const isAtMostOnce = options.delivery === "at_most_once";

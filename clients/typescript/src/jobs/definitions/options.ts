@@ -9,7 +9,10 @@ export interface SpecOptions {
   /** The page to read when the job fails. Required. */
   runbookUrl?: string;
   description?: string;
-  /** A cron expression, `"@hourly"`, `"every 10m"`, or a date to run once. Without it, the job waits for triggers. */
+  /**
+   * A cron expression, `"@hourly"`, `"every 10m"`, or a time to run once: a Date, or text such as `"2040-01-31 09:00"`,
+   * which is local to `zone` unless it has an offset. Without a schedule, the job waits for triggers.
+   */
   schedule?: string | Date;
   /**
    * The time from which an interval counts, forwards and backwards. Defaults to the start of 1970.

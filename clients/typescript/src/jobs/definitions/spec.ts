@@ -20,6 +20,7 @@ import { InvalidArgument } from "../../base/errors.js";
 import { type JobSpec, JobSpecSchema } from "../../base/generated/tenure/v1/job_pb.js";
 import { LONGEST_MS } from "./generated/ranges.js";
 import type { AppliedOptions } from "./options.js";
+import { parseTime, unreadable } from "./schedule-text.js";
 
 type Convert = (value: unknown, option: string) => JsonValue;
 /** An option, the path of its field within JobSpec, and its conversion. */
@@ -69,10 +70,14 @@ const dollars: Convert = (value, option) => {
 
 const schedule: Convert = (value, option): JsonObject => {
   if (value instanceof Date) return { once_wall_ms: time(value, option) };
-  if (typeof value !== "string") throw wrongValue(option, 'a cron expression, "every 10m" or a Date', value);
+  if (typeof value !== "string") throw unreadable(value);
   const every = /^@?every\b\s*(.*)$/is.exec(value.trim());
-  if (every) return { interval: { every_ms: duration("schedule.interval.every_ms")(every[1], option) } };
-  return value === "manual" ? { manual: {} } : { cron: value };
+  if (!every) return value === "manual" ? { manual: {} } : { cron: value };
+  try {
+    return { interval: { every_ms: duration("schedule.interval.every_ms")(every[1], option) } };
+  } catch {
+    throw unreadable(value);
+  }
 };
 
 const labels: Convert = (value, option) =>
@@ -158,7 +163,8 @@ export function buildSpec(options: AppliedOptions): JobSpec {
     throw new InvalidArgument("schedule and after both set when the job is due: pass only one of them");
   }
   const defaultSchedule = options.after == null ? "manual" : undefined;
-  const given = { ...options, schedule: options.schedule ?? defaultSchedule };
+  const once = typeof options.schedule === "string" ? parseTime(options.schedule, options.zone) : undefined;
+  const given = { ...options, schedule: once ?? options.schedule ?? defaultSchedule };
   const message = group(OPTIONS)(given, "");
   const { interval } = message.schedule as { interval?: JsonObject };
   if (interval && !("every_ms" in interval)) {

@@ -297,17 +297,16 @@ class JobCalls:
         With ``expected_revision``, raises JobConflict unless the job has that revision. Pass 0 to require that the job
         does not exist yet.
 
-        A job runs only once if it has an option such as ``after=90``, or a datetime as its schedule. If that datetime
+        A job runs only once if it has an option such as ``after=90``, or a time as its schedule. If that time
         has just passed, the job is due immediately. Such a job is removed automatically after it has finished and its
         history has expired.
         """
         own = job_name(name, self._connection.options.tenant)
         define = given_options(define)
-        runs_once = "after" in define or isinstance(define.get("schedule"), datetime)
-        if runs_once:
-            define.setdefault("remove_when_over", True)
         with ShortTraceback():
             spec = job_spec(define)
+        if spec.schedule.WhichOneof("kind") in ("once_wall_ms", "once_after_ms"):
+            spec.remove_when_over = define.get("remove_when_over", True)
         with ShortTraceback(only_rejections=True):
             response = await self._apply(own, spec, define, expected_revision, actor=actor, timeout=timeout)
         revision: int = response.jobs[0].revision
@@ -329,7 +328,7 @@ class JobCalls:
         has that revision. Raises NotFound if there is no such job, and InvalidArgument if a job that runs once is moved
         or enabled too late to run. An occurrence that has asked for the approval of a call keeps its payload.
         """
-        from tenure._api.jobs.edits import edit_spec  # Most programs never need it.
+        from tenure._api.jobs.edits import edit_spec, warn_of_blanks  # Most programs never need it.
 
         deadline = time.monotonic() + self._state.timeout(timeout)
         while True:
@@ -350,6 +349,8 @@ class JobCalls:
                         actor=actor,
                         timeout=timeout,
                     )
+                for warning in warn_of_blanks(job.spec, spec, changes):
+                    log.warning("job %r: %s", job.name, warning)
                 return int(response.jobs[0].revision)
             except errors.JobConflict:
                 if time.monotonic() >= deadline:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from tenure._api.jobs.cron import LEAP_YEAR, minutes_of_day
 from tenure._api.jobs.labels import election_spec, is_url
 from tenure._api.jobs.messages import format_duration, option_of, reword
+from tenure._api.jobs.schedule_text import LOOKS_LIKE_CRON, describe_unreadable
 from tenure._api.jobs.zones import describe_unknown_zone, is_surely_unknown_zone
 from tenure._base import errors
 from tenure._base.marks import Mark
@@ -55,6 +56,8 @@ def reword_rejection(
     # advice.
     if field not in ("schedule.cron", "schedule.zone"):
         message = next((problem.message for problem in find_problems(spec) if problem.field == field), message)
+    if field == "schedule.cron" and not LOOKS_LIKE_CRON.match(spec.schedule.cron):
+        message = describe_unreadable(spec.schedule.cron)
     return _name_option(error, job, message, options)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import time
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any, cast
 
@@ -13,7 +14,7 @@ from tenure._api.jobs.options import JobOptions, job_spec
 from tenure._base import errors
 from tenure.v1 import job_pb2
 
-__all__ = ["edit_spec", "job_options"]
+__all__ = ["edit_spec", "job_options", "warn_of_blanks"]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -73,6 +74,17 @@ def edit_spec(stored: job_pb2.JobSpec, changes: JobOptions) -> job_pb2.JobSpec:
             edited.ClearField(name)
             edited.MergeFrom(type(edited)(**{name: new.get(name)}))
     return cast(job_pb2.JobSpec, edited)
+
+
+def warn_of_blanks(stored: job_pb2.JobSpec, edited: job_pb2.JobSpec, changes: JobOptions) -> Iterator[str]:
+    """Report the values that a form or a model sends for "unchanged", if they have replaced something."""
+    old = stored.schedule
+    if changes.get("zone") == "" and old.zone not in ("", "UTC"):
+        yield f"an empty zone has replaced {old.zone} with UTC. To keep a job's zone, omit the option"
+    is_due_now = edited.schedule.HasField("once_after_ms") and not edited.schedule.once_after_ms
+    if is_due_now and old.WhichOneof("kind") in ("cron", "interval"):
+        schedule = job_options(stored)["schedule"]
+        yield f"after=0 has replaced the schedule {schedule!r} with one run, now. To keep a schedule, omit after"
 
 
 def _list_outdated(options: Any, changes: JobOptions) -> set[str]:

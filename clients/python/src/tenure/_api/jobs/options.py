@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -13,6 +14,7 @@ from typing import Any, Literal, TypedDict, cast, get_type_hints
 from zoneinfo import ZoneInfo
 
 from tenure._api.jobs.messages import option_of
+from tenure._api.jobs.schedule_text import describe_clock_change, describe_unreadable, parse_time
 from tenure._api.jobs.zones import describe_unknown_zone, is_known_zone
 from tenure._base import errors
 from tenure._base.amounts import NOTHING, Cost
@@ -37,6 +39,8 @@ __all__ = [
     "occurrence_info",
     "wall_ms",
 ]
+
+log = logging.getLogger("tenure")
 
 Schedule = str | timedelta | datetime | None
 
@@ -79,7 +83,7 @@ class JobOptions(TypedDict, total=False):
     """The job's schedule. None means that the job runs only when triggered.
 
     Use a five-field cron expression, a macro such as ``"@hourly"``, an interval (``"every 10m"`` or a timedelta), or a
-    datetime to run once.
+    time to run once (``"2040-01-31 09:00"`` or a datetime). A time without an offset is local to ``zone``.
     """
     enabled: bool
     """With False, the job has no due times, and enabling it catches up on nothing. Triggers still run.
@@ -226,7 +230,6 @@ _REGULAR += [f"retry.{field.name}" for field in job_pb2.RetryPolicy.DESCRIPTOR.f
 _PATHS = {option_of(path): path for path in _REGULAR} | {"timeout": "timeout_ms"}
 
 _TYPE_DESCRIPTIONS = {
-    "schedule": "a cron expression, an interval such as 'every 10m', a timedelta or a datetime",
     "exclude": "a list of dates or texts, such as ['12-25']",
     "anchor": "a datetime",
     "start": "a datetime",
@@ -368,6 +371,9 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
         if not schedule.HasField("interval"):
             raise ValueError("anchor needs an interval, such as schedule='every 8h'. To delay a schedule, pass start")
         schedule.interval.anchor_wall_ms = _time_option("anchor", options["anchor"], schedule.zone)
+        own_zone = getattr(options["anchor"].tzinfo, "key", "UTC")
+        if own_zone != "UTC" and not schedule.zone and schedule.interval.every_ms % 86_400_000 == 0:
+            log.warning("anchor is in %s, but the job follows UTC. To keep the local time, pass zone", own_zone)
     if "dst_policy" in options:
         _set_plain(schedule, "schedule.dst_policy", "dst_policy", options["dst_policy"])
     if "start" in options:
@@ -388,24 +394,38 @@ def _set_schedule_kind(schedule: job_pb2.Schedule, options: JobOptions) -> None:
         schedule.manual.SetInParent()
     elif isinstance(kind, str):
         if every := re.fullmatch(r"@?every\b\s*(.*)", kind.strip(), re.IGNORECASE | re.DOTALL):
-            schedule.interval.every_ms = milliseconds(every[1], "schedule", most=INTERVAL_MS[1])
+            try:
+                schedule.interval.every_ms = milliseconds(every[1], "schedule", most=INTERVAL_MS[1])
+            except errors.InvalidArgument:
+                raise errors.InvalidArgument(describe_unreadable(kind), facts={"field": "schedule"}) from None
+        elif once := parse_time(kind):
+            schedule.once_wall_ms = _time_option("schedule", once, schedule.zone, is_text=True)
         else:
             _set(schedule, field="cron", name="schedule", value=kind)
     elif isinstance(kind, timedelta):
         schedule.interval.every_ms = round(kind.total_seconds() * 1000)
-    else:
+    elif isinstance(kind, datetime):
         schedule.once_wall_ms = _time_option("schedule", kind, schedule.zone)
+    else:
+        raise errors.UnsupportedType(describe_unreadable(kind), facts={"field": "schedule"})
 
 
-def _time_option(name: str, value: object, zone: str) -> int:
+def _time_option(name: str, value: object, zone: str, *, is_text: bool = False) -> int:
+    """Convert a time. If a clock change skips or repeats it, reject a text. A datetime has rules for that, so warn."""
     if not isinstance(value, datetime):
         message = f"{name} must be {_TYPE_DESCRIPTIONS[name]}, not {format_value(value)}"
         raise errors.UnsupportedType(message, facts={"field": name})
     if value.tzinfo is None and not zone:
-        raise ValueError(f"{name} has no time zone: {value.isoformat()}. Pass zone=..., or a datetime with tzinfo")
+        message = f"{name} has no time zone: {value.isoformat()}. Pass zone, or a time with a UTC offset"
+        raise errors.InvalidArgument(message, facts={"field": name})
     if value.tzinfo is None and not is_known_zone(zone):
         raise errors.InvalidArgument(describe_unknown_zone(zone), facts={"field": "zone"})
-    return wall_ms(name, value, zone)
+    value = value.replace(tzinfo=value.tzinfo or ZoneInfo(zone))
+    if why := describe_clock_change(value):
+        if is_text:
+            raise errors.InvalidArgument(f"{name} {why}", facts={"field": name})
+        log.warning("%s is read as %s. %s", name, value.isoformat(), why)
+    return wall_ms(name, value)
 
 
 def wall_ms(name: str, time: datetime, zone: str = "") -> int:

@@ -1,0 +1,82 @@
+/** A schedule's text is read as a job file reads it, and a surprising value is rejected or logged. */
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { resolve } from "node:path";
+import { after, before, type TestContext, test } from "node:test";
+import { silent } from "../src/base/log.js";
+import { Agent, InvalidArgument } from "../src/index.js";
+import { fakeJobs } from "../src/integrations/testing/index.js";
+import { parseTime } from "../src/jobs/definitions/schedule-text.js";
+import { PATIENT } from "./support/connections.js";
+import { JOB } from "./support/occurrences.js";
+import { type Sidecar, startSidecar } from "./support/sidecar.js";
+
+let sidecar: Sidecar;
+before(async () => {
+  sidecar = await startSidecar({ feature_level_max: 8 });
+});
+after(() => sidecar.stop());
+
+function open(t: TestContext, where: string) {
+  const logged: string[] = [];
+  const address = where === "fake" ? `unix:${sidecar.directory}/absent.sock` : sidecar.operatorAddress;
+  const logger = { ...silent, warn: (message: string) => void logged.push(message) };
+  const agent = new Agent("backend", { address, logger, ...PATIENT });
+  t.after(() => agent.close());
+  if (where === "fake") fakeJobs(agent, { "task:*": () => {} });
+  return { agent, logged };
+}
+
+test("the shared times are read as in a job file", () => {
+  const { times } = JSON.parse(readFileSync(resolve(__dirname, "../../../conformance/times.json"), "utf8"));
+  for (const [text, zone, expected] of times) {
+    let found: Date | undefined;
+    try {
+      found = parseTime(text, zone);
+    } catch (error) {
+      assert.ok(error instanceof InvalidArgument, text);
+    }
+    assert.deepEqual(found, expected ? new Date(expected) : undefined, text);
+  }
+});
+
+for (const where of ["fake", "real"]) {
+  test(`${where}: one message suggests only accepted forms`, async (t) => {
+    const { agent } = open(t, where);
+    const advice = new Set<string | undefined>();
+    for (const schedule of ["every day at 9am", "every hour", "soon", "20s", "", "2041-03-15", "a b c d e", 20]) {
+      await assert.rejects(agent.applyJob("task:forms", { ...JOB, schedule } as never), (error: Error) => {
+        advice.add(/schedule must be (.*), not /.exec(error.message)?.[1]);
+        return error instanceof InvalidArgument;
+      });
+    }
+    const forms = [...[...advice].join().matchAll(/"(.*?)"/g)].map(([, form]) => form);
+    assert.deepEqual([advice.size, forms.length], [1, 3]);
+    for (const [index, schedule] of [...forms, ...[..."smhd"].map((unit) => `every 2${unit}`)].entries()) {
+      assert.equal(await agent.applyJob("task:forms", { ...JOB, schedule }), index + 1);
+    }
+  });
+
+  test(`${where}: a text is local to the stored zone`, async (t) => {
+    const { agent } = open(t, where);
+    await agent.applyJob("task:text", { ...JOB, schedule: "2041-03-15T09:00:00", zone: "America/New_York" });
+    const { options } = await agent.getJob("task:text");
+    assert.deepEqual([options?.schedule, options?.removeWhenOver], [new Date("2041-03-15T13:00Z"), true]);
+    await agent.editJob("task:text", { schedule: "2041-01-15 09:00" });
+    assert.deepEqual((await agent.getJob("task:text")).options?.schedule, new Date("2041-01-15T14:00Z"));
+    await assert.rejects(agent.editJob("task:text", { schedule: "2021-01-15 09:00" }), /has passed/);
+  });
+
+  test(`${where}: a blank edit applies and is logged`, async (t) => {
+    const { agent, logged } = open(t, where);
+    await agent.applyJob("task:blank", { ...JOB, schedule: "0 9 * * *", zone: "Asia/Tokyo", enabled: false });
+    // The second of each replaces nothing.
+    for (const each of [{ zone: "" }, { after: 0 }, { zone: "" }, { after: 0 }])
+      await agent.editJob("task:blank", each);
+    const { options } = await agent.getJob("task:blank");
+    assert.deepEqual([options?.zone, options?.schedule instanceof Date], ["UTC", true]);
+    const replaced = logged.flatMap((each) => /has replaced (.*) with/.exec(each)?.[1] ?? []);
+    assert.deepEqual(replaced, ["Asia/Tokyo", 'the schedule "0 9 * * *"']);
+  });
+}
