@@ -229,6 +229,7 @@ class Operator(Agent):
             (40 * world.shape.effects, self._settle_effects),
             (80 * world.shape.cancels, self._cancel),
             (30 * world.shape.cancels, self._toggle),
+            (120 * world.shape.wakes, self._wake),
         )
         if world.shape.sick_workers:
             self._actions = ((1, lambda: self._queue_work(self._pick_job())),)
@@ -326,6 +327,17 @@ class Operator(Agent):
             command = RetryOccurrence(
                 tenant=tenant, job=job, due_ms=row.due_ms, sequence=row.sequence, actor=self.name, reason="sim",
                 attempt=row.attempt if world.chance(500) else None, repeat_at_most_once=world.chance(500),
+            )  # fmt: skip
+            self._note_rejection((yield from self._call(command)))
+
+    def _wake(self) -> Step:
+        """Wake a few occurrences of a job, if possible ones that are deferred or running."""
+        tenant, job = self._pick_job()
+        found = yield from self._read_state(lambda machine: machine.occurrences(tenant, job, None, 50))
+        for row in sorted(found or (), key=lambda each: not (each.is_deferred or each.run))[:3]:
+            command = RetryOccurrence(
+                tenant=tenant, job=job, due_ms=row.due_ms, sequence=row.sequence, actor=self.name, reason="sim",
+                wake=True,
             )  # fmt: skip
             self._note_rejection((yield from self._call(command)))
 

@@ -171,7 +171,7 @@ class AcceptedWorkChecker:
         """Return whether the current request is a command of this kind for this occurrence."""
         command = self._command
         named = isinstance(command, kind) and (command.tenant, command.job, command.due_ms, command.sequence)
-        return named == key
+        return named == key and not getattr(command, "wake", False)
 
     def check_inputs(self, agent: str, run: str, idempotency_key: str, payload: bytes) -> None:
         """Check that a worker receives the trigger's payload, and the same key as for earlier attempts."""

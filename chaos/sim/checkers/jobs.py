@@ -110,6 +110,7 @@ class OccurrenceModel:
     uncounted: int = 0
     delivered: bool = False  # the latest run may have reached an agent and had an effect
     not_before_ms: int = 0  # the earliest time for the next attempt, if the latest run was deferred
+    woken_run: str = ""  # the latest run during which a wake has come
     waited_ms: int = 0  # time spent waiting for a run since creation or the latest failure
     waits_since_ms: int = 0
     reopened: bool = False
@@ -312,17 +313,28 @@ class JobChecker:
             self._labels[result.session] = dict(command.labels) | own
         elif isinstance(command, DeliverRun):
             self.occurrences[self.runs[command.run].key].delivered = True
+        elif isinstance(command, RetryOccurrence) and command.wake:
+            row = self.occurrences.get((command.tenant, command.job, command.due_ms, command.sequence))
+            if row is not None:
+                self._note_wake(row, stamp.cluster_ms)
         elif isinstance(command, SetLevel):
             if self._level < 3 <= command.level:
                 self._accept_earlier_work(stamp.cluster_ms)
             self._level = max(self._level, command.level)
             self.reach(f"feature level {self._level}")
 
+    def _note_wake(self, row: OccurrenceModel, now_ms: int) -> None:
+        row.woken_run = row.run
+        if row.state == "retrying" and row.not_before_ms > now_ms:
+            row.not_before_ms = now_ms
+            self.reach("deferral woken")
+
     def _note_cancellation(self, command: object, result: Result) -> None:
         if not isinstance(command, CancelOccurrence | ResolveOccurrence | RetryOccurrence):
             return
         row = self.occurrences.get((command.tenant, command.job, command.due_ms, command.sequence))
-        if row is not None and not isinstance(result, Rejected):
+        is_wake = isinstance(command, RetryOccurrence) and command.wake
+        if row is not None and not isinstance(result, Rejected) and not is_wake:
             row.cancelled = isinstance(command, CancelOccurrence)
             if row.cancelled and row.reason == IN_DOUBT:  # No event reports that the hold now waits for all effects.
                 row.reason = "cancelled"
@@ -723,7 +735,8 @@ class JobChecker:
         row.waits_since_ms = event.cluster_ms
         row.not_before_ms = 0
         if event.cause == "not_now":
-            row.not_before_ms = event.cluster_ms + self._retry_after_ms
+            is_woken = row.woken_run == event.run
+            row.not_before_ms = event.cluster_ms + (0 if is_woken else self._retry_after_ms)
             # Below feature level 3, the cluster treats a deferred run as if it had never reached an agent.
             row.delivered &= self._level >= 3
             # The job may have been edited. After a deferral, allow the longer of its old and new starting deadlines.
