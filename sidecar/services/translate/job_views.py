@@ -245,6 +245,7 @@ class Views:
             restored=not all_done and self._machine.is_restored(row),
             retries=row.retries,
             payload_excerpt=excerpt_of(row.payload) if with_excerpt else "",
+            rejected=self._machine.is_rejected(row),
             effects_merged=has_merged_effects(self._machine, row),
         )
 
