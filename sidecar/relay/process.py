@@ -19,6 +19,7 @@ import uvloop
 from sidecar.config.loading import Loaded
 from sidecar.config.settings import Settings
 from sidecar.config.values import split_address
+from sidecar.event_loop import EventLoop
 from sidecar.observability import logs
 from sidecar.relay.calls import Calls
 from sidecar.relay.identity import Identity
@@ -172,4 +173,4 @@ def run(loaded: Loaded) -> int:
     """Run ``tenure serve --join`` and return its exit status."""
     logs.configure(loaded.settings.log_level, loaded.settings.log_format)
     gc.freeze()
-    return uvloop.run(serve(loaded.settings))
+    return uvloop.run(serve(loaded.settings), loop_factory=EventLoop)

@@ -35,6 +35,7 @@ from sidecar.config.values import split_address
 from sidecar.consensus.files import ForeignStore, LockedStore, disk_space
 from sidecar.consensus.ports import StoreError
 from sidecar.consensus.transport import TransportError
+from sidecar.event_loop import EventLoop
 from sidecar.observability import logs
 from sidecar.observability.metrics import Metrics
 from sidecar.server import single
@@ -591,4 +592,4 @@ def run(loaded: Loaded) -> int:
     gc.freeze()
     gc.set_threshold(GARBAGE_AFTER)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    return uvloop.run(serve(loaded.settings))
+    return uvloop.run(serve(loaded.settings), loop_factory=EventLoop)
