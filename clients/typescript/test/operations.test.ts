@@ -6,6 +6,7 @@ import { create, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import { now } from "../src/base/clock.js";
 import { OperationResultSchema, OperationSchema } from "../src/base/generated/tenure/v1/session_pb.js";
 import { Operations } from "../src/session/connection/operations.js";
+import { Window } from "../src/session/connection/window.js";
 
 type Body = NonNullable<MessageInitShape<typeof OperationSchema>["body"]>;
 
@@ -92,21 +93,31 @@ test("an end never passes the progress of its own run or lease", (t) => {
 test("a call that has waited for a slot is not sent at the end of its timeout", (t) => {
   const { sent, submit, answer } = queue(t, ...acquires(1_000));
   sent();
-  submit({ case: "triggerJob", value: {} }, 1_999);
-  submit(release(), 1_999);
+  submit({ case: "triggerJob", value: {} }, 4_999);
+  submit(release(), 4_999);
   submit({ case: "checkLease", value: {} });
   for (const id of [1n, 2n]) answer(id);
   assert.deepEqual(sent(), ["1001 releaseLease", "1002 checkLease"]);
 });
 
+test("the pause grows with the age of unread messages, up to a limit", () => {
+  const window = new Window();
+  for (let id = 1n; id <= 16n; id++) window.noteMessage(id, 0);
+  const pauses = [2, 100, 60_000].map((sentAt) => {
+    window.noteMessage(17n, sentAt);
+    return window.opensAt - sentAt;
+  });
+  assert.deepEqual(pauses, [1, 50, 250]);
+});
+
 test("the stream pauses while many messages may be unread", (t) => {
   const { operations, sent, submit, answer } = queue(t);
-  const pauses = acquires(34).map((body) => {
+  const pauses = acquires(18).map((body) => {
     submit(body);
     sent();
     return operations.opensAt > 0;
   });
-  assert.equal(pauses.indexOf(true), 32);
+  assert.equal(pauses.indexOf(true), 16);
   answer(2n); // The first one is queued for a lease, but was read too.
   assert.equal(operations.opensAt, 0);
 });

@@ -82,12 +82,12 @@ def test_stream_pauses_while_many_messages_may_be_unread():
     session = attached_session(Clock())
     session.in_flight_max = 1_000
     pauses = []
-    for _ in range(UNREAD_MAX + 2):
+    for sent_at in [*[0] * UNREAD_MAX, 0.002, 0.1, 60]:
         submit(session, ACQUIRE)
-        sent(session)
-        pauses.append(session.pause_s > 0)
-    assert pauses == [False] * UNREAD_MAX + [True] * 2
-    answer(session, 2)  # The first one is queued for a lease, but was read too.
+        session.outgoing(sent_at)
+        pauses.append(session.pause_s)
+    assert pauses == [*[0] * UNREAD_MAX, 0.001, 0.05, 0.25]
+    answer(session, 3)  # The first two are queued for a lease, but were read too.
     assert not session.pause_s
 
 

@@ -62,7 +62,7 @@ async def test_a_silent_stream_stays_open_until_another_has_attached(connection)
     assert not silent.close.called
 
 
-async def dials_during_stall(connection, clock, *, direct, is_listening=True, renewed_after=None):
+async def dials_during_stall(connection, clock, *, direct, is_listening=True, renewed_after=None, answers_until=0):
     """Return the seconds after which a client with one address dials, if no keepalive is answered for 24 s."""
     connection.options = replace(connection.options, addresses=connection.options.addresses[:1])
     session = connection.session
@@ -78,6 +78,8 @@ async def dials_during_stall(connection, clock, *, direct, is_listening=True, re
         clock.now += 1
         if clock.now - started_at == renewed_after:
             session.confirmed_at = clock.now
+        if clock.now - started_at <= answers_until:
+            session.on_message(session_pb2.ConnectResponse(results=[{"id": 99}]))
         if clock.now - started_at == 24:
             stream.ended.set()
 
@@ -91,6 +93,10 @@ async def dials_during_stall(connection, clock, *, direct, is_listening=True, re
 
 async def test_direct_socket_is_redialed_once_after_half_the_ttl(connection, clock):
     assert await dials_during_stall(connection, clock, direct=True) == [8]
+
+
+async def test_stream_that_delivers_results_is_not_redialed(connection, clock):
+    assert await dials_during_stall(connection, clock, direct=True, answers_until=9) == [12]
 
 
 async def test_next_stall_gets_its_own_dial(connection, clock):

@@ -24,8 +24,8 @@ const BATCH_OPERATIONS = 512;
 const REPEAT_MS = 100;
 const UNDO_TIMEOUT_MS = 10_000;
 /** Under overload, a call is not sent in this last part of its timeout. That would only make its outcome unknown. */
-const LATE_PART = 0.2;
-const LATE_MAX_MS = 2_000;
+const LATE_PART = 0.5;
+const LATE_MAX_MS = 5_000;
 
 const BACKLOGGED: Failure = {
   kind: "Unavailable",

@@ -57,6 +57,8 @@ interface Link {
   confirmedAt: number;
   /** Whether a second stream was dialed since then. */
   hasRedialed: boolean;
+  /** When the latest result of an operation arrived. */
+  answeredAt?: number;
   draining: boolean;
 }
 
@@ -164,9 +166,10 @@ class Keeper {
     if (!link) return true;
     const isStalled = now() >= this.stallsAt(link);
     if (addresses.length > 1) return isStalled || link.draining;
-    // A second stream to the same sidecar helps only if the first is stuck. If the sidecar is slow, it adds work.
+    // A second stream to the same sidecar helps only if the first is stuck, which one that delivers results is not.
     const isDirect = link.rule === DisconnectRule.GRACE;
-    return isStalled && (!isDirect || (!link.hasRedialed && now() >= link.confirmedAt + ttlMs / 2));
+    const stuckAt = Math.max(link.confirmedAt + ttlMs / 2, (link.answeredAt ?? Number.NEGATIVE_INFINITY) + stallMs);
+    return isStalled && (!isDirect || (!link.hasRedialed && now() >= stuckAt));
   }
 
   /** Sends what is due, and returns the time at which to look again. */
@@ -365,6 +368,7 @@ class Keeper {
       link.beat.observe(ack, now());
       post({ type: "clock", sentAt, clusterMs: ack.clusterMs });
     }
+    if (results.length) link.answeredAt = now();
     for (const result of results) {
       const isSessionAlive = this.operations.receive(result);
       if (!isSessionAlive) this.lose("the cluster has ended it", { needsClosing: false });

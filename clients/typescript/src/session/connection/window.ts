@@ -7,31 +7,33 @@
 const UNANSWERED_BYTES_MAX = 1024 * 1024;
 /**
  * A message costs a sidecar more than an operation, and a keepalive waits behind those that it has not read. Beyond this
- * many, the stream pauses after each message, so that the next one carries more.
+ * many, the stream pauses after each message for half the age of the oldest, so that the next one carries more.
  */
-const UNREAD_MAX = 32;
-const PAUSE_MS = 50;
+const UNREAD_MAX = 16;
+const PAUSE_MAX_MS = 250;
 
 export class Window {
   private readonly sizes = new Map<bigint, number>();
   private total = 0;
-  /** The first operation id of each message that the sidecar may not have read. */
-  private readonly unread: bigint[] = [];
+  /** The messages that the sidecar may not have read. */
+  private readonly unread: { firstId: bigint; sentAt: number }[] = [];
   private sentAt = 0;
 
   /** The earliest time for the next message with operations. */
   get opensAt(): number {
-    return this.unread.length > UNREAD_MAX ? this.sentAt + PAUSE_MS : 0;
+    const [oldest] = this.unread;
+    if (!oldest || this.unread.length <= UNREAD_MAX) return 0;
+    return this.sentAt + Math.min((this.sentAt - oldest.sentAt) / 2, PAUSE_MAX_MS);
   }
 
   noteMessage(firstId: bigint, sentAt: number): void {
-    this.unread.push(firstId);
+    this.unread.push({ firstId, sentAt });
     this.sentAt = sentAt;
   }
 
   noteAnswer(operationId: bigint): void {
     this.release(operationId);
-    while (this.unread[0] !== undefined && this.unread[0] <= operationId) this.unread.shift();
+    while (this.unread[0] && this.unread[0].firstId <= operationId) this.unread.shift();
   }
 
   /** Counts a request until its answer, or returns false if it must wait. */

@@ -136,7 +136,7 @@ class Stream:
                     await self._call.write(message)
                 except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
                     return  # Stop writing. The reader task sees the same failure and reports it.
-                if session.pause_s:
+                if message.operations and session.pause_s:
                     await asyncio.sleep(session.pause_s)
 
     async def _read(self, session: Session) -> None:
