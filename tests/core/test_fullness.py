@@ -60,7 +60,8 @@ class Store(World):
 
     def small_result(self, finish):
         result = self.trigger(payload=bytes(4_000))
-        self.finish_runs(b"" if finish else bytes(4_000))
+        if finish:
+            self.finish_runs(bytes(4_000))
         return result
 
     def retry_input(self, finish):

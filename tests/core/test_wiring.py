@@ -57,7 +57,7 @@ def test_machine_missing_required_component_cannot_be_constructed(
         Machine()
 
 
-@pytest.mark.parametrize("rule", ["Level1Keys", "Level1History", "Level2Doubts", "Level3Evidence"])
+@pytest.mark.parametrize("rule", ["Level1Keys", "Level1History", "Level2Doubts", "Level3Evidence", "Level8Eviction"])
 def test_machine_missing_a_seam_cannot_be_constructed(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     (seam,) = getattr(wiring, rule).__bases__
     monkeypatch.setattr(wiring, rule, lambda *_: object())

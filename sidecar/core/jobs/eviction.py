@@ -74,5 +74,6 @@ class Eviction(Part):
         touched = 1 + row.attempt + len(self._steps.of(progress)) + self._records.effect_count(progress)
         occurrences.note_shortening(key, row.ended_ms, usage)
         occurrences.remove(row)
-        occurrences.trimmed.add(row, self._context.now_ms)  # A caller may still be waiting for the result.
+        if usage is self._bytes:  # The row's own result may have filled the store, while a caller waits for it.
+            occurrences.trimmed.add(row, self._context.now_ms)
         return touched

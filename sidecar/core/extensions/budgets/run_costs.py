@@ -344,4 +344,4 @@ def _places(row: RunCost) -> Iterator[tuple[tuple[Key, str, Unit], tuple[int, in
 
 def _peak(row: RunCost) -> Cost:
     """Return the higher of the original and the corrected cost, so that lowering a cost does not evict its row."""
-    return row.charge.total.at_least(row.booked.spent)
+    return row.charge.total if row.correction is None else row.charge.total.at_least(row.correction.booked.spent)
