@@ -231,6 +231,19 @@ def test_deleted_job_leaves_no_actions_behind():
     assert (world.row, world.stored_bytes) == (None, 0)
 
 
+@pytest.mark.parametrize("level", [8, 9])
+@pytest.mark.parametrize("effect", ["send", ""])
+def test_rejection_is_marked_from_level_9(level, effect):
+    world = Asking(level=level, pause_after_failures=1)
+    world.fail(actions=(c.ActionRequest("k", "send", "{}", effect),))
+    world.decide(world.open[0], REJECT)
+    call = c.Call(number=1, kind=2, state=c.CallState.FAILED, key="send", error="no", fatal=True)
+    world.do(c.ReportCalls(**world.holder, calls=(call,)))
+    world.fail(retryable=False)
+    assert world.machine.is_rejected(world.row)
+    assert world.row.is_rejected == (level == 9) == (world.machine.effective_switch("t", "j") is None)
+
+
 def test_restore_holds_occurrence_and_retry_asks_again():
     world = Asking()
     before = world.ask("ann")

@@ -179,6 +179,17 @@ def test_held_occurrence_rejects():
     assert world.erase().reason is Reason.JOB_IN_DOUBT
 
 
+def test_restored_approval_is_erased_once_given_up():
+    world = Marked()
+    world.trigger()
+    world.fail(actions=(c.ActionRequest("k", "send", MARK),))
+    world.restore()
+    assert world.erase().reason is Reason.JOB_IN_DOUBT
+    where = {"tenant": "t", "job": "j", "due_ms": world.row.due_ms, "sequence": world.row.sequence, "attempt": 1}
+    world.do(c.ResolveOccurrence(**where, resolution=c.OccurrenceResolution.FAILED, **WHO))
+    world.assert_erases()
+
+
 def test_large_job_goes_in_slices_and_keeps_its_name(monkeypatch):
     monkeypatch.setattr(sweeps, "ROWS_PER_SLICE", 3)
     world = Marked(overlap=Overlap.BUFFER_ALL)
