@@ -85,7 +85,7 @@ class Shape:
     # True if all jobs have one priority, and workers often hand their runs over or lose their session during an effect.
     deploys: bool = False
     cancels: bool = False  # True if operators also cancel occurrences, and disable and enable jobs
-    wakes: bool = False  # True if operators also wake occurrences
+    wakes: bool = False  # True if operators also wake occurrences, and turn ``replica_backoff`` off and on
     healthy: bool = False  # True if none of the faults can make an agent lose its session
     new_job_weight: int = 0  # relative weight of the operator action that defines an additional job
     stubborn_per_thousand: int = 0  # probability that an agent keeps using a lease or session that it has lost
@@ -697,7 +697,7 @@ PROFILES: dict[str, Profile] = {
         seconds=(12, 16),
     ),
     "jobs-wakes": Profile(
-        "jobs with effects, whose occurrences operators wake in any state",
+        "jobs with effects, whose occurrences operators wake in any state, and whose backoff they turn off and on",
         replace(_JOBS, faults=(("kill", 10), ("snapshot", 10)), effects=True, wakes=True),
         seconds=(12, 16),
     ),

@@ -230,6 +230,7 @@ class Operator(Agent):
             (80 * world.shape.cancels, self._cancel),
             (30 * world.shape.cancels, self._toggle),
             (120 * world.shape.wakes, self._wake),
+            (30 * world.shape.wakes, self._toggle_backoff),
         )
         if world.shape.sick_workers:
             self._actions = ((1, lambda: self._queue_work(self._pick_job())),)
@@ -382,6 +383,13 @@ class Operator(Agent):
         job = yield from self._read_state(lambda machine: machine.job(*key))
         if job is not None:
             spec = replace(job.spec, enabled=job.spec.is_disabled)
+            yield from self._call_with_retries(lambda: self._define(key, spec))
+
+    def _toggle_backoff(self) -> Step:
+        key = self._pick_job()
+        job = yield from self._read_state(lambda machine: machine.job(*key))
+        if job is not None:
+            spec = replace(job.spec, replica_backoff=not job.spec.replica_backoff)
             yield from self._call_with_retries(lambda: self._define(key, spec))
 
     def _resolve(self) -> Step:

@@ -23,7 +23,7 @@ const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/a" };
 let sidecar: Sidecar;
 let customers = 0;
 before(async () => {
-  sidecar = await startSidecar({ feature_level_max: 8 });
+  sidecar = await startSidecar({ feature_level_max: 9 });
 });
 after(() => sidecar.stop());
 
@@ -163,6 +163,17 @@ for (const where of ["fake", "real"]) {
     await assert.rejects(agent.waitForResult(first), { name: "ResultNotKept" });
     await agent.applyJob(job, JOB);
     assert.equal(await agent.waitForResult(await agent.triggerJob(job, { key: "a" })), 2);
+  });
+
+  test(`${where}: replicaBackoff is true until it is turned off`, async (t) => {
+    const { agent, job } = await open(t, where, () => "done");
+    const read = async () => (await agent.getJob(job)).options.replicaBackoff;
+    assert.equal(await agent.editJob(job, { replicaBackoff: true }), 1);
+    await agent.editJob(job, { replicaBackoff: false });
+    await agent.editJob(job, { payload: "new" });
+    assert.deepEqual([await read(), await agent.waitForResult(await agent.triggerJob(job))], [false, "done"]);
+    await agent.editJob(job, { replicaBackoff: null });
+    assert.equal(await read(), true);
   });
 
   test(`${where}: deferrals use no attempts, and a doubt blocks erasure`, async (t) => {

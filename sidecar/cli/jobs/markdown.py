@@ -29,6 +29,7 @@ RISKS = {
     "on_missed": "Notifications of missed occurrences go to a different target.",
     "on_recovery": "Recovery notifications go to a different target.",
     "retry": "Failed runs are retried differently.",
+    "replica_backoff": "This changes whether its work waits for a busy replica while the free ones keep failing.",
     "overlap_policy": "Occurrences that overlap a run are handled differently: {overlap_policy}.",
     "concurrent_max": "Up to {concurrent_max} runs can be in progress at the same time.",
     "selector": "Only agents that match the selector run it.",

@@ -259,6 +259,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     protected: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
     # In a definition, None keeps the job's value. A stored job has False or None, so that equal jobs compare equal.
     enabled: Annotated[bool | None, Since(Feature.DISABLED_JOBS)] = None
+    # If False, the job takes no part in the backoff of failing replicas (backoff.py).
+    replica_backoff: Annotated[bool, Since(Feature.OPTIONAL_BACKOFF)] = True
 
     @property
     def is_disabled(self) -> bool:

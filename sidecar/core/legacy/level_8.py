@@ -7,6 +7,7 @@ Features that level 8 lacks
     drops large results and retry inputs, however many. It removes rows only once that limit is already exceeded.
   * REJECTED_CALLS: a failure by a person's rejection is not marked. It counts toward ``pause_after_failures``, and as
     an undone trigger.
+  * OPTIONAL_BACKOFF: a failing replica backs off from every job.
   * REMEMBERED_WAITS: the result of a unary request expires even while the request is queued. Its retry then takes a
     second position in a lease's queue, or takes from a shared limit twice. Raising the level restores no such result.
     The retry of a long claim may miss the run that an earlier try has received.

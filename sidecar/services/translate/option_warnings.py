@@ -369,4 +369,5 @@ CHECKS: dict[str, tuple[Callable[[JobSpec], str], ...]] = {
     **_unchecked("schedule.kind schedule.anchor_ms schedule.at_ms"),
     **_unchecked("retry.on_failure retry.on_timeout approval.required enabled"),
     **_unchecked("owner runbook_url description labels payload priority selector mode protected pause_after_failures"),
+    **_unchecked("replica_backoff"),
 }

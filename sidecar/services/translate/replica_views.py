@@ -86,11 +86,13 @@ def explain_losses(row: Occurrence) -> list[str]:
 
 
 def describe_backoff(machine: Machine, job: Job) -> str:
-    """Return a clause if ready work of the job waits beside free slots because of a backoff, or else ""."""
-    if job.spec.canary is not None or not machine.has_failing_worker(job):  # A canary leaves slots unused too.
+    """Return the cause and its remedies if ready work of the job waits beside free slots for a backoff, or else ""."""
+    has_canary = job.spec.canary is not None  # A canary leaves slots unused too.
+    if has_canary or not job.spec.replica_backoff or not machine.has_failing_worker(job):
         return ""
     *_, free_slots = machine.job_counts(job.tenant, job.name)
-    return "the free replicas keep failing, and are backing off" if free_slots else ""
+    remedies = "raise Permanent for bad input, add a spare slot, or set the job's replica_backoff to false"
+    return f"the free replicas keep failing, and are backing off. To avoid that, {remedies}" if free_slots else ""
 
 
 def explain_sick(machine: Machine, job: Job | None, row: Occurrence) -> list[str]:

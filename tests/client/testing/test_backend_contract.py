@@ -106,6 +106,17 @@ async def test_reapplied_reminder_keeps_its_lifetime(client, name, removes_itsel
     assert await client.apply_job(name, **options) == 1
 
 
+async def test_replica_backoff_is_true_until_it_is_turned_off(client, name):
+    await client.apply_job(name, **JOB)
+    assert await client.edit_job(name, replica_backoff=True) == 1
+    await client.edit_job(name, replica_backoff=False)
+    await client.edit_job(name, payload="new")
+    await client.trigger_job(name)
+    assert (await options_of(client, name))["replica_backoff"] is False
+    await client.edit_job(name, replica_backoff=None)
+    assert (await options_of(client, name))["replica_backoff"] is True
+
+
 async def test_concurrent_edits_change_only_their_options(client, name):
     await client.apply_job(name, **FULL)
     before = await options_of(client, name)

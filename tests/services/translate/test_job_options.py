@@ -54,6 +54,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "selector.key": {"selector": {"host": ["a"]}},
     "selector.values": {"selector": {"host": ["a", "b"]}},
     "enabled": {"enabled": False},
+    "replica_backoff": {"replica_backoff": False},
     "expected_by": {"expected_by": "06:00"},
     "limits": {"limits": ["openai"]},
     "approval.otherwise": {"approval": {"otherwise": "approve"}},

@@ -19,6 +19,8 @@ Rules
   * A job with a single attempt needs no evidence, and waits whenever the handler has worked elsewhere.
   * A replica is *to blame* once work that failed there has succeeded elsewhere, and a witness has succeeded.
   * A job is exempt while one of its occurrences has used half of its time to start (assignment.py).
+  * A job without ``replica_backoff`` is always exempt. Its failures do not count, not even earlier ones, and no other
+    job waits for its runs to end (replica_health.py).
 
 Terms
   * A replica is *stuck* while it reports a stall that concerns no lease.

@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, TimelineEntry
 from sidecar.core.jobs.reasons import EndCause, parse
 from sidecar.core.jobs.runs.rows import Run, RunEnd
@@ -60,6 +61,7 @@ REPLICA_HEALTH = Table(44, list[HandlerHealth], since=Feature.REPLICA_BACKOFF)
 class ReplicaHealth(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
+        self._jobs = context.part(Jobs)
         self._runs = context.part(Runs)
         self.table: dict[str, dict[str, HandlerHealth]] = {}  # by session and handler
         # Derived: each row is in one of these, by (tenant, handler) and session.
@@ -94,6 +96,21 @@ class ReplicaHealth(JobListener):
         if rows is not None and len(rows) - (WHOLE_REPLICA in rows) > HANDLERS_MAX:
             self._unindex(rows.pop(next(name for name in rows if name != WHOLE_REPLICA)))
 
+    def on_job_changed(self, job: Job) -> None:
+        """End each series of failures to which a job without ``replica_backoff`` has contributed."""
+        if job.spec.replica_backoff:
+            return
+        for handler in (job.name, *(f"{job.name[:length]}*" for length in range(len(job.name) + 1))):
+            key = (job.tenant, handler)
+            for row in (self.failing.get(key, {}) | self.healthy.get(key, {})).values():
+                if row.failed and any(name == job.name for name, _, _ in row.failed):
+                    self._forget_failures(row.session, handler)
+
+    def _forget_failures(self, session: str, handler: str) -> None:
+        for row in self._of_handler(session, handler):
+            if row.handler == handler or (handler, 0, 0) in row.failed:
+                self._put(replace(row, failed=(), failures_ms=(), delay_ms=0, error="", redone=False))
+
     def on_jobs_erased(self, jobs: Collection[Key]) -> None:
         for rows in self.table.values():
             # The row of the whole replica repeats the error of a handler's row.
@@ -121,6 +138,8 @@ class ReplicaHealth(JobListener):
 
     def count_failure(self, run: Run, error: str, next_delay_ms: Callable[[HandlerHealth, Run], int]) -> None:
         """Count a failure. ``next_delay_ms`` gets each failing row, still with its previous ``failed_ms``."""
+        if not self._counts(run):
+            return
         now_ms = self._context.now_ms
         for before in self._of_handler(run.session, run.handler):
             work = (run.handler, 0, 0) if before.handler == WHOLE_REPLICA else (run.job, run.due_ms, run.sequence)
@@ -138,6 +157,10 @@ class ReplicaHealth(JobListener):
     @property
     def _keeps_evidence(self) -> bool:
         return self._context.has(Feature.BACKOFF_EVIDENCE)
+
+    def _counts(self, run: Run) -> bool:
+        job = self._jobs.table.get((run.tenant, run.job))
+        return job is None or job.spec.replica_backoff
 
     def failing_at(self, tenant: str, handler: str) -> list[HandlerHealth]:
         """Return the rows that can hold back the handler."""
@@ -178,7 +201,7 @@ class ReplicaHealth(JobListener):
 
     def is_running(self, row: HandlerHealth) -> bool:
         """Return whether the replica runs the handler. For a whole replica, that is any handler that has failed."""
-        runs = self._runs.of_session(row.session)
+        runs = filter(self._counts, self._runs.of_session(row.session))
         if row.handler == WHOLE_REPLICA:
             return any(self._has_failed(row.session, run.handler) for run in runs)
         return any(run.handler == row.handler for run in runs)

@@ -107,6 +107,7 @@ GUARDED: Mapping[str, str] = {
             on_holder_loss retry priority labels selector payload estimated_cost_micros mode canary history_count
             history_age_ms pause_after_failures remove_when_over expected_by expected_within_ms limits on_failure
             on_missed on_recovery budget estimated_tokens approval max_cost_micros max_tokens enabled
+            replica_backoff
         Schedule: cron interval once_wall_ms manual once_after_ms zone dst_policy start_wall_ms end_wall_ms exclude
         IntervalSchedule: every_ms anchor_wall_ms
         RetryPolicy: attempts_max initial_ms multiplier_percent max_ms jitter_percent on_failure on_timeout

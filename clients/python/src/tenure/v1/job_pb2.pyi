@@ -1081,6 +1081,7 @@ class JobSpec(_message.Message):
     MAX_TOKENS_FIELD_NUMBER: _builtins.int
     PROTECTED_FIELD_NUMBER: _builtins.int
     ENABLED_FIELD_NUMBER: _builtins.int
+    REPLICA_BACKOFF_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     runbook_url: _builtins.str
     description: _builtins.str
@@ -1159,6 +1160,10 @@ class JobSpec(_message.Message):
     Unset keeps the stored value, which is true for a new job. False requires feature level 8.
     Responses leave it unset for an enabled job.
     """
+    replica_backoff: _builtins.bool
+    """If false, no failing replica is held back from the job, and the job's failures count against no replica. Retries
+    still prefer another free replica. Unset means true, also in responses. False requires feature level 9.
+    """
     @_builtins.property
     def schedule(self) -> Global___Schedule: ...
     @_builtins.property
@@ -1220,10 +1225,11 @@ class JobSpec(_message.Message):
         max_tokens: _builtins.int = ...,
         protected: _builtins.bool = ...,
         enabled: _builtins.bool | None = ...,
+        replica_backoff: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_enabled", b"_enabled", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "enabled", b"enabled", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "retry", b"retry", "schedule", b"schedule", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_enabled", b"_enabled", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_replica_backoff", b"_replica_backoff", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "enabled", b"enabled", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "replica_backoff", b"replica_backoff", "retry", b"retry", "schedule", b"schedule", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_enabled", b"_enabled", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "budget", b"budget", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_max", b"catch_up_max", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "delivery", b"delivery", "description", b"description", "enabled", b"enabled", "estimated_cost_micros", b"estimated_cost_micros", "estimated_tokens", b"estimated_tokens", "expected_by", b"expected_by", "expected_within_ms", b"expected_within_ms", "free", b"free", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "jitter_ms", b"jitter_ms", "labels", b"labels", "limits", b"limits", "max_cost_micros", b"max_cost_micros", "max_tokens", b"max_tokens", "misfire_policy", b"misfire_policy", "mode", b"mode", "on_failure", b"on_failure", "on_holder_loss", b"on_holder_loss", "on_missed", b"on_missed", "on_recovery", b"on_recovery", "overlap_policy", b"overlap_policy", "owner", b"owner", "pause_after_failures", b"pause_after_failures", "payload", b"payload", "priority", b"priority", "protected", b"protected", "remove_when_over", b"remove_when_over", "retry", b"retry", "runbook_url", b"runbook_url", "schedule", b"schedule", "selector", b"selector", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_enabled", b"_enabled", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_replica_backoff", b"_replica_backoff", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "budget", b"budget", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_max", b"catch_up_max", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "delivery", b"delivery", "description", b"description", "enabled", b"enabled", "estimated_cost_micros", b"estimated_cost_micros", "estimated_tokens", b"estimated_tokens", "expected_by", b"expected_by", "expected_within_ms", b"expected_within_ms", "free", b"free", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "jitter_ms", b"jitter_ms", "labels", b"labels", "limits", b"limits", "max_cost_micros", b"max_cost_micros", "max_tokens", b"max_tokens", "misfire_policy", b"misfire_policy", "mode", b"mode", "on_failure", b"on_failure", "on_holder_loss", b"on_holder_loss", "on_missed", b"on_missed", "on_recovery", b"on_recovery", "overlap_policy", b"overlap_policy", "owner", b"owner", "pause_after_failures", b"pause_after_failures", "payload", b"payload", "priority", b"priority", "protected", b"protected", "remove_when_over", b"remove_when_over", "replica_backoff", b"replica_backoff", "retry", b"retry", "runbook_url", b"runbook_url", "schedule", b"schedule", "selector", b"selector", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__buffer_max: _TypeAlias = _typing.Literal["buffer_max"]  # noqa: Y015
     _WhichOneofArgType__buffer_max: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max"]  # noqa: Y015
@@ -1239,6 +1245,8 @@ class JobSpec(_message.Message):
     _WhichOneofArgType__history_count: _TypeAlias = _typing.Literal["_history_count", b"_history_count"]  # noqa: Y015
     _WhichOneofReturnType__interrupt_grace_ms: _TypeAlias = _typing.Literal["interrupt_grace_ms"]  # noqa: Y015
     _WhichOneofArgType__interrupt_grace_ms: _TypeAlias = _typing.Literal["_interrupt_grace_ms", b"_interrupt_grace_ms"]  # noqa: Y015
+    _WhichOneofReturnType__replica_backoff: _TypeAlias = _typing.Literal["replica_backoff"]  # noqa: Y015
+    _WhichOneofArgType__replica_backoff: _TypeAlias = _typing.Literal["_replica_backoff", b"_replica_backoff"]  # noqa: Y015
     _WhichOneofReturnType__starting_deadline_ms: _TypeAlias = _typing.Literal["starting_deadline_ms"]  # noqa: Y015
     _WhichOneofArgType__starting_deadline_ms: _TypeAlias = _typing.Literal["_starting_deadline_ms", b"_starting_deadline_ms"]  # noqa: Y015
     _WhichOneofReturnType__timeout_ms: _TypeAlias = _typing.Literal["timeout_ms"]  # noqa: Y015
@@ -1257,6 +1265,8 @@ class JobSpec(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__history_count) -> _WhichOneofReturnType__history_count | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__interrupt_grace_ms) -> _WhichOneofReturnType__interrupt_grace_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__replica_backoff) -> _WhichOneofReturnType__replica_backoff | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__starting_deadline_ms) -> _WhichOneofReturnType__starting_deadline_ms | None: ...
     @_typing.overload

@@ -18,7 +18,7 @@ const DEFAULTS: AppliedOptions = {
   ...{ retryOnFailure: true, retryOnTimeout: true, labels: {}, selector: {} },
 };
 const SUPPORTED = `owner runbookUrl description schedule zone payload enabled protected removeWhenOver budget maxCost
-  maxTokens attemptsMax runTimeout interruptGrace startingDeadline`.split(/\s+/);
+  maxTokens attemptsMax runTimeout interruptGrace startingDeadline replicaBackoff`.split(/\s+/);
 const CRON_FIELDS = [
   { first: 0, last: 59 },
   { first: 0, last: 23 },

@@ -12,7 +12,8 @@ const MODELLED = `schedule payload timeout_ms delivery on_holder_loss retry max_
 /** These are about due times, bookkeeping and people, and change nothing for one occurrence in a test. */
 const IRRELEVANT = `owner runbook_url description labels priority protected jitter_ms misfire_policy catch_up_max
   catch_up_window_ms buffer_max history_count history_age_ms remove_when_over expected_by
-  expected_within_ms on_missed on_failure on_recovery estimated_cost_micros estimated_tokens free enabled`;
+  expected_within_ms on_missed on_failure on_recovery estimated_cost_micros estimated_tokens free enabled
+  replica_backoff`;
 /** These decide when and where a run starts. The helpers start it at once. */
 const ABOUT_STARTS = "selector canary limits budget approval overlap_policy concurrent_max";
 export const ACCEPTED = new Set([MODELLED, IRRELEVANT, ABOUT_STARTS].flatMap((names) => names.split(/\s+/)));

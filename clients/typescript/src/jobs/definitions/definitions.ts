@@ -51,15 +51,19 @@ export async function applyDefinition(
   options?: CallOptions,
   others: readonly Definition[] = [],
 ): Promise<AppliedJob> {
-  const { enabled } = job.spec;
+  const { enabled, replicaBackoff } = job.spec;
+  let ifTooOld = enabled === false && needsLevel(8, "enabled: false");
+  if (replicaBackoff === false) ifTooOld = needsLevel(9, "replicaBackoff: false");
+  // Unset means true, which an older sidecar understands.
+  const wanted = replicaBackoff ? { ...job.spec, replicaBackoff: undefined } : job.spec;
   // A sidecar that states no feature level may be of 0.1.0, which ignores unknown fields.
-  if (enabled === false && !featureLevelOf(session)) throw needsLevel(8, "enabled: false");
+  if (ifTooOld && !featureLevelOf(session)) throw ifTooOld;
   const send = (spec: JobSpec) => session.call("applyJobs", { jobs: [{ ...job, spec }], ...origin }, options);
   try {
-    const response = await send(job.spec).catch((error) => {
-      if (!isUnknownField(error) || enabled === undefined) throw error;
-      if (!enabled) throw needsLevel(8, "enabled: false");
-      return send({ ...job.spec, enabled: undefined }); // All jobs of an older sidecar are enabled.
+    const response = await send(wanted).catch((error) => {
+      if (!isUnknownField(error)) throw error;
+      if (ifTooOld || !enabled) throw ifTooOld || error;
+      return send({ ...wanted, enabled: undefined }); // All jobs of an older sidecar are enabled.
     });
     const applied = response.jobs[0] as AppliedJob;
     for (const warning of applied.warnings) {

@@ -27,6 +27,7 @@ const FOLLOWERS: Record<string, string[]> = {
 export function readOptions(spec: JobSpec): AppliedOptions {
   return {
     enabled: true,
+    replicaBackoff: true,
     // Without it, `applyJob` would let this job remove itself.
     ...(spec.schedule?.kind.case === "onceWallMs" && { removeWhenOver: false }),
     ...readFields(reflect(JobSpecSchema, spec)),

@@ -119,6 +119,11 @@ export interface SpecOptions {
   onMissed?: string;
   /** The webhook or job to notify when the job succeeds again. */
   onRecovery?: string;
+  /**
+   * If false, no failing replica is held back from the job, and its failures hold back no other job. Bad inputs then
+   * delay nothing, but a broken replica fails more work. Defaults to true.
+   */
+  replicaBackoff?: boolean;
   /** Removes the job once it has no due times and its history has expired. */
   removeWhenOver?: boolean;
   /** If false, the job has no due times, but triggers still run. Omitting it keeps the stored value. */

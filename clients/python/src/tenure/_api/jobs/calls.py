@@ -410,18 +410,24 @@ class JobCalls:
         return response
 
     async def _send_definition(self, request: job_pb2.ApplyJobsRequest, timeout: float) -> Any:
-        """Send the request. An older sidecar lacks ``enabled``, and all its jobs are enabled."""
+        """Send the request. An older sidecar lacks ``replica_backoff`` or ``enabled``, and acts as if they were True."""
         spec = request.jobs[0].spec
-        disables = spec.HasField("enabled") and not spec.enabled
+        if spec.replica_backoff:
+            spec.ClearField("replica_backoff")
+        if_too_old = None
+        if spec.HasField("replica_backoff"):
+            if_too_old = needs_level(9, "replica_backoff=False")
+        elif spec.HasField("enabled") and not spec.enabled:
+            if_too_old = needs_level(8, "enabled=False")
         # A sidecar that states no feature level may be of 0.1.0, which ignores unknown fields.
-        if not disables or self._connection.switches.has(Feature.DETAILED_REPORTS):
+        if not if_too_old or self._connection.switches.has(Feature.DETAILED_REPORTS):
             try:
                 return await self._connection.call(APPLY_JOBS, lambda: request, timeout=timeout)
             except errors.InvalidArgument as error:
-                if error.reason != "UNKNOWN_FIELD" or not spec.HasField("enabled"):
+                if error.reason != "UNKNOWN_FIELD" or not (if_too_old or spec.enabled):
                     raise
-        if disables:
-            raise needs_level(8, "enabled=False")
+        if if_too_old:
+            raise if_too_old
         spec.ClearField("enabled")
         return await self._connection.call(APPLY_JOBS, lambda: request, timeout=timeout)
 

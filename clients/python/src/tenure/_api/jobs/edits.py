@@ -21,7 +21,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 def job_options(spec: job_pb2.JobSpec) -> JobOptions:
     """Return the options from which `job_spec` builds this definition."""
-    options: dict[str, Any] = {"schedule": None, "enabled": True}
+    options: dict[str, Any] = {"schedule": None, "enabled": True, "replica_backoff": True}
     if spec.schedule.HasField("once_wall_ms"):
         options["remove_when_over"] = False  # Without it, `apply_job` would let this job remove itself.
     return cast(JobOptions, options | _read(spec))

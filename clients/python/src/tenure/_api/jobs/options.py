@@ -204,6 +204,11 @@ class JobOptions(TypedDict, total=False):
     """The target to notify when an occurrence is missed or the job is late. See ``on_failure``."""
     on_recovery: str
     """The target to notify when the job succeeds again. See ``on_failure``."""
+    replica_backoff: bool
+    """With False, no failing replica is held back from the job, and its failures hold back no other job.
+
+    Bad inputs then delay nothing, but a broken replica fails more work. Defaults to True.
+    """
     remove_when_over: bool
     """Remove the job once it has no future due times and its history has expired.
 

@@ -18,7 +18,7 @@ _IRRELEVANT = frozenset({
     "owner", "runbook_url", "description", "labels", "priority", "protected", "jitter_ms", "misfire_policy",
     "catch_up_max", "catch_up_window_ms", "buffer_max", "interrupt_grace_ms", "history_count", "history_age_ms",
     "remove_when_over", "expected_by", "expected_within_ms", "on_missed", "estimated_cost_micros", "estimated_tokens",
-    "free",
+    "free", "replica_backoff",
 })  # fmt: skip
 # These decide whether and where an occurrence starts. They matter to a trigger, and not to a run that has started.
 _ABOUT_STARTS = frozenset({
