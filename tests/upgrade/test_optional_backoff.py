@@ -37,7 +37,7 @@ async def test_only_false_is_rejected_before_level_9(tmp_path, has_new_voter):
             await eventually(is_at_level_8, STOP_S)
             await client.apply_job("task", replica_backoff=True, enabled=False, **MANUAL)
             for enabled in (True, False):
-                with pytest.raises(tenure.Definite, match="release 0.9.0"):
+                with pytest.raises(tenure.Definite, match=r"release 0\.9\.0"):
                     await client.edit_job("task", replica_backoff=False, enabled=enabled)
             assert await client.edit_job("task", replica_backoff=True, enabled=True) == 2
             options = (await client.get_job("task")).options

@@ -410,7 +410,7 @@ class JobCalls:
         return response
 
     async def _send_definition(self, request: job_pb2.ApplyJobsRequest, timeout: float) -> Any:
-        """Send the request. An older sidecar lacks ``replica_backoff`` or ``enabled``, and acts as if they were True."""
+        """Send the request. An older sidecar lacks ``replica_backoff`` or ``enabled``, which are True there."""
         spec = request.jobs[0].spec
         if spec.replica_backoff:
             spec.ClearField("replica_backoff")
