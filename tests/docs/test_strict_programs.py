@@ -25,7 +25,7 @@ PROGRAMS = {
 def test_every_program_with_effects_is_strict():
     pages = [name for name in PAGES if has_blocks(name) and not name.startswith("chaos/")]
     sources = {f"{name}:{part.line}": part.text for name in pages for part in parts(ROOT / name)}
-    examples = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/tasks/*.py"), *ROOT.glob("examples/typescript/*.ts")]
+    examples = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/*/*.py"), *ROOT.glob("examples/typescript/*.ts")]
     sources |= {path.name: path.read_text() for path in examples}
     acting = {name: text for name, text in sources.items() if CREATES_AGENT.search(text) and HAS_EFFECTS.search(text)}
     assert {"support_agent.py", "support.ts"} < acting.keys()

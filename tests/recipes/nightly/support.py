@@ -1,0 +1,116 @@
+"""A provider with faults, and a clock that moves it together with the fake cluster and the handlers."""
+
+import asyncio
+import time
+from collections import Counter
+from contextlib import asynccontextmanager
+
+from examples.nightly import documents, stand_in
+from tests.support.waiting import eventually
+
+CONTACT = {"owner": "search", "runbook_url": "https://wiki.example"}
+TIMEOUT_S = 180
+HOUR_S = 3600
+
+
+class Provider(stand_in.Provider):
+    """Bills the highest possible cost. ``on_purchase`` has functions that may each replace one purchase's answer."""
+
+    def __init__(self, hours, webhook_url=""):
+        super().__init__(hours, webhook_url)
+        self.bytes_per_token = 1
+        self.needs_h = None  # if set, every new batch is valid and takes this long
+        self.on_purchase = []
+        self.rejections = []  # the statuses for the next purchases, which buy nothing
+        self.is_down = False
+        self.requests = Counter()
+
+    def answer(self, method, target, headers, body):
+        is_purchase = (method, target) == ("POST", "/v1/batches")
+        with self.lock:
+            self.requests[method, target] += 1
+            if self.is_down and target.startswith("/v1/"):
+                return 502, b"Bad gateway"
+            if is_purchase and self.rejections:
+                return stand_in.error(self.rejections.pop(0), "Not now.")
+            answer = super().answer(method, target, headers, body)
+            if is_purchase and self.needs_h:
+                batch = self.batches[answer[1]["id"]]
+                batch.is_valid = True
+                batch.needs_h = self.needs_h
+            fault = self.on_purchase.pop(0) if is_purchase and self.on_purchase else None
+        return (fault and fault(headers)) or answer
+
+    def assert_each_document_was_bought_at_most_once(self):
+        bought = Counter(each["custom_id"] for batch in self.batches.values() for each in batch.requests)
+        assert set(bought.values()) == {1}
+
+    def assert_all_is_collected(self):
+        """Compare the database with the provider's results. Return the number of stored vectors."""
+        shown = [batch.shown for batch in self.batches.values()]
+        assert {each["status"] for each in shown} <= set(stand_in.ENDED)
+        assert self.downloaded == {each[file] for each in shown for file in ("output_file_id", "error_file_id")} - {
+            None
+        }
+        with documents.transaction() as database:
+            rows = database.execute("SELECT text, vector FROM documents WHERE vector IS NOT NULL").fetchall()
+        assert all(vector == str(stand_in.embedding_of(text)) for text, vector in rows)
+        assert len(rows) == sum(each["request_counts"]["completed"] for each in shown)
+        return len(rows)
+
+
+def lose_answer(headers):
+    return 502, b"Bad gateway"
+
+
+class Clock:
+    """Virtual time. It replaces the module `time` in the code under test."""
+
+    def __init__(self, cluster):
+        self._cluster = cluster
+        self._ahead_s = 0
+
+    def time(self):
+        return time.time() + self._ahead_s
+
+    def hours(self):
+        return self._ahead_s / HOUR_S
+
+    def advance(self, seconds):
+        self._cluster.advance(seconds)
+        self._ahead_s += seconds
+
+    def advance_to_night(self):
+        """Move to 01:00 UTC, so that a test knows when its daily budget starts again."""
+        self.advance((HOUR_S - self.time()) % (24 * HOUR_S))
+
+    async def run_until(self, agent, condition, step_s=60):
+        """Advance by ``step_s`` whenever no run is active, until the condition holds."""
+
+        async def has_happened():
+            if await agent.occurrences("night:*", state="running"):
+                return False
+            result = condition()
+            if await result if asyncio.iscoroutine(result) else result:
+                return True
+            self.advance(step_s)
+            return False
+
+        await eventually(has_happened, TIMEOUT_S, poll_s=0.002)
+
+
+@asynccontextmanager
+async def serving(agent, usd):
+    await agent.set_budget("night", usd=f"{usd}/day")
+    async with agent.lifespan():
+
+        async def is_defined():
+            return len([job async for job in agent.list_jobs("night:*")]) == 3
+
+        await eventually(is_defined, TIMEOUT_S)
+        await agent.edit_job("night:start", enabled=False)  # The fake rejects an advance past a due time.
+        yield
+
+
+async def states_of(agent, job):
+    return Counter(each.state for each in await agent.occurrences(job))

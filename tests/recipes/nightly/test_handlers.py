@@ -1,0 +1,202 @@
+"""The handlers and the webhook of examples/nightly, with the real SDK, in virtual time."""
+
+import asyncio
+import importlib
+import os
+import socket
+import sys
+from urllib.error import HTTPError
+
+import pytest
+import uvicorn
+
+from examples.nightly import documents, stand_in
+from tests.recipes.nightly.support import HOUR_S, TIMEOUT_S, lose_answer, serving, states_of
+from tests.support.waiting import eventually
+
+
+@pytest.fixture
+async def night(provider, clock, monkeypatch):
+    """Import the example afresh, since it reads its environment then."""
+    for name in ("night", "webhook"):
+        sys.modules.pop(f"examples.nightly.{name}", None)
+    night = importlib.import_module("examples.nightly.night")
+    monkeypatch.setattr(night, "time", clock)
+    async with night.openai:
+        yield night
+
+
+async def buy_one_batch(night, provider, hours):
+    documents.create(50, customers=1)
+    payload = {"name": "part", "ids": list(range(1, 51)), "until": night.time.time() + HOUR_S}
+    provider.needs_h = hours
+    return await night.agent.wait_for_result(await night.agent.trigger_job("night:submit", payload=payload))
+
+
+async def run_night(night, provider, clock):
+    await night.agent.trigger_job("night:start")
+    await clock.run_until(night.agent, lambda: provider.reports, step_s=HOUR_S / 2)
+    (report,) = provider.reports
+    return report
+
+
+async def test_day_long_batch_survives_failed_polls(night, provider, clock):
+    async with serving(night.agent, 1):
+        await night.agent.edit_job("night:collect", attempts_max=1)  # A failed poll must use no attempt.
+        ref = await buy_one_batch(night, provider, 24)
+
+        async def has_ended():
+            return (await night.agent.get_occurrence(ref)).state not in night.UNFINISHED
+
+        await clock.run_until(night.agent, has_ended)
+        result = await night.agent.wait_for_result(ref)
+    assert provider.requests["GET", "/v1/batches/batch_00000000"] >= 24 * 60
+    assert provider.failed_polls >= 10
+    assert result["batches completed"] == len(provider.batches) == 1
+    assert result["documents embedded"] == provider.assert_all_is_collected() > 45
+
+
+async def test_lost_purchase_is_found_on_a_later_page(night, provider, clock):
+    def lose_answer_and_fill_pages(headers):
+        with provider.lock:
+            order = {"input_file_id": provider._store(b""), "completion_window": "24h"}
+            for _ in range(250):
+                provider._create(order)
+        return lose_answer(headers)
+
+    documents.create(50, customers=1)
+    provider.on_purchase = [lose_answer_and_fill_pages]
+    clock.advance_to_night()
+    async with serving(night.agent, 1):
+        report = await run_night(night, provider, clock)
+        assert await states_of(night.agent, "night:submit") == {"succeeded": 1}
+        spent = (await night.agent.get_budget("night")).spent.usd
+    assert provider.requests["POST", "/v1/batches"] == 1
+    assert sum(target.startswith("/v1/batches?") for _, target in provider.requests) == 3
+    assert report["parts not bought"] == 0
+    assert spent == pytest.approx(report["usd"], rel=0.1), "the batch must count once"
+
+
+async def test_rejected_purchases_cost_nothing(night, provider, clock):
+    documents.create(50, customers=1)
+    provider.rejections = [429] * 4
+    clock.advance_to_night()
+    async with serving(night.agent, 1):
+        report = await run_night(night, provider, clock)
+        spent = (await night.agent.get_budget("night")).spent.usd
+    assert (provider.requests["POST", "/v1/batches"], len(provider.batches)) == (5, 1)
+    assert spent == pytest.approx(report["usd"], rel=0.1)
+
+
+async def test_purchase_without_budget_to_continue_is_collected(night, provider, clock):
+    documents.create(50, customers=1)
+    provider.on_purchase = [lose_answer]
+    clock.advance_to_night()
+    async with serving(night.agent, 1):
+        await night.agent.trigger_job("night:start")
+        await eventually(lambda: provider.batches, TIMEOUT_S)
+        await night.agent.set_budget("night", usd="0.001/day")
+        await clock.run_until(night.agent, lambda: provider.reports, step_s=HOUR_S / 2)
+        assert await states_of(night.agent, "night:submit") == {"retrying": 1}
+        assert provider.reports[0]["documents embedded"] == provider.assert_all_is_collected() > 0
+
+        await night.agent.set_budget("night", usd="1/day")
+        (submit,) = await night.agent.occurrences("night:submit")
+        await night.agent.wait_for_result(submit)
+        assert await states_of(night.agent, "night:collect") == {"succeeded": 1}
+    assert (len(provider.batches), len(provider.reports)) == (1, 1)
+
+
+async def test_report_goes_out_during_an_outage(night, provider, clock):
+    def go_down(headers):
+        provider.is_down = True
+        return lose_answer(headers)
+
+    documents.create(50, customers=1)
+    provider.on_purchase = [go_down]
+    async with serving(night.agent, 1):
+        report = await run_night(night, provider, clock)
+    assert report == {"parts not known to be bought": 1, "usd": 0}
+    assert 22 <= clock.hours() < 23
+
+
+async def test_next_night_leaves_an_unfinished_batch_alone(night, provider, clock):
+    documents.create(50, customers=1)
+    async with serving(night.agent, 1):
+        provider.needs_h = 24
+        first = await night.agent.trigger_job("night:start")
+        await clock.run_until(night.agent, lambda: provider.reports, step_s=HOUR_S / 2)
+        assert (await night.agent.wait_for_result(first))["batches not collected"] == 1
+        await night.agent.wait_for_result(await night.agent.trigger_job("night:start"))
+        await clock.run_until(night.agent, lambda: provider.downloaded, step_s=HOUR_S / 2)
+    assert provider.assert_all_is_collected() > 0
+    assert len(provider.batches) == 1
+
+
+@pytest.mark.parametrize("status", ["failed", "cancelled", "expired"])
+async def test_unsuccessful_batch_is_not_bought_again(night, provider, clock, status):
+    async with serving(night.agent, 1):
+        ref = await buy_one_batch(night, provider, 30)
+        ((id, batch),) = provider.batches.items()
+        batch.is_valid = status != "failed"
+        await clock.run_until(night.agent, lambda: True)  # The first poll must end before the clock jumps.
+        clock.advance(15 * HOUR_S)
+        if status == "cancelled":
+            assert (await night.openai.batches.cancel(id)).status == "cancelling"
+
+        async def has_succeeded():
+            return await states_of(night.agent, "night:collect") == {"succeeded": 1}
+
+        await clock.run_until(night.agent, has_succeeded, step_s=HOUR_S)
+        result = await night.agent.wait_for_result(ref)
+    assert result[f"batches {status}"] == len(provider.batches) == 1
+    assert result["documents embedded"] == provider.assert_all_is_collected()
+    if status != "failed":
+        assert 10 <= result["errors"] == 50 - result["documents embedded"] <= 30
+
+
+@pytest.fixture
+async def send_event(night, provider):
+    """Serve the example's webhook, and return a function with which the provider calls it."""
+    app = importlib.import_module("examples.nightly.webhook").app
+    server = uvicorn.Server(uvicorn.Config(app, log_level="warning", lifespan="off"))
+    provider.notify = lambda batch, status: None
+    provider.failing_polls = 0
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        provider.webhook_url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        task = asyncio.create_task(server.serve([listener]))
+        yield lambda batch: asyncio.to_thread(provider.send_event, batch, "completed")
+        server.should_exit = True
+        await task
+
+
+async def test_webhook_may_be_early_repeated_or_late(night, provider, send_event):
+    """The cluster's clock stands still, so only a webhook can bring the next poll before a minute is over."""
+    async with serving(night.agent, 1):
+        ref = await buy_one_batch(night, provider, 1)
+        (batch,) = provider.batches
+        await send_event(batch)
+        provider.hours = lambda: 2
+        await asyncio.gather(send_event(batch), send_event(batch))
+        result = await night.agent.wait_for_result(ref, timeout=50)
+        attempts = (await night.agent.get_occurrence(ref)).attempt
+        await send_event(batch)
+        (collect,) = await night.agent.occurrences("night:collect")
+    assert (collect.state, collect.attempt) == ("succeeded", attempts)
+    assert result["documents embedded"] == provider.assert_all_is_collected()
+    assert provider.requests["GET", f"/v1/files/{provider.batches[batch].shown['output_file_id']}/content"] == 1
+
+
+async def test_webhook_ignores_foreign_batches_and_wrong_signatures(night, provider, send_event):
+    async with serving(night.agent, 1):
+        file = await night.openai.files.create(file=("other.jsonl", b""), purpose="batch")
+        other = await night.openai.batches.create(
+            input_file_id=file.id, endpoint="/v1/embeddings", completion_window="24h"
+        )
+        await send_event(other.id)
+        provider.webhook_secret = stand_in.Provider(provider.hours).webhook_secret
+        assert provider.webhook_secret != os.environ["WEBHOOK_SECRET"]
+        with pytest.raises(HTTPError, match="400") as rejected:
+            await send_event(other.id)
+        rejected.value.close()
+        assert await night.agent.occurrences("night:collect") == []
