@@ -6,6 +6,7 @@ import asyncio
 import gc
 import gzip
 import json
+import re
 import socket
 import struct
 import threading
@@ -329,6 +330,18 @@ def test_free_requests_are_not_counted(provider: Provider) -> None:
 def test_an_unknown_endpoint_is_sent_with_one_warning(provider: Provider, caplog: pytest.LogCaptureFixture) -> None:
     assert measure(lambda sdk: [sdk.images.generate(prompt="a") for _ in range(2)], provider.url) == (NOTHING, NOTHING)
     assert caplog.text.count("POST /images/generations is not metered") == 1
+
+
+def test_reserved_unknown_endpoint_gets_no_warning(provider: Provider, caplog: pytest.LogCaptureFixture) -> None:
+    def handler(run: tenure.SyncRun) -> None:
+        with sync_openai(provider.url) as sdk:
+            with run.reserve(usd=1) as call:
+                sdk.batches.create(input_file_id="f", endpoint="/v1/embeddings", completion_window="24h")
+                call.settle(usd=1)
+            sdk.images.generate(prompt="a")
+
+    assert testing.run(handler).spent.usd == 1
+    assert re.findall(r"POST (\S+) is not metered", caplog.text) == ["/images/generations"]
 
 
 @pytest.mark.parametrize(

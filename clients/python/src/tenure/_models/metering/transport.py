@@ -26,6 +26,7 @@ from tenure._models.metering import background
 from tenure._models.metering.backoff import Try
 from tenure._models.metering.meter import Meter, MeteredCall
 from tenure._models.metering.reads import Read
+from tenure._models.metering.request_log import current_logs
 from tenure._models.metering.requests import fetched_id, kind_of, parse_json
 from tenure._models.metering.responses import COST_HEADER, ResponseReader
 from tenure._models.providers.body_errors import BodyError
@@ -413,7 +414,10 @@ class BaseTransport:
         kind = kind_of(request.method, request.url.path)
         if kind == "unknown":
             path = IDENTIFIER.sub("/ID", request.url.path)
-            self._meter.warn_once(f"POST {path} is not metered. If it costs money, record that with run.spend(usd=...)")
+            is_reserved = any(log.is_open for log in current_logs.get())
+            if not is_reserved:
+                remedy = "If it costs money, record that with run.spend(usd=...)"
+                self._meter.warn_once(f"POST {path} is not metered. {remedy}")
             _note_unmetered_post()
         return Exchange(self._library, self._meter, request) if kind == "model" else None
 
