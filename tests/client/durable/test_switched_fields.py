@@ -1,12 +1,36 @@
-"""A flag or a status that an effect sets in its object is reported if a replay loses it."""
+"""Public plain data that an effect changes in its object is reported if a replay loses it."""
 
+import asyncio
+import collections
+import contextlib
+import copy
+import dataclasses
+import datetime
+import decimal
 import enum
+import functools
+import itertools
+import pathlib
+import smtplib
+import types
 
+import pydantic
 import pytest
+import requests
 import tenure
 import tenure.testing
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from tenure._base.runtime.host_process.waits import waits_for_lock
+from tenure._durable.changes.digests import digest_data
+from tenure._durable.changes.stored import Stored
+from tenure._durable.journal.handling import list_handled_in_task
+from tenure._durable.restoring import call_changes, switched_fields
 from tenure.v1 import overview_pb2, overview_pb2_grpc
 
+from tests.client.durable.support import Async, fail_first
+from tests.client.models.loops.test_state import Kind, run_agent
+from tests.client.models.loops.test_strict_state import play, twice
 from tests.support.waiting import eventually
 
 Status = enum.Enum("Status", "OPEN PAID")
@@ -18,7 +42,7 @@ class Order:
 
 
 @pytest.mark.process
-@pytest.mark.parametrize(("old", "new"), [(False, True), ("open", "paid"), (Status.OPEN, Status.PAID)])
+@pytest.mark.parametrize(("old", "new"), [(False, True), ("open", "paid"), (Status.OPEN, Status.PAID), (0, 10)])
 async def test_only_a_lost_field_is_doubtful(start, style, caplog, old, new):
     class Payable(Order):
         @style.effect(key=lambda self: 7)
@@ -72,3 +96,346 @@ def test_explore_names_the_field_and_the_remedy():
 
     with pytest.raises(AssertionError, match=r"has changed self\.paid.*assign it outside the call"):
         tenure.testing.explore(handler, effects={"done": done}).assert_ok()
+
+
+LOST = "which a replay does not restore. This attempt lacks that change"
+Login = collections.namedtuple("Login", "user password")
+
+
+@dataclasses.dataclass(slots=True)
+class Line:
+    count: int = 0
+    created: object = dataclasses.field(default_factory=lambda: datetime.datetime.now(datetime.UTC))
+
+
+class Address(pydantic.BaseModel):
+    city: str = "Oslo"
+    password: str = "hunter1"
+
+
+class Shop:
+    """An application's class, although it looks like a client."""
+
+    def __init__(self):
+        self.api_key = "hunter1"
+        self.total = 0
+        self.text = "open"
+        self.price = decimal.Decimal(1)
+        self.day = datetime.date(2027, 1, 1)
+        self.file = pathlib.Path("a")
+        self.empty = None
+        self.items = ["tea"]
+        self.queue = collections.deque()
+        self.tags = {"a"}
+        self.frozen = frozenset()
+        self.buffer = bytearray(b"a")
+        self.book = {"ann": {"usd": 0}, ("bob", 1): 0, "token": "hunter1"}
+        self.line = Line()
+        self.address = Address()
+        self.order = Order(False)
+        self.space = types.SimpleNamespace(shop=self, count=0)
+        self.catalog = list(range(5_000))
+        self.login = Login("ann", "hunter1")
+        self.headers = [("Authorization", "hunter1")]
+        self.url = "postgres://ann:hunter1@db"
+        self.http = requests.Session()
+        self.smtp = smtplib.SMTP(local_hostname="shop")
+        self.clients = {}
+        self._seen = []
+
+    def close(self):
+        pass
+
+
+REPORTED = [
+    "s.total += 10",
+    "s.total = None",
+    "s.text += '!'",
+    "s.price *= 2",
+    "s.day = s.day.replace(day=2)",
+    "s.file /= 'b'",
+    "s.empty = s.line",
+    "s.new = s.address",
+    "del s.total",
+    "del s.items",
+    "s.items.append(None)",
+    "s.items.pop()",
+    "s.items = ['jam']",
+    "s.queue.append({})",
+    "s.tags.add((1, 2))",
+    "s.tags = {'b'}",
+    "s.frozen |= {1}",
+    "s.buffer[0] = 0",
+    "s.book['ann']['usd'] += 1",
+    "s.book['bob', 1] += 1",
+    "s.book['hunter2'] = 1",
+    "s.line.count += 1",
+    "s.address.city = 'Rome'",
+    "s.order.paid = True",
+    "s.order.receipt = 5",
+    "s.space.count += 1",
+    "s.catalog.append(1)",
+    "s.login = s.login._replace(user='bob')",
+]
+EXEMPT = [
+    "s.total += 0",
+    "s.items = list(s.items)",
+    "s.price += 0",
+    "s._seen.append(1)",
+    "s.order._tries = 1",
+    "s.api_key = 'hunter2'",
+    "s.access_token = 'hunter2'",
+    "s.book['token'] = 'hunter2'",
+    "s.book['password'] = 'hunter2'",
+    "s.address.password = 'hunter2'",
+    "s.login = s.login._replace(password='hunter2')",
+    "s.headers[0] = ('Authorization', 'hunter2')",
+    "s.url = 'postgres://ann:hunter2@db'",
+    "s.http.max_redirects += 1",
+    "s.smtp.does_esmtp = True",
+    "s.empty = s.http",
+    "s.empty = print",
+    "s.http = None",
+    "s.clients['mail'] = s.smtp",
+]
+
+
+def running(code):
+    return lambda instance: exec(code, {}, {"s": instance})
+
+
+def as_method(style, cls, change):
+    class Changing(cls):
+        @style.effect(key=lambda self: 7)
+        def pay(self):
+            return change(self)
+
+    return Changing
+
+
+@pytest.fixture
+def stored(monkeypatch):
+    """Return the list that gets the switched fields of each result."""
+    found = []
+    attach = call_changes.attach
+
+    def spy(result, changes):
+        if changes:
+            found.append(Stored.decode(changes).switched)
+        return attach(result, changes)
+
+    monkeypatch.setattr(call_changes, "attach", spy)
+    return found
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("code", REPORTED)
+async def test_lost_change_is_reported_without_a_hold(style, code, caplog, stored):
+    cls = as_method(style, Shop, running(code))
+    field = "".join(itertools.takewhile(str.isalpha, code.partition("s.")[2]))
+    assert not await play(style.handler(twice(lambda _: cls().pay())))
+    assert f"has changed self.{field}, {LOST}" in caplog.text
+    assert "hunter" not in caplog.text + repr(stored)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("code", REPORTED)
+async def test_reloaded_object_is_not_reported(code, caplog):
+    cls = as_method(Async(), Shop, running(code))
+
+    async def work(run):
+        shop = cls()
+        if run.attempt > 1:
+            running(code)(shop)
+        await shop.pay()
+
+    assert not await play(twice(work))
+    assert "A replay continues with the old value" in caplog.text
+    assert LOST not in caplog.text
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("code", EXEMPT)
+async def test_secrets_clients_and_private_fields_are_exempt(style, code, caplog, stored):
+    cls = as_method(style, Shop, running(code))
+    assert not await play(style.handler(twice(lambda _: cls().pay())))
+    assert "has changed" not in caplog.text
+    assert not stored
+
+
+class Slots:
+    __slots__ = ("count",)
+
+    def __init__(self):
+        self.count = 0
+
+
+class Callable(Slots):
+    def __call__(self):
+        pass
+
+
+class Model(pydantic.BaseModel):
+    count: int = 0
+
+
+@pytest.mark.parametrize("cls", [Slots, Callable, Line, Model])
+async def test_any_class_of_self_is_reported(cls, caplog):
+    counting = as_method(Async(), cls, running("s.count += 10"))
+    assert not await play(twice(lambda _: counting().pay()))
+    assert f"has changed self.count, {LOST}" in caplog.text
+
+
+async def test_library_client_as_self_is_exempt(caplog):
+    def handler(run):
+        smtp = smtplib.SMTP(local_hostname="shop")
+        smtp.debuglevel = 0
+        tenure.effect(smtp.set_debuglevel)(1)
+        assert smtp.debuglevel == (run.attempt == 1)
+        fail_first(run)
+
+    assert not await play(handler)
+    assert "has changed" not in caplog.text
+
+
+@pytest.mark.parametrize("where", ["slice", "task", "thread"])
+async def test_change_of_another_task_is_not_reported(where, caplog):
+    async def work(run):
+        has_started = asyncio.Event()
+        has_counted = asyncio.Event()
+
+        async def add(shop):
+            has_started.set()
+            await has_counted.wait()
+            pay = functools.partial(running("s.total += 10"), shop)
+            if where == "slice":
+                pay()
+            else:
+                await (asyncio.to_thread(pay) if where == "thread" else asyncio.create_task(later(pay)))
+
+        async def later(pay):
+            pay()
+
+        async def count():
+            await has_started.wait()
+            shop.line.count += 1
+            has_counted.set()
+
+        shop = as_method(Async(), Shop, add)()
+        counting = asyncio.create_task(count())
+        await shop.pay()
+        has_started.set()
+        await counting
+
+    assert not await play(twice(work))
+    assert f"has changed self.total, {LOST}" in caplog.text
+    assert "self.line" not in caplog.text
+
+
+async def test_watched_effect_still_shows_its_except_block_and_its_lock():
+    seen = []
+
+    async def pay(_):
+        lock = asyncio.Semaphore(0)
+        task = asyncio.current_task()
+
+        def look():
+            seen.append((len(list_handled_in_task(task)), waits_for_lock(task)))
+            lock.release()
+
+        try:
+            raise ValueError("declined")
+        except ValueError:
+            asyncio.get_running_loop().call_soon(look)
+            await lock.acquire()
+
+    async def handler(_):
+        await tenure.effect(types.MethodType(pay, Order(False)))()
+
+    assert not await play(handler)
+    assert seen == [(1, True)]
+
+
+async def test_failed_effect_is_reported(caplog):
+    def refuse(shop):
+        shop.total += 1
+        raise tenure.NotDone("no")
+
+    async def work(_):
+        with contextlib.suppress(tenure.NotDone):
+            await as_method(Async(), Shop, refuse)().pay()
+        await Async().effect(lambda: None, name="mail")()
+
+    assert not await play(twice(work))
+    assert f"has changed self.total, {LOST}" in caplog.text
+
+
+async def test_state_of_a_loop_is_restored_and_not_reported(caplog):
+    cls = as_method(Async(), Order, running("s.paid.count += 1"))
+
+    async def work(_):
+        line = Line(created=None)
+
+        async def tool(_):
+            await cls(line).pay()
+
+        await run_agent(line, tool, kind=Kind.STEP)
+        assert line.count == 1
+
+    assert not await play(twice(work))
+    assert "has changed" not in caplog.text
+
+
+@pytest.mark.gate
+async def test_report_never_costs_the_result():
+    rows = [[]] * 200_000  # They take much more space beside stored changes.
+    cls = as_method(Async(), Shop, lambda shop: running("s.total += 1")(shop) or rows)
+
+    async def work(_):
+        assert await cls().pay() == rows
+
+    assert not await play(twice(work))
+
+
+@pytest.mark.parametrize("old", [False, "open", Status.OPEN])
+async def test_flag_is_stored_as_earlier_releases_store_it(old, stored):
+    cls = as_method(Async(), Order, running("s.paid = 'paid'"))
+    assert not await play(twice(lambda _: cls(old).pay()))
+    assert stored == [{"paid": digest_data(old)}]
+
+
+@pytest.mark.gate
+async def test_work_for_a_large_object_is_bounded(monkeypatch, caplog):
+    read = []
+    read_items = switched_fields._read_items
+    monkeypatch.setattr(switched_fields, "_read_items", lambda each: read.append(len(each)) or read_items(each))
+
+    async def pay(order):
+        for _ in range(1_000):
+            await asyncio.sleep(0)
+        order.paid.append([])
+
+    cls = as_method(Async(), Order, pay)
+    assert not await play(twice(lambda _: cls([list(range(100)) for _ in range(1_000)]).pay()))
+    assert f"has changed self.paid, {LOST}" in caplog.text
+    assert sum(read) < 2 * switched_fields.COMPARED_MAX
+
+
+DATA = st.recursive(
+    st.integers() | st.text("ab", max_size=2) | st.dates(),
+    lambda inner: (
+        st.lists(inner, min_size=1, max_size=3) | st.dictionaries(st.text("ab"), inner, min_size=1, max_size=3)
+    ),
+    max_leaves=6,
+)
+
+
+@pytest.mark.gate
+@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(old=DATA, new=DATA, is_reloaded=st.booleans())
+def test_replay_reports_exactly_the_data_that_differs(caplog, old, new, is_reloaded):
+    cls = as_method(Async(), Order, lambda order: setattr(order, "paid", copy.deepcopy(new)))
+    caplog.clear()
+    handler = twice(lambda run: cls(copy.deepcopy(new if is_reloaded and run.attempt > 1 else old)).pay())
+    assert not asyncio.run(play(handler))
+    assert (LOST in caplog.text) == (old != new and not is_reloaded)

@@ -136,7 +136,8 @@ export class Recording implements ChangingCall {
     if (this.strict && this.#isBlind) this.#showNotice();
     const isIncomplete = hasOmission || mayHaveMore;
     const switched = this.strict?.collectSwitched();
-    if (!this.#patches.length && !this.whyLost && !isIncomplete && !switched) return "";
+    const isNeeded = this.#patches.length > 0 || this.whyLost !== "" || isIncomplete;
+    if (!isNeeded && !switched) return "";
 
     const origin = { occurrence: callId(context.message.idempotencyKey), token: restorer.token };
     const text = JSON.stringify({
@@ -146,7 +147,10 @@ export class Recording implements ChangingCall {
       switched,
       omitted: named ?? (mayHaveMore && !hasOmission ? [] : undefined),
     } satisfies Changes);
-    if (measure(text) > VALUE_BYTES_MAX) this.whyLost ||= "they are too large";
+    if (measure(text) > VALUE_BYTES_MAX) {
+      if (!isNeeded) return "";
+      this.whyLost ||= "they are too large";
+    }
     if (!this.whyLost) return text;
 
     const why = `the changes of ${show(this.about)} to its context are not stored (${this.whyLost})`;

@@ -8,6 +8,7 @@ import { decodeError, encodeError, type Rebuilt } from "../base/codec/exceptions
 import { isSubject } from "../base/codec/instances.js";
 import { callId } from "../base/codec/keys.js";
 import { attachChanges } from "../base/codec/results.js";
+import { VALUE_BYTES_MAX } from "../base/codec/values.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown } from "../base/errors.js";
 import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
 import { listCauses } from "../base/stacks.js";
@@ -292,6 +293,8 @@ export class JournaledCall implements OpenCall {
   /** Returns the result to store, with the call's changes. `otherwise` stands for those if nothing here records any. */
   attachChanges(result: Uint8Array, otherwise = ""): Uint8Array {
     const stored = this.changes?.attachTo(result) ?? attachChanges(result, this.#strict?.encode() ?? otherwise);
+    // A change that is only reported must not cost the result.
+    if (stored.length > VALUE_BYTES_MAX && this.#strict?.hasOnlyReports && !this.changes) return result;
     if (stored !== result) this.#strict?.noteResult();
     return stored;
   }
@@ -330,7 +333,9 @@ export class JournaledCall implements OpenCall {
   invoke<T>(work: () => T | PromiseLike<T>): T | PromiseLike<T> {
     const { changes } = this;
     this.#strict?.watchArguments();
-    return this.state.enter(this.#key, changes ? () => changes.record(work) : work, this);
+    const strict = this.#strict;
+    const watched = () => (changes ? changes.record(work) : strict ? strict.invoke(work) : work());
+    return this.state.enter(this.#key, watched, this);
   }
 
   /** Records that the call has a stored result from that time, so that its function does not run. */

@@ -5,7 +5,7 @@
  *   * A context that is too large to compare is mostly a catalogue to read, and nothing can read `#private` fields.
  *   * A person who has supplied a result has already answered.
  *   * A lookup or job scope is the author's word that a result from elsewhere is enough.
- * So does a flag or a status in an effect's `this`, because a lost `paid` looks the same as a harmless `connected`.
+ * So does most data in an effect's `this`, because a lost `paid` looks the same as a harmless `connected`.
  */
 
 import { callId } from "../base/codec/keys.js";
@@ -13,13 +13,14 @@ import { quoted } from "../base/descriptions.js";
 import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
 import type { Entry } from "../jobs/reporting/call-log.js";
-import { OMITTED, watchEmptyFields, watchFields, watchSwitchedFields } from "./changes/arguments.js";
+import { OMITTED, watchEmptyFields, watchFields } from "./changes/arguments.js";
 import { readPart } from "./changes/containers.js";
 import { digestField } from "./changes/fields.js";
 import { type Caller, explain, type Field, findField, nameFields } from "./changes/omissions.js";
 import { type Changes, listOmissions, type Omission } from "./changes/patches.js";
 import { Plan } from "./changes/plans.js";
 import { Snapshot } from "./changes/snapshots.js";
+import { nameField, SwitchedFields } from "./changes/switched-fields.js";
 import { decideUnrestored } from "./decisions.js";
 import type { Named } from "./facts.js";
 import { holdPath } from "./holds.js";
@@ -46,10 +47,13 @@ interface Subject {
 }
 
 export class StrictChanges {
+  /** True if the encoded changes hold no replay. */
+  hasOnlyReports = false;
   readonly #entry: Entry;
   #omissions: Omission[] = [];
   #compareArguments: ((roots: readonly object[]) => Omission[]) | undefined;
-  #listSwitched: (() => Record<string, string>) | undefined;
+  #switched: SwitchedFields | undefined;
+  #filled: Omission[] = [];
   #whyLost = "";
   #isMerged = false;
 
@@ -65,13 +69,19 @@ export class StrictChanges {
     const { given, self } = this.call;
     if (!given.length || this.#compareArguments) return;
     const compare = watchFields(given.map((each) => (each === self ? undefined : each)));
-    this.#listSwitched = self && watchSwitchedFields(self);
+    this.#switched = self && new SwitchedFields(self);
     const listFilled = self && watchEmptyFields(self);
     this.#compareArguments = (roots) => {
       const filled = listFilled?.() ?? [];
+      this.#filled = filled;
       const isInContext = filled.length > 0 && new Snapshot(roots).visits.has(self);
       return isInContext ? compare(roots) : [...compare(roots), ...filled];
     };
+  }
+
+  /** Runs the function of a call that has no loop's context. */
+  invoke<T>(work: () => T | PromiseLike<T>): T | PromiseLike<T> {
+    return this.#switched ? this.#switched.watch(work) : work();
   }
 
   /** Returns the omissions to store: these, and those in the arguments. Warns of them unless the changes are lost. */
@@ -96,10 +106,11 @@ export class StrictChanges {
 
   /** Returns the switched fields to store, if there are any, and warns of them. */
   collectSwitched(): Changes["switched"] {
-    const { about, self, roots, isNested } = this.call;
-    const switched = this.#listSwitched?.() ?? {};
-    const fields = Object.keys(switched).map((key) => this.#find({ cause: "argument", path: [0, key] }));
-    if (!fields.length || new Snapshot(roots).visits.has(self)) return undefined;
+    const { about, roots, isNested } = this.call;
+    const held = this.#filled.map((each) => each.path[1]);
+    const switched = this.#switched?.find(roots, held) ?? {};
+    const fields = Object.keys(switched).map((key) => this.#find({ cause: "argument", path: [0, nameField(key)] }));
+    if (!fields.length) return undefined;
     const warning = quoted(`${about.name} ${explain(fields, "A replay continues with the old value")}`);
     warnOnce(this.state.context.log, warning, warning);
     // An enclosing call's replay skips this one, so only a notice from now can make that success doubtful.
@@ -112,6 +123,7 @@ export class StrictChanges {
     const { context, restorer } = this.state;
     const omitted = this.collect([]);
     const switched = this.collectSwitched();
+    this.hasOnlyReports = !omitted.length;
     if (!omitted.length && !switched) return "";
     const occurrence = callId(context.message.idempotencyKey);
     return JSON.stringify({
@@ -134,9 +146,9 @@ export class StrictChanges {
 
   /** Takes the stored changes of an outcome that is replayed. A replica without `strict` has named no fields. */
   load(text: string): void {
-    const { given, roots } = this.call;
-    const { occurrence, patches = [], lost = "", shared, omitted, switched = {} }: Changes = JSON.parse(text);
-    if (Object.entries(switched).some(([key, old]) => digestField(given, [0, key]) === old)) this.#showNotice();
+    const { given, self, roots } = this.call;
+    const { occurrence, patches = [], lost = "", shared, omitted, switched }: Changes = JSON.parse(text);
+    if (switched && self && new SwitchedFields(self).lacksAny(switched)) this.#showNotice();
     if (text === OMITTED) {
       const first = given.findIndex((each) => typeof each === "object");
       this.add([{ cause: "argument", path: [first] }]);

@@ -1,6 +1,6 @@
 /** Finds a call that changes its arguments or `this`. A replay skips its function, and with it those changes. */
 
-import { isClient, isCollection, publicParts, readContent, sizeOf } from "./containers.js";
+import { isCollection, publicParts, readContent, sizeOf } from "./containers.js";
 import { digestField, fieldOf, followPath, listChangedFields } from "./fields.js";
 import type { Key, Omission } from "./patches.js";
 import { Snapshot, type Visit } from "./snapshots.js";
@@ -8,7 +8,6 @@ import { Unrestored } from "./unrestored.js";
 
 /** Every step pays for this check, so it covers only the outer parts of large arguments. */
 const VALUES_MAX = 2_000;
-const SWITCHED_MAX = 20;
 /** Makes `publicParts` treat names that start with "_" as private, even in plain data. */
 const AS_ROOT = true;
 
@@ -56,7 +55,7 @@ export function watchFields(given: readonly unknown[]): (roots: readonly object[
 
 /**
  * Lists the public fields of an effect's `this` that were empty, and that it has filled with plain data. Its other
- * changes do not count, because `this` is usually a client with counters, caches and credentials.
+ * changes are only reported (switched-fields.ts), because they may be those of a counter or a cache.
  */
 export function watchEmptyFields(self: object): () => Omission[] {
   const read = () => [...publicParts(self, readContent(self), AS_ROOT)].filter(([, value]) => value != null);
@@ -65,22 +64,6 @@ export function watchEmptyFields(self: object): () => Omission[] {
     read()
       .filter(([key]) => typeof key === "string" && !before.has(key) && digestField([self], [0, key]))
       .map(([key]) => ({ cause: "argument", path: [0, key as Key], wasEmpty: true }));
-}
-
-/**
- * Returns a digest of the old value of each flag or status that an effect has changed in its `this`. A client's texts
- * are left out, like its last request's ID.
- */
-export function watchSwitchedFields(self: object): () => Record<string, string> {
-  const read = () => publicParts(self, readContent(self), AS_ROOT);
-  const isStatus = (value: unknown) => typeof value === "boolean" || (typeof value === "string" && !isClient(self));
-  const before = [...read()];
-  return () => {
-    const after = read();
-    const switched = before.filter(([key, old]) => typeof key === "string" && after.get(key) !== old && isStatus(old));
-    const digests = switched.slice(0, SWITCHED_MAX).map(([key, old]) => [key, digestField([old], [0])]);
-    return Object.fromEntries(digests.filter(([, digest]) => digest));
-  };
 }
 
 /** The keys of a collection inside an argument are data, so they all count as that collection's field. */

@@ -5,7 +5,7 @@ import { isDate, isMap, isPromise, isProxy, isSet } from "node:util/types";
 import { isPlainObject, typeName } from "../../base/codec/json.js";
 import { isCredentialName } from "../../base/codec/secrets.js";
 
-const CLIENT_CLASSES =
+export const CLIENT_CLASSES =
   /(Client|Connection|Pool|Lock|Mutex|Semaphore|Logger|Tracer|Span(Impl)?|^Timeout|^AbortController)$/;
 const CLIENT_METHODS = ["connect", "acquire", "request", "fetch", "query", "doGenerate", "once", Symbol.asyncDispose];
 /** These names look like those of credentials, but hold a position in a list. */

@@ -43,7 +43,7 @@ export interface Changes {
   shared?: boolean;
   /** What is known to be left out. Without `strict`, this is stored only if it is empty. */
   omitted?: Omission[] | undefined;
-  /** As from `watchSwitchedFields`. */
+  /** As from switched-fields.ts. */
   switched?: Record<string, string> | undefined;
 }
 

@@ -8,10 +8,12 @@
 
 import { AsyncLocalStorage, createHook } from "node:async_hooks";
 
-/** Neither method may throw, because an error in a hook ends the process. */
+/** No method may throw, because an error in a hook ends the process. */
 export interface Owner {
   startSlice(): void;
   endSlice(): void;
+  /** Notes that a call inside this one gets its slices from now on. */
+  missSlices?(): void;
 }
 
 const owners = new AsyncLocalStorage<Owner | undefined>();
@@ -33,6 +35,7 @@ const hook = createHook({
 
 /** Gives `owner` the slices of `work`, and of everything that it starts. */
 export async function observe<T>(owner: Owner, work: () => T | PromiseLike<T>): Promise<T> {
+  owners.getStore()?.missSlices?.();
   observers += 1;
   if (observers === 1) hook.enable();
   try {

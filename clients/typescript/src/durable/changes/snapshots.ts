@@ -25,6 +25,7 @@ export class Snapshot {
   constructor(
     readonly roots: readonly object[],
     valuesMax = VALUES_MAX,
+    skips = (_container: object, _visited: number) => false,
   ) {
     let left = valuesMax;
     let queue: Visit[] = roots.map((container, key) => ({ container, key }));
@@ -33,7 +34,7 @@ export class Snapshot {
       // This loop also visits the parts that it appends to `queue`.
       for (const visit of queue) {
         const { container } = visit;
-        if (this.visits.has(container)) continue;
+        if (this.visits.has(container) || skips(container, this.visits.size)) continue;
         this.visits.set(container, visit);
         const size = sizeOf(container);
         if (size > left) {

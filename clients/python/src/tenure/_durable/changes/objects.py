@@ -50,6 +50,7 @@ __all__ = [
     "list_parts",
     "read_attributes",
     "read_parts",
+    "read_public",
     "walk",
     "write_part",
 ]
@@ -102,7 +103,7 @@ def _reader_for(cls: type) -> Callable[[Any], Any]:
     is_standard_value = cls in BY_CLASS and cls is not SimpleNamespace
     if is_code or base is not object or is_standard_value:
         return lambda _: None
-    return _read_public
+    return read_public
 
 
 def read_attributes(value: object) -> dict[str, Any]:
@@ -115,7 +116,7 @@ def read_attributes(value: object) -> dict[str, Any]:
     return attributes
 
 
-def _read_public(value: object) -> dict[str, Any]:
+def read_public(value: object) -> dict[str, Any]:
     cls: type = type(value)
     cached = layout_of(cls).cached
     attributes = read_attributes(value).items()

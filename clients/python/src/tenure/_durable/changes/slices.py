@@ -80,10 +80,11 @@ class _Transparent(Generator[Any, Any, Any]):
 
     def __init__(self, generator: Generator[Any, Any, Any], coroutine: Any) -> None:
         self._generator = generator
-        self._coroutine = coroutine
+        self.__wrapped__ = coroutine
 
-    cr_frame = property(lambda self: self._coroutine.cr_frame)
-    cr_await = property(lambda self: self._coroutine.cr_await)
+    cr_code = property(lambda self: self.__wrapped__.cr_code)
+    cr_frame = property(lambda self: self.__wrapped__.cr_frame)
+    cr_await = property(lambda self: self.__wrapped__.cr_await)
 
     def send(self, value: Any) -> Any:
         return self._generator.send(value)

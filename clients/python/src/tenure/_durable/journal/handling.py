@@ -36,7 +36,7 @@ def list_handled_in_task(task: object) -> list[object]:
         for last in list_referents(coroutine)[-1:]:
             if isinstance(last, BaseException):
                 found += list_handled(last)
-        coroutine = coroutine.cr_await
+        coroutine = getattr(coroutine.cr_await, "__wrapped__", coroutine.cr_await)  # see changes/slices.py
     return found
 
 

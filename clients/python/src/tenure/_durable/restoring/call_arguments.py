@@ -32,7 +32,7 @@ from tenure._durable.codec.loaded_classes import derives
 from tenure._durable.codec.object_state import declares_fields, has
 from tenure._durable.identity.graph_arguments import is_injected
 from tenure._durable.identity.tool_contexts import data_of, is_context
-from tenure._durable.restoring.switched_fields import find_switched
+from tenure._durable.restoring.switched_fields import SwitchedFields
 from tenure._durable.state import RunState
 from tenure.v1 import job_pb2
 
@@ -66,6 +66,7 @@ class CallArguments:
         is_strict_effect = run.facts.is_strict and call.has_begun
         self._self = find_self(function) if is_strict_effect else None
         self._self_before = None if self._self is None else self._read(self._self)
+        self.own = None if self._self is None else SwitchedFields(run, self._self, function.func)
         self._before = walk(given, OBJECTS_MAX, self._read).found if given else {}
         # `walk` skips clients unless they are its root, so the method's own object may need a walk of its own.
         if given and id(given[0]) not in self._before and _has_method(given[0], function):
@@ -115,7 +116,7 @@ class CallArguments:
     def _find_filled(self) -> dict[Path, _Field]:
         """Return the public fields of an effect's ``self`` that were None, and that it has filled with plain data.
 
-        Its other changes do not count, because ``self`` is usually a client with counters, caches and credentials.
+        Its other changes are only reported (switched_fields.py), because they may be those of a counter or a cache.
         """
         if type(self._self_before) is not dict:
             return {}
@@ -128,7 +129,7 @@ class CallArguments:
 
     @functools.cached_property
     def switched(self) -> dict[str, str]:
-        return find_switched(self._self, self._self_before)
+        return {} if self.own is None else self.own.find({name for _, name in self._find_filled()})
 
     def _add_field(self, fields: dict[Path, _Field], edit: Edit) -> None:
         index, *keys = edit.field

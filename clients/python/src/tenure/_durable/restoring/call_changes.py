@@ -37,7 +37,7 @@ from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_arguments import ARGUMENTS, UNNAMED, CallArguments, find_self
 from tenure._durable.restoring.overlaps import Overlaps, describe_place
 from tenure._durable.restoring.strict_changes import StrictChanges
-from tenure._durable.restoring.switched_fields import report_lost, warn_of_switched
+from tenure._durable.restoring.switched_fields import SwitchedFields, warn_of_switched
 from tenure._durable.state import RunState
 from tenure._jobs.call_log import current_entry
 from tenure._session.records.attempts import RESULT_BYTES_MAX
@@ -153,7 +153,7 @@ class CallChanges:
         """Return the function to call in place of the call's own."""
         self.forget()
         if self._watch is None or not self._watch.roots:
-            return function
+            return self.arguments.own.watch(function) if self.arguments and self.arguments.own else function
         return watch_function(self._tracker, self._watch, function)
 
     def attach_to(self, result: bytes) -> bytes:
@@ -163,7 +163,9 @@ class CallChanges:
         with self._tracker.lock:
             self._tracker.mark(self._call.key, list(self._roots.values()), targets=[])
         bytes_left = RESULT_BYTES_MAX - len(attach(result, ""))
-        return attach(result, self._encode(bytes_left))
+        stored = attach(result, self._encode(bytes_left))
+        is_only_a_report = not (self.has_changes or self._is_unknown or self._omits_arguments())
+        return result if is_only_a_report and len(stored) > RESULT_BYTES_MAX else stored  # It must not cost the result.
 
     def encode_for_error(self) -> str:
         is_needed = self.has_changes or self._omits_arguments() or self._switched
@@ -259,7 +261,8 @@ class CallChanges:
         if stored is None:
             return ""
         if stored.switched and isinstance(self._function, functools.partial):
-            report_lost(self._run, self._call, find_self(self._function), stored.switched)
+            own = SwitchedFields(self._run, find_self(self._function), self._function.func)
+            own.report_lost(self._call, stored.switched)
         is_from_other_occurrence = stored.occurrence != self._run.message.idempotency_key
         if self._strict and not is_from_other_occurrence:
             self._strict.load([each for each in stored.changes if not self._is_placeholder(each)], is_error=is_error)

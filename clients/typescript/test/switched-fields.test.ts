@@ -1,0 +1,196 @@
+/** Public plain data that an effect changes in its `this` is reported if a replay loses it. */
+
+import assert from "node:assert/strict";
+import { EventEmitter } from "node:events";
+import { test } from "node:test";
+import { setImmediate } from "node:timers/promises";
+import { silent } from "../src/base/log.js";
+import { digestField } from "../src/durable/changes/fields.js";
+import { SwitchedFields } from "../src/durable/changes/switched-fields.js";
+import { Agent, effect, type Run } from "../src/index.js";
+import { runHandler } from "../src/integrations/testing/index.js";
+
+const LOST = /may have changed data that a replay does not restore/;
+
+class MailClient {
+  sent = 0;
+  lastId = "";
+}
+
+class Line {
+  count = 0;
+  created = Math.random();
+  _tries = 0;
+  receipt?: number;
+}
+
+/** An application's class, although it has a method like a client's. */
+class Shop {
+  apiKey = "hunter1";
+  total: number | undefined = 0;
+  cents = 1n;
+  text = "open";
+  day = new Date(0);
+  empty: unknown = null;
+  items: unknown[] = ["tea"];
+  tags = new Set(["a"]);
+  prices = new Map<unknown, number>([["tea", 1]]);
+  bytes = new Uint8Array(2);
+  book: Record<string, unknown> = { token: "hunter1" };
+  nested = { shop: this, ann: { usd: 0 } };
+  line = new Line();
+  catalog = Array.from({ length: 5_000 }, (_, at) => at);
+  headers = [["Authorization", "hunter1"]];
+  url = "postgres://ann:hunter1@db";
+  mail: MailClient | undefined = new MailClient();
+  _seen: number[] = [];
+
+  fetch(): void {}
+}
+
+type Change = (s: Shop) => unknown;
+const set =
+  (fields: object): Change =>
+  (s) =>
+    Object.assign(s, fields);
+
+const REPORTED: [string, Change][] = [
+  ["total", set({ total: 10 })],
+  ["total", set({ total: undefined })],
+  ["total", (s) => Reflect.deleteProperty(s, "total")],
+  ["cents", (s) => s.cents++],
+  ["text", set({ text: "paid" })],
+  ["day", (s) => s.day.setTime(5)],
+  ["day", set({ day: new Date(5) })],
+  ["empty", set({ empty: new Line() })],
+  ["added", set({ added: new Line() })],
+  ["items", (s) => s.items.push(null)],
+  ["items", (s) => s.items.pop()],
+  ["items", set({ items: ["jam"] })],
+  ["tags", (s) => s.tags.add("b")],
+  ["prices", (s) => s.prices.set("tea", 2)],
+  ["prices", (s) => s.prices.set({}, 2)],
+  ["bytes", (s) => s.bytes.fill(1)],
+  ["book", (s) => Object.assign(s.book, { hunter2: 1 })],
+  ["nested", (s) => s.nested.ann.usd++],
+  ["line", (s) => s.line.count++],
+  ["line", (s) => Object.assign(s.line, { receipt: 5 })],
+  ["catalog", (s) => s.catalog.push(1)],
+];
+const EXEMPT: Change[] = [
+  set({ total: 0, items: ["tea"], day: new Date(0) }),
+  (s) => s._seen.push(s.line._tries++),
+  set({ apiKey: "hunter2", accessToken: "hunter2", url: "postgres://ann:hunter2@db" }),
+  (s) => Object.assign(s.book, { token: "hunter2", password: "hunter2" }),
+  set({ headers: [["Authorization", "hunter2"]] }),
+  (s) => s.mail && s.mail.sent++,
+  set({ mail: undefined, empty: new EventEmitter() }),
+  (s) => s.items.push(new MailClient()),
+];
+
+/** Returns the warnings of a strict handler that succeeds in its second attempt. */
+async function play(work: (run: Run) => Promise<unknown>): Promise<string> {
+  await using agent = new Agent("tests", { strict: true });
+  const warnings: string[] = [];
+  const handler = agent.job("job", async (run) => {
+    await work(run);
+    if (run.attempt === 1) throw new Error("once more");
+  });
+  const logger = { ...silent, warn: (line: string) => void warnings.push(line) };
+  const { state, error } = await runHandler(handler, { attempts: 2, logger });
+  assert.equal(state, "succeeded", error);
+  return warnings.join("\n");
+}
+
+function pay<T extends object>(self: T, change: (self: T) => unknown, result?: unknown): Promise<unknown> {
+  async function work(this: T) {
+    await change(this);
+    return result;
+  }
+  return effect("pay", work, { key: () => 7 }).call(self);
+}
+
+for (const [at, [field, change]] of REPORTED.entries()) {
+  test(`change ${at} to ${field} is reported only if it is lost`, async () => {
+    const lost = await play(() => pay(new Shop(), change));
+    assert.match(lost, new RegExp(`has changed Shop.${field}, which`));
+    assert.match(lost, LOST);
+    const reloaded = await play((run) => {
+      const shop = new Shop();
+      if (run.attempt > 1) change(shop);
+      return pay(shop, change);
+    });
+    assert.doesNotMatch(reloaded, LOST);
+
+    const shop = new Shop();
+    const fields = new SwitchedFields(shop);
+    change(shop);
+    assert.doesNotMatch(lost + JSON.stringify(fields.find([], [])), /hunter/);
+  });
+}
+
+test("secrets, clients and private fields are exempt", async () => {
+  for (const change of EXEMPT) assert.doesNotMatch(await play(() => pay(new Shop(), change)), /changed/, `${change}`);
+  const send = (client: MailClient) => Object.assign(client, { sent: 1, lastId: "a" });
+  assert.doesNotMatch(await play(() => pay(new MailClient(), send)), /changed/);
+});
+
+test("a change of another task is not reported", async () => {
+  const warnings = await play(async () => {
+    const shop = new Shop();
+    const events = new EventEmitter();
+    const next = (name: string) => new Promise((resolve) => events.once(name, resolve));
+    const counting = next("start").then(() => events.emit("counted", shop.line.count++));
+    await pay(shop, async () => {
+      events.emit("start");
+      await next("counted");
+      await setImmediate().then(() => set({ total: 10 })(shop));
+    });
+    events.emit("start");
+    await counting;
+  });
+  assert.match(warnings, /has changed Shop.total, which/);
+});
+
+test("a change inside another effect counts for the enclosing one", async () => {
+  const inner = effect(
+    "inner",
+    function (this: Line, work: () => void) {
+      work();
+    },
+    { key: () => 1 },
+  );
+  const change = (shop: Shop) => inner.call(new Line(), () => set({ total: 10 })(shop));
+  assert.match(await play(() => pay(new Shop(), change)), /pay has changed Shop.total, which/);
+});
+
+test("a report never costs the result", async () => {
+  const rows = Array.from({ length: 200_000 }, () => []); // They take much more space beside stored changes.
+  const warnings = await play(async () => assert.deepEqual(await pay(new Shop(), set({ total: 1 }), rows), rows));
+  assert.match(warnings, /has changed Shop.total/);
+});
+
+test("the work for a large object is bounded", async () => {
+  let reads = 0;
+  const counted = (target: object) =>
+    Object.defineProperty(target, Symbol.iterator, {
+      value: function* () {
+        reads++;
+        yield* [];
+      },
+    });
+  const shop = Object.assign(new Shop(), { rows: Array.from({ length: 1_000 }, () => counted(new Set())) });
+  const change = async () => {
+    for (let turn = 0; turn < 200; turn++) await setImmediate();
+    shop.items.push("jam");
+  };
+  assert.match(await play(() => pay(shop, change)), /has changed Shop.items, which/);
+  assert.ok(reads > 0 && reads < 1_000, `${reads}`);
+});
+
+test("a flag is stored as earlier releases store it", () => {
+  const order = { paid: false, status: "open" };
+  const fields = new SwitchedFields(order);
+  Object.assign(order, { paid: true, status: "paid" });
+  assert.deepEqual(fields.find([], []), { paid: digestField([false], [0]), status: digestField(["open"], [0]) });
+});
