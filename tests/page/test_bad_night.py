@@ -43,7 +43,7 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         await expect(rows.filter(has_text="refund")).to_contain_text("refund is in doubt")
         await expect(rows.filter(has_text="book_pickup")).to_contain_text("may repeat an earlier call")
         await expect(rows).to_contain_text(["Node n3", "Held", "Held", "Held", "Failing", 'budget "models"'])
-        await expect(rows.locator(".sentence")).to_contain_text(["504", "CRM is closed"])
+        await expect(rows.locator(".gist")).to_contain_text(["504", "CRM is closed"])
         await expect(page.locator(".timeline + ul")).to_contain_text("9 failed, 70 held")
         await expect(page.locator(".timeline + ul")).to_contain_text("was due between")
         await expect(page.locator("main")).not_to_contain_text("unknown")

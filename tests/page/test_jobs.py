@@ -10,7 +10,7 @@ from tests.page.browsing import cluster as cluster
 from tests.page.browsing import server as server
 from tests.services.api import acquire, open_session
 from tests.services.filling import put
-from tests.services.work import apply, definition, trigger
+from tests.services.work import apply, definition, set_switch, trigger
 
 
 async def search(page, text):
@@ -82,6 +82,24 @@ async def test_unlisted_budgets_are_counted_and_found(browser, server, cluster):
     await expect(page.locator("h1")).to_have_text("210 budgets are exhausted")
     await expect(page.locator(".budget:visible")).to_have_count(5)
     await search(page, "no/such*")
-    await expect(page.locator("main")).to_contain_text("No budget is named no/such*")
+    await expect(page.locator("main")).to_contain_text("No budget's name contains no/such*")
     await search(page, "user-zoe")
     await expect(page.locator(".budget")).to_contain_text(["user-zoe"])
+    await search(page, "R-20")
+    await expect(page.locator(".budget")).to_have_count(11)
+    await search(page, "ZO")
+    await expect(page.locator(".budget")).to_have_count(1)
+    await search(page, "user-1")
+    await expect(page.locator("main")).to_contain_text("More may match")
+
+
+async def test_long_name_gets_one_line_and_switches_differ(browser, server, cluster):
+    stubs = cluster.stubs(local=True)
+    name = f"task:{'0' * 24}:{'9' * 16}"
+    await apply(stubs, definition(name), actor="ann")
+    for job, mode in ((name, "SWITCH_MODE_PAUSE"), ("well", "SWITCH_MODE_KILL")):
+        await set_switch(stubs, "SWITCH_SCOPE_JOB", mode, tenant="default", job=job)
+    page = await open_dashboard(browser, server, width=1_366)
+    await page.get_by_role("link", name="Jobs", exact=True).click()
+    await expect(page.locator(".jobs .state")).to_have_text(["Failing", "Paused", "Killed"])
+    assert await page.get_by_role("link", name=name).evaluate("link => link.getClientRects().length") == 1

@@ -92,7 +92,7 @@ async def test_customers_manage_only_their_own_tasks(browser, example, tmp_path)
     await shows(ann, "li", MARKUP)
     await shows(ann, "#spending", "$0.02 of $1.00")
     assert (await ann.title(), await ann.locator("img").count()) == ("Daily tasks", 0)
-    for action, state in (("Cancel", "cancelled"), ("Reject", "failed")):
+    for action, state in (("Cancel", "cancelled"), ("Reject", "sports (not emailed)")):
         await click(ann, "Run now")
         await shows(ann, "#approvals", "sports")
         await ann.screenshot(path=tmp_path / "page.png", full_page=True)
@@ -103,13 +103,24 @@ async def test_customers_manage_only_their_own_tasks(browser, example, tmp_path)
     await shows(ann, "#tasks", "Every day")
 
     customer = (await (await ann.request.get("/account")).json())["tasks"][0]["customer"]
+    assert re.search(r"\d:\d\d", await ann.locator("li time").first.inner_text())
+    address = re.search(r"--address (\S+)", log.read_text())[1]
+    async with tenure.connect(address) as operator:
+        await operator.set_budget(f"customer:{customer}", usd="0.01/month")
     await click(ann, "Run now")
-    await shows(ann, "li", "Cancel")
+    await shows(ann, "li", "waits for budget")
+    await click(ann, "Run now")
+    await shows(ann, "#problem", "Your budget for this month is spent")
+    await ann.screenshot(path=tmp_path / "page.png", full_page=True)
+    dashboard = await browser.new_page()
+    await dashboard.goto(re.search(r"behind the page: (\S+)", log.read_text())[1] + "/#/jobs")
+    await shows(dashboard, ".jobs", customer)
+    await dashboard.close()
     ann.on("dialog", lambda dialog: dialog.accept())
     async with ann.expect_navigation():
         await click(ann, "Delete my account")
     await shows(ann, "#tasks", "No tasks yet")
-    async with tenure.connect(re.search(r"--address (\S+)", log.read_text())[1]) as operator:
+    async with tenure.connect(address) as operator:
         assert [customer in job.name async for job in operator.list_jobs()] == [False]
         assert await operator.occurrences(f"task:{customer}:*") == []
         with pytest.raises(tenure.NotFound):
@@ -124,4 +135,4 @@ async def test_customers_manage_only_their_own_tasks(browser, example, tmp_path)
     output = log.read_text()
     assert re.search("(?s)Waiting for connections to close.*Application shutdown complete", output)
     assert output.count("email to") == 1
-    assert not re.search(r"Traceback|tenure_\w{20}", output)
+    assert not re.search(r"Traceback|tenure\.audit|tenure_\w{20}", output)

@@ -9,7 +9,8 @@ from sidecar.core.commands import TriggerJob
 from sidecar.services.overview import groups, operations
 from tests.cli.cluster.scenes import YEARLY, list_commands, paste, paste_all
 from tests.cli.cluster.scenes import scene as scene
-from tests.cli.cluster.test_verdict import cause_six_problems
+from tests.cli.cluster.test_rejections import broken, serving, uncaught
+from tests.cli.cluster.test_verdict import cause_five_problems
 from tests.cli.cluster.test_warnings import do, list_shown
 from tests.core.extensions.budget_helpers import budget
 from tests.page.browsing import browser as browser
@@ -30,15 +31,15 @@ async def token(scene):
 
 @pytest.mark.parametrize("width", [375, 1_280])
 async def test_count_and_rows_match_status(scene, browser, server, token, width):
-    await cause_six_problems(scene)
+    await cause_five_problems(scene)
     await scene.define("fresh")
     page = await open_dashboard(browser, server, token, width)
     headline = (await do("status")).partition(".")[0]
     await expect(page.locator("h1")).to_have_text(headline)
-    await expect(page).to_have_title("(6) Tenure")
-    await expect(page.locator(".attention > li")).to_have_count(6)
+    await expect(page).to_have_title("(5) Tenure")
+    await expect(page.locator(".attention > li")).to_have_count(5)
     for text in ("KeyError", "mail.py:7", "send (to ann)"):
-        await expect(page.locator(".attention").get_by_text(text)).to_be_visible()
+        await expect(page.locator(".attention").get_by_text(text).first).to_be_visible()
     await page.get_by_role("link", name="Jobs", exact=True).click()
     await expect(page.locator(".jobs .state")).to_have_text(
         ["No agent", "Held for review", "Needs approval", "Blocked"]
@@ -52,11 +53,39 @@ async def test_count_and_rows_match_status(scene, browser, server, token, width)
     await expect(page.locator("h1")).to_have_text(headline)
 
 
+@pytest.mark.parametrize("width", [390, 1_366])
+async def test_problem_leads_with_summary_and_short_error(scene, browser, server, token, width):
+    for _ in range(2):
+        await scene.agent.fail(await scene.start(), "no route " * 100, retryable=False)
+    page = await open_dashboard(browser, server, token, width)
+    await expect(page.locator(".lead > b")).to_have_text("2 failed")
+    await expect(page.locator(".lead + .gist")).to_contain_text("no route")
+    lines = "p => p.clientHeight / parseFloat(getComputedStyle(p).lineHeight)"
+    assert round(await page.locator(".gist").evaluate(lines)) == 2
+
+
+async def test_rejection_is_offered_no_retry(scene, browser, server, token):
+    async with serving(scene) as run:
+        for handler in (broken, uncaught, broken):
+            await run(handler)
+        page = await open_dashboard(browser, server, token)
+        await page.get_by_role("button", name="Retry all…").click()
+        await expect(page.get_by_role("dialog")).to_contain_text("2 occurrences of 1 job will continue")
+        await page.keyboard.press("Escape")
+        await page.get_by_role("link", name="default/task").click()
+        row = page.locator(".due > li", has=page.locator(".state", has_text="Rejected"))
+        await row.get_by_role("link").wait_for()
+        await expect(row.get_by_role("button")).to_have_count(0)
+        await row.get_by_role("link").click()
+        await expect(page.locator(".cause h2")).to_have_text("Call rejected")
+        await expect(page.get_by_role("button", name="Retry")).to_have_count(0)
+
+
 async def test_printed_commands_work(scene, browser, server, token):
     await scene.paused_itself("sync")
     await scene.failed_at_most_once()
     await scene.two_budgets()
-    await cause_six_problems(scene)
+    await cause_five_problems(scene)
     page = await open_dashboard(browser, server, token)
     commands = await list_commands("dashboard")
     await expect(page.locator("main code")).to_have_text(commands)
@@ -75,14 +104,14 @@ async def test_ten_thousand_customers_fill_two_rows(scene, browser, server, toke
     scene.patch.setattr(operations, "SCAN_INTERVAL_S", 10)
     page = await open_dashboard(browser, server, token, 375)
     rows = page.locator(".attention > li")
-    await expect(page.locator("h1")).to_have_text("4 problems need attention", timeout=60_000)
-    await expect(rows).to_contain_text(["held for review", "failed", "10000 budgets are exhausted", "10000 approvals"])
-    await expect(rows).to_have_count(4)
+    await expect(page.locator("h1")).to_have_text("3 problems need attention", timeout=60_000)
+    await expect(rows).to_contain_text(["held for review", "failed", "10000 budgets are exhausted"])
+    await expect(rows).to_have_count(3)
     await rows.nth(2).locator("summary").first.click()
     await expect(rows.nth(2).get_by_role("button", name="Raise the budget…")).to_have_count(10)
     assert await page.evaluate("document.documentElement.scrollWidth") <= 375
-    await page.get_by_role("button", name="Decide…").click()
-    await expect(page.locator(".approval").first).to_be_in_viewport()
+    await page.locator(".folded > summary").click()
+    await expect(page.locator(".approval").first).to_be_visible()
 
 
 async def test_warnings_and_switches_are_not_calm(scene, browser, server, token):

@@ -5,7 +5,8 @@ import { once } from "node:events";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { generateText, streamText } from "ai";
 import OpenAI from "openai";
-import { type Call, CallKind, CallState, JobService } from "../src/base/generated/tenure/v1/job_pb.js";
+import { ApprovalService } from "../src/base/generated/tenure/v1/approval_pb.js";
+import { type Call, CallKind, CallState, Decision, JobService } from "../src/base/generated/tenure/v1/job_pb.js";
 import { LimitService } from "../src/base/generated/tenure/v1/limit_pb.js";
 import { StoryService } from "../src/base/generated/tenure/v1/story_pb.js";
 import { effect, type Handler, logFields, meteredFetch, NotNow, Permanent, step } from "../src/index.js";
@@ -97,6 +98,18 @@ describe("call reports", { concurrency: 4 }, () => {
     assert.match(traceback, /Permanent: no user.*Caused by: RangeError: bob.*lookUp.*myHandler/s);
     assert.doesNotMatch(traceback, /build\/src|node:internal/);
   });
+
+  for (const others of [[], [new RangeError("no user")]]) {
+    test(`a rejection beside ${others.length} errors is blamed only alone`, async (t) => {
+      const send = effect("send", () => {}, { approval: true });
+      const job = await watch(t, () => send().catch((error) => Promise.reject(new AggregateError([error, ...others]))));
+      const approvalId = await eventually(async () => (await job.occurrence())?.approvalId);
+      const decision = { approvalId, decision: Decision.REJECT, actor: "ann", reason: "no" };
+      await job.operator.unary(ApprovalService.method.decideApproval, decision);
+      await job.finished();
+      assert.equal((await job.occurrence())?.rejected, others.length === 0);
+    });
+  }
 
   test("a deferral and a doubt name their calls", async (t) => {
     const send = effect("send", (await startMailServer(t, { ann: ["reset"] })).send);

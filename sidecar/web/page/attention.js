@@ -5,7 +5,6 @@ import { call, canAct } from "./api.js";
 import { describeUsage, raise } from "./budgets.js";
 import { button, confirmAction } from "./dialog.js";
 import {
-  $,
   capitalize,
   fullName,
   HELD,
@@ -39,10 +38,6 @@ const HANDLERS = {
   raise: ({ budget }, reload) => raise(budget, reload),
   release: ({ lease }, reload) => releaseLease(lease, lease.holders[0], reload),
   retire: ({ lease }, reload) => retireElection(lease, reload),
-  decide: () => {
-    $(".folded")?.setAttribute("open", "");
-    $(".approval").closest("section").scrollIntoView();
-  },
 };
 // Every other state has the icon "late".
 const SHAPES = {
@@ -50,11 +45,12 @@ const SHAPES = {
   failing: "failing",
   dying: "failing",
   held: "held",
-  pending: "held",
   missed: "missed",
   unserved: "unserved",
   "no leader": "unserved",
 };
+
+const SUMMARIES = { node: "Node unavailable", "no leader": "No leader" };
 
 // `about` has the job, group, lease or budget to act on. `subject` completes the buttons' accessible names.
 export const repairButtons = (actions, about, subject, reload) =>
@@ -89,7 +85,14 @@ function findSubjects({ kind, tenant, name, groupId, actions }, now) {
   };
 }
 
-// Render a problem as one sentence, the work that it concerns, and one action. The rest is folded.
+// Return a problem's few words in bold, and the text that follows them.
+function summarize({ kind, state: what, sentence, parts }, group) {
+  if (group?.headline) return group.headline.split(/[:;] (.*)/s);
+  if (!group) return [SUMMARIES[what] ?? `${capitalize(kind)}${parts ? "s" : ""} ${what}`, sentence];
+  return [`${pluralize(number(group.count), "job")} ${what === "unserved" ? "without an agent" : what}`, sentence];
+}
+
+// Render a problem as a summary, its error, the work that it concerns, and one action. The rest is folded.
 function problemRow(problem, position, now, showJobs, reload) {
   const about = findSubjects(problem, now);
   const { group, job, budget } = about;
@@ -97,11 +100,13 @@ function problemRow(problem, position, now, showJobs, reload) {
   const name = job && (isOfMany ? `${group.count} jobs${ofTenant(job.tenant)}` : fullName(job));
   const subject = `${name ?? problem.name ?? problem.kind}, problem ${position}`;
   const [repair, ...alternatives] = repairButtons(problem.actions, about, subject, reload);
-  const error = problem.error && h("p", { class: "error" }, problem.error);
+  const briefError = group?.briefError ?? problem.error;
+  const [summary, sentence = ""] = summarize(problem, group);
   const parts = problem.parts?.map((part, at) => problemRow(part, `${position}.${at + 1}`, now, showJobs, reload));
 
   const details = [
-    problem.errorInSentence && error,
+    group?.headline && h("p", null, renderTimes(problem.sentence)),
+    problem.error && h("p", { class: "error" }, problem.error),
     problem.facts?.map(({ label, text }) => h("p", null, `${capitalize(label)}: `, renderTimes(text ?? ""))),
     budget && describeUsage(budget),
     problem.owner && h("p", { class: "soft" }, `Owner: ${problem.owner}`),
@@ -121,8 +126,8 @@ function problemRow(problem, position, now, showJobs, reload) {
     h(
       "div",
       null,
-      h("p", { class: "sentence" }, renderTimes(problem.sentence)),
-      !problem.errorInSentence && error,
+      h("p", { class: "lead" }, h("b", null, summary), " ", h("span", { class: "sentence" }, renderTimes(sentence))),
+      briefError && h("p", { class: "gist" }, briefError),
       problem.advice && h("p", { class: "soft" }, problem.advice),
       describeWork(problem, about),
     ),

@@ -22,6 +22,7 @@ import { cost, count, dollars, duration, now, number, renderTime, tokens, unconf
 
 const HOUR = 3_600_000;
 const LISTED_MAX = 200;
+const FOUND_MAX = 50;
 const WINDOWS = { BUDGET_WINDOW_HOUR: "this hour", BUDGET_WINDOW_DAY: "today", BUDGET_WINDOW_MONTH: "this month" };
 const WHEN_SPENT = { WHEN_SPENT_SKIP: "are skipped", WHEN_SPENT_ASK: "need approval" };
 const BOUNDS = {
@@ -86,13 +87,19 @@ export async function load(search = "") {
 
 export const budgetUrl = (name) => `#/budgets/${encodeURIComponent(name)}`;
 
-async function findBudgets(name) {
+async function listBudgets(request) {
   try {
-    return (await call("BudgetService.ListBudgets", { name })).budgets ?? [];
+    return (await call("BudgetService.ListBudgets", request)).budgets ?? [];
   } catch (error) {
-    if (error.status === 400) return []; // No budget can have this name.
+    if (error.status === 400) return []; // No budget can have this name, or an older node cannot search.
     throw error;
   }
+}
+
+// Links name a budget exactly, so that one comes first, however many others contain its name.
+async function findBudgets(search) {
+  const [exact, all] = await Promise.all([{ name: search }, { search, pageSize: FOUND_MAX }].map(listBudgets));
+  return [...exact, ...all.filter(({ name }) => name !== search)];
 }
 
 export async function budgetsOf(jobs) {
@@ -160,14 +167,14 @@ export function show(
   const dearest = runs.toSorted(costliestFirst).slice(0, 10);
   const none = (text, command) => h("p", { class: "soft pages" }, text, h("code", null, command), ".");
   const noBudget = search
-    ? none("No budget is named ", search)
+    ? none("No budget's name contains ", search)
     : none("Add a budget to your job file: ", "budgets: [{name: all, usd: 10/day, all_jobs: true}]");
   return [
     h(
       "div",
       { class: "head" },
       h("h1", { tabindex: -1 }, headline(budgets, attention)),
-      searchBox("Budget's exact name", search, budgetUrl),
+      searchBox("Find a budget", search, budgetUrl),
     ),
     pending.length > 0 && approvals(pending, number(approvalsTotal), reload),
     h(
@@ -180,6 +187,7 @@ export function show(
           "Budgets",
           h("a", { href: "#/oncall/a-budget-is-exhausted" }, "What to do"),
           rows.length ? foldedList(rows, search ? rows.length : budgetsTotal) : noBudget,
+          named.length >= FOUND_MAX && h("p", { class: "soft pages" }, "More may match. Type more of the name."),
           isPartial && none("To list them all, run ", "tenure budget ls --all-tenants"),
         ),
         lost.length > 0 &&

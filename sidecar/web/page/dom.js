@@ -108,7 +108,9 @@ export const replica = (each) => [
   ),
 ];
 
-export const SWITCH_STATES = { KILL: "Killed", PAUSE: "Paused", DRAIN: "Draining" };
+const SWITCH_STATES = { KILL: "Killed", PAUSE: "Paused", DRAIN: "Draining" };
+export const nameSwitch = (mode = "") => SWITCH_STATES[mode.replace("SWITCH_MODE_", "")] ?? "Stopped";
+export const switchState = (mode) => state(/PAUSE|DRAIN/.test(mode) ? "paused" : "stopped", nameSwitch(mode));
 
 export const section = (title, beside, ...content) =>
   h("section", { "data-key": title }, h("div", { class: "head" }, h("h2", null, title), beside), ...content);
@@ -191,6 +193,7 @@ const SHAPES = {
   fine: "M8 5a3 3 0 1 0 0 6 3 3 0 0 0 0-6z",
   running: "M4 2v12l10-6z",
   stopped: "M5 1h6l4 4v6l-4 4H5l-4-4V5zM4 7v2h8V7z",
+  paused: "M3 2h4v12H3zM9 2h4v12H9z",
   unserved: "M8 1a7 7 0 1 0 0 14A7 7 0 0 0 8 1m0 3a4 4 0 1 1 0 8 4 4 0 0 1 0-8z",
   late: "M3 1h10L9.5 8l3.500 7H3l3.500-7z",
   missed: "M8 2a6 6 0 1 0 0 12A6 6 0 0 0 8 2m0 2a4 4 0 1 1 0 8 4 4 0 0 1 0-8z",
@@ -249,6 +252,7 @@ export function condition(job) {
   if (BLOCKING.test(job.cause ?? "")) return state("late", "Blocked");
   const name = word(job.condition, "JOB_CONDITION_");
   if (name === "fine") return idleState(job);
+  if (name === "stopped") return switchState(job.switchMode);
   return state(name, name === "held" ? HELD : capitalize(name));
 }
 
@@ -256,6 +260,7 @@ export function condition(job) {
 export function outcome(row, text) {
   const name = row.state.replace("OCCURRENCE_STATE_", "");
   if (row.held) return state("held", text ?? HELD);
+  if (row.rejected) return state("skipped", "Rejected");
   const shape = name === "SUCCEEDED" ? "fine" : OUTCOME_SHAPES[name];
   return state(row.effectsMerged ? "missed" : shape, text ?? capitalize(name.toLowerCase()));
 }

@@ -236,11 +236,11 @@ const BACKFILLABLE = ["MISSED", "SKIPPED", "FAILED", "CANCELLED"];
 
 function occurrenceRow(job, row, held, reload) {
   const subject = nameOccurrence(row);
-  const hasNotSucceeded = BACKFILLABLE.includes(row.state.replace("OCCURRENCE_STATE_", ""));
+  const hasNotSucceeded = BACKFILLABLE.includes(row.state.replace("OCCURRENCE_STATE_", "")) && !row.rejected;
   const isDueTimeHeld = held.some((each) => each.dueWallMs === row.dueWallMs);
   const canBackfill = !row.canRetry && hasNotSucceeded && !Number(row.sequence) && !isDueTimeHeld;
   const actions = [
-    row.canRetry && button("Retry…", () => retry(job, row, reload), subject),
+    row.canRetry && !row.rejected && button("Retry…", () => retry(job, row, reload), subject),
     row.held && button("Settle…", () => location.assign(occurrenceUrl(row)), subject),
     canBackfill && button("Backfill…", () => backfill(job, reload, row), subject),
   ].filter(Boolean);

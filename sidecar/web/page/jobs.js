@@ -1,7 +1,7 @@
 // The list of jobs. Its filter, search and page are part of the URL, so that they survive a visit to a job.
 
 import { call } from "./api.js";
-import { $, condition, h, jobLink, jobsUrl, pluralize, recent, searchBox, section, table } from "./dom.js";
+import { $, condition, h, jobLink, jobsUrl, nameSwitch, pluralize, recent, searchBox, section, table } from "./dom.js";
 import { renderTime } from "./units.js";
 
 const PAGE_SIZE = 50;
@@ -28,7 +28,9 @@ const jobRow = (job) => [
   job.scheduleText,
   recent(job),
   renderTime(job.lastSuccessWallMs, "never"),
-  job.switchId ? "stopped" : renderTime(job.nextDueWallMs, job.disabled ? "disabled" : undefined),
+  job.switchId
+    ? nameSwitch(job.switchMode).toLowerCase()
+    : renderTime(job.nextDueWallMs, job.disabled ? "disabled" : undefined),
   job.workers ?? "none",
 ];
 

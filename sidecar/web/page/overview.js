@@ -19,9 +19,9 @@ import {
   occurrenceUrl,
   ofTenant,
   pluralize,
-  SWITCH_STATES,
   section,
   state,
+  switchState,
 } from "./dom.js";
 import { leaseSection } from "./lease/list.js";
 import { withoutHidden } from "./reasons.js";
@@ -166,12 +166,7 @@ function switchList(switches, total, reload) {
     h(
       "li",
       { class: "need" },
-      h(
-        "div",
-        null,
-        state("stopped", SWITCH_STATES[each.mode.replace("SWITCH_MODE_", "")]),
-        h("div", { class: "soft" }, renderTime(each.setWallMs)),
-      ),
+      h("div", null, switchState(each.mode), h("div", { class: "soft" }, renderTime(each.setWallMs))),
       h("div", null, switchTarget(each), h("div", { class: "soft" }, "by ", author(each.identity, each.actor))),
       h(
         "div",

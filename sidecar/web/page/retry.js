@@ -144,7 +144,7 @@ async function listOccurrences(group) {
   const [members, ...rows] = await Promise.all([listMembers(group), ...group.retryStates.map(listInState)]);
   const jobs = new Map(members.map((job) => [job.name, job]));
   // A job can be in several groups: one for its failures, and one for each reason of its holds. No group counts
-  // an occurrence that was given up.
+  // an occurrence that was given up or rejected.
   const examples = new Set(members.map((job) => occurrenceUrl({ ...job, job: job.name })));
   const reasons = new Set(
     rows
@@ -154,7 +154,7 @@ async function listOccurrences(group) {
   );
   function hasSameCause(row) {
     if (filter.heldOnly) return reasons.has(row.reason) && !row.progress?.effectsInDoubt;
-    return !row.held && !isResolved(row);
+    return !row.held && !row.rejected && !isResolved(row);
   }
   const isRecent = (row) => Number(row.endedWallMs) >= Number(jobs.get(row.job).sinceWallMs);
   const own = rows.flat().filter((row) => jobs.has(row.job) && hasSameCause(row) && isRecent(row));

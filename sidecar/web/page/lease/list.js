@@ -11,10 +11,10 @@ import {
   pluralize,
   problemState,
   replica,
-  SWITCH_STATES,
   searchBox,
   section,
   state,
+  switchState,
 } from "../dom.js";
 
 let page = { prefix: "", token: "" };
@@ -93,13 +93,7 @@ function leaseRow(lease, reload, isFolded) {
   return h(
     "li",
     { class: "need lease", "data-key": subject },
-    h(
-      "div",
-      null,
-      lease.switchId
-        ? state("stopped", SWITCH_STATES[lease.switchMode.toUpperCase()])
-        : (problemState(lease) ?? occupancy),
-    ),
+    h("div", null, lease.switchId ? switchState(lease.switchMode.toUpperCase()) : (problemState(lease) ?? occupancy)),
     h(
       "div",
       null,

@@ -78,6 +78,7 @@ export function show(data, reload, _, redraw) {
     callDetails: (...rest) => callDetails(view, ...rest),
   };
   const failed = !data.approval && story.failedCall;
+  const callState = failed && (row.rejected ? "rejected" : stateOf(failed));
   const all = story.periods ?? [];
   const attempts = all.filter((each) => each.attempt);
   // A running or lost attempt can have reported calls whose cost is not yet charged to the occurrence.
@@ -132,8 +133,8 @@ export function show(data, reload, _, redraw) {
       failed &&
         h(
           "div",
-          { class: `cause ${shapeOf(failed)}` },
-          h("h2", null, stateOf(failed) === "failed" ? "Failed call" : `Call ${stateOf(failed)}`),
+          { class: `cause ${row.rejected ? "skipped" : shapeOf(failed)}` },
+          h("h2", null, callState === "failed" ? "Failed call" : `Call ${callState}`),
           h("p", { class: "callee" }, callName(failed)),
           failed.error && h("p", { class: "error" }, failed.error),
         ),
@@ -235,7 +236,7 @@ const evidence = ({ arguments: given, traceback }) => [
 function callDetails(view, each, place) {
   const { row, job, isOperator, reload } = view;
   const question = view.story.questions?.find((one) => one.entry.key === each.key);
-  const canRetryFromHere = isStep(each) && each.hasResult && row.canRetry;
+  const canRetryFromHere = isStep(each) && each.hasResult && row.canRetry && !row.rejected;
   const wasDropped = isStep(each) && view.succeeded && !row.canRetry;
   const whyNoResult = wasDropped
     ? "The results of steps are dropped once an occurrence has succeeded."
