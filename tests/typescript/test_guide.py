@@ -252,8 +252,9 @@ await assert.rejects(tasks.approvals("*"), { name: "NotFound" });
 await assert.rejects(tasks.edit("ann", "t1", { schedule: "soon" }), { name: "InvalidArgument" });
 
 const changes = { payload: { ...task.payload, prompt: "rice" }, enabled: false };
+const unset = { anchor: undefined, nextDue: undefined };
 await tasks.edit("ann", "t1", { ...changes, budget: null });
-assert.deepEqual(await all(tasks.list("ann")), [{ id: "t1", ...task, ...changes, nextDue: undefined }]);
+assert.deepEqual(await all(tasks.list("ann")), [{ id: "t1", ...task, ...changes, ...unset }]);
 assert.deepEqual(await finish(first, true), { text: "Notes on tea", sent: true });
 assert.deepEqual(await finish(await ask("ann", "2"), false), { text: "Notes on rice", sent: false });
 assert.equal((await tasks.cancel("ann", (await ask("ann", "3")).ref)).state, "cancelled");
@@ -289,6 +290,15 @@ async def test_customer_manages_only_their_own_tasks(project: Path) -> None:
         ("do", f"{node} customer.mjs"),
     ]
     await Reader(ROOT / "docs/guide/customer-tasks.md", project).work_through(Part(*step, 0) for step in steps)
+
+
+def test_backend_understands_a_model(project: Path) -> None:
+    (project / "tasks.mts").write_text(block("guide/customer-tasks.md", 'new Agent("backend"'))
+    shutil.copy(Path(__file__).with_name("model_edits.mjs"), project)
+    subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "tasks.mts"], cwd=project, check=True)
+    with sidecars.running_sync() as sidecar:
+        environment = os.environ | {"TENURE_ADDRESS": sidecar.address, "TZ": "Pacific/Auckland"}
+        subprocess.run(["node", "model_edits.mjs"], cwd=project, env=environment, check=True, timeout=200)
 
 
 def test_backend_runs_on_fake_jobs(project: Path) -> None:

@@ -3,27 +3,23 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { resolve } from "node:path";
-import { after, before, type TestContext, test } from "node:test";
+import { type TestContext, test } from "node:test";
 import { silent } from "../src/base/log.js";
 import { Agent, InvalidArgument } from "../src/index.js";
 import { fakeJobs } from "../src/integrations/testing/index.js";
 import { parseTime } from "../src/jobs/definitions/schedule-text.js";
 import { PATIENT } from "./support/connections.js";
-import { JOB } from "./support/occurrences.js";
-import { type Sidecar, startSidecar } from "./support/sidecar.js";
+import { startSidecar } from "./support/sidecar.js";
 
-let sidecar: Sidecar;
-before(async () => {
-  sidecar = await startSidecar({ feature_level_max: 8 });
-});
-after(() => sidecar.stop());
+const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/a" };
 
-function open(t: TestContext, where: string) {
+async function open(t: TestContext, where: string) {
   const logged: string[] = [];
-  const address = where === "fake" ? `unix:${sidecar.directory}/absent.sock` : sidecar.operatorAddress;
+  const sidecar = where === "real" ? await startSidecar({ feature_level_max: 8 }) : undefined;
+  const address = sidecar?.operatorAddress ?? `unix:${__dirname}/absent.sock`;
   const logger = { ...silent, warn: (message: string) => void logged.push(message) };
   const agent = new Agent("backend", { address, logger, ...PATIENT });
-  t.after(() => agent.close());
+  t.after(() => agent.close().then(sidecar?.stop));
   if (where === "fake") fakeJobs(agent, { "task:*": () => {} });
   return { agent, logged };
 }
@@ -43,7 +39,7 @@ test("the shared times are read as in a job file", () => {
 
 for (const where of ["fake", "real"]) {
   test(`${where}: one message suggests only accepted forms`, async (t) => {
-    const { agent } = open(t, where);
+    const { agent } = await open(t, where);
     const advice = new Set<string | undefined>();
     for (const schedule of ["every day at 9am", "every hour", "soon", "20s", "", "2041-03-15", "a b c d e", 20]) {
       await assert.rejects(agent.applyJob("task:forms", { ...JOB, schedule } as never), (error: Error) => {
@@ -59,7 +55,7 @@ for (const where of ["fake", "real"]) {
   });
 
   test(`${where}: a text is local to the stored zone`, async (t) => {
-    const { agent } = open(t, where);
+    const { agent } = await open(t, where);
     await agent.applyJob("task:text", { ...JOB, schedule: "2041-03-15T09:00:00", zone: "America/New_York" });
     const { options } = await agent.getJob("task:text");
     assert.deepEqual([options?.schedule, options?.removeWhenOver], [new Date("2041-03-15T13:00Z"), true]);
@@ -69,7 +65,7 @@ for (const where of ["fake", "real"]) {
   });
 
   test(`${where}: a blank edit applies and is logged`, async (t) => {
-    const { agent, logged } = open(t, where);
+    const { agent, logged } = await open(t, where);
     await agent.applyJob("task:blank", { ...JOB, schedule: "0 9 * * *", zone: "Asia/Tokyo", enabled: false });
     // The second of each replaces nothing.
     for (const each of [{ zone: "" }, { after: 0 }, { zone: "" }, { after: 0 }])
