@@ -37,7 +37,10 @@ export interface SpecOptions {
   catchUpMax?: number;
   /** Due times older than this are not caught up. Defaults to one hour. */
   catchUpWindow?: Duration;
-  /** The time to start before an occurrence is missed. Defaults to one hour, or a longer `catchUpWindow`. */
+  /**
+   * The time to start, or to continue after deferrals, before an occurrence is missed. Defaults to one hour, or a longer
+   * `catchUpWindow`.
+   */
   startingDeadline?: Duration;
   /** The handling of a due time while a run is unfinished. "allow" needs `concurrentMax`. */
   overlapPolicy?: "skip" | "buffer_one" | "buffer_all" | "cancel_running" | "allow";

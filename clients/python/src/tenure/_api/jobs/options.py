@@ -117,7 +117,10 @@ class JobOptions(TypedDict, total=False):
     catch_up_window: Seconds
     """Due times older than this are not caught up. Defaults to one hour."""
     starting_deadline: Seconds
-    """The time to start before an occurrence is missed. Defaults to one hour, or a longer ``catch_up_window``."""
+    """The time to start, or to continue after deferrals, before an occurrence is missed.
+
+    Defaults to one hour, or a longer ``catch_up_window``.
+    """
     overlap_policy: Literal["skip", "buffer_one", "buffer_all", "cancel_running", "allow"]
     """The handling of a due time that arrives while a run of the job is unfinished.
 
