@@ -10,7 +10,7 @@ from tests.support import sidecars
 
 pytestmark = pytest.mark.process
 
-JOB = {"owner": "tests", "runbook_url": "https://runbooks.test/job", "payload": "p" * 2_000}
+JOB: tenure.JobOptions = {"owner": "tests", "runbook_url": "https://runbooks.test/job", "payload": "p" * 2_000}
 SCHEDULES = ("0 7 * * *", "every 2h", datetime(2040, 1, 1, tzinfo=UTC), None)
 
 
@@ -19,15 +19,17 @@ def test_full_store_disables_and_deletes() -> None:
         jobs = {}
         with pytest.raises(tenure.LimitReached):
             for number, schedule in enumerate(itertools.cycle(SCHEDULES)):
-                client.apply_job(f"task-{number}", **JOB, schedule=schedule, zone="Asia/Tokyo")
-                jobs[f"task-{number}"] = schedule
+                options: tenure.JobOptions = {**JOB, "schedule": schedule, "zone": "Asia/Tokyo"}
+                client.apply_job(f"task-{number}", **options)
+                jobs[f"task-{number}"] = options
         assert len(jobs) > 2 * len(SCHEDULES)
-        for number, (name, schedule) in enumerate(jobs.items()):
+        for number, (name, options) in enumerate(jobs.items()):
             if number < len(SCHEDULES):
                 client.edit_job(name, enabled=False)
             else:
-                client.apply_job(name, **JOB, schedule=schedule, zone="Asia/Tokyo", enabled=False)
-            assert client.get_job(name).options["enabled"] is False
+                options["enabled"] = False
+                client.apply_job(name, **options)
+            assert (client.get_job(name).options or JOB).get("enabled") is False
         with pytest.raises(tenure.LimitReached):
             client.edit_job("task-0", enabled=True)
         client.delete_job("task-1", erase=True)

@@ -301,6 +301,47 @@ def test_backend_understands_a_model(project: Path) -> None:
         subprocess.run(["node", "model_edits.mjs"], cwd=project, env=environment, check=True, timeout=200)
 
 
+FULL_STORE = """
+import assert from "node:assert/strict";
+import { setTimeout } from "node:timers/promises";
+import * as tasks from "./tasks.mjs";
+
+const task = { schedule: "0 7 29 2 *", zone: "Asia/Tokyo", payload: { prompt: "p".repeat(2_000), to: "a@b.example" } };
+const reminder = (id, hours) => tasks.create("ann", id, { ...task, schedule: new Date(Date.now() + hours * 3.6e6) });
+await tasks.signUp("ann");
+for (const [id, hours] of Object.entries({ old: -100, recent: -2, waiting: 0, coming: 1 })) await reminder(id, hours);
+while (!(await tasks.agent.getJob("task:ann:waiting")).pending) await setTimeout(50);
+await assert.rejects(async () => {
+  for (let id = 0; ; id++) await tasks.create("ann", `t${id}`, task);
+}, { reason: "JOBS_FULL" });
+
+await tasks.edit("ann", "t0", { enabled: false });
+await tasks.agent.applyJob("task:ann:t1", { ...(await tasks.agent.getJob("task:ann:t1")).options, enabled: false });
+await assert.rejects(tasks.edit("ann", "t0", { enabled: true }), { reason: "JOBS_FULL" });
+
+async function listed() {
+  const found = [];
+  for await (const { id, enabled } of tasks.list("ann")) if (!/^t[2-9]/.test(id)) found.push(enabled ? id : `(${id})`);
+  return found.join(" ");
+}
+await tasks.erasePastReminders();
+assert.equal(await listed(), "coming recent (t0) (t1) waiting");
+await tasks.erasePastReminders(new Date());
+assert.equal(await listed(), "coming (t0) (t1) waiting");
+await tasks.edit("ann", "t0", { enabled: true });
+await tasks.agent.close();
+"""
+
+
+def test_full_store_pauses_tasks_and_erases_past_reminders(project: Path) -> None:
+    (project / "tasks.mts").write_text(block("guide/customer-tasks.md", 'new Agent("backend"'))
+    (project / "full.mjs").write_text(FULL_STORE)
+    subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "tasks.mts"], cwd=project, check=True)
+    with sidecars.running_sync(limits_job_bytes_max=25_000) as sidecar:
+        environment = os.environ | {"TENURE_ADDRESS": sidecar.address}
+        subprocess.run(["node", "full.mjs"], cwd=project, env=environment, check=True, timeout=200)
+
+
 def test_backend_runs_on_fake_jobs(project: Path) -> None:
     worker = block("guide/customer-tasks.md", 'new Agent("worker"').replace("await agent.run();", "")
     (project / "handler.mts").write_text(worker.replace("agent.job(", "export default agent.job("))
