@@ -12,7 +12,8 @@ from collections import Counter
 from typing import Any
 
 import httpx2
-import tenure
+import tenure.metering
+import tenure.providers
 from openai import APIError, AsyncOpenAI
 
 from examples.nightly import documents
@@ -23,8 +24,8 @@ REPORT_AFTER_S = 22 * 3600  # The report then goes out with whatever is finished
 MODEL = "text-embedding-3-large"
 USD_PER_TOKEN = 0.065 / 1_000_000
 UNFINISHED = ("pending", "running", "retrying")
-JOB: tenure.JobOptions = {"owner": "search", "runbook_url": "https://wiki.example/night", "attempts_max": 15}
-PART: tenure.JobOptions = {**JOB, "overlap_policy": "allow", "concurrent_max": 1_000, "history_count": 10_000}
+JOB: dict[str, Any] = {"owner": "search", "runbook_url": "https://wiki.example/night", "attempts_max": 15}
+PART: dict[str, Any] = {**JOB, "overlap_policy": "allow", "concurrent_max": 1_000, "history_count": 10_000}
 
 agent = tenure.Agent("embedder", strict=True, slots=8)
 openai = AsyncOpenAI(
@@ -65,6 +66,7 @@ async def find_batch(run: tenure.Run, part: str, file: str, usd: float) -> str |
 
 @tenure.effect(key="part", one_write=True, in_doubt=find_batch)
 async def buy(run: tenure.Run, part: str, file: str, usd: float) -> str | None:
+    """Return the batch's ID, or None if it is too late. The reservation is inside, so a replay does not count again."""
     if time.time() > run.json()["until"]:
         return None
     async with run.reserve(usd=usd) as call, agent.limit("openai"):

@@ -96,7 +96,7 @@ class Clock:
             self.advance(step_s)
             return False
 
-        await eventually(has_happened, TIMEOUT_S, poll_s=0.002)
+        await eventually(has_happened, 4 * TIMEOUT_S, poll_s=0.002)  # A day has 1,440 polls.
 
 
 @asynccontextmanager
