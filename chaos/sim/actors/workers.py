@@ -537,7 +537,7 @@ class Worker(Agent):
 
     def _execute(self, work: Work) -> Step:
         """Execute a run: write its effect in parts, then report the result."""
-        if self._level() >= 2 and self._may_act(work) and self._world.chance(80):
+        if self._level() >= 2 and self._may_act(work) and self._world.chance(400 if self._world.shape.wakes else 80):
             yield from self._defer(work)
             return
         if self._needs_approval(work):
