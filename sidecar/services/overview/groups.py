@@ -51,10 +51,7 @@ _SUMMARIES: Mapping[JobCause.ValueType, tuple[str, str]] = {
     JobCause.JOB_CAUSE_BUDGET_MISSING: ("the budget {} does not exist", ""),
     JobCause.JOB_CAUSE_BUDGET_EXHAUSTED: ("the budget {} is exhausted", ""),
     JobCause.JOB_CAUSE_NO_WORKER: ("no agent serves them and matches the selector {}", "no agent serves them"),
-    JobCause.JOB_CAUSE_NO_FREE_SLOT: (
-        "{}: check their errors, or start more agents",
-        "no free slot: start more agents, or give them more slots",
-    ),
+    JobCause.JOB_CAUSE_NO_FREE_SLOT: ("{}", "no free slot: start more agents, or give them more slots"),
     JobCause.JOB_CAUSE_WAITING: ("waiting for more than a minute ({})", "waiting for more than a minute"),
     JobCause.JOB_CAUSE_OVERDUE: ("", "no success by the expected time"),
 }

@@ -91,7 +91,7 @@ def describe_backoff(machine: Machine, job: Job) -> str:
     if has_canary or not job.spec.replica_backoff or not machine.has_failing_worker(job):
         return ""
     *_, free_slots = machine.job_counts(job.tenant, job.name)
-    remedies = "raise Permanent for bad input, add a spare slot, or set the job's replica_backoff to false"
+    remedies = "fix their errors, raise Permanent for bad input, add a spare slot, or set replica_backoff to false"
     return f"the free replicas keep failing, and are backing off. To avoid that, {remedies}" if free_slots else ""
 
 

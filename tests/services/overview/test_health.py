@@ -81,8 +81,8 @@ def test_late_work_beside_a_free_slot_names_the_backoff() -> None:
     check = HealthCheck(fleet.machine, mock.Mock(now_ms=lambda: later_ms, wall_ms=lambda: EPOCH_MS + later_ms))
     job = fleet.machine.job("t", "j2")
     backoff = (
-        "Work of t/j2 is waiting: the free replicas keep failing, and are backing off. To avoid that, raise Permanent "
-        "for bad input, add a spare slot, or set the job's replica_backoff to false."
+        "Work of t/j2 is waiting: the free replicas keep failing, and are backing off. To avoid that, fix their "
+        "errors, raise Permanent for bad input, add a spare slot, or set replica_backoff to false."
     )
     assert state_problem(check.assess(job, [])) == backoff
     fleet.add("other", 2)
