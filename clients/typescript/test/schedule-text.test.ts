@@ -20,6 +20,7 @@ async function open(t: TestContext, where: string) {
   const logger = { ...silent, warn: (message: string) => void logged.push(message) };
   const agent = new Agent("backend", { address, logger, ...PATIENT });
   t.after(() => agent.close().then(sidecar?.stop));
+  t.mock.method(console, "error", logger.warn); // The fake logs there.
   if (where === "fake") fakeJobs(agent, { "task:*": () => {} });
   return { agent, logged };
 }
