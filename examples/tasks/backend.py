@@ -7,13 +7,14 @@ import os
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any
 
 import tenure
 from fastapi import Body, Cookie, Depends, FastAPI, HTTPException, Request, Response
 from fastapi.responses import FileResponse, JSONResponse, StreamingResponse
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, ValidationError
 
 backend = tenure.Agent("task-backend", token=os.environ["OPERATOR_TOKEN"])
 app = FastAPI(lifespan=backend.lifespan)
@@ -31,7 +32,7 @@ Customer = Annotated[str, Depends(sign_in)]
 
 def own_job(customer: Customer, task: str) -> str:
     """Build the name from the signed-in customer, so that no request can name another's job or a pattern."""
-    if not task.isalnum():
+    if not (task.isascii() and task.isalnum()):
         raise HTTPException(404)
     return f"task:{customer}:{task}"
 
@@ -40,16 +41,31 @@ Job = Annotated[str, Depends(own_job)]
 Flag = Annotated[bool, Body(embed=True)]
 
 
-class Task(BaseModel):
+class Task(BaseModel, extra="forbid"):
     prompt: str = Field(min_length=1, max_length=2_000)
-    time: str = Field(pattern=r"^[0-9]{2}:[0-9]{2}$")
-    zone: str
+    time: str = Field(pattern=r"^([0-9]{4}-[0-9]{2}-[0-9]{2}[ T])?[0-9]{2}:[0-9]{2}$")  # With a date, it runs once.
+    zone: str = Field(min_length=1)  # An empty zone would mean UTC.
     email: bool
 
     def options(self, customer: str) -> tenure.JobOptions:
         hour, minute = self.time.split(":")
-        payload = {**self.model_dump(), "customer": customer}
-        return {"schedule": f"{minute} {hour} * * *", "zone": self.zone, "payload": payload}
+        schedule = f"{minute} {hour} * * *" if hour.isdecimal() else self.time
+        return {"schedule": schedule, "zone": self.zone, "payload": {**self.model_dump(), "customer": customer}}
+
+
+def is_blank(name: str, value: object) -> bool:
+    """Return whether a form or a model means "leave this field alone". For a flag, false is a value."""
+    if isinstance(value, str):
+        return value.strip().lower() in ("", "null", "undefined")
+    return not value and not (name == "email" and value == 0)
+
+
+async def warnings_of(job: str) -> dict[str, list[str]]:
+    """Return what the caller should know about a schedule that is valid, but may not be what they meant."""
+    found = await backend.get_job(job)
+    due = found.options and found.options["schedule"]
+    has_passed = isinstance(due, datetime) and due < datetime.now(due.tzinfo)
+    return {"warnings": [*found.warnings, *(["That time has passed."] if has_passed else [])]}
 
 
 @app.exception_handler(tenure.TenureError)
@@ -78,7 +94,7 @@ async def jobs_of(customer: str) -> list[str]:
 
 
 @app.post("/tasks")
-async def create(customer: Customer, form: Task) -> None:
+async def create(customer: Customer, form: Task) -> dict[str, list[str]]:
     if len(await jobs_of(customer)) >= TASKS_MAX:
         raise HTTPException(409, f"You can have {TASKS_MAX} tasks.")
     budget = f"customer:{customer}"
@@ -88,12 +104,32 @@ async def create(customer: Customer, form: Task) -> None:
         await backend.set_budget(budget, usd="1/month")
     options = form.options(customer)
     options.update({"protected": True, "budget": budget, "owner": "tasks", "runbook_url": "https://wiki.example/tasks"})
-    await backend.apply_job(own_job(customer, secrets.token_hex(8)), **options)
+    options["remove_when_over"] = False  # A past reminder stays listed, so that it is erased with the account.
+    job = own_job(customer, secrets.token_hex(8))
+    await backend.apply_job(job, **options)
+    return await warnings_of(job)
 
 
 @app.put("/tasks/{task}")
-async def edit(customer: Customer, job: Job, form: Task) -> None:
-    await backend.edit_job(job, **form.options(customer))
+async def edit(customer: Customer, job: Job, changes: dict[str, Any]) -> dict[str, list[str]]:
+    before = await backend.get_job(job)
+    old: Any = before.options
+    fields = json.loads(old["payload"]) | {name: each for name, each in changes.items() if not is_blank(name, each)}
+    del fields["customer"]
+    try:
+        await backend.edit_job(job, expected_revision=before.revision, **Task(**fields).options(customer))
+    except ValidationError as error:
+        raise HTTPException(422, "; ".join(f"{each['loc'][0]}: {each['msg']}" for each in error.errors())) from None
+    except tenure.JobConflict:
+        raise HTTPException(409, "The task has just changed. Try again.") from None
+
+    # A reminder that was already due would also run at its old time. A trigger has a sequence number, and stays.
+    new: Any = (await backend.get_job(job)).options
+    if isinstance(old["schedule"], datetime) and new["schedule"] != old["schedule"]:
+        for each in await backend.occurrences(job, state=UNFINISHED):
+            if not each.sequence and each.due_wall_ms == old["schedule"].timestamp() * 1000:
+                await backend.cancel_occurrence(each)
+    return await warnings_of(job)
 
 
 @app.put("/tasks/{task}/enabled")
