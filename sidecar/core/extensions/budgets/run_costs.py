@@ -13,7 +13,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator
-from itertools import chain
+from itertools import chain, zip_longest
+from operator import attrgetter
 from typing import Annotated
 
 import msgspec
@@ -324,11 +325,13 @@ class RunCosts(JobListener):
 
 def _most_expensive_first(rows: list[RunCost]) -> list[str]:
     """Return the ids of the runs that had a cost. Money and model tokens cannot be compared, so they alternate."""
-    peaks = [(row, _peak(row)) for row in rows]
-    by_money = sorted(((peak.usd_micros, row.revision, row.run) for row, peak in peaks), reverse=True)
-    by_tokens = sorted(((peak.tokens, row.revision, row.run) for row, peak in peaks), reverse=True)
-    alternating = chain.from_iterable(zip(by_money, by_tokens, strict=True))
-    return list(dict.fromkeys(run for amount, _, run in alternating if amount))
+    # Stable sorts need no tuples, thousands of which would start a garbage collection.
+    rows = sorted(rows, key=attrgetter("run"), reverse=True)
+    rows.sort(key=attrgetter("revision"), reverse=True)
+    by_money = sorted((row for row in rows if _peak(row).usd_micros), key=lambda row: -_peak(row).usd_micros)
+    by_tokens = sorted((row for row in rows if _peak(row).tokens), key=lambda row: -_peak(row).tokens)
+    alternating = chain.from_iterable(zip_longest(by_money, by_tokens))
+    return list(dict.fromkeys(row.run for row in alternating if row is not None))
 
 
 def _places(row: RunCost) -> Iterator[tuple[tuple[Key, str, Unit], tuple[int, int, str]]]:
