@@ -36,7 +36,7 @@ from bench.command import (
     run_until_signal,
 )
 from bench.commits import command as commits
-from bench.cost import history, kill
+from bench.cost import eviction, history, kill
 from bench.cost import timing as cost
 from bench.durable import soak
 from bench.etcd_cluster import CLUSTERS
@@ -58,6 +58,7 @@ STANDALONE = {
     "footprint": footprint.main,
     "jobs": jobs.main,
     "history": history.main,
+    "eviction": eviction.main,
     "kill": kill.main,
     "morning": morning.main,
     "neighbours": neighbours.main,
@@ -84,6 +85,7 @@ overhead     the cost of a turn beside many idle tasks, and with a long conversa
 spending     the overhead of budgets
 cost         how the cost of each command and read grows with the state
 history      how long commands and reads block the event loop beside a long history
+eviction     how long the eviction of history blocks the event loop, in a full store and after a limit is lowered
 kill         how long a kill, deletion, pause or resume of many queued occurrences blocks the event loop
 year         whether the state levels off, keys last and warnings are true, over months of virtual time
 """

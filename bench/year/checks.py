@@ -33,6 +33,9 @@ class Checker:
         self.quarter_day = 0  # the first on which records use a quarter of their bytes
         self.table_bytes: dict[str, list[int]] = defaultdict(list)  # for each day, without the rows of holds
         self.held_bytes = 0
+        self.first_loss_day = 0
+        self.kept_days: dict[str, float] = {}  # for each class of results, the shortest time that the store has covered
+        self._last_loss_ms = -MONTH_MS
 
     async def check_keys(self, *, everything: bool = False) -> None:
         """Check the keys whose month ends before the next check."""
@@ -63,8 +66,10 @@ class Checker:
         else:
             warnings = (await self._node.call("GetStatus")).warnings
         about_keys = [each for each in warnings if "1 day instead of 30" in each]
+        about_history = [each for each in warnings if each.startswith("history is shorter")]
         # Any rejection ends the benchmark, and no customer has another cause for a warning.
-        self.faults.update(f"false warning: {each}" for each in warnings if each not in about_keys)
+        self.faults.update(f"false warning: {each}" for each in warnings if each not in about_keys + about_history)
+        self._check_results(day, is_warned=bool(about_history))
 
         since_shortened_ms = self._node.clock.now_ms - self._customer.last_shortened_ms
         is_shortening = not await self._probe()
@@ -77,6 +82,21 @@ class Checker:
         machine = self._node.machine
         if not self.quarter_day and 4 * machine.counts()["record_bytes"] >= machine.limits.record_bytes_max:
             self.quarter_day = day
+
+    def _check_results(self, day: int, *, is_warned: bool) -> None:
+        """Find the results that were lost before their month had ended, and compare that with the status."""
+        now_ms = self._node.clock.now_ms
+        for size, results in self._customer.results.items():
+            while results and not ((row := self._node.machine.occurrence(*results[0].occurrence)) and row.result):
+                age_ms = now_ms - results.popleft().ended_ms
+                if age_ms < MONTH_MS:
+                    self._last_loss_ms = now_ms
+                    self.first_loss_day = self.first_loss_day or day
+                    self.kept_days[size] = min(self.kept_days.get(size, age_ms), age_ms / DAY_MS)
+        if self._last_loss_ms == now_ms and not is_warned:
+            self.faults["the status does not warn of lost results"] += 1
+        elif is_warned and now_ms - self._last_loss_ms > 2 * DAY_MS:
+            self.faults["the status warns of lost results, but none was lost"] += 1
 
     def _check_problems(self, overview: overview_pb2.GetOverviewResponse) -> None:
         customer = self._customer

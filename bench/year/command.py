@@ -1,7 +1,8 @@
-"""Drive ordinary customers through one node's real core for months of virtual time, with default limits.
+"""Drive ordinary customers through one node's real core for months of virtual time.
 
-The exit status is 1 if a table keeps growing apart from unsettled holds, if a key is forgotten early or lacks the end
-of its work, or if a warning is false or missing. Only the customer "digests" may lose keys, and it must be warned.
+The exit status is 1 after any rejection, if a table keeps growing apart from unsettled holds, if a key is forgotten
+early or lacks the end of its work, or if a warning is false or missing. Only the customer "digests" may lose keys, and
+it must be warned. Limits have their defaults, except that "tasks" has the settings that its guide names.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ import asyncio
 import gc
 import tempfile
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import patch
 
 from bench.command import EXIT_FAILED, at_least, comma_separated
 from bench.cost.node import running_node
@@ -19,17 +22,29 @@ from bench.year.checks import DAYS_MIN, SETTLED_DAY, Checker
 from bench.year.customers import CUSTOMERS
 from bench.year.driver import ROUND_MS, ROUNDS_PER_DAY
 from sidecar.core import commands as c
+from sidecar.core.extensions.access import audit
+from sidecar.core.extensions.budgets import run_costs
+from sidecar.core.jobs import repeats
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.server.process import GARBAGE_AFTER
 
 SCALED_LIMITS = ("records_max", "record_bytes_max", "jobs_max", "job_bytes_max", "occurrences_max", "events_max")
+SCALED_CONSTANTS = (
+    (audit, "PEOPLE_PARTITION_MAX"),
+    (audit, "DEFINITIONS_PARTITION_MAX"),
+    (run_costs, "RETIRED_MAX"),
+    (repeats, "BUCKETS"),
+)
 ROUNDS_PER_STATUS = 12
 
 
 async def simulate(name: str, days: int = 0, scale: int = 1, level: int = LEVEL) -> tuple[int, Checker]:
     """Return a customer's number of runs, and its checks. Both load and limits are divided by ``scale``."""
-    limits = {f"limits_{each}": getattr(c.Limits(), each) // scale for each in SCALED_LIMITS}
-    with tempfile.TemporaryDirectory() as folder:
+    chosen = {each: getattr(c.Limits(), each) for each in SCALED_LIMITS} | CUSTOMERS[name].SETTINGS
+    limits = {f"limits_{each}": most // scale if each in SCALED_LIMITS else most for each, most in chosen.items()}
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as patches:
+        for module, constant in SCALED_CONSTANTS:
+            patches.enter_context(patch.object(module, constant, max(1, getattr(module, constant) // scale)))
         async with running_node(Path(folder), level, **limits) as node:
             await node.command(c.SetClusterName(cluster="bench"))
             customer = CUSTOMERS[name](node, scale)
@@ -53,6 +68,8 @@ def report(name: str, runs: int, checker: Checker) -> None:
     print(f"  unsettled holds: another {checker.held_bytes / 1e6:.2f} MB")
     print(f"  records first use a quarter of their bytes on day: {checker.quarter_day or 'none'}")
     print(f"  shortened keys: {checker.keys_shortened:,} of {checker.keys_checked:,}")
+    for size, days in checker.kept_days.items():
+        print(f"  {size} results: kept for at least {days:.1f} days; evictions begin on day {checker.first_loss_day}")
     print(f"  warned on days: {', '.join(map(str, checker.warned_days)) or 'none'}", flush=True)
     for fault, times in checker.faults.items():
         print(f"  FAILED ({times:,} times): {fault}", flush=True)
@@ -62,15 +79,16 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench year", description=__doc__)
     add = parser.add_argument
     known = list(CUSTOMERS)
-    usual = ["crons", "support", "digests"]
+    usual = ["crons", "support", "digests", "tasks"]
     add("--customers", type=comma_separated(known), default=usual, metavar="A,B", help=f"of {', '.join(known)}")
-    add("--days", type=at_least(DAYS_MIN), default=0, help="[400 for crons, otherwise 45]")
+    add("--days", type=at_least(DAYS_MIN), default=0, help="[400 for crons, 90 for tasks, otherwise 45]")
+    add("--scale", type=at_least(1), default=1, help="divide load and limits by this number [1]")
     add("--level", type=int, choices=range(6, LEVEL + 1), default=LEVEL, help=f"the feature level [{LEVEL}]")
     options = parser.parse_args(arguments)
     gc.set_threshold(GARBAGE_AFTER)  # as in a sidecar
     has_failed = False
     for name in options.customers:
-        runs, checker = asyncio.run(simulate(name, options.days, level=options.level))
+        runs, checker = asyncio.run(simulate(name, options.days, options.scale, options.level))
         report(name, runs, checker)
         has_failed |= bool(checker.faults)
     return EXIT_FAILED if has_failed else 0

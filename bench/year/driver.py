@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -38,10 +38,18 @@ class Key(NamedTuple):
     ticket: str = ""  # the trigger's own key
 
 
+class Result(NamedTuple):
+    """A result that the customer can read until a full store evicts it."""
+
+    ended_ms: int
+    occurrence: tuple[str, str, int, int]
+
+
 class Customer(ABC):
     DAYS: int
     SERVES: tuple[str, ...]
     OUTGROWS_RECORDS = False
+    SETTINGS: ClassVar[dict[str, int]] = {}  # the limits that differ from their defaults
 
     def __init__(self, node: Node, scale: int) -> None:
         """Create a customer whose load is divided by ``scale``."""
@@ -57,6 +65,7 @@ class Customer(ABC):
         self.ends: dict[str, tuple[int, int]] = {}  # each ticket's state and wall time
         self.held: set[tuple[str, str, int, int]] = set()
         self.last_failed_ms = -MONTH_MS
+        self.results: dict[str, deque[Result]] = {}  # for each class of sizes, oldest first
 
     @abstractmethod
     async def submit(self, number: int) -> None:

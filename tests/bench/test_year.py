@@ -1,22 +1,17 @@
 """The customers of ``python -m bench year``, with load and limits scaled down."""
 
+from pathlib import Path
+
 import pytest
 
 from bench.year.command import simulate
+from bench.year.customers import Tasks
 from sidecar.core.coordination.steps import Steps
-from sidecar.core.extensions.access import audit
-from sidecar.core.jobs import repeats
 from sidecar.services import cluster
+from sidecar.services.calls.rejection import ApiError
 
 pytestmark = pytest.mark.slow
 SCALE = 200
-
-
-@pytest.fixture(autouse=True)
-def _scale_fixed_limits(monkeypatch):
-    for name in ("PEOPLE_PARTITION_MAX", "DEFINITIONS_PARTITION_MAX"):
-        monkeypatch.setattr(audit, name, getattr(audit, name) // SCALE)
-    monkeypatch.setattr(repeats, "BUCKETS", repeats.BUCKETS // SCALE)
 
 
 async def test_crons_level_off_without_warnings():
@@ -42,6 +37,37 @@ async def test_support_loses_keys_at_level_6():
 async def test_digests_are_warned():
     _, checker = await simulate("digests", scale=SCALE)
     assert not checker.faults and checker.keys_shortened and checker.warned_days[0] == 29
+
+
+async def test_tasks_see_no_rejection_and_are_warned_of_short_history():
+    runs, checker = await simulate("tasks", scale=SCALE)
+    assert runs > 2 * 90 * 54 and not checker.faults and not checker.warned_days
+    assert min(checker.kept_days.values()) >= 1 and checker.first_loss_day < 14
+
+
+def test_tasks_have_the_settings_of_their_guide():
+    guide = (Path(__file__).parents[2] / "docs/guide/customer-tasks.md").read_text()
+    for name, value in Tasks.SETTINGS.items():
+        assert f"TENURE_LIMITS_{name.upper()}={value}\n" in guide
+
+
+async def test_tasks_are_rejected_at_level_8():
+    with pytest.raises((AssertionError, ApiError), match=r"rejected|no room"):
+        await simulate("tasks", scale=SCALE, level=8)
+
+
+@pytest.mark.parametrize("forgotten", [{"SETTINGS": {}}, {"REMINDER_DAYS": 90}])
+async def test_tasks_are_rejected_without_the_advice_of_their_guide(monkeypatch, forgotten):
+    for name, value in forgotten.items():
+        monkeypatch.setattr(Tasks, name, value)
+    with pytest.raises((AssertionError, ApiError), match=r"rejected|no room"):
+        await simulate("tasks", scale=SCALE)
+
+
+async def test_checks_find_a_missing_warning_of_short_history(monkeypatch):
+    monkeypatch.setattr(cluster, "warn_of_shortened_history", lambda *_: [])
+    _, checker = await simulate("tasks", days=45, scale=SCALE)
+    assert "the status does not warn of lost results" in checker.faults
 
 
 async def test_checks_find_a_leak_and_wrong_warnings(monkeypatch):
