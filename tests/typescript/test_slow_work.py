@@ -81,7 +81,7 @@ def replica(project: Path, source: str, address: str, url: str) -> Iterator[subp
             process.kill()
 
 
-def test_each_part_is_bought_at_most_once(project: Path) -> None:
+def test_each_part_is_bought_at_most_once(project: Path, capfd: pytest.CaptureFixture[str]) -> None:
     bought: list[str] = []
     with (
         provider({"throttled": [429, 529], "lost": [502]}, bought, threading.Event()) as url,
@@ -117,6 +117,7 @@ def test_each_part_is_bought_at_most_once(project: Path) -> None:
         wait_until(lambda: client.get_occurrence(unfunded).waits_for_budget, 120)
         assert len(client.occurrences("night:collect")) == 3
     assert bought == ["throttled", "lost", "last"]
+    assert "run.spend" not in capfd.readouterr().err
 
 
 # The guide's other blocks, translated by the rules that it gives.

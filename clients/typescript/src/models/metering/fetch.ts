@@ -153,6 +153,7 @@ class MeteredSender {
   #noteUnmetered(run: MeteredRun | undefined, path: string): void {
     // An effect keeps the next attempt from sending the request again.
     if (run && !run.context.durable?.isInsideEffect) run.requests.hasUnmeteredPost = true;
+    if (run?.claim?.openBlocks.length) return; // A reservation counts the request.
     // Without its IDs, each endpoint gives only one warning.
     const shown = path.replace(/\/[^/]*\d[^/]{7,}/g, "/ID");
     this.#meter.warnOnce(run, `POST ${shown} is not metered. If it costs money, record that with run.spend({ usd })`);
