@@ -208,6 +208,8 @@ class Explainer:
     def _explain_ended(self, job: Job | None, row: Occurrence) -> Wording:
         """Describe a finished occurrence: its state, the reason, the last error, and how a hold can end."""
         error = Wording(_quote_error(row, "the last attempt ended"), brief="")
+        if self._machine.is_rejected(row):
+            return Wording.of("a reviewer declined its call", error)
         # A run that has left its recorded path is held as IN_DOUBT too, but needs another decision.
         progress = count_progress(self._machine, row) if row.held and row.reason == Why.IN_DOUBT else None
         if progress is not None and is_only_path_held(progress):

@@ -102,4 +102,4 @@ async def test_long_name_gets_one_line_and_switches_differ(browser, server, clus
     page = await open_dashboard(browser, server, width=1_366)
     await page.get_by_role("link", name="Jobs", exact=True).click()
     await expect(page.locator(".jobs .state")).to_have_text(["Failing", "Paused", "Killed"])
-    assert await page.get_by_role("link", name=name).evaluate("link => link.getClientRects().length") == 1
+    assert await page.get_by_role("link", name=name).evaluate("link => link.getBoundingClientRect().height") < 25

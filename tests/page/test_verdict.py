@@ -72,7 +72,7 @@ async def test_rejection_is_offered_no_retry(scene, browser, server, token):
         await page.get_by_role("button", name="Retry all…").click()
         await expect(page.get_by_role("dialog")).to_contain_text("2 occurrences of 1 job will continue")
         await page.keyboard.press("Escape")
-        await page.get_by_role("link", name="default/task").click()
+        await page.get_by_role("link", name="default/task").first.click()
         row = page.locator(".due > li", has=page.locator(".state", has_text="Rejected"))
         await row.get_by_role("link").wait_for()
         await expect(row.get_by_role("button")).to_have_count(0)

@@ -106,7 +106,7 @@ function problemRow(problem, position, now, showJobs, reload) {
 
   const details = [
     group?.headline && h("p", null, renderTimes(problem.sentence)),
-    problem.error && h("p", { class: "error" }, problem.error),
+    problem.errorInSentence && problem.error && h("p", { class: "error" }, problem.error),
     problem.facts?.map(({ label, text }) => h("p", null, `${capitalize(label)}: `, renderTimes(text ?? ""))),
     budget && describeUsage(budget),
     problem.owner && h("p", { class: "soft" }, `Owner: ${problem.owner}`),

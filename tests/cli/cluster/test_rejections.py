@@ -107,7 +107,7 @@ async def test_rejection_is_no_problem_in_any_view(scene, handler):
         for command in ("job ls", "job show task", "job occurrences task --state failed", "explain task"):
             text = await do(command)
             assert "rejected" in text and "tenure job retry" not in text and "attention" not in text, text
-        assert "others" not in await do("explain task")
+        assert "others" not in text and "not retryable" not in text.partition("timeline")[0], text
         assert "no matching occurrences" in await do("job retry '*' --state failed --dry-run")
         assert (await paste("tenure pause '*' --failed-since 1h --dry-run")).status == 1
     assert machine(scene.cluster).job("default", "task").failed == 2, "metrics still count both"

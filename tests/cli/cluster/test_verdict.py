@@ -234,11 +234,12 @@ async def test_older_sidecar_gets_the_same_output(scene):
 
 
 async def test_pending_approvals_get_a_line_and_are_no_problem(scene):
+    await scene.serve()
     await scene.approvals()
     found = await paste("tenure status --all")
     verdict, line = found.text.split("\n\n")
     assert found.status == 0 and verdict.startswith("Nothing needs attention")
-    assert (await paste(line.removeprefix("2 approvals are pending: "))).text.count("mail") == 2
+    assert (await paste(line.removeprefix("2 approvals are pending: "))).text.count("  mail  ") == 2
     now = (await paste("tenure status --all --json")).json()
     assert not now.get("problems") and not now["verdict"].get("problems")
     assert len(now["approvals"]) == 2 and [each["text"] for each in now["attention"]] == ["2 approvals pending"]
