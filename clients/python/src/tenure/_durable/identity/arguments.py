@@ -320,8 +320,9 @@ def _comparable(value: Any, *, may_load: bool = True) -> object:
     fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is None:
         return value
-    if kind.__module__ == "tenure.jobs":  # The fields of release 0.8.0 must not change a recorded call's key.
-        fields = {name: each for name, each in fields.items() if each or name not in ("checkpoint", "options")}
+    if kind.__module__ == "tenure.jobs":  # The fields of later releases must not change a recorded call's key.
+        later = ("checkpoint", "options", "waits_for_budget")
+        fields = {name: each for name, each in fields.items() if each or name not in later}
     converted = {}
     for key, each in fields.items():
         text_key = key if type(key) is str or isinstance(key, str) else f"${fingerprint(_comparable(key)).hex()}"
