@@ -1,6 +1,5 @@
 """The customers of ``python -m bench year``, with load and limits scaled down."""
 
-from pathlib import Path
 
 import pytest
 
@@ -9,6 +8,7 @@ from bench.year.customers import Tasks
 from sidecar.core.coordination.steps import Steps
 from sidecar.services import cluster
 from sidecar.services.calls.rejection import ApiError
+from tests.docs.page import block
 
 pytestmark = pytest.mark.slow
 SCALE = 200
@@ -46,9 +46,8 @@ async def test_tasks_see_no_rejection_and_are_warned_of_short_history():
 
 
 def test_tasks_have_the_settings_of_their_guide():
-    guide = (Path(__file__).parents[2] / "docs/guide/customer-tasks.md").read_text()
-    for name, value in Tasks.SETTINGS.items():
-        assert f"TENURE_LIMITS_{name.upper()}={value}\n" in guide
+    lines = block("guide/customer-tasks.md", "TENURE_LIMITS_").split()
+    assert sorted(lines) == sorted(f"TENURE_LIMITS_{name.upper()}={value}" for name, value in Tasks.SETTINGS.items())
 
 
 async def test_tasks_are_rejected_at_level_8():

@@ -168,7 +168,7 @@ test("@every needs a valid interval", async (t) => {
   using _jobs = fakeJobs(agent, { report: () => {} });
   const apply = (schedule: string) => agent.applyJob("report", { ...JOB, schedule });
   assert.equal(await apply("every 3s"), await apply("@every 3s"));
-  await assert.rejects(apply("@every soon"), /schedule.*1h30m.*soon/);
+  await assert.rejects(apply("@every soon"), /schedule.*every 30m.*soon/);
   await assert.rejects(apply("@every 10ms"), /schedule.*1s/);
 });
 

@@ -140,8 +140,9 @@ class Usage:
                 self.check_quota(tenant)
 
     def check_quota(self, tenant: str) -> None:
-        """Update ``over_quota``, which saves each apply a search of all tenants."""
-        quota = self._tenants.quota(tenant, self.kind) if self._tenants.quotas else None
+        """Update ``over_quota``, which saves the eviction of history a search of all tenants in each apply."""
+        has_history = self.kind in ("occurrences", "job_bytes")
+        quota = self._tenants.quota(tenant, self.kind) if has_history else None
         if quota is not None and self.used.get(tenant, 0) > quota:
             self.over_quota[tenant] = None
         else:

@@ -50,6 +50,6 @@ def test_attempt_after_the_starting_deadline_is_rejected() -> None:
 
 def test_at_every_needs_a_valid_interval() -> None:
     assert testing.run(job(lambda run: None, schedule="@every 3s")).state == "succeeded"
-    for bad, advice in (("@every", "1h30m"), ("@every soon", "1h30m"), ("@every 10ms", "an interval from 1s")):
+    for bad, advice in (("@every", "every 30m"), ("@every soon", "every 30m"), ("@every 10ms", "an interval from 1s")):
         with pytest.raises(tenure.InvalidArgument, match=advice):
             testing.run(job(lambda run: None, schedule=bad))

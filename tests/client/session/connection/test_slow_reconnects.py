@@ -70,6 +70,7 @@ async def test_end_of_superseded_stream_is_ignored(server, clock, monkeypatch):
         first = connection._stream
         connection.session._keep_alives.sent_at[0] = clock.now - 4
         connection.session.confirmed_at = clock.now - 8
+        connection.session.answered_at = clock.now - 8
         connection.io_thread.post(connection._tick)
         await eventually(lambda: connection._stream is not first)
         await settle(client)
