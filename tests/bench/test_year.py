@@ -1,6 +1,5 @@
 """The customers of ``python -m bench year``, with load and limits scaled down."""
 
-
 import pytest
 
 from bench.year.command import simulate
