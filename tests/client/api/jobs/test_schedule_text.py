@@ -33,6 +33,17 @@ def read_in_both(text, zone):
     return in_client
 
 
+@pytest.mark.parametrize("option", ["anchor", "start", "end"])
+def test_other_times_take_text(option):
+    options = {"schedule": "every 2d", "zone": NEW_YORK.key}
+    expected = job_spec(options | {option: datetime(2041, 7, 6, 9, tzinfo=NEW_YORK)})
+    for text in ("2041-07-06 9:00", "2041-07-06T13:00Z"):
+        assert job_spec(options | {option: text}) == expected
+    for text, why in (("2041-07-06", "2040-01-31 09:00"), ("2041-03-10 02:30", "skips it")):
+        with pytest.raises(tenure.TenureError, match=f"^{option} .*{why}"):
+            job_spec(options | {option: text})
+
+
 def test_shared_times_are_read_as_in_files():
     for text, zone, expected in TIMES:
         assert read_in_both(text, zone) == (expected and round(datetime.fromisoformat(expected).timestamp() * 1000))

@@ -66,7 +66,7 @@ export interface JobInfo {
   readonly warnings: readonly string[];
   readonly cost: { usd: number; tokens: number };
   /** The definition, with its defaults, and with durations in milliseconds. Only `getJob` sets it. */
-  readonly options?: AppliedOptions;
+  readonly options?: AppliedOptions & { anchor?: Date; start?: Date; end?: Date };
 }
 
 /** The options of `agent.occurrences`. */

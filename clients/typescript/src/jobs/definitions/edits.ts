@@ -24,7 +24,7 @@ const FOLLOWERS: Record<string, string[]> = {
 };
 
 /** Returns the options from which `buildSpec` builds this definition. */
-export function readOptions(spec: JobSpec): AppliedOptions {
+export function readOptions(spec: JobSpec): AppliedOptions & { anchor?: Date; start?: Date; end?: Date } {
   return {
     enabled: true,
     replicaBackoff: true,

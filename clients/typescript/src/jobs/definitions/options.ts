@@ -18,17 +18,17 @@ export interface SpecOptions {
    * The time from which an interval counts, forwards and backwards. Defaults to the start of 1970.
    * In `agent.job`, use a fixed time, because the current time would move the schedule at every restart.
    */
-  anchor?: Date;
+  anchor?: Date | string;
   /** The time zone of the schedule, such as "Europe/Berlin". Defaults to UTC. */
   zone?: string;
   /** Days or periods without due times: "2026-12-25", "12-25" (every year), "2026-12-24 18:00/2026-12-27 06:00". */
   exclude?: readonly string[];
   /** The handling of due times at daylight saving changes. Defaults to "vixie". */
   dstPolicy?: "vixie" | "skip" | "twice" | "shift";
-  /** The job is not due before this time. */
-  start?: Date;
+  /** The job is not due before this time. Text is read as in `schedule`, also for `anchor` and `end`. */
+  start?: Date | string;
   /** The job is not due at or after this time. */
-  end?: Date;
+  end?: Date | string;
   /** The largest offset that is added to each due time to spread load. */
   jitter?: Duration;
   /** The due times to catch up after an outage of the sidecars. "all" needs `catchUpMax`. */

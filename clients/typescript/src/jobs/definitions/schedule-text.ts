@@ -16,14 +16,14 @@ const FORMS =
 export const unreadable = (schedule: unknown) => wrongValue("schedule", FORMS, schedule);
 
 /** Returns the time, which is local to `zone` unless it has an offset. Any other text, even a date, gives undefined. */
-export function parseTime(text: string, zone?: string): Date | undefined {
+export function parseTime(text: string, zone?: string, option = "schedule"): Date | undefined {
   const [, day = "", hour = "", rest, offset] = TIME.exec(text.trim()) ?? [];
   const clock = `${day}T${hour.padStart(2, "0")}${rest}`;
   const localMs = Date.parse(`${clock}Z`);
   if (!day || !new Date(localMs).toJSON()?.startsWith(day)) return undefined; // 30 February would become a day in March.
   const withOffset = (each: string) => new Date(localMs - toOffsetMs(each));
   if (offset) return withOffset(offset);
-  if (!zone) throw invalid("schedule", `schedule has no time zone: ${clock}. Pass zone, or a time with a UTC offset`);
+  if (!zone) throw invalid(option, `${option} has no time zone: ${clock}. Pass zone, or a time with a UTC offset`);
 
   // Clock changes are days apart, so the only candidates are the offsets of the day before and the day after.
   const candidates = new Set([offsetAt(localMs - DAY_MS, zone), offsetAt(localMs + DAY_MS, zone)]);
@@ -32,7 +32,7 @@ export function parseTime(text: string, zone?: string): Date | undefined {
   const why = first
     ? `occurs twice in ${zone}. Pass "${clock}${first}" or "${clock}${second}"`
     : `does not exist in ${zone}, because a clock change skips it. Choose another time`;
-  throw invalid("schedule", `schedule ${clock} ${why}`);
+  throw invalid(option, `${option} ${clock} ${why}`);
 }
 
 function toOffsetMs(offset: string): number {

@@ -165,6 +165,12 @@ export function buildSpec(options: AppliedOptions): JobSpec {
   const defaultSchedule = options.after == null ? "manual" : undefined;
   const once = typeof options.schedule === "string" ? parseTime(options.schedule, options.zone) : undefined;
   const given = { ...options, schedule: once ?? options.schedule ?? defaultSchedule };
+  for (const name of ["start", "end", "anchor"] as const) {
+    const value = options[name];
+    if (typeof value !== "string") continue;
+    given[name] = parseTime(value, options.zone, name);
+    if (!given[name]) throw wrongValue(name, 'a valid Date, or text such as "2040-01-31 09:00"', value);
+  }
   const message = group(OPTIONS)(given, "");
   const { interval } = message.schedule as { interval?: JsonObject };
   if (interval && !("every_ms" in interval)) {

@@ -84,13 +84,14 @@ class JobOptions(TypedDict, total=False):
 
     Use a five-field cron expression, a macro such as ``"@hourly"``, an interval (``"every 10m"`` or a timedelta), or a
     time to run once (``"2040-01-31 09:00"`` or a datetime). A time without an offset is local to ``zone``.
+    ``anchor``, ``start`` and ``end`` take such a time too.
     """
     enabled: bool
     """With False, the job has no due times, and enabling it catches up on nothing. Triggers still run.
 
     Omitting it keeps the stored value, which is True for a new job.
     """
-    anchor: datetime
+    anchor: datetime | str
     """The time from which an interval counts, forwards and backwards. Defaults to the start of 1970.
 
     In a decorator, use a fixed time, because the current time would move the schedule at every restart.
@@ -104,9 +105,9 @@ class JobOptions(TypedDict, total=False):
     """Dates or periods without due times: "2026-12-25", "12-25" (every year), "2026-12-24 18:00/2026-12-27 06:00"."""
     dst_policy: Literal["vixie", "skip", "twice", "shift"]
     """The handling of due times at daylight saving changes. ``tenure job preview`` shows the effect."""
-    start: datetime
+    start: datetime | str
     """The job is not due before this time."""
-    end: datetime
+    end: datetime | str
     """The job is not due at or after this time."""
     jitter: Seconds
     """The maximum offset added to each due time to spread load. The offset is deterministic."""
@@ -239,9 +240,7 @@ _PATHS = {option_of(path): path for path in _REGULAR} | {"timeout": "timeout_ms"
 
 _TYPE_DESCRIPTIONS = {
     "exclude": "a list of dates or texts, such as ['12-25']",
-    "anchor": "a datetime",
-    "start": "a datetime",
-    "end": "a datetime",
+    **dict.fromkeys(("anchor", "start", "end"), "a datetime, or text such as '2040-01-31 09:00'"),
     "limits": "a list of names",
     "labels": "a dict of texts, such as {'team': 'sales'}",
     "selector": "a dict of lists of texts, such as {'host': ['a', 'b']}",
@@ -379,7 +378,7 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
         if not schedule.HasField("interval"):
             raise ValueError("anchor needs an interval, such as schedule='every 8h'. To delay a schedule, pass start")
         schedule.interval.anchor_wall_ms = _time_option("anchor", options["anchor"], schedule.zone)
-        own_zone = getattr(options["anchor"].tzinfo, "key", "UTC")
+        own_zone = getattr(getattr(options["anchor"], "tzinfo", None), "key", "UTC")
         if own_zone != "UTC" and not schedule.zone and schedule.interval.every_ms % 86_400_000 == 0:
             log.warning("anchor is in %s, but the job follows UTC. To keep the local time, pass zone", own_zone)
     if "dst_policy" in options:
@@ -406,8 +405,8 @@ def _set_schedule_kind(schedule: job_pb2.Schedule, options: JobOptions) -> None:
                 schedule.interval.every_ms = milliseconds(every[1], "schedule", most=INTERVAL_MS[1])
             except errors.InvalidArgument:
                 raise errors.InvalidArgument(describe_unreadable(kind), facts={"field": "schedule"}) from None
-        elif once := parse_time(kind):
-            schedule.once_wall_ms = _time_option("schedule", once, schedule.zone, is_text=True)
+        elif parse_time(kind):
+            schedule.once_wall_ms = _time_option("schedule", kind, schedule.zone)
         else:
             _set(schedule, field="cron", name="schedule", value=kind)
     elif isinstance(kind, timedelta):
@@ -418,10 +417,11 @@ def _set_schedule_kind(schedule: job_pb2.Schedule, options: JobOptions) -> None:
         raise errors.UnsupportedType(describe_unreadable(kind), facts={"field": "schedule"})
 
 
-def _time_option(name: str, value: object, zone: str, *, is_text: bool = False) -> int:
+def _time_option(name: str, given: object, zone: str) -> int:
     """Convert a time. If a clock change skips or repeats it, reject a text. A datetime has rules for that, so warn."""
+    value = parse_time(given) if isinstance(given, str) else given
     if not isinstance(value, datetime):
-        message = f"{name} must be {_TYPE_DESCRIPTIONS[name]}, not {format_value(value)}"
+        message = f"{name} must be {_TYPE_DESCRIPTIONS[name]}, not {format_value(given)}"
         raise errors.UnsupportedType(message, facts={"field": name})
     if value.tzinfo is None and not zone:
         message = f"{name} has no time zone: {value.isoformat()}. Pass zone, or a time with a UTC offset"
@@ -430,7 +430,7 @@ def _time_option(name: str, value: object, zone: str, *, is_text: bool = False) 
         raise errors.InvalidArgument(describe_unknown_zone(zone), facts={"field": "zone"})
     value = value.replace(tzinfo=value.tzinfo or ZoneInfo(zone))
     if why := describe_clock_change(value):
-        if is_text:
+        if isinstance(given, str):
             raise errors.InvalidArgument(f"{name} {why}", facts={"field": name})
         log.warning("%s is read as %s. %s", name, value.isoformat(), why)
     return wall_ms(name, value)
