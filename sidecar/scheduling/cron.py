@@ -66,6 +66,7 @@ _REWORDINGS = {
     f"{_AT} on Monday through Friday": r"Weekdays at \1",
     rf"{_AT} (on \w+day(?:,? (?:and |through )?\w+day)*)": r"Weekly \2 at \1",
     rf"{_AT} (on the [\w ,]+) of (?:every |the )?month": r"Monthly \2 at \1",
+    rf"{_AT} (on [A-Z]\w+ \d+)": r"Yearly \2 at \1",
 }
 _ORDINALS = {"1th": "1st", "2th": "2nd", "3th": "3rd"}
 NAMES = "five fields: minute hour day-of-month month day-of-week"
@@ -316,6 +317,8 @@ def _explain_character(text: str) -> str:
 def _explain_field_count(text: str, count: int) -> str:
     if re.match(r"\d+\s*[a-z]+$", text, re.IGNORECASE):
         return "write an interval as '@every 5m'"
+    if count > len(FIELDS) + 2:
+        return f"it has {count} fields; for several times, write a list such as '0 9,17 * * *', or use a job for each"
     if count > len(FIELDS):
         return f"it has {count} fields, but seconds and years are not supported"
     return f"it has {count} field{'s' if count > 1 else ''}"

@@ -24,7 +24,7 @@ BLOCK_MS = BLOCK_DAYS * DAY_MS
 # has had two changes less than six days apart. A test compares the results with tzdata's tables.
 PROBE_S = 6 * 86_400
 MILLISECOND = timedelta(milliseconds=1)
-_OFFSET = re.compile(r"(?:UTC|GMT|Z)?\s*([+-])\s*(\d{1,2})(?::?(\d\d))?", re.IGNORECASE)
+_OFFSET = re.compile(r"(?:UTC|GMT|Z)?\s*[+-]\s*\d{1,2}(?::?\d\d)?", re.IGNORECASE)
 # In tzdata, these zones never observe DST. People often use their names by mistake for regions that do, such as EST for
 # New York.
 WITHOUT_SUMMER = {
@@ -129,30 +129,11 @@ def _load(name: str) -> Zone:
     if name not in names():
         near = _suggest_names(name)
         suggestion = f"did you mean {' or '.join(near)}?" if near else "such as Europe/Berlin"
-        hint = _explain_offset(name) or suggestion
+        is_offset = _OFFSET.fullmatch(name.strip())
+        hint = "an offset is not a zone; name a city, such as Europe/Berlin, or UTC" if is_offset else suggestion
         raise UnknownZoneError(name, f"an IANA name of tzdata {tzdata_version()}; {hint}")
     with _TZDATA_DIR.joinpath("zoneinfo", *name.split("/")).open("rb") as file:
         return Zone(name, ZoneInfo.from_file(file, key=name))
-
-
-def _explain_offset(name: str) -> str:
-    """Return a hint for a name that is an offset, such as 'UTC+2', or "" for any other name.
-
-    The hint is needed because tzdata's Etc/GMT names have the opposite sign.
-    """
-    found = _OFFSET.fullmatch(name.strip())
-    if found is None:
-        return ""
-    sign = found[1]
-    hours = int(found[2])
-    minutes = int(found[3] or 0)
-    opposite_sign = "-" if sign == "+" else "+"
-    other = f"Etc/GMT{opposite_sign}{hours}" if hours else "UTC"
-    if minutes or other not in names():
-        return "an offset is not a zone; name a city, such as Asia/Kolkata"
-    direction = "ahead of" if sign == "+" else "behind"
-    ahead = f"{hours} h {direction} UTC" if hours else "UTC"
-    return f"name a city, such as Europe/Berlin, whose clocks change; or {other}, which is always {ahead}"
 
 
 def warning(name: str) -> str:

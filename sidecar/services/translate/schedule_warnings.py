@@ -17,14 +17,25 @@ _PERIODS = ("hour", "day", "month", "year", "week")
 def check_zone_of_interval(spec: JobSpec) -> str:
     schedule = spec.schedule
     every_ms = schedule.interval_ms
-    if schedule.anchor_ms or schedule.start_ms or not every_ms or DAY_MS % every_ms:
+    if not every_ms or DAY_MS % every_ms:
         return ""
+    at = zones.zone(schedule.zone)
     seasons = (0,) if every_ms == DAY_MS else (0, 182)  # Whole days keep their local time.
-    if not any(zones.zone(schedule.zone).offset_ms(RECENT_MS + days * DAY_MS) % every_ms for days in seasons):
+    offsets = {at.offset_ms(RECENT_MS + days * DAY_MS) % every_ms for days in seasons}
+    shifts = len(offsets) > 1 and every_ms > HOUR_MS and not every_ms % HOUR_MS  # Cron has no form for 90 minutes.
+    if shifts and schedule.anchor_ms:
+        clock = at.clock(schedule.anchor_ms)
+        step = every_ms // HOUR_MS
+        hours = ",".join(map(str, range(clock.hour % step, 24, step)))
+        return (
+            f"the local times of an interval of {write_duration(every_ms)} shift when clocks change in "
+            f'{schedule.zone}. To keep them, use the cron expression "{clock.minute} {hours} * * *"'
+        )
+    if schedule.anchor_ms or schedule.start_ms or not any(offsets):
         return ""
     return (
         f"an interval of {write_duration(every_ms)} counts from midnight in UTC, not in {schedule.zone}. "
-        'Use a cron expression for local times, such as "0 9 * * *", or set anchor'
+        f'Use a cron expression for local times, such as "0 9 * * *"{"" if shifts else ", or set anchor"}'
     )
 
 

@@ -19,6 +19,7 @@ NEW_YORK = "America/New_York"
     [
         (every(DAY_MS, zone=NEW_YORK), "counts from midnight in UTC"),
         (every(6 * HOUR_MS, zone=NEW_YORK, exclude=("12-25",)), "counts from midnight in UTC"),
+        (every(12 * HOUR_MS, zone=NEW_YORK, anchor_ms=RECENT_MS + 2 * HOUR_MS), '"0 9,21 * * *"'),
         (every(7 * DAY_MS), "not from today"),
         (every(36 * HOUR_MS, zone=NEW_YORK), "not from today"),
         (every(DAY_MS, start_ms=RECENT_MS + HOUR_MS), "not from start"),
@@ -40,6 +41,15 @@ def test_plain_schedule_has_no_warning():
     intervals = (every(DAY_MS), every(DAY_MS, zone="Europe/London"), every(7 * DAY_MS, start_ms=RECENT_MS))
     for schedule in (*map(cron, expressions), *intervals, every(600_000, start_ms=RECENT_MS + 1)):
         assert warnings(job(schedule=schedule)) == [], schedule
+
+
+def test_anchored_hours_keep_their_local_times_or_warn():
+    for name in (NEW_YORK, "Asia/Tokyo", "Australia/Lord_Howe"):
+        for hours in (2, 3, 8, 12, 24):
+            schedule = every(hours * HOUR_MS, zone=name, anchor_ms=RECENT_MS)
+            due = (compile_schedule(schedule).due(RECENT_MS + days * DAY_MS, WALL_MAX_MS, 12) for days in (0, 180))
+            january, july = ({zones.zone(name).clock(each).time() for each in times} for times in due)
+            assert (january == july) != bool(warnings(job(schedule=schedule))), schedule
 
 
 def test_step_has_even_gaps_or_a_warning():
