@@ -56,7 +56,7 @@ class Task(BaseModel, extra="forbid"):
 def is_blank(name: str, value: object) -> bool:
     """Return whether a form or a model means "leave this field alone". For a flag, false is a value."""
     if isinstance(value, str):
-        return value.strip().lower() in ("", "null", "undefined")
+        return value.strip().lower() in ("", "null", "undefined") or value == "None"
     return not value and not (name == "email" and value == 0)
 
 
@@ -129,7 +129,10 @@ async def edit(customer: Customer, job: Job, changes: dict[str, Any]) -> dict[st
         for each in await backend.occurrences(job, state=UNFINISHED):
             if not each.sequence and each.due_wall_ms == old["schedule"].timestamp() * 1000:
                 await backend.cancel_occurrence(each)
-    return await warnings_of(job)
+    reply = await warnings_of(job)
+    if new["payload"] != old["payload"] and await backend.occurrences(job, state=UNFINISHED):
+        reply["warnings"].append("An unfinished run may not use this change. To apply it, cancel and run again.")
+    return reply
 
 
 @app.put("/tasks/{task}/enabled")

@@ -34,7 +34,7 @@ async def create(app, **fields):
 async def test_edit_drops_blanks_and_returns_warnings(app):
     job, warnings = await create(app)
     assert warnings == []
-    for blank in (None, "", " ", "null", 0, False, {}, []):
+    for blank in (None, "", " ", "null", "None", 0, False, {}, []):
         await app["edit"]("ann", job, {"prompt": blank, "time": blank, "zone": blank, "email": None})
     assert (await app["backend"].get_job(job)).revision == 1
     with pytest.raises(HTTPException, match="timezone"):
@@ -51,5 +51,6 @@ async def test_moved_reminder_cancels_its_old_occurrence(app):
     assert warnings == ["That time has passed."]
     await eventually(lambda: app["backend"].occurrences(job))
     for changes, state in (({"prompt": "rice"}, "pending"), ({"time": "2041-03-15 09:00"}, "cancelled")):
-        await app["edit"]("ann", job, changes)
+        reply = await app["edit"]("ann", job, changes)
+        assert ("cancel and run again" in str(reply)) == (state == "pending")
         assert [each.state for each in await app["backend"].occurrences(job)] == [state]

@@ -7,7 +7,7 @@ const NEW_YORK = "America/New_York";
 const payload = { prompt: "tea", to: "a@example.org" };
 const DAILY = { schedule: "0 9 * * *", zone: NEW_YORK, payload, enabled: false };
 const REMINDER = { ...DAILY, schedule: "2041-03-15 09:00" };
-const ANCHORED = { ...DAILY, schedule: "every 2d", anchor: "2041-01-07T09:00:00-05:00" };
+const ANCHORED = { ...DAILY, schedule: "every 2d", start: "2041-01-07 09:00" };
 const FORMS = /a cron expression such as .* an interval such as .* a date and time such as/;
 
 // A string is the expected description, without a warning. The advice of a warning or a rejection is then followed.
@@ -15,7 +15,7 @@ const warns = (warning, remedy, when) => ({ warning, remedy, when });
 const rejects = (error, remedy, when) => ({ error, remedy, when });
 const atNine = [{ schedule: "0 9 * * *" }, "Daily at 09:00"];
 const once = [{ schedule: "2041-03-15T09:00" }, "Once at 2041-03-15 09:00"];
-const anchored = (days) => [{ anchor: ANCHORED.anchor }, `Every ${days} days at 09:00`];
+const anchored = (days) => [{ start: ANCHORED.start }, `Every ${days} days at 09:00`];
 
 /** Each is given to `create`, and also to `edit`, which must take the zone from the stored job. */
 const SCHEDULES = [
@@ -25,6 +25,8 @@ const SCHEDULES = [
   ["0 18 L * *", "Monthly on the last day at 18:00"],
   ["@daily", "Daily at 00:00"],
   ["every 1h", "Every 1 h"],
+  ["every 30m", "Every 30 min"],
+  ["0 9 5 1 *", "Yearly on January 5 at 09:00"],
   ["2041-03-15T09:00:00", once[1]],
   ["2041-03-15 9:00", once[1]],
   ["2041-03-15T09:00:00.000", once[1]],
@@ -33,10 +35,10 @@ const SCHEDULES = [
   ["2041-03-15T09:00:00Z", warns(/If you meant 09:00 in America.New_York, omit the offset/, ...once)],
   ["2041-03-15T09:00:00-05:00", warns(/omit the offset/, ...once)],
   ["every 1d", warns(/counts from midnight in UTC.*"0 9 \* \* \*"/, ...atNine)],
-  ["every 24h", warns(/counts from midnight in UTC/, { anchor: ANCHORED.anchor }, atNine[1])],
-  ["every 6h", warns(/counts from midnight in UTC/, { anchor: ANCHORED.anchor }, "Every 6 h")],
+  ["every 24h", warns(/counts from midnight in UTC/, { start: ANCHORED.start }, atNine[1])],
+  ["every 6h", warns(/counts from midnight in UTC/, { schedule: "0 */6 * * *" }, "Every 6 hours")],
   ["every 7d", warns(/counts from 1970.*"0 9 \* \* MON"/, { schedule: "0 9 * * MON" }, "Weekly on Monday at 09:00")],
-  ["every 14d", warns(/Set anchor/, ...anchored(14))],
+  ["every 14d", warns(/Set start/, ...anchored(14))],
   ["0 9 */2 * *", warns(/starts again in each month/, ANCHORED, anchored(2)[1])],
   ["*/45 * * * *", warns(/"every 45m"/, { ...ANCHORED, schedule: "every 45m" }, "Every 45 min")],
   ["0 */5 * * *", warns(/starts again in each day/, { schedule: "every 5h" }, "Every 5 h")],
@@ -61,6 +63,7 @@ const SCHEDULES = [
   ["FREQ=DAILY;BYHOUR=9", rejects(FORMS, ...atNine)],
   [2247310800, rejects(/"0 7 \* \* \*"/, ...once)],
   ["0 0 9 * * *", rejects(/seconds and years are not supported/, ...atNine)],
+  ["0 9 * * *, 30 17 * * *", rejects(/a job for each/, ...atNine)],
   ["0 9 * * ?", rejects(/write \*/, ...atNine)],
   ["2041-03-10 02:30", rejects(/a clock change skips it/, ...once)],
   [
@@ -75,6 +78,7 @@ const ZONES = [
   ["GMT", warns(/Europe.London/, { zone: "Europe/London" }, "Daily at 09:00, Europe/London")],
   ["ET", rejects(/did you mean America.New_York/, { zone: NEW_YORK }, atNine[1])],
   ["New York", rejects(/did you mean America.New_York/, { zone: NEW_YORK }, atNine[1])],
+  ["UTC+2", rejects(/^(?!.*Etc).*name a city/, { zone: "Europe/Athens" }, "Daily at 09:00, Europe/Athens")],
   ["UTC-5", rejects(/name a city/, { zone: NEW_YORK }, atNine[1])],
 ];
 
@@ -83,7 +87,27 @@ const CREATIONS = [
   [{ zone: "" }, rejects(/time zone, such as/, { zone: NEW_YORK }, atNine[1])],
   [{ schedule: null }, rejects(/"0 7 \* \* \*"/, ...atNine)],
   [{ schedule: "2024-03-15 09:00" }, warns(/that time has passed/, ...once)],
-  [{ ...ANCHORED, anchor: "2041-01-07 09:00" }, rejects(/2040-01-31T09:00:00-05:00/, ...anchored(2))],
+];
+
+/** Each is given to `create`, and also to `edit`. */
+const fortnightly = (start) => ({ schedule: "every 14d", start });
+const STARTS = [
+  [fortnightly("2041-01-07T09:00:00Z"), warns(/^start: .*omit the offset/, ...anchored(14))],
+  [fortnightly("2041-07-06T09:00:00-05:00"), warns(/If you meant 09:00/, ...anchored(14))],
+  [fortnightly("2041-07-06T09:00:00-04:00"), anchored(14)[1]],
+  [{ ...fortnightly("2041-07-06 9:00"), zone: "Europe/Berlin" }, "Every 14 days at 09:00, Europe/Berlin"],
+  [fortnightly("2041-07-06"), rejects(/^start .*"2040-01-31 09:00"/, ...anchored(14))],
+  [fortnightly("2041-03-10 02:30"), rejects(/^start .*a clock change skips it/, ...anchored(14))],
+  [{ schedule: "every 2d", anchor: ANCHORED.start }, rejects(/zone, start/, { ...ANCHORED, anchor: null }, anchored(2)[1])],
+  [
+    { schedule: "every 3d", start: "2041-02-01 09:00", enabled: true },
+    "Every 3 days at 09:00. Next: Friday 1 February 2041 at 09:00",
+  ],
+  [{ start: "2041-02-01 00:00", enabled: true }, "Daily at 09:00. Next: Friday 1 February 2041 at 09:00"],
+  [
+    { schedule: "every 12h", start: "2041-07-05T09:00:00-04:00" },
+    warns(/shift when clocks change.*"0 9,21 \* \* \*"/, { schedule: "0 9,21 * * *" }, "Daily at 09:00 and 21:00"),
+  ],
 ];
 
 const EDITS = [
@@ -96,11 +120,14 @@ const EDITS = [
   [DAILY, { budget: "other" }, rejects(/Unrecognized key/, { budget: null }, atNine[1])],
   [DAILY, { enabled: 0 }, rejects(/expected boolean/, { enabled: false }, atNine[1])],
   [DAILY, { payload: "rice" }, rejects(/expected object/, { payload }, atNine[1])],
+  [DAILY, { payload: { to: "N/A" } }, rejects(/email address/, { payload }, atNine[1])],
+  [{ ...DAILY, start: ANCHORED.start }, { schedule: "every 3d" }, "Every 3 days at 09:00"],
+  [ANCHORED, { start: "2041-01-08 10:00" }, "Every 2 days at 10:00"],
   [ANCHORED, { schedule: "every 3d" }, "Every 3 days at 09:00"],
   [
     ANCHORED,
     { zone: "Asia/Tokyo" },
-    warns(/set anchor too/, { anchor: "2041-01-07T09:00:00+09:00" }, "Every 2 days at 09:00, Asia/Tokyo"),
+    warns(/set start too/, { start: ANCHORED.start }, "Every 2 days at 09:00, Asia/Tokyo"),
   ],
 ];
 
@@ -113,7 +140,7 @@ async function check(stored, input, expected) {
   const label = JSON.stringify({ stored, input });
   if (stored) await tasks.create("ann", id, stored);
   const send = (fields) => (stored ? tasks.edit : tasks.create)("ann", id, fields);
-  const aboutTime = ({ warnings }) => warnings.filter((each) => each.startsWith("schedule")).join();
+  const warningsOf = ({ warnings }) => warnings.join();
   let reply;
   if (expected.error) {
     await assert.rejects(send(input), { name: "InvalidArgument", message: expected.error }, label);
@@ -122,10 +149,11 @@ async function check(stored, input, expected) {
     reply = await send(input);
   }
   if (expected.warning) {
-    assert.match(aboutTime(reply), expected.warning, label);
+    assert.match(warningsOf(reply), expected.warning, label);
     reply = await tasks.edit("ann", id, expected.remedy);
   }
-  assert.deepEqual([reply.when.replace(`, ${NEW_YORK}`, ""), aboutTime(reply)], [expected.when ?? expected, ""]);
+  const when = reply.when.replace(`, ${NEW_YORK}`, "").replace(/(?<=Next: \w+),/, ""); // The comma depends on ICU.
+  assert.deepEqual([when, warningsOf(reply)], [expected.when ?? expected, ""]);
 }
 
 for (const [field, cases] of Object.entries({ schedule: SCHEDULES, zone: ZONES })) {
@@ -135,15 +163,19 @@ for (const [field, cases] of Object.entries({ schedule: SCHEDULES, zone: ZONES }
   }
 }
 for (const [changes, expected] of CREATIONS) await check(undefined, { ...DAILY, ...changes }, expected);
+for (const [changes, expected] of STARTS) {
+  await check(undefined, { ...DAILY, ...changes }, expected);
+  await check(DAILY, changes, expected);
+}
 for (const each of EDITS) await check(...each);
 
 // Blank fields change nothing.
 const read = async (id) => (await tasks.agent.getJob(`task:ann:${id}`)).options;
 await tasks.create("ann", "blank", ANCHORED);
 const before = await read("blank");
-for (const blank of [null, undefined, "", "  ", "null", 0, false, {}, []]) {
+for (const blank of [null, undefined, "", "  ", "null", "None", 0, false, {}, []]) {
   const enabled = blank === 0 ? null : blank;
-  const blanks = { schedule: blank, zone: blank, anchor: blank, payload: blank, after: blank, enabled };
+  const blanks = { schedule: blank, zone: blank, start: blank, payload: blank, after: blank, enabled };
   await tasks.edit("ann", "blank", blanks);
   await tasks.edit("ann", "blank", { ...blanks, payload: { prompt: blank, to: blank } });
   assert.deepEqual(await read("blank"), before);

@@ -252,8 +252,10 @@ await assert.rejects(tasks.approvals("*"), { name: "NotFound" });
 await assert.rejects(tasks.edit("ann", "t1", { schedule: "soon" }), { name: "InvalidArgument" });
 
 const changes = { payload: { ...task.payload, prompt: "rice" }, enabled: false };
-const unset = { anchor: undefined, nextDue: undefined };
-await tasks.edit("ann", "t1", { ...changes, budget: null });
+const unset = { start: undefined, nextDue: undefined };
+const edited = await tasks.edit("ann", "t1", { ...changes, budget: null });
+assert.match(edited.warnings.join(), /approval request may keep the old one/);
+assert.deepEqual((await tasks.edit("ann", "t1", changes)).warnings, []);
 assert.deepEqual(await all(tasks.list("ann")), [{ id: "t1", ...task, ...changes, ...unset }]);
 assert.deepEqual(await finish(first, true), { text: "Notes on tea", sent: true });
 assert.deepEqual(await finish(await ask("ann", "2"), false), { text: "Notes on rice", sent: false });
