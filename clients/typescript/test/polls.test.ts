@@ -2,11 +2,14 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
+import { resolve } from "node:path";
 import { after, before, beforeEach, describe, test } from "node:test";
 import Anthropic from "@anthropic-ai/sdk";
 import OpenAI from "openai";
+import { isPendingPoll } from "../src/durable/polls.js";
 import { effect, type Handler, meteredFetch, NotNow, patient, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { KEEP_CONNECTIONS } from "./support/http.js";
@@ -124,6 +127,12 @@ test("a handler can cancel its background response after its timeout", async () 
 });
 
 describe("the warning about a poll in a step", () => {
+  test("follows the table that both clients share", () => {
+    const cases = JSON.parse(readFileSync(resolve(__dirname, "../../../conformance/polls.json"), "utf8"));
+    const warns = ([name, result]: [string, unknown]) => isPendingPoll(name, result, ["b1"]);
+    assert.deepEqual([...cases.warns, ...cases.silent].filter(warns), cases.warns);
+  });
+
   const isDone = step("isDone", () => false);
   const purchase = step("buy", buy);
   const trigger = step("trigger", () => {});
@@ -131,6 +140,7 @@ describe("the warning about a poll in a step", () => {
   const buyOnce = effect("buyOnce", () => "pending");
   for (const [what, count, work] of [
     ["a step that returns the polled batch", 1, () => pollInStep("b1")],
+    ["a step that is named like a poll", 1, () => pollInStep()],
     ["a step that returns a new batch", 0, () => purchase()],
     ["a step that returns nothing", 0, () => trigger()],
     ["an effect after a step", 0, () => isDone().then(() => buyOnce())],

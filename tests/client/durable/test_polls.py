@@ -1,5 +1,6 @@
 """The warning about a handler that polls with a step."""
 
+import json
 from types import SimpleNamespace
 
 import httpx2
@@ -7,22 +8,34 @@ import pytest
 import tenure
 from tenure._durable.polls import is_pending_poll
 
+from tests.support.sidecars import ROOT
+
 WARNING = "poll with a plain function"
+CASES = json.loads((ROOT / "clients/conformance/polls.json").read_text())
 
 
-@pytest.mark.parametrize(
-    ("result", "is_poll"),
-    [
-        *[(each, True) for each in (False, "pending", "IN_PROGRESS", {"status": "running"})],
-        (SimpleNamespace(id="b1", processing_status="in_progress"), True),
-        ({"id": "b1", "status": "completed"}, False),
-        ({"id": "new", "input_file_id": "b1", "status": "validating"}, False),
-        ({"batch_id": "new", "status": "queued"}, False),
-        *[(each, False) for each in (None, 0, True, "batch_1", ["pending"], {1: 2}, int)],
-    ],
-)
-def test_only_a_pending_answer_is_a_poll(result, is_poll):
-    assert is_pending_poll(result, ["b1"]) == is_poll
+@pytest.mark.parametrize("kind", ["warns", "silent"])
+def test_only_a_pending_answer_is_a_poll(kind):
+    assert [case for case in CASES[kind] if is_pending_poll(*case, ["b1"]) != (kind == "warns")] == []
+
+
+def test_results_need_not_be_json():
+    assert is_pending_poll("look", SimpleNamespace(id="b1", processing_status="in_progress"), ["b1"])
+    assert not any(is_pending_poll("poll", each, []) for each in ({1: 2}, int))
+
+
+@pytest.mark.process
+async def test_step_is_recognized_by_its_name(start, style, caplog):
+    poll = style.step(lambda: {"id": "b1", "processing_status": "in_progress"}, name="poll")
+
+    async def handler(run):
+        await poll()
+        if run.attempt < 3:
+            raise tenure.NotNow
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert caplog.text.count(WARNING) == 1
 
 
 @pytest.mark.process

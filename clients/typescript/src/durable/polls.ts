@@ -1,12 +1,16 @@
 /** Recognizes a step's result that says "not ready", which a handler that defers for it would get forever. */
 
 const PENDING = /^(pending|queued|waiting|running|processing|validating|finalizing|in.progress|not.ready)$/i;
+const POLL =
+  /^(poll.*|(check|retrieve|get|fetch)(batch|job|operation)|check|retrieve|(is|check).*(ready|done|finished|completed?)|((check|retrieve|get|fetch).*|batch|job)?status)$/i;
+const ANSWERS = ["status", "processing_status", "done", "ready", "finished", "complete", "completed"];
 
-/** Returns whether a result is false or a pending status. A purchase has such a status too, but with a new ID. */
-export function isPendingPoll(result: unknown, args: readonly unknown[] = []): boolean {
+/** Returns whether a step has polled in vain. A purchase is pending too, but has another name and a new ID. */
+export function isPendingPoll(name: string, result: unknown, args: readonly unknown[] = []): boolean {
   const fields: Record<string, unknown> = Object(result);
-  const status = fields.status ?? fields.processing_status ?? result;
-  if (status !== false && !(typeof status === "string" && PENDING.test(status))) return false;
-  const hasId = Object.keys(fields).some((name) => /id$/i.test(name));
-  return !hasId || (typeof fields.id === "string" && args.includes(fields.id));
+  const answers = [result, ...ANSWERS.map((each) => fields[each])];
+  const isPending = answers.some((each) => each === false || (typeof each === "string" && PENDING.test(each)));
+  if (POLL.test(name.replace(/.*\.|[-_ ]/g, ""))) return isPending || result == null || answers.includes(202);
+  const hasId = Object.keys(fields).some((each) => /id$|^name$/i.test(each));
+  return isPending && (!hasId || (typeof fields.id === "string" && args.includes(fields.id)));
 }

@@ -139,7 +139,7 @@ class Step<T> {
     facts.noteReplay(this.key);
     this.journaled?.noteStored(savedMs, position);
     observer.hasReplayed = true;
-    observer.hasReplayedPoll = isPendingPoll(value, this.call.given);
+    observer.hasReplayedPoll = isPendingPoll(this.call.name, value, this.call.given);
     if (this.call.shown) context.callLog.current.state = CallState.REUSED;
   }
 

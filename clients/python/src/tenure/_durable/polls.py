@@ -10,13 +10,19 @@ __all__ = ["is_pending_poll"]
 PENDING = re.compile(
     r"pending|queued|waiting|running|processing|validating|finalizing|in.progress|not.ready", re.IGNORECASE
 )
+POLL = re.compile(
+    r"poll.*|(check|retrieve|get|fetch)(batch|job|operation)|check|retrieve|(is|check).*(ready|done|finished|completed?)"
+    r"|((check|retrieve|get|fetch).*|batch|job)?status"
+)
+ANSWERS = ("status", "processing_status", "done", "ready", "finished", "complete", "completed")
 
 
-def is_pending_poll(result: object, arguments: Sequence[object]) -> bool:
-    """Return whether a result is False or a pending status. A purchase has such a status too, but with a new ID."""
+def is_pending_poll(name: str, result: object, arguments: Sequence[object]) -> bool:
+    """Return whether a step has polled in vain. A purchase is pending too, but has another name and a new ID."""
     fields = result if isinstance(result, dict) else getattr(result, "__dict__", {})
-    status = fields.get("status", fields.get("processing_status", result))
-    if status is not False and not (isinstance(status, str) and PENDING.fullmatch(status)):
-        return False
-    has_id = any(str(name).lower().endswith("id") for name in fields)
-    return not has_id or any(isinstance(each, str) and each == fields.get("id") for each in arguments)
+    answers = [each for each in (result, *map(fields.get, ANSWERS)) if isinstance(each, str | int)]
+    is_pending = any(each is False or PENDING.fullmatch(str(each)) for each in answers)
+    if POLL.fullmatch(re.sub(r".*\.|[-_ ]", "", name.lower())):
+        return is_pending or result is None or 202 in answers
+    has_id = "name" in fields or any(str(each).lower().endswith("id") for each in fields)
+    return is_pending and (not has_id or any(isinstance(each, str) and each == fields.get("id") for each in arguments))

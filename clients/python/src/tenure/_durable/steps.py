@@ -186,7 +186,7 @@ class Step:
         state = self._state
         state.saved_steps.add(self._key)
         arguments = (*self._function.args, *self._function.keywords.values())
-        state.account.note_replayed(is_poll=is_pending_poll(value, arguments))
+        state.account.note_replayed(is_poll=is_pending_poll(self._call.name, value, arguments))
         state.facts.note_replay(self._key)
         if self.journaled is not None:
             self.journaled.note_stored(step.saved_ms, step.position)
