@@ -120,18 +120,19 @@ async def plan(run: tenure.Run) -> dict[str, list[int]]:
 
 
 @tenure.step
-async def start_parts(run: tenure.Run) -> dict[str, str]:
-    """Return the ref of each part's occurrence. After a crash, the same plan and keys start only the missing ones."""
+async def start_parts(run: tenure.Run) -> tuple[dict[str, str], int]:
+    """Return each part's ref, and the number of documents. After a crash, the same keys start only missing parts."""
+    parts = await plan(run)
     refs = {}
-    for label, ids in (await plan(run)).items():
+    for label, ids in parts.items():
         name = run.key(label)
         payload = {"name": name, "ids": ids, "until": run.due.timestamp() + BUY_FOR_S}
         refs[name] = (await agent.trigger_job("night:submit", key=name, payload=payload)).ref
-    return refs
+    return refs, sum(map(len, parts.values()))
 
 
 @tenure.step
-async def join(run: tenure.Run, refs: dict[str, str]) -> dict[str, float]:
+async def join(run: tenure.Run, refs: dict[str, str], planned: int) -> dict[str, float]:
     """Return the night's totals. A deferral stores no result, so this step polls until the night is over."""
     age_s = time.time() - run.due.timestamp()
     may_wait = age_s < REPORT_AFTER_S
@@ -159,6 +160,8 @@ async def join(run: tenure.Run, refs: dict[str, str]) -> dict[str, float]:
         if may_wait and state in UNFINISHED:
             raise tenure.NotNow("batches are being collected", after=POLL_S)
         totals.update(await agent.wait_for_result(ref) if state == "succeeded" else {"batches not collected": 1})
+    totals["documents planned"] = planned
+    totals["documents in failed or missing batches"] = planned - totals["documents embedded"] - totals["errors"]
     return {**totals, "usd": round(totals["tokens"] * USD_PER_TOKEN, 6)}
 
 
@@ -170,7 +173,7 @@ async def send_report(totals: dict[str, float]) -> None:
 
 @agent.job("night:start", schedule="0 1 * * *", starting_deadline="23h", catch_up_window="23h", **JOB)
 async def start(run: tenure.Run) -> dict[str, float]:
-    totals = await join(run, await start_parts(run))
+    totals = await join(run, *await start_parts(run))
     await send_report(totals)
     return totals
 

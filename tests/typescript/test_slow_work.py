@@ -24,6 +24,7 @@ __all__ = ["project"]
 pytestmark = pytest.mark.process
 
 CONTACT = {"owner": "search", "runbook_url": "https://wiki.example"}
+NO_ANSWER = 0
 BEFORE = """
 const PART = { owner: "search", runbookUrl: "https://wiki.example", overlapPolicy: "allow", concurrentMax: 100 };
 const prepare = async (part) => ({ requests: [{ custom_id: part, params: {} }], usd: 0.4 });
@@ -41,6 +42,9 @@ def provider(statuses: dict[str, list[int]], bought: list[str], ended: threading
             status = statuses[part].pop(0) if statuses.get(part) else 200
             if status in (200, 502):
                 bought.append(part)
+            if status == NO_ANSWER:
+                self.rfile.read()  # until the client gives up
+                return
             self.answer(status, {"id": f"msgbatch_{part}"})
 
         def do_GET(self) -> None:
@@ -118,6 +122,32 @@ def test_each_part_is_bought_at_most_once(project: Path, capfd: pytest.CaptureFi
         assert len(client.occurrences("night:collect")) == 3
     assert bought == ["throttled", "lost", "last"]
     assert "run.spend" not in capfd.readouterr().err
+
+
+def test_failed_purchase_counts_only_if_it_may_be_billed(project: Path) -> None:
+    rejections = [400, 401, 403, 404, 413, 422, 503]
+    doubts = [408, 502, NO_ANSWER]
+    statuses = {str(status): [status] * 100 for status in rejections + doubts}
+    source = block("guide/slow-work.md", "new Anthropic(").replace("30_000", "5_000")
+    with (
+        provider(statuses, [], threading.Event()) as url,
+        sidecars.running_sync() as sidecar,
+        tenure.connect_sync(sidecar.address) as client,
+        replica(project, source, sidecar.address, url),
+    ):
+
+        def cost_of(status: int) -> float:
+            before = client.get_budget("night").spent.usd
+            part = client.trigger_job("night:submit", payload={"part": str(status), "until": time.time() * 2000})
+            wait_until(lambda: client.get_occurrence(part).state not in ("pending", "running"), 120)
+            assert len(statuses[str(status)]) < 100
+            return round(client.get_budget("night").spent.usd - before, 2)
+
+        client.set_budget("night", usd="100/month")
+        wait_until(lambda: list(client.list_jobs("night:submit")), 120)
+        client.edit_job("night:submit", retry_initial="1h", retry_max="1h")
+        costs = {status: cost_of(status) for status in rejections + doubts}
+    assert costs == dict.fromkeys(rejections, 0) | dict.fromkeys(doubts, 0.4)
 
 
 # The guide's other blocks, translated by the rules that it gives.

@@ -1,9 +1,11 @@
 """A provider with faults, and a clock that moves it together with the fake cluster and the handlers."""
 
 import asyncio
+import threading
 import time
 from collections import Counter
 from contextlib import asynccontextmanager
+from functools import partial
 
 from examples.nightly import documents, stand_in
 from tests.support.waiting import eventually
@@ -11,6 +13,8 @@ from tests.support.waiting import eventually
 CONTACT = {"owner": "search", "runbook_url": "https://wiki.example"}
 TIMEOUT_S = 180
 HOUR_S = 3600
+# What a purchase can meet, and whether its reservation must then stay counted.
+FAULTS = [*[(status, False) for status in (401, 403, 404, 413, 422)], (502, True), ("timeout", True)]
 
 
 class Provider(stand_in.Provider):
@@ -110,6 +114,28 @@ async def serving(agent, usd):
         await eventually(is_defined, TIMEOUT_S)
         await agent.edit_job("night:start", enabled=False)  # The fake rejects an advance past a due time.
         yield
+
+
+async def is_counted(program, provider, fault, part):
+    """Submit a part whose only attempt meets a fault. Return whether the budget has counted anything."""
+    agent = program.agent
+    released = threading.Event()
+    if fault == "timeout":
+        program.openai.batches.create = partial(program.openai.batches.create, timeout=2)
+        provider.on_purchase = [lambda headers: released.wait(TIMEOUT_S) and None]
+    else:
+        provider.rejections = [fault]
+    async with serving(agent, 1):
+        await agent.edit_job("night:submit", retry_initial="1h", retry_max="1h")
+        submit = await agent.trigger_job("night:submit", payload={**part, "until": program.time.time() + HOUR_S})
+
+        async def has_ended():
+            return (await agent.get_occurrence(submit)).state not in ("pending", "running")
+
+        await eventually(has_ended, TIMEOUT_S)
+        released.set()
+        assert provider.requests["POST", "/v1/batches"] == 1
+        return (await agent.get_budget("night")).spent.usd > 0
 
 
 async def states_of(agent, job):

@@ -9,7 +9,7 @@ import tenure
 from examples.nightly import stand_in
 from tests.docs.page import block
 from tests.docs.snippet import execute
-from tests.recipes.nightly.support import HOUR_S, TIMEOUT_S, lose_answer, serving, states_of
+from tests.recipes.nightly.support import FAULTS, HOUR_S, TIMEOUT_S, is_counted, lose_answer, serving, states_of
 from tests.support.waiting import eventually
 
 PART_USD = 0.065
@@ -80,6 +80,11 @@ async def test_lost_answer_buys_no_second_batch(program, provider, clock, report
         await clock.run_until(program.agent, lambda: reports, step_s=HOUR_S / 2)
     assert reports == [{"usd": pytest.approx(4 * PART_USD), "unfinished": 0}]
     provider.assert_each_document_was_bought_at_most_once()
+
+
+@pytest.mark.parametrize(("fault", "counts"), FAULTS)
+async def test_failed_purchase_counts_only_if_it_may_be_billed(program, provider, fault, counts):
+    assert await is_counted(program, provider, fault, {"part": "a"}) == counts
 
 
 async def test_webhook_collects_before_the_next_poll(program, provider, clock):

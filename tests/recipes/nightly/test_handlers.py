@@ -11,7 +11,7 @@ import pytest
 import uvicorn
 
 from examples.nightly import documents, stand_in
-from tests.recipes.nightly.support import HOUR_S, TIMEOUT_S, lose_answer, serving, states_of
+from tests.recipes.nightly.support import FAULTS, HOUR_S, TIMEOUT_S, is_counted, lose_answer, serving, states_of
 from tests.support.waiting import eventually
 
 
@@ -88,6 +88,24 @@ async def test_rejected_purchases_cost_nothing(night, provider, clock):
     assert spent == pytest.approx(report["usd"], rel=0.1)
 
 
+@pytest.mark.parametrize(("fault", "counts"), FAULTS)
+async def test_failed_purchase_counts_only_if_it_may_be_billed(night, provider, fault, counts):
+    documents.create(50, customers=1)
+    assert await is_counted(night, provider, fault, {"name": "part", "ids": [1, 2]}) == counts
+
+
+async def test_report_accounts_for_a_failed_batch(night, provider, clock):
+    def fail_validation(headers):
+        provider.batches["batch_00000000"].is_valid = False
+
+    documents.create(100, customers=1)
+    provider.on_purchase = [fail_validation]
+    async with serving(night.agent, 1):
+        report = await run_night(night, provider, clock)
+    assert (report["documents planned"], report["documents in failed or missing batches"]) == (100, 50)
+    assert report["documents embedded"] + report["errors"] == 50
+
+
 async def test_purchase_without_budget_to_continue_is_collected(night, provider, clock):
     documents.create(50, customers=1)
     provider.on_purchase = [lose_answer]
@@ -116,7 +134,8 @@ async def test_report_goes_out_during_an_outage(night, provider, clock):
     provider.on_purchase = [go_down]
     async with serving(night.agent, 1):
         report = await run_night(night, provider, clock)
-    assert report == {"parts not known to be bought": 1, "usd": 0}
+    counts = {"documents planned": 50, "documents in failed or missing batches": 50}
+    assert report == {"parts not known to be bought": 1, "usd": 0, **counts}
     assert 22 <= clock.hours() < 23
 
 

@@ -163,6 +163,10 @@ def test_night_survives_deploys_kills_and_a_spent_budget(night):
     assert {name: count for name, count in report.items() if name.startswith("batches")} == statuses
     assert statuses.keys() == {"batches completed", "batches expired", "batches failed"}
     assert report["parts not bought"] == parts - statuses.total() > 0
+    answered = [batch for batch in provider.batches.values() if batch.shown["status"] != "failed"]
+    rest = report["documents in failed or missing batches"]
+    assert rest == 3_000 - sum(len(batch.requests) for batch in answered)
+    assert report["documents embedded"] + report["errors"] + rest == report["documents planned"] == 3_000
     assert report["usd"] == pytest.approx(provider.bill_usd, abs=1e-6)
     assert CAP_USD / 2 < provider.bill_usd <= client.get_budget("night").spent.usd <= CAP_USD
 
