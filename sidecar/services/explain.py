@@ -60,8 +60,12 @@ class Explainer:
 
     def explain_absence(self, job: Job, due_ms: int) -> str:
         """Explain why a job has no occurrence at ``due_ms``, or no occurrence at all if ``due_ms`` is 0."""
-        if not due_ms:
+        has_outcome = job.succeeded or job.failed or job.skipped or job.missed or job.cancelled or job.unknown
+        if not due_ms and not has_outcome:
             return f"the job has not been due yet: {self._describe_next_due(job)}"
+        if not due_ms:
+            success = f"its last success was at {utc(job.last_success_ms)}" if job.last_success_ms else ""
+            return clauses.join("its history has expired or was evicted", success, self._describe_next_due(job))
         at = utc(due_ms)
         wall_ms = self._clock.wall_ms()
         try:
@@ -72,7 +76,8 @@ class Explainer:
             created = f"it was created at {utc(job.created_wall_ms)}{self._describe_last_change(job)}"
             return f"{at} is before the job existed, and no backfill of it is in the history: {created}"
         if not compiled.is_due(due_ms):
-            return self._explain_not_due(job, compiled, due_ms)
+            gone = "a trigger of that time may have left the history" if has_outcome and due_ms < wall_ms else ""
+            return clauses.join(self._explain_not_due(job, compiled, due_ms), gone)
         if job.spec.is_disabled and due_ms > job.settled_ms:
             return f"{at} is not due, because the job is disabled"
         if wall_ms < due_ms <= job.settled_ms:
@@ -296,12 +301,14 @@ class Explainer:
 
     def _explain_overlap(self, job: Job, row: Occurrence) -> str:
         """Describe the unfinished occurrence of the same job that ``row`` is waiting for."""
-        first = self._find_awaited(row)
+        first = self._find_awaited(job, row)
         if first is None:
             return "it waits for another occurrence of the job to finish"
         return f"it waits for the occurrence of {utc(first.due_ms)} ({self._summarize_state(job, first)})"
 
-    def _find_awaited(self, row: Occurrence) -> Occurrence | None:
+    def _find_awaited(self, job: Job, row: Occurrence) -> Occurrence | None:
+        if replica_views.describe_backoff(self._machine, job) and (retry := self._machine.retry_without_slot(job)):
+            return retry
         # An occurrence that waits for the approval of a call blocks no other.
         others = [other for other in self._others(row) if other.state not in ENDED and not other.awaits_actions]
         running = (other for other in others if other.state is OccurrenceState.RUNNING)
@@ -343,7 +350,7 @@ class Explainer:
     def waits_for_slot(self, job: Job, row: Occurrence) -> bool:
         """Return whether the occurrence, or the one that it waits for, lacks only a free slot."""
         if row.state in WAITING and self._machine.waits_for(row) == Waiting(WaitCause.OVERLAP):
-            row = self._find_awaited(row) or row
+            row = self._find_awaited(job, row) or row
         if row.state not in WAITING or self._machine.waits_for(row) not in (None, Waiting(WaitCause.FREE_SLOT)):
             return False
         return not self._describe_busy_record(row) and bool(self._describe_slot_shortage(job, row))

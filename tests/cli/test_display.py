@@ -201,6 +201,19 @@ def test_job_details_show_flags_warnings_and_totals(capsys: pytest.CaptureFixtur
     assert commands.format_next_due(job, 0) == "DRAINED by k3"
 
 
+def test_job_without_history_shows_its_last_success(capsys: pytest.CaptureFixture[str]) -> None:
+    job = job_pb2.Job(spec=SPEC, schedule_text="manual", failed_total=4)
+    assert commands.format_last_outcome(job, 0) == "4 failed or rejected"
+    job.last_success_wall_ms = 86_400_000
+    assert commands.format_last_outcome(job, 86_405_000).startswith("last success 5")
+    commands.print_job(job)
+    shown = capsys.readouterr().out
+    assert "last success at 1970-01-0" in shown and "replica_backoff" not in shown
+    job.spec.replica_backoff = False
+    commands.print_job(job)
+    assert "replica_backoff: false" in capsys.readouterr().out
+
+
 def test_kill_report_counts_ended_and_unacknowledged_runs() -> None:
     run = job_pb2.Run(tenant="acme", job="bill", run_id="r1", agent="crawler", host="host-3", session_id="s1")
     switch = switch_pb2.Switch(runs_at_set=3, runs_ended=2, runs_unacknowledged=1, runs_left=1, effect_ms=10_400)

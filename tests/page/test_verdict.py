@@ -58,7 +58,7 @@ async def test_problem_leads_with_summary_and_short_error(scene, browser, server
     for _ in range(2):
         await scene.agent.fail(await scene.start(), "no route " * 100, retryable=False)
     page = await open_dashboard(browser, server, token, width)
-    await expect(page.locator(".lead > b")).to_have_text("2 failed")
+    await expect(page.locator(".lead > b")).to_have_text("default/mail: 2 failed")
     await expect(page.locator(".lead + .gist")).to_contain_text("no route")
     lines = "p => p.clientHeight / parseFloat(getComputedStyle(p).lineHeight)"
     assert round(await page.locator(".gist").evaluate(lines)) == 2

@@ -312,8 +312,8 @@ def _format_caveat(job: job_pb2.Job) -> str:
 def format_last_outcome(job: job_pb2.Job, now_ms: int) -> str:
     caveat = _format_caveat(job)
     if not job.recent:
-        has_outcome = job.succeeded_total or job.failed_total or job.missed_total or job.skipped_total
-        return caveat or ("-" if has_outcome else "none yet")
+        success = job.last_success_wall_ms and f"last success {format_relative(job.last_success_wall_ms, now_ms)}"
+        return clauses.join(caveat, success or "") or format_totals(job) or "none yet"
     last = job.recent[0]
     if caveat:
         return caveat if last.held else f"{caveat}; last {'rejected' if last.rejected else display.enum(last, 'state')}"
@@ -358,7 +358,9 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
         flag = "shadow" if spec.mode == job_pb2.JOB_MODE_SHADOW else "canary"
         output.line(f"{line('flag')}{flag}, for {format_age(job.flag_age_ms)}")
 
-    output.line(f"{line('totals')}{format_totals(job)}")
+    output.line(f"{line('totals')}{format_totals(job) or 'nothing has ended yet'}")
+    if job.last_success_wall_ms:
+        output.line(f"{line('')}last success at {format_zoned_time(job.last_success_wall_ms, spec.schedule.zone)}")
     _print_cost_and_restrictions(job)
 
     for number, each in enumerate(job.recent):
@@ -417,6 +419,8 @@ def _print_cost_and_restrictions(job: job_pb2.Job) -> None:
         output.line(f"{line('protected')}only an operator can change, delete or stop it")
     if spec.free:
         output.line(f"{line('free')}its runs reserve nothing, and start under an exhausted budget")
+    if spec.HasField("replica_backoff") and not spec.replica_backoff:
+        output.line(f"{line('replicas')}replica_backoff: false, so a failing replica is never held back")
     if spec.max_cost_micros or spec.max_tokens:
         output.line(f"{line('cap')}{format_cap(spec)} for each occurrence, over all its attempts")
     if job.cost.budgets:
@@ -433,11 +437,11 @@ def run_line(run: job_pb2.Run) -> str:
 
 def format_totals(job: job_pb2.Job) -> str:
     counts = {
-        "succeeded": job.succeeded_total, "failed": job.failed_total, "skipped": job.skipped_total,
+        "succeeded": job.succeeded_total, "failed or rejected": job.failed_total, "skipped": job.skipped_total,
         "missed": job.missed_total, "cancelled": job.cancelled_total,
         "held for review or without a known outcome": job.unknown_total,
     }  # fmt: skip
-    return ", ".join(f"{count} {word}" for word, count in counts.items() if count) or "nothing has ended yet"
+    return ", ".join(f"{count} {word}" for word, count in counts.items() if count)
 
 
 def format_age(ms: int) -> str:

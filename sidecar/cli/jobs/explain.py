@@ -312,7 +312,7 @@ def explanation_lines(
     is_why_first = len(response.occurrences) == 1 and not complete
     lines: list[str] = []
     if not response.occurrences:
-        requested = format_zoned_time(due_ms, zone) if due_ms else "no time so far"
+        requested = format_zoned_time(due_ms, zone) if due_ms else "no occurrence in the history"
         lines.append(f"{name}: {requested}")
     for occurrence, story in zip(response.occurrences, stories, strict=True):
         if lines:

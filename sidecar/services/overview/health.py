@@ -267,6 +267,9 @@ class HealthCheck:
             since_ms = 0 if waiting is None else waiting.due_ms
             selector = ", ".join(f"{key}={'|'.join(values)}" for key, values in job.spec.selector)
             return JobHealth(job, unserved, JobCause.JOB_CAUSE_NO_WORKER, waiting, since_ms, selector)
+        retry = self._machine.retry_without_slot(job) if describe_backoff(self._machine, job) else None
+        if retry is not None and (backed_off := self._check_wait(job, retry)):
+            return backed_off  # The oldest occurrence may wait for something else.
         if waiting is None or waiting.question is not None:  # the overview lists pending approvals separately
             return None
         return self._check_wait(job, waiting)

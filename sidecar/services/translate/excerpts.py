@@ -70,7 +70,7 @@ class _Field(NamedTuple):
 
 
 def excerpt_of(payload: bytes | None) -> str:
-    """Return the most telling fields of JSON, a part of a text, or the size of binary data."""
+    """Return the most telling fields of JSON, a part of a text, or else the payload's size."""
     if not payload:
         return ""
     try:
@@ -83,7 +83,8 @@ def excerpt_of(payload: bytes | None) -> str:
         value = _DECODER.decode(text)
     except (ValueError, RecursionError):
         value = text
-    return _excerpt_of_text(value) if isinstance(value, str) else _excerpt_of_fields(value)
+    excerpt = _excerpt_of_text(value) if isinstance(value, str) else _excerpt_of_fields(value)
+    return f"{len(payload):,} bytes of text" if set(excerpt) - set(", ") == {"…"} else excerpt
 
 
 def _excerpt_of_text(text: str) -> str:

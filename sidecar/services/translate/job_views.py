@@ -110,6 +110,7 @@ class Views:
                 *webhooks.link_warnings(row, row.spec),
                 *history_warnings.warnings(machine, row.tenant, row.spec),
             ],
+            last_success_wall_ms=row.last_success_ms,
             missed_total=row.missed,
             succeeded_total=row.succeeded,
             failed_total=row.failed,

@@ -87,7 +87,10 @@ function findSubjects({ kind, tenant, name, groupId, actions }, now) {
 
 // Return a problem's few words in bold, and the text that follows them.
 function summarize({ kind, state: what, sentence, parts }, group) {
-  if (group?.headline) return group.headline.split(/[:;] (.*)/s);
+  if (group?.headline) {
+    const [summary, rest] = group.headline.split(/[:;] (.*)/s);
+    return [group.count > 1 ? summary : `${fullName(group.example)}: ${summary}`, rest];
+  }
   if (!group) return [SUMMARIES[what] ?? `${capitalize(kind)}${parts ? "s" : ""} ${what}`, sentence];
   return [`${pluralize(number(group.count), "job")} ${what === "unserved" ? "without an agent" : what}`, sentence];
 }

@@ -236,6 +236,7 @@ const problemOf = (lease) => lease.election?.problem?.replace("ELECTION_PROBLEM_
 export const problemState = (lease) => problemOf(lease) && state(...PROBLEMS[problemOf(lease)]);
 
 export const HELD = "Held for review";
+export const SKIPPED = "skipped or rejected"; // Summaries count both as skipped.
 const BLOCKING = /AUTOMATIC_PAUSE|BUDGET/;
 
 // A job without a problem is fine only once it has succeeded, and while it has an agent and waits for nobody.
@@ -245,7 +246,7 @@ function idleState({ awaitingApproval, caveat, disabled, workers, lastSuccessWal
   if (disabled) return state("skipped", "Disabled");
   if (!workers) return state("skipped", "No agent");
   if (lastSuccessWallMs || outcomes?.includes("OCCURRENCE_STATE_SUCCEEDED")) return state("fine", "Fine");
-  return state("skipped", outcomes ? "No success yet" : "New");
+  return state("skipped", "No success yet");
 }
 
 export function condition(job) {
@@ -269,13 +270,13 @@ export function outcome(row, text) {
 export function recent({ recent: states = [], recentHeld = [] }) {
   const names = states.map((name) => name.replace("OCCURRENCE_STATE_", ""));
   const words = names
-    .map((name, at) => (recentHeld[at] ? HELD : name))
+    .map((name, at) => (recentHeld[at] ? HELD : name.replace("SKIPPED", SKIPPED)))
     .join(", ")
     .toLowerCase();
-  const spoken = names.length ? `last ${names.length}: ${words}` : "none yet";
+  const spoken = names.length ? `last ${names.length}: ${words}` : "none in the history";
   return h(
     "span",
-    { class: "recent" },
+    { class: "recent", title: spoken },
     names.map((name, at) => icon(recentHeld[at] ? "held" : OUTCOME_SHAPES[name])),
     h("span", { class: "hidden" }, spoken),
   );

@@ -93,6 +93,7 @@ export function show(
   const { spec } = job;
   const total = (name) => Number(job[`${name}Total`] ?? 0);
   const wanted = total("succeeded") + total("failed") + total("missed") + total("unknown");
+  const hasEnded = wanted + total("skipped") + total("cancelled") > 0;
   const totals = {
     "Last success": renderTime(summary.lastSuccessWallMs, "never"),
     "Next due": spec.enabled === false ? "disabled" : renderTime(job.nextDueWallMs),
@@ -158,7 +159,8 @@ export function show(
         "Occurrences",
         recent(summary),
         h("ol", { class: "due" }, occurrenceList(job, occurrences, held, revisions, next, reload)),
-        !occurrences.length && h("p", { class: "soft pages" }, "It has not run yet."),
+        !occurrences.length &&
+          h("p", { class: "soft pages" }, hasEnded ? "Its history has expired or was evicted." : "It has not run yet."),
         hasOlder &&
           h(
             "p",

@@ -1,12 +1,12 @@
 // The timeline of the last three hours: the outcomes of each tenant's occurrences, with markers for changes.
 
-import { h, icon, shownTenant } from "./dom.js";
+import { h, icon, SKIPPED, shownTenant } from "./dom.js";
 import { now } from "./units.js";
 
 // Ordered by severity. Each interval shows a single icon, for its worst outcome.
 const KINDS = { failed: "failing", held: "held", missed: "missed", open: "late", succeeded: "ran", skipped: "skipped" };
 const MARKS_MAX = 4;
-const nameOf = (kind) => (kind === "held" ? "held for review" : kind);
+const nameOf = (kind) => ({ held: "held for review", skipped: SKIPPED })[kind] ?? kind;
 const minutes = (ms) => Math.round(ms / 60_000);
 // The API counts held occurrences among the failed ones.
 const separateHeld = ({ tenant, lately }) => ({

@@ -28,6 +28,8 @@ def excerpt(value):
         (b"refund\n  order 7", "refund order 7"),
         (BODY[:300].encode() + b"It is order #4821.", "…order #4821."),
         (b"\xff\xd8\xff", "3 bytes of binary data"),
+        (b"p" * 2_000, "2,000 bytes of text"),
+        (["p" * 1_000] * 2, "2,008 bytes of text"),
         ("pwd=x".encode("utf-16-le"), "10 bytes of binary data"),
         ({"to\x1b": "a\u202eb\ud800"}, r"to\x1b=a\u202eb\ud800"),
     ],

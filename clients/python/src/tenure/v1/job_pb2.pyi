@@ -1350,6 +1350,7 @@ class Job(_message.Message):
     SERVED_FIELD_NUMBER: _builtins.int
     CAVEAT_FIELD_NUMBER: _builtins.int
     AWAITING_APPROVAL_FIELD_NUMBER: _builtins.int
+    LAST_SUCCESS_WALL_MS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     revision: _builtins.int
@@ -1401,6 +1402,8 @@ class Job(_message.Message):
     """
     awaiting_approval: _builtins.int
     """The number of pending approval requests."""
+    last_success_wall_ms: _builtins.int
+    """When an occurrence last succeeded, even if it has left the history. 0 if none has."""
     @_builtins.property
     def spec(self) -> Global___JobSpec: ...
     @_builtins.property
@@ -1453,10 +1456,11 @@ class Job(_message.Message):
         served: _builtins.bool = ...,
         caveat: _builtins.str = ...,
         awaiting_approval: _builtins.int = ...,
+        last_success_wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "cancelled_total", b"cancelled_total", "caveat", b"caveat", "changed_by", b"changed_by", "changed_identity", b"changed_identity", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "served", b"served", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "cancelled_total", b"cancelled_total", "caveat", b"caveat", "changed_by", b"changed_by", "changed_identity", b"changed_identity", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "served", b"served", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
