@@ -10,7 +10,8 @@ from typing import Generic, TypeVar
 Key = TypeVar("Key", bound=tuple[object, ...])
 
 # The heap is rebuilt when it holds too many stale entries. This margin keeps a small heap from being rebuilt often.
-_SLACK = 1_024
+# It is small, because each tenant has heaps that are read only once its store is full.
+_SLACK = 64
 
 
 class Deadlines(Generic[Key]):
