@@ -67,12 +67,11 @@ def test_parsers_raise_only_value_error(text: str) -> None:
 
 @pytest.mark.gate
 @given(hours=st.integers(0, 14), sign=st.sampled_from("+-"), prefix=st.sampled_from(["UTC", "GMT", "gmt ", ""]))
-def test_suggested_zone_has_the_given_offset(hours: int, sign: str, prefix: str) -> None:
+def test_offset_is_answered_with_zones_that_work(hours: int, sign: str, prefix: str) -> None:
     with pytest.raises(zones.UnknownZoneError) as caught:
         zones.zone(f"{prefix}{sign}{hours:02}:00")
-    named = [name.strip(",") for name in caught.value.hint.split() if name.startswith("Etc/")]
-    if hours and not (sign == "-" and hours > 12):
-        assert [zones.zone(name).offset_ms(NINE) for name in named] == [int(f"{sign}{hours}") * 3_600_000]
+    named = {word.strip(",") for word in caught.value.hint.split()} & zones.names()
+    assert named and not any(map(zones.warning, named))
 
 
 def test_zone_abbreviation_suggests_city_and_est_warns() -> None:

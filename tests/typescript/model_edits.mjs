@@ -121,7 +121,9 @@ const EDITS = [
   [DAILY, { enabled: 0 }, rejects(/expected boolean/, { enabled: false }, atNine[1])],
   [DAILY, { payload: "rice" }, rejects(/expected object/, { payload }, atNine[1])],
   [DAILY, { payload: { to: "N/A" } }, rejects(/email address/, { payload }, atNine[1])],
-  [{ ...DAILY, start: ANCHORED.start }, { schedule: "every 3d" }, "Every 3 days at 09:00"],
+  [{ ...DAILY, start: "2041-01-05 00:00" }, { schedule: "every 3d" }, warns(/earlier start/, ...anchored(3))],
+  [{ ...DAILY, start: "2042-01-01 00:00" }, ...once],
+  [REMINDER, { start: "2041-04-01 09:00" }, rejects(/only as schedule/, { ...once[0], start: null }, once[1])],
   [ANCHORED, { start: "2041-01-08 10:00" }, "Every 2 days at 10:00"],
   [ANCHORED, { schedule: "every 3d" }, "Every 3 days at 09:00"],
   [
