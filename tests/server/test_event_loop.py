@@ -3,9 +3,13 @@
 import asyncio
 import contextlib
 import socket
+import subprocess
+import sys
 import time
+from pathlib import Path
 
 import grpc.aio
+import pytest
 
 from sidecar.event_loop import EventLoop
 
@@ -38,6 +42,13 @@ async def count_wakeups_after_a_long_iteration(address):
     return left
 
 
+@pytest.mark.process
 def test_one_iteration_reads_all_wakeups(tmp_path):
+    # All loops of a process read the same socket, and other tests leave the client's loop running.
+    command = [sys.executable, "-m", __name__, f"unix:{tmp_path}/none"]
+    assert subprocess.check_output(command, cwd=Path(__file__).parents[2], text=True, timeout=60) == "0\n"
+
+
+if __name__ == "__main__":
     with asyncio.Runner(loop_factory=WatchedLoop) as runner:
-        assert runner.run(count_wakeups_after_a_long_iteration(f"unix:{tmp_path}/none")) == 0
+        print(runner.run(count_wakeups_after_a_long_iteration(sys.argv[1])))
