@@ -42,8 +42,12 @@ SETUP = re.compile(
 )
 # Since 0.3.0, the output of an apply has a placeholder for each payload.
 APPLIED_PAYLOAD = re.compile(r"\.job apply .*\.(before|after)\.payload$")
-# Since 0.7.0, the story's yearly job gets these warnings, because its catch-up options cannot take effect.
-OVERRULED = ("catch_up_max: 5 is in effect 1,", "misfire_policy: all covers outages of the sidecars.")
+# The story's yearly job gets these warnings: since 0.7.0 for its catch-up options, and since 0.9.0 for its interval.
+OVERRULED = (
+    "catch_up_max: 5 is in effect 1,",
+    "misfire_policy: all covers outages of the sidecars.",
+    "schedule.interval.every_ms: an interval of 365d counts from 1970",
+)
 # What goes on while one looks.
 PASSING = re.compile(r"(remaining_ms|deadline_ms|staleness_ms|flag_age_ms|applied_index|connected|read\.revision)$")
 
