@@ -14,7 +14,6 @@ from tests.client.jobs.slow_world import JOB, SlowWorld, in_virtual_time
 
 pytestmark = pytest.mark.slow
 HOUR_S = 3_600
-DAY_S = 24 * HOUR_S
 CHAT = {"model": "m", "max_tokens": 10, "messages": []}
 
 
@@ -52,13 +51,13 @@ async def until_end(world, handler, **options):
 
 
 @in_virtual_time
-async def test_day_long_batch_survives_scattered_failed_polls(world):
-    world.longest_s = 2 * DAY_S
+async def test_batch_survives_scattered_failed_polls(world):
+    """It outlasts the hour that an outage may take. tests/core/jobs/test_deferrals.py has a whole day."""
     chance = random.Random(1)
     failures = []
 
     def status_of(name):
-        if name == "poll" and chance.random() < 0.01:
+        if name == "poll" and chance.random() < 0.1:
             failures.append(world.now)
             return 502
         return 200
@@ -73,12 +72,12 @@ async def test_day_long_batch_survives_scattered_failed_polls(world):
     async def handler(run):
         await buy()
         await provider.send("GET", "batches/poll")
-        if world.now < DAY_S:
+        if world.now < 2 * HOUR_S:
             raise tenure.NotNow(after=60)
 
     found = await until_end(world, handler, attempts_max=1)
     assert (found.state, provider.requests["batches"]) == ("succeeded", 1)
-    assert len(failures) >= 10
+    assert failures[-1] - failures[0] > HOUR_S
 
 
 @pytest.mark.parametrize("is_step", [False, True])

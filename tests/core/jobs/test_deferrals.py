@@ -1,5 +1,7 @@
 """The delay after a deferral, and the shared limit that it holds."""
 
+import random
+
 import pytest
 
 from sidecar.core import commands as c
@@ -178,6 +180,30 @@ def test_only_own_deferral_ends_an_outage(level, between, is_ended):
     world.wait(30_000)
     fail_at_provider(world)
     assert (world.row.attempt, world.row.attempts_counted) == (4, 1 if is_ended else 2)
+
+
+class WorldWithoutTwins(World):
+    """Twins would take minutes for thousands of commands."""
+
+    def do(self, command, by=None, key=None):
+        self.now_ms += 1
+        stamp = c.Stamp(self.now_ms, EPOCH_MS + self.now_ms)
+        return self.machine.apply(stamp, c.Request(command=command, by=by, key=key))[0]
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(("level", "state"), [(8, State.FAILED), (9, State.RUNNING)])
+def test_day_long_batch_survives_one_failed_poll_in_a_hundred(level, state):
+    world = WorldWithoutTwins(level=level, retry=Retry(jitter_percent=0))
+    world.trigger()
+    chance = random.Random(1)
+    while world.now_ms < DAY_MS and world.row.state is State.RUNNING:
+        world.do(c.RenewSessions(sessions=(world.session,)))
+        if chance.random() < 0.01:
+            fail_at_provider(world)
+        else:
+            defer(world, 60_000, Source.HANDLER)
+    assert world.row.state is state
 
 
 def started_after_report(level=5, late_ms=0):
