@@ -36,7 +36,7 @@ TARGETS = {
 }
 TESTS = [
     *("tests/consensus", "tests/core", "tests/proposer", "tests/services/sessions", "tests/services/test_members.py"),
-    *("tests/client", "--ignore=tests/client/testing", "--ignore=tests/client/durable/codec"),
+    *("tests/client", "--ignore=tests/client/testing", "--ignore=tests/client/inspection/codec"),
     # This needs a listener beyond loopback.
     "--deselect=tests/consensus/test_transport.py::test_ipv6_wildcard_accepts_ipv4_connections",
     *("-m", "not (process or slow or sim)"),

@@ -19,9 +19,9 @@ from pydantic_ai.models.test import TestModel
 from sqlalchemy import orm
 from tenure import testing
 from tenure._durable.attachment import find_run
-from tenure._durable.changes import checksums, objects
-from tenure._durable.changes.unrestored import Unrestored
 from tenure._durable.definitions import Definition
+from tenure._inspection.changes import checksums, objects
+from tenure._inspection.changes.unrestored import Unrestored
 from tenure.frameworks.pydantic_ai import TenureDurability
 
 from tests.support.waiting import eventually

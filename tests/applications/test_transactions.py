@@ -13,14 +13,14 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session
 from tenure._base.notices import warn_once
-from tenure._durable.databases.transactions import has_open_transaction
+from tenure._inspection.databases.transactions import has_open_transaction
 
 QUERY = sqlalchemy.text("select 1")
 WRITE = sqlalchemy.text("insert into bookings values (1)")
 DJANGO = """
 import unittest
 import django.conf, django.db.transaction, django.test
-from tenure._durable.databases.transactions import has_open_transaction
+from tenure._inspection.databases.transactions import has_open_transaction
 
 assert not has_open_transaction([])
 django.conf.settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})

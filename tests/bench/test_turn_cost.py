@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import tenure
 from tenure._base.runtime.mailbox import Mailbox
-from tenure._durable.identity import arguments
+from tenure._inspection.identity import arguments
 from tenure._jobs import call_log
 from tenure._session.connection.session import Session
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from decimal import Decimal
 
 import pytest
-from tenure._durable.identity.arguments import digest
-from tenure._durable.identity.hashing import CHARACTERS_MIN, EMPTY_HASH, Conversations, start_step_hash
+from tenure._inspection.identity.arguments import digest
+from tenure._inspection.identity.hashing import CHARACTERS_MIN, EMPTY_HASH, Conversations, start_step_hash
 from tenure.fingerprint import fingerprint
 
 

@@ -14,10 +14,10 @@ import tenure
 import tenure.testing
 from tenure._base.serialization import JsonSerializer
 from tenure._durable.calls import current_call
-from tenure._durable.codec import codec
 from tenure._durable.forms.older_forms import once_effect, once_policy
-from tenure._durable.identity.arguments import step_identity
-from tenure._durable.library_errors.error_outcomes import NOT_DONE, outcome_of_status
+from tenure._inspection.codec import codec
+from tenure._inspection.identity.arguments import step_identity
+from tenure._inspection.library_errors.error_outcomes import NOT_DONE, outcome_of_status
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.unawaited import Unawaited
 from tenure.fingerprint import fingerprint

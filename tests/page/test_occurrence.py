@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 import tenure
 from playwright.async_api import expect
-from tenure._durable.codec import codec
+from tenure._inspection.codec import codec
 from tenure.v1 import access_pb2, access_pb2_grpc, job_pb2, session_pb2, switch_pb2
 
 from sidecar.core.kernel.levels import LEVEL

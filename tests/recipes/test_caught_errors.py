@@ -9,9 +9,8 @@ from functools import partial
 from typing import Any
 
 import pytest
-from tenure._durable.codec.exceptions import decode_error, encode_error
+from tenure._inspection.codec.exceptions import decode_error, encode_error
 
-from tests.client.durable.codec.round_trips import describe, replayed
 from tests.client.failing_servers import (
     PATIENCE,
     TIMEOUT,
@@ -23,14 +22,15 @@ from tests.client.failing_servers import (
     serving,
     timeout_for,
 )
+from tests.client.inspection.codec.round_trips import describe, replayed
 from tests.recipes import test_error_outcomes as clients
 from tests.recipes.test_error_outcomes import Send, package
 
 SENDERS = [*clients.HTTP_CLIENTS, *clients.SDKS, clients.with_resend, clients.with_slack, clients.with_async_slack]
 NEW_PROCESS = """
 import json, sys
-from tenure._durable.codec.exceptions import decode_error
-from tenure._durable.library_errors.error_outcomes import list_outcomes
+from tenure._inspection.codec.exceptions import decode_error
+from tenure._inspection.library_errors.error_outcomes import list_outcomes
 errors = map(decode_error, json.load(sys.stdin))
 print(json.dumps([[type(e).__module__, type(e).__qualname__, str(e), list_outcomes(e)] for e in errors]))
 """

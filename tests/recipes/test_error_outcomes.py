@@ -16,9 +16,8 @@ from typing import Any
 import pytest
 import tenure
 from tenure import testing
-from tenure._durable.library_errors.error_outcomes import outcome_of, outcome_of_response
+from tenure._inspection.library_errors.error_outcomes import outcome_of, outcome_of_response
 
-from tests.client.durable.library_errors.real_errors import post
 from tests.client.durable.test_once_and_steps import triggered
 from tests.client.failing_servers import (
     PATIENCE,
@@ -33,6 +32,7 @@ from tests.client.failing_servers import (
     serving,
     timeout_for,
 )
+from tests.client.inspection.library_errors.real_errors import post
 
 
 def package(name: str) -> Any:

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from tenure import providers
-from tenure._durable.codec.exceptions import decode_error, encode_error
+from tenure._inspection.codec.exceptions import decode_error, encode_error
 from tenure._jobs.library_errors.provider_errors import classify
 
 QUESTION: Any = [{"role": "user", "content": "hi"}]

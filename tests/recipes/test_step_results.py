@@ -15,7 +15,7 @@ from typing import Any
 
 import pydantic
 import pytest
-from tenure._durable.codec import codec
+from tenure._inspection.codec import codec
 
 KEY = "sk_test_never_stored"
 ANSWER = json.dumps({"city": "Oslo", "day": "2026-01-02"})
@@ -63,7 +63,7 @@ RESPONSES: dict[str, Any] = {
 PRELUDE = f"""
 import datetime, sys
 import pydantic
-from tenure._durable.codec.codec import decode, encode
+from tenure._inspection.codec.codec import decode, encode
 URL, KEY = sys.argv[1], {KEY!r}
 ASK = dict(model="m", messages=[dict(role="user", content="Where?")])
 class Trip(pydantic.BaseModel):

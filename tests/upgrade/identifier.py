@@ -23,11 +23,16 @@ from typing import Any
 
 import pydantic
 from tenure._durable.definitions import Definition
-from tenure._durable.identity.arguments import digest, step_identity
-from tenure._durable.identity.hashing import Conversations
-from tenure._durable.identity.message_ids import MessageIds
 from tenure.fingerprint import fingerprint
 
+try:
+    from tenure._inspection.identity.arguments import digest, step_identity
+    from tenure._inspection.identity.hashing import Conversations
+    from tenure._inspection.identity.message_ids import MessageIds
+except ImportError:  # before release 0.9.0
+    from tenure._durable.identity.arguments import digest, step_identity
+    from tenure._durable.identity.hashing import Conversations
+    from tenure._durable.identity.message_ids import MessageIds
 try:
     from tenure._durable.journal.locations import find_location
 except ImportError:  # release 0.7.0

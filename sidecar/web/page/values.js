@@ -4,7 +4,7 @@ import { h, pluralize } from "./dom.js";
 
 const SHOWN_MAX = 50_000;
 const INDENT_MAX = 200;
-// The clients' format for values that JSON cannot express (clients/python/src/tenure/_durable/codec/codec.py).
+// The clients' format for values that JSON cannot express (clients/python/src/tenure/_inspection/codec/codec.py).
 const TAGGED = "tenure-value:1:";
 const SCALAR = /"[^"\\]*(?:\\.[^"\\]*)*"|[^\s"[\]{},:]+/g;
 

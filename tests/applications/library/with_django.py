@@ -14,8 +14,8 @@ from django.urls import reverse_lazy
 from django.utils.functional import SimpleLazyObject
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy
-from tenure._durable.codec import codec
-from tenure._durable.codec.exceptions import encode_error
+from tenure._inspection.codec import codec
+from tenure._inspection.codec.exceptions import encode_error
 
 from tests.applications.library.serving import post, serve
 

@@ -21,7 +21,7 @@ from tests.client.sidecar_helpers import options
 from tests.support.waiting import eventually
 
 PACKAGE = Path(tenure.__file__).parent
-PARTS = ["_election", "_jobs", "_durable", "_models"]
+PARTS = ["_election", "_jobs", "_inspection", "_durable", "_models"]
 # 0.6 times what a leader loaded in release 0.5.0. That figure left the stubs out, and this limit includes them.
 LEADER_LINES_MAX = 20_800
 
@@ -50,7 +50,7 @@ def copy_without(folder, first_deleted):
     [
         ("lease", "_election", [True]),
         ("leaders", "_jobs", ["stopped"] * 2),
-        ("plain_job", "_durable", [[{"order": 7}, 2, "half"]]),
+        ("plain_job", "_inspection", [[{"order": 7}, 2, "half"]]),
     ],
 )
 def test_part_works_with_later_parts_deleted(address, folder, program, first_deleted, expected):
@@ -104,7 +104,7 @@ async def test_recorded_path_is_checked_without_any_call(address, client):
     await client.work()
 
     found = await asyncio.to_thread(run_program, "no_effect", address, "path")
-    assert found["parts"] == {"_jobs", "_durable"}
+    assert found["parts"] == {"_jobs", "_inspection", "_durable"}
     assert found["late"] == []
     assert len(await client.occurrences("path", held_only=True)) == 1
 

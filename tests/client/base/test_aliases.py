@@ -17,8 +17,8 @@ import tenure
 from tenure import testing
 from tenure._base.aliases import ALIASES
 from tenure._base.stored_modules import CURRENT_MODULES
-from tenure._durable.codec.loaded_classes import find_loaded, reference_to
 from tenure._durable.journal import entries
+from tenure._inspection.codec.loaded_classes import find_loaded, reference_to
 
 from chaos.sim import releases
 from tests.client.base.released_names import list_public_names, read_names
@@ -210,6 +210,14 @@ def test_stored_module_forwards_to_its_current_file(stored: str, current: str) -
         ("tenure._extensions.providers.body_errors", "tenure._models.providers.body_errors", "BodyError"),
         ("tenure._extensions.commands.child", "tenure._jobs.commands.child", "NotStarted"),
         ("tenure._providers.errors", "tenure._jobs.library_errors.provider_errors", "Verdict"),
+        ("tenure._base.codec.encoder", "tenure._inspection.codec.encoder", "Unsupported"),
+        ("tenure._base.codec.error_decoder", "tenure._inspection.codec.error_decoder", "Omitted"),
+        ("tenure._base.codec.stand_in", "tenure._inspection.codec.stand_in", "StandIn"),
+        ("tenure._base.lazy_values", "tenure._inspection.databases.lazy_values", "NotLoadable"),
+        ("tenure._replay.changes.handles", "tenure._inspection.changes.handles", "Handle"),
+        ("tenure._replay.databases.uncommitted_writes", "tenure._inspection.databases.uncommitted_writes", "_Writes"),
+        ("tenure._replay.identity.hashing", "tenure._inspection.identity.hashing", "Hash"),
+        ("tenure._replay.library_errors.verdicts", "tenure._inspection.library_errors.verdicts", "Verdict"),
     ],
 )
 def test_private_class_keeps_its_stored_path(stored: str, current: str, name: str) -> None:
@@ -218,9 +226,19 @@ def test_private_class_keeps_its_stored_path(stored: str, current: str, name: st
     assert find_loaded(stored, name) is moved
 
 
+@pytest.mark.parametrize(
+    ("module", "name"), [("stand_in", "StandIn"), ("stand_in", "Stored"), ("error_decoder", "Omitted")]
+)
+def test_part_of_a_replayed_value_keeps_its_pickled_path(module: str, name: str) -> None:
+    moved = getattr(import_module(f"tenure._inspection.codec.{module}"), name)
+    released = f"ctenure._durable.codec.{module}\n{name}\n".encode()
+    assert pickle.dumps(moved, protocol=0).startswith(released)
+    assert pickle.loads(released + b".") is moved  # noqa: S301
+
+
 @pytest.mark.process
 def test_stored_public_class_is_found_before_its_first_use() -> None:
-    finder = "from tenure._durable.codec.loaded_classes import ClassFinder"
+    finder = "from tenure._inspection.codec.loaded_classes import ClassFinder"
     run_python(f"{finder}; assert ClassFinder(None).find(('tenure.usage', 'Price'))")
 
 

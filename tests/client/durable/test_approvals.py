@@ -11,7 +11,7 @@ import threading
 import pytest
 import requests
 import tenure
-from tenure._durable.identity.arguments import digest
+from tenure._inspection.identity.arguments import digest
 from tenure.v1 import job_pb2
 
 from tests.client.durable.support import approve_all, asked, fail_first, serving, triggered

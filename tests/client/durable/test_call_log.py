@@ -10,7 +10,7 @@ import grpc
 import httpx2
 import pytest
 import tenure
-from tenure._durable.identity.arguments import describe_arguments
+from tenure._inspection.identity.arguments import describe_arguments
 from tenure._jobs import call_log
 from tenure._session.connection.session import Session
 from tenure.metering import async_client

@@ -5,7 +5,7 @@ import functools
 
 import pytest
 import tenure
-from tenure._durable.identity.arguments import describe_arguments
+from tenure._inspection.identity.arguments import describe_arguments
 
 from tests.client.durable.support import triggered
 

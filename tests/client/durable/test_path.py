@@ -284,7 +284,7 @@ async def test_lost_step_result_holds_occurrence_instead_of_repeating_effect(sta
     async def handler(run):
         await pay((await plan())[0])
         if loss == "unreadable":
-            monkeypatch.setattr("tenure._durable.codec.codec.decode", lambda *_: 1 / 0)
+            monkeypatch.setattr("tenure._inspection.codec.codec.decode", lambda *_: 1 / 0)
         fail_first(run)
 
     async with start(handler) as job:

@@ -12,7 +12,7 @@ import tenure
 from tenure import testing
 from tenure._base.runtime.host_process import requests as technique
 from tenure._durable import observed_requests
-from tenure._durable.library_errors import request_outcomes
+from tenure._inspection.library_errors import request_outcomes
 
 from tests.client.durable.http_libraries import every_library, run_effect
 from tests.client.failing_servers import PATIENCE, Http, serving

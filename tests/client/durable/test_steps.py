@@ -19,7 +19,7 @@ async def test_second_lost_step_does_not_hide_the_first(start, style, mail, monk
         if run.attempt == 1:
             await pay(order)
         await report()
-        monkeypatch.setattr("tenure._durable.codec.codec.decode", lambda *_: 1 / 0)
+        monkeypatch.setattr("tenure._inspection.codec.codec.decode", lambda *_: 1 / 0)
         fail_first(run)
         await pay(order)
 

@@ -22,10 +22,10 @@ import tenure.testing
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from tenure._base.runtime.host_process.waits import waits_for_lock
-from tenure._durable.changes.digests import digest_data
-from tenure._durable.changes.stored import Stored
 from tenure._durable.journal.handling import list_handled_in_task
 from tenure._durable.restoring import call_changes, switched_fields
+from tenure._inspection.changes.digests import digest_data
+from tenure._inspection.changes.stored import Stored
 from tenure.v1 import overview_pb2, overview_pb2_grpc
 
 from tests.client.durable.support import Async, fail_first

@@ -16,21 +16,21 @@ from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blockin
 from tenure._durable.approvals import Approval
 from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, call_id, current_call
-from tenure._durable.databases.lazy_values import NotLoadable
 from tenure._durable.definitions import Caller, Definition, Identity, Key
 from tenure._durable.effects import FINGERPRINT_DIGITS, Effect, bind
 from tenure._durable.error_policy import ProofPolicy
 from tenure._durable.forms.older_forms import once_effect, once_policy
 from tenure._durable.forms.older_messages import choose_effect, choose_step
 from tenure._durable.idempotency import EffectOptions, check_one_write, effect_options, owner_loss_of
-from tenure._durable.identity.arguments import captured_by
-from tenure._durable.identity.message_ids import MessageIds
 from tenure._durable.journal.locations import find_location
 from tenure._durable.journal.sites import Site, find_site
 from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.keyed_tries import KeyedTry
 from tenure._durable.state import RunState
 from tenure._durable.steps import Step
+from tenure._inspection.databases.lazy_values import NotLoadable
+from tenure._inspection.identity.arguments import captured_by
+from tenure._inspection.identity.message_ids import MessageIds
 from tenure._jobs.active_run import has_active_runs
 from tenure._jobs.unawaited import as_coroutine_function
 from tenure._session.older_sidecars import Feature, effects_not_enabled, scope_not_enabled

@@ -1,7 +1,7 @@
 """The values that describe jobs and occurrences."""
 
 from tenure._api.jobs.options import job_info
-from tenure._durable.identity.arguments import digest
+from tenure._inspection.identity.arguments import digest
 from tenure.v1 import job_pb2
 
 

@@ -16,9 +16,9 @@ import tenure
 import tenure.testing
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, run_blocking
 from tenure._base.runtime.host_process.waits import waits_for_tasks
-from tenure._durable.changes.stored import Stored, attach, detach
-from tenure._durable.codec import codec
 from tenure._durable.steps import Step
+from tenure._inspection.changes.stored import Stored, attach, detach
+from tenure._inspection.codec import codec
 from tenure._models.loops.loop import Loop
 from tenure._models.loops.tools import Kind, Told, kind_of
 
@@ -532,7 +532,7 @@ async def test_shared_object_is_never_overwritten(item, caplog):
 
 
 async def test_large_catalog_hides_no_cart(caplog, monkeypatch):
-    monkeypatch.setattr("tenure._durable.changes.tracker.OBJECTS_MAX", 20)
+    monkeypatch.setattr("tenure._inspection.changes.tracker.OBJECTS_MAX", 20)
 
     def note(context):
         context.data.other.other.notes.append("tea")

@@ -11,7 +11,7 @@ import pytest
 import tenure.testing
 from tenure._base.runtime.drivers import IN_LOOP
 from tenure._durable.attachment import find_run
-from tenure._durable.changes.stored import detach
+from tenure._inspection.changes.stored import detach
 from tenure._models.loops.loop import Loop
 from tenure._models.loops.tools import Kind
 
@@ -292,7 +292,7 @@ async def test_lookup_and_large_state_keep_their_notice(caplog, monkeypatch):
 
     assert (await tenure.testing.run(handler, attempts=3)).state == "succeeded"
     assert "from elsewhere" in caplog.text
-    monkeypatch.setattr("tenure._durable.changes.tracker.OBJECTS_MAX", 5)
+    monkeypatch.setattr("tenure._inspection.changes.tracker.OBJECTS_MAX", 5)
     assert not await play(twice(lambda _: run_agent(Cart([{} for _ in range(9)]), setting(int))))
     assert "too large" in caplog.text
 

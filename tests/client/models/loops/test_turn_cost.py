@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD
-from tenure._durable.changes import tracker
 from tenure._durable.journal import locations
+from tenure._inspection.changes import tracker
 from tenure._models.loops.loop import Framework, Loop
 
 from tests.client.durable.support import Sync

@@ -10,7 +10,7 @@ import pydantic
 import pytest
 import tenure.testing
 from tenure._durable.attachment import find_run
-from tenure._durable.changes.stored import detach
+from tenure._inspection.changes.stored import detach
 from tenure._models.loops.tools import Kind
 
 from tests.client.durable.support import fail_first
@@ -150,7 +150,7 @@ def test_replayed_error_names_changed_arguments(caplog):
 
 
 async def test_state_too_large_to_compare_is_named(caplog, monkeypatch):
-    monkeypatch.setattr("tenure._durable.changes.checksums.BUFFER_BYTES_MAX", 8)
+    monkeypatch.setattr("tenure._inspection.changes.checksums.BUFFER_BYTES_MAX", 8)
     await replay(lambda: run_agent(Cart(other=bytearray(10)), *running("s.other[1] = 1")))
     assert "the state is too large" in caplog.text
 

@@ -33,7 +33,7 @@ _MODULES = {
     "handlers": "tenure._jobs.handlers",
     "worker": "tenure._jobs.worker",
     "attachment": "tenure._durable.attachment",
-    "codec": "tenure._durable.codec.codec",
+    "codec": "tenure._inspection.codec.codec",
     "idempotent": "tenure._durable.forms.idempotent",
     "older_forms": "tenure._durable.forms.older_forms",
     "sharing": "tenure._models.loops.sharing",
@@ -63,11 +63,11 @@ def _load(name: str) -> ModuleType:
 
 if TYPE_CHECKING:
     from tenure._durable import attachment as attachment
-    from tenure._durable.codec import codec as codec
     from tenure._durable.forms import idempotent as idempotent
     from tenure._durable.forms import older_forms as older_forms
     from tenure._election import declarations as declarations
     from tenure._election import leaders as leaders
+    from tenure._inspection.codec import codec as codec
     from tenure._jobs import active_run as active_run
     from tenure._jobs import every_replica as every_replica
     from tenure._jobs import handler_specs as handler_specs

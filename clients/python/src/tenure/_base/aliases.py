@@ -95,7 +95,7 @@ ALIASES = {
     "forks:LOOK_S": "_base.runtime.forks:POLL_S",
     "forks:THREADS_OF_GRPC": "_base.runtime.forks:GRPC_THREAD_PREFIXES",
     "forks:log": "_base.runtime.loop:log",
-    "frameworks.langchain:IGNORED": "_durable.identity.graph_arguments:IGNORED",
+    "frameworks.langchain:IGNORED": "_inspection.identity.graph_arguments:IGNORED",
     "handlers": "_jobs.handlers",
     "handlers:Body": "_session.serving.handler_calls:HandlerCall",
     "handlers:Surroundings": "_session.serving.handler_calls:CallerContext",

@@ -7,9 +7,13 @@ in aliases.py, this one is always loaded.
 __all__ = ["CURRENT_MODULES", "current_module", "stored_module"]
 
 CURRENT_MODULES = {
-    # Only pickles have these two. Of several rows for one module, the codec writes the last.
+    # Only pickles have these four. Of several rows for one module, the codec writes the last.
     "tenure._base.library_errors.provider_errors": "tenure._jobs.library_errors.provider_errors",
     "tenure._base.library_errors.provider_names": "tenure._jobs.library_errors.provider_names",
+    "tenure._durable.codec.error_decoder": "tenure._inspection.codec.error_decoder",  # Omitted
+    "tenure._durable.codec.stand_in": "tenure._inspection.codec.stand_in",  # StandIn and Stored
+    "tenure._base.codec.error_decoder": "tenure._inspection.codec.error_decoder",
+    "tenure._base.codec.stand_in": "tenure._inspection.codec.stand_in",
     "tenure._compat.formats": "tenure._session.records.older_formats",  # the error of an interrupted effect
     "tenure._effects.doubts": "tenure._session.records.doubts",  # EffectInDoubt
     "tenure._effects.serialization": "tenure._base.serialization",  # JsonSerializer
@@ -19,11 +23,15 @@ CURRENT_MODULES = {
 }
 # Any other private class can be stored too, for example as the cause of an error. A package stands for its modules.
 _CURRENT = CURRENT_MODULES | {
-    "tenure._base.codec": "tenure._durable.codec",
-    "tenure._base.lazy_values": "tenure._durable.databases.lazy_values",
+    "tenure._base.codec": "tenure._inspection.codec",
+    "tenure._base.lazy_values": "tenure._inspection.databases.lazy_values",
     "tenure._extensions": "tenure._models",
     "tenure._extensions.commands": "tenure._jobs.commands",
     "tenure._replay": "tenure._durable",
+    "tenure._replay.changes": "tenure._inspection.changes",
+    "tenure._replay.databases": "tenure._inspection.databases",
+    "tenure._replay.identity": "tenure._inspection.identity",
+    "tenure._replay.library_errors": "tenure._inspection.library_errors",
 }
 _STORED = {current: stored for stored, current in _CURRENT.items()}
 
@@ -33,7 +41,8 @@ def current_module(stored: str) -> str:
 
 
 def stored_module(current: str) -> str:
-    return _translate(current, _STORED)
+    # A class may give the released name of its module, for the sake of pickles.
+    return _translate(CURRENT_MODULES.get(current, current), _STORED)
 
 
 def _translate(module: str, table: dict[str, str]) -> str:

@@ -25,10 +25,10 @@ from tenure._base.runtime.drivers import Driver
 from tenure._durable import decisions
 from tenure._durable.calls import Call
 from tenure._durable.decisions import Action
-from tenure._durable.identity.arguments import digest, exactly
-from tenure._durable.identity.instances import plain_data, public_attributes
-from tenure._durable.identity.older_approvals import released_action_key
 from tenure._durable.state import RunState
+from tenure._inspection.identity.arguments import digest, exactly
+from tenure._inspection.identity.instances import plain_data, public_attributes
+from tenure._inspection.identity.older_approvals import released_action_key
 from tenure._session.older_sidecars import Feature
 from tenure.v1 import job_pb2
 

@@ -9,9 +9,9 @@ from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._durable import endings, oversized
 from tenure._durable.calls import Call, current_call
 from tenure._durable.facts import CHECKPOINT
-from tenure._durable.identity.arguments import describe_arguments
 from tenure._durable.journal.locations import find_location
 from tenure._durable.state import RunState
+from tenure._inspection.identity.arguments import describe_arguments
 from tenure._jobs import views
 from tenure._jobs.active_run import ActiveRun, DurableCalls
 from tenure._session.records.records import Admission

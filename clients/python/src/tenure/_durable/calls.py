@@ -16,8 +16,8 @@ from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.runtime.host_process.requests import OnRequestEnd, watch_requests
 from tenure._base.runtime.sent_requests import SentEmail, SentRequest
 from tenure._base.runtime.spawned import is_tracked
-from tenure._durable.changes.tracker import Change, Root, Watch
 from tenure._durable.observed_requests import ObservedRequests
+from tenure._inspection.changes.tracker import Change, Root, Watch
 
 __all__ = ["Call", "LoopScope", "Numbers", "call_id", "current_call", "idempotent_call"]
 

@@ -26,15 +26,15 @@ from tenure._base import errors
 from tenure._base.runtime.host_process.inspection import list_names
 from tenure._base.serialization import yields
 from tenure._durable.calls import current_call
-from tenure._durable.changes.rows import find_session
-from tenure._durable.codec.object_state import has
-from tenure._durable.databases.lazy_values import own_dict, row_state
 from tenure._durable.explanations import REPEATED_TOOL
-from tenure._durable.identity.arguments import captured_by, comparable_fields, digest, fields_of, summarize
-from tenure._durable.identity.graph_arguments import describe_objects, list_threads, stabilize
-from tenure._durable.identity.hashing import EMPTY_HASH, Conversations, Hash, start_step_hash
-from tenure._durable.identity.instances import plain_data, public_attributes
-from tenure._durable.identity.tool_contexts import identify_context, is_context, list_agent_runs
+from tenure._inspection.changes.rows import find_session
+from tenure._inspection.codec.object_state import has
+from tenure._inspection.databases.lazy_values import own_dict, row_state
+from tenure._inspection.identity.arguments import captured_by, comparable_fields, digest, fields_of, summarize
+from tenure._inspection.identity.graph_arguments import describe_objects, list_threads, stabilize
+from tenure._inspection.identity.hashing import EMPTY_HASH, Conversations, Hash, start_step_hash
+from tenure._inspection.identity.instances import plain_data, public_attributes
+from tenure._inspection.identity.tool_contexts import identify_context, is_context, list_agent_runs
 from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._jobs.proxies import is_proxy
 

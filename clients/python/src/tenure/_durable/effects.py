@@ -34,7 +34,6 @@ from tenure._base.text import shorten
 from tenure._durable import decisions
 from tenure._durable.approvals import Approval
 from tenure._durable.calls import Call, call_id, current_call
-from tenure._durable.changes.stored import detach
 from tenure._durable.decisions import Action
 from tenure._durable.definitions import Caller
 from tenure._durable.error_policy import may_await_approval
@@ -48,6 +47,7 @@ from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.restoring.transaction_check import TransactionCheck
 from tenure._durable.state import RunState
 from tenure._durable.strict_advice import advise_strict
+from tenure._inspection.changes.stored import detach
 from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._jobs.waits import check_not_closing
 from tenure._session.older_sidecars import Feature

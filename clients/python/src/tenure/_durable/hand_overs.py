@@ -25,11 +25,11 @@ from tenure._base.marks import HandedOver
 from tenure._base.runtime.drivers import IN_THREAD, Driver
 from tenure._base.runtime.spawned import list_handler_tasks
 from tenure._durable.calls import Call
-from tenure._durable.codec.exceptions import decode_error
 from tenure._durable.journal.entries import Outcome, StoppedCall
 from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.path import POLL_S
 from tenure._durable.state import RunState
+from tenure._inspection.codec.exceptions import decode_error
 from tenure._session.connection import causes
 from tenure._session.older_sidecars import Feature
 from tenure._session.records.attempts import current_owner

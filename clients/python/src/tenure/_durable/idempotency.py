@@ -17,9 +17,9 @@ from tenure._base.runtime.drivers import Driver
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.serialization import Serializer, yields
 from tenure._durable.calls import Call
-from tenure._durable.codec.codec import is_tagged
-from tenure._durable.codec.results import ResultSerializer
 from tenure._durable.error_policy import ErrorPolicy
+from tenure._inspection.codec.codec import is_tagged
+from tenure._inspection.codec.results import ResultSerializer
 from tenure._jobs.call_log import current_entry
 from tenure._session.records.attempts import RESULT_BYTES_MAX, AttemptState, Failure, unstorable
 from tenure._session.records.dedup import (

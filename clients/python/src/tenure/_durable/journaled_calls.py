@@ -20,8 +20,6 @@ from tenure._base.runtime.drivers import IN_THREAD, Driver
 from tenure._base.tracebacks import identify_error, list_causes
 from tenure._durable import decisions
 from tenure._durable.calls import Call, Numbers, call_id, current_call
-from tenure._durable.changes.stored import Stored
-from tenure._durable.codec.exceptions import decode_error, encode_error
 from tenure._durable.decisions import Action
 from tenure._durable.facts import FailedCall
 from tenure._durable.journal.entries import Entry, Outcome
@@ -31,6 +29,8 @@ from tenure._durable.order import Position, Rank
 from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_changes import CallChanges
 from tenure._durable.state import RunState
+from tenure._inspection.changes.stored import Stored
+from tenure._inspection.codec.exceptions import decode_error, encode_error
 from tenure._jobs.origins import current_location
 from tenure._jobs.waits import check_not_closing
 

@@ -24,7 +24,7 @@ from weakref import WeakSet
 
 from tenure._base.runtime.host_process.requests import OnRequestEnd
 from tenure._base.runtime.sent_requests import SentRequest
-from tenure._durable.library_errors.request_outcomes import Purpose, Request, read_request
+from tenure._inspection.library_errors.request_outcomes import Purpose, Request, read_request
 
 __all__ = ["ObservedRequests"]
 

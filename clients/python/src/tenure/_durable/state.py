@@ -24,16 +24,16 @@ from tenure._base import errors
 from tenure._base.runtime.drivers import IN_THREAD, Driver
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id, current_call
-from tenure._durable.changes.omissions import Omissions
-from tenure._durable.changes.tracker import Tracker
 from tenure._durable.decisions import Action
 from tenure._durable.definitions import Caller
-from tenure._durable.identity.hashing import Conversations
 from tenure._durable.journal.journal_pages import JournalPages
 from tenure._durable.keyed_tries import Failures
 from tenure._durable.path import Path
 from tenure._durable.read_ahead import EffectScan, StepScan
 from tenure._durable.replay import Replay
+from tenure._inspection.changes.omissions import Omissions
+from tenure._inspection.changes.tracker import Tracker
+from tenure._inspection.identity.hashing import Conversations
 from tenure._jobs.active_run import ActiveRun
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.resending import persist

@@ -26,14 +26,14 @@ from tenure._base.serialization import return_hint
 from tenure._base.text import shorten
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
-from tenure._durable.changes.stored import detach
-from tenure._durable.codec import codec
 from tenure._durable.decisions import Action
 from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
 from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.polls import is_pending_poll
 from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.state import RunState
+from tenure._inspection.changes.stored import detach
+from tenure._inspection.codec import codec
 from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._jobs.waits import check_not_closing
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED, persist

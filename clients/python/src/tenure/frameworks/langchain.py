@@ -17,8 +17,8 @@ from uuid import uuid4
 from tenure._base.forwarding import forward_old_names
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, bind_work, call_either, run_blocking
 from tenure._durable.attachment import find_run
-from tenure._durable.identity.graph_arguments import list_configured, stabilize
 from tenure._durable.state import RunState
+from tenure._inspection.identity.graph_arguments import list_configured, stabilize
 from tenure._models.loops.loop import Framework, Loop
 from tenure._models.loops.shared_data import identify_data
 from tenure._models.loops.tools import Kind, Told, read_tool_names

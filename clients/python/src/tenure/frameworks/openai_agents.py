@@ -19,7 +19,7 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, call_either, run_blocking
-from tenure._durable.identity.plain_values import plain_values
+from tenure._inspection.identity.plain_values import plain_values
 from tenure._models.loops.loop import Framework, Loop
 from tenure._models.loops.tools import Kind, Told, kind_of, read_tool_names, reraise
 

@@ -26,7 +26,7 @@ from tenure._base import errors
 from tenure._base.runtime.django_connections import manage_anyio_thread
 from tenure._base.runtime.drivers import IN_LOOP
 from tenure._durable.attachment import find_run
-from tenure._durable.identity.plain_values import plain_values
+from tenure._inspection.identity.plain_values import plain_values
 from tenure._jobs.call_log import current_entry
 from tenure._models.loops.loop import Framework, Loop
 from tenure._models.loops.prompts import Prompt

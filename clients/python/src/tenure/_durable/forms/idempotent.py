@@ -12,11 +12,11 @@ from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._base.serialization import JsonSerializer, Serializer
 from tenure._durable.calls import Call, idempotent_call
-from tenure._durable.codec.results import ResultSerializer
 from tenure._durable.error_policy import ErrorPolicy, ProofPolicy
 from tenure._durable.forms.older_error_policy import OlderErrorPolicy
 from tenure._durable.idempotency import EffectOptions, check_one_write, perform, reject_generator
 from tenure._durable.strict_advice import advise_strict
+from tenure._inspection.codec.results import ResultSerializer
 from tenure._session.connection.connection import Connection
 from tenure._session.records.attempts import AttemptState, Failure
 from tenure._session.records.dedup import (

@@ -13,7 +13,7 @@ from tenure._base import errors
 from tenure._base.notices import warn_once
 from tenure._durable.calls import Call
 from tenure._durable.error_policy import find_unconfirmed_write, is_proof, judge_declined, repeatable_failure
-from tenure._durable.library_errors.error_outcomes import outcome_of
+from tenure._inspection.library_errors.error_outcomes import outcome_of
 from tenure._session.records.attempts import Failure
 from tenure._session.records.dedup import (
     Classify,

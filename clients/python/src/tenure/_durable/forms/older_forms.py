@@ -18,14 +18,14 @@ from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.attachment import attach
 from tenure._durable.calls import Call
-from tenure._durable.codec.results import ResultSerializer
 from tenure._durable.definitions import Caller
 from tenure._durable.effects import FINGERPRINT_DIGITS, Effect, bind
 from tenure._durable.forms.older_error_policy import OlderErrorPolicy
 from tenure._durable.idempotency import EffectOptions, owner_loss_of, reject_generator
-from tenure._durable.identity.arguments import captured_by, step_identity, summarize
 from tenure._durable.state import RunState
 from tenure._durable.steps import Step
+from tenure._inspection.codec.results import ResultSerializer
+from tenure._inspection.identity.arguments import captured_by, step_identity, summarize
 from tenure._jobs.active_run import ActiveRun
 from tenure._session.records.dedup import Classify, ErrorOutcome, InDoubt
 from tenure.fingerprint import fingerprint

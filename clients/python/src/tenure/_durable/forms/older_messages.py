@@ -16,10 +16,10 @@ from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import Call, call_id, current_call
 from tenure._durable.definitions import Definition, Identity
 from tenure._durable.effects import FINGERPRINT_DIGITS
-from tenure._durable.identity.graph_arguments import stabilize
-from tenure._durable.identity.older_approvals import released_action_key
 from tenure._durable.state import RunState
 from tenure._durable.steps import Step
+from tenure._inspection.identity.graph_arguments import stabilize
+from tenure._inspection.identity.older_approvals import released_action_key
 
 __all__ = ["choose_effect", "choose_step"]
 

@@ -21,8 +21,8 @@ from weakref import ref
 
 from tenure._base.runtime.host_process.inspection import task_arguments
 from tenure._durable.calls import call_id
-from tenure._durable.identity.arguments import name_mapped_row, stored_fields
 from tenure._durable.journal.handling import list_handled
+from tenure._inspection.identity.arguments import name_mapped_row, stored_fields
 from tenure._jobs.origins import Origin, current_location
 from tenure._jobs.proxies import is_proxy
 

@@ -9,9 +9,11 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from tenure._durable.calls import Call
-from tenure._durable.changes.digests import ABSENT, digest_data
-from tenure._durable.changes.edits import Edit, compare
-from tenure._durable.changes.objects import (
+from tenure._durable.restoring.switched_fields import SwitchedFields
+from tenure._durable.state import RunState
+from tenure._inspection.changes.digests import ABSENT, digest_data
+from tenure._inspection.changes.edits import Edit, compare
+from tenure._inspection.changes.objects import (
     SCALARS,
     Path,
     find_private_field,
@@ -25,15 +27,13 @@ from tenure._durable.changes.objects import (
     read_parts,
     walk,
 )
-from tenure._durable.changes.omissions import ARGUMENT, Omission
-from tenure._durable.changes.rows import find_session
-from tenure._durable.changes.unrestored import Unrestored
-from tenure._durable.codec.loaded_classes import derives
-from tenure._durable.codec.object_state import declares_fields, has
-from tenure._durable.identity.graph_arguments import is_injected
-from tenure._durable.identity.tool_contexts import data_of, is_context
-from tenure._durable.restoring.switched_fields import SwitchedFields
-from tenure._durable.state import RunState
+from tenure._inspection.changes.omissions import ARGUMENT, Omission
+from tenure._inspection.changes.rows import find_session
+from tenure._inspection.changes.unrestored import Unrestored
+from tenure._inspection.codec.loaded_classes import derives
+from tenure._inspection.codec.object_state import declares_fields, has
+from tenure._inspection.identity.graph_arguments import is_injected
+from tenure._inspection.identity.tool_contexts import data_of, is_context
 from tenure.v1 import job_pb2
 
 __all__ = ["ARGUMENTS", "UNNAMED", "CallArguments", "find_self", "list_omitted_arguments"]

@@ -24,21 +24,21 @@ from tenure._base import errors
 from tenure._base.credentials import has_secret
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import Call
-from tenure._durable.changes import omissions
-from tenure._durable.changes.edits import Edit, Footprint, apply, is_present
-from tenure._durable.changes.objects import SCALARS, Path, follow, is_private_place
-from tenure._durable.changes.rows import list_states
-from tenure._durable.changes.slices import watch_function
-from tenure._durable.changes.stored import Stored, StoredChange, attach, list_changes
-from tenure._durable.changes.tracker import Root, Watch
-from tenure._durable.changes.values import HAS_SECRET, decode_values
-from tenure._durable.databases.lazy_values import own_dict
 from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_arguments import ARGUMENTS, UNNAMED, CallArguments, find_self
 from tenure._durable.restoring.overlaps import Overlaps, describe_place
 from tenure._durable.restoring.strict_changes import StrictChanges
 from tenure._durable.restoring.switched_fields import SwitchedFields, warn_of_switched
 from tenure._durable.state import RunState
+from tenure._inspection.changes import omissions
+from tenure._inspection.changes.edits import Edit, Footprint, apply, is_present
+from tenure._inspection.changes.objects import SCALARS, Path, follow, is_private_place
+from tenure._inspection.changes.rows import list_states
+from tenure._inspection.changes.slices import watch_function
+from tenure._inspection.changes.stored import Stored, StoredChange, attach, list_changes
+from tenure._inspection.changes.tracker import Root, Watch
+from tenure._inspection.changes.values import HAS_SECRET, decode_values
+from tenure._inspection.databases.lazy_values import own_dict
 from tenure._jobs.call_log import current_entry
 from tenure._session.records.attempts import RESULT_BYTES_MAX
 from tenure.v1 import job_pb2

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable, Iterator
 
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import call_id
-from tenure._durable.changes.edits import Edit
-from tenure._durable.changes.stored import Stored, StoredChange, detach
 from tenure._durable.state import RunState
+from tenure._inspection.changes.edits import Edit
+from tenure._inspection.changes.stored import Stored, StoredChange, detach
 from tenure._session.connection.resending import persist
 from tenure._session.connection.session import GET_RECORD, GET_STEP
 from tenure.v1 import dedup_pb2, job_pb2

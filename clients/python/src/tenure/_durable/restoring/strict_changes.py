@@ -10,9 +10,15 @@ from collections.abc import Iterable, Iterator
 from tenure._base.runtime.drivers import Driver
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
-from tenure._durable.changes.edits import Edit
-from tenure._durable.changes.objects import find_private_field, follow
-from tenure._durable.changes.omissions import (
+from tenure._durable.decisions import Action
+from tenure._durable.facts import Question, enclosing_ids
+from tenure._durable.records import hold_path
+from tenure._durable.restoring.call_arguments import ARGUMENTS, list_omitted_arguments
+from tenure._durable.restoring.overlaps import load_changes
+from tenure._durable.state import RunState
+from tenure._inspection.changes.edits import Edit
+from tenure._inspection.changes.objects import find_private_field, follow
+from tenure._inspection.changes.omissions import (
     ACCEPTING,
     GONE,
     HIDDEN,
@@ -23,13 +29,7 @@ from tenure._durable.changes.omissions import (
     explain,
     name_fields,
 )
-from tenure._durable.changes.stored import StoredChange
-from tenure._durable.decisions import Action
-from tenure._durable.facts import Question, enclosing_ids
-from tenure._durable.records import hold_path
-from tenure._durable.restoring.call_arguments import ARGUMENTS, list_omitted_arguments
-from tenure._durable.restoring.overlaps import load_changes
-from tenure._durable.state import RunState
+from tenure._inspection.changes.stored import StoredChange
 
 __all__ = ["StrictChanges", "hold_if_skipped", "hold_unless_accepted"]
 

@@ -26,15 +26,15 @@ from uuid import UUID
 
 from tenure._base.credentials import is_credential, name_of_pair
 from tenure._durable.calls import Call
-from tenure._durable.changes import objects
-from tenure._durable.changes.digests import digest_data
-from tenure._durable.changes.edits import trim_path
-from tenure._durable.changes.objects import SCALARS, Path, is_client, is_library, is_same, read_parts
-from tenure._durable.changes.omissions import ARGUMENT, Omission, explain
-from tenure._durable.changes.slices import watch_function
-from tenure._durable.changes.tracker import PARTS_PER_OBJECT, Tracker, Watch
-from tenure._durable.codec.object_state import declares_fields
 from tenure._durable.state import RunState
+from tenure._inspection.changes import objects
+from tenure._inspection.changes.digests import digest_data
+from tenure._inspection.changes.edits import trim_path
+from tenure._inspection.changes.objects import SCALARS, Path, is_client, is_library, is_same, read_parts
+from tenure._inspection.changes.omissions import ARGUMENT, Omission, explain
+from tenure._inspection.changes.slices import watch_function
+from tenure._inspection.changes.tracker import PARTS_PER_OBJECT, Tracker, Watch
+from tenure._inspection.codec.object_state import declares_fields
 from tenure.v1 import job_pb2
 
 __all__ = ["SwitchedFields", "warn_of_switched"]

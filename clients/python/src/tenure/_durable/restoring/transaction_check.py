@@ -14,9 +14,9 @@ from __future__ import annotations
 from tenure._base import errors
 from tenure._base.notices import warn_once
 from tenure._durable.calls import Call
-from tenure._durable.databases.implicit_transactions import has_implicit_write
-from tenure._durable.databases.transactions import find_connections, has_open_transaction, is_open
 from tenure._durable.state import RunState
+from tenure._inspection.databases.implicit_transactions import has_implicit_write
+from tenure._inspection.databases.transactions import find_connections, has_open_transaction, is_open
 from tenure._session.records.attempts import Failure
 from tenure.v1 import job_pb2
 

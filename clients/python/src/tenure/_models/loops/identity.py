@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from tenure._durable.identity.arguments import digest
+from tenure._inspection.identity.arguments import digest
 
 __all__ = ["digest_texts"]
 

@@ -5,7 +5,7 @@ Rules
     branch, so the later turns of the old one are not replayed.
   * If a turn is missing although effects have followed it, the occurrence is held.
   * A tool call is identified by its turn, its index, its name and its arguments. tools.py records it.
-  * What a tool changes in the loop's state is part of its result (_durable/changes).
+  * What a tool changes in the loop's state is part of its result (_inspection/changes).
   * An error of the model or of a tool is journaled like a step's, so a replay comes to the same fallback.
   * A kill, a deferral, a doubt or any other error of Tenure *stops* the loop: every later call raises it too.
   * A tool's exception waits for the other running tools, because a framework would cancel them and leave them in doubt.
@@ -33,13 +33,13 @@ from tenure._base.runtime.drivers import Driver, bind_work, call_either
 from tenure._base.tracebacks import identify_error
 from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, LoopScope, call_id, current_call
-from tenure._durable.changes.tracker import Root, Watch
 from tenure._durable.effects import FINGERPRINT_DIGITS
-from tenure._durable.identity.arguments import digest
 from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.restoring.strict_changes import hold_if_skipped, hold_unless_accepted
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
+from tenure._inspection.changes.tracker import Root, Watch
+from tenure._inspection.identity.arguments import digest
 from tenure._jobs import leftovers
 from tenure._models.loops.identity import digest_texts
 from tenure._models.loops.numbering import Numbering, Seat

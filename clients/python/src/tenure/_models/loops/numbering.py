@@ -22,9 +22,9 @@ from concurrent.futures import Future
 from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import Call, call_id
-from tenure._durable.identity.arguments import digest
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
+from tenure._inspection.identity.arguments import digest
 from tenure._models.loops.prompts import Prompt, PromptDigests
 
 __all__ = ["Numbering", "Seat"]

@@ -6,7 +6,7 @@ import re
 import time
 from typing import NamedTuple
 
-from tenure._durable.identity.arguments import digest
+from tenure._inspection.identity.arguments import digest
 
 __all__ = ["Prompt", "PromptDigests"]
 

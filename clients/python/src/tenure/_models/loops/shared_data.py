@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tenure._durable.calls import Call, current_call
-from tenure._durable.changes.handles import Handle
-from tenure._durable.changes.tracker import Root
-from tenure._durable.identity.plain_values import plain_values
 from tenure._durable.state import RunState
+from tenure._inspection.changes.handles import Handle
+from tenure._inspection.changes.tracker import Root
+from tenure._inspection.identity.plain_values import plain_values
 
 __all__ = ["identify_data", "remember_data"]
 

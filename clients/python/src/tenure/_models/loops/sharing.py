@@ -10,8 +10,8 @@ from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 from tenure._base.runtime.host_process import inspection
-from tenure._durable.changes.objects import SCALARS, is_library
 from tenure._durable.state import RunState
+from tenure._inspection.changes.objects import SCALARS, is_library
 
 __all__ = ["note_older_objects", "predates"]
 

@@ -25,16 +25,16 @@ from tenure._base.runtime.drivers import IN_LOOP, Driver, bind_work, call_either
 from tenure._base.text import format_value
 from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, current_call
-from tenure._durable.changes.tracker import Root
-from tenure._durable.codec.results import ResultSerializer
 from tenure._durable.definitions import Caller
 from tenure._durable.effects import FINGERPRINT_DIGITS, Effect
 from tenure._durable.error_policy import ProofPolicy
 from tenure._durable.idempotency import EffectOptions
-from tenure._durable.identity.arguments import summarize
 from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.state import RunState
 from tenure._durable.steps import Step
+from tenure._inspection.changes.tracker import Root
+from tenure._inspection.codec.results import ResultSerializer
+from tenure._inspection.identity.arguments import summarize
 from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._jobs.handler_errors import Permanent, Retry
 from tenure._session.older_sidecars import Feature, effects_not_enabled

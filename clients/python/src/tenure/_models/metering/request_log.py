@@ -13,7 +13,7 @@ from tenure._base.marks import Mark, Suspension
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.runtime.host_process.requests import OnRequestEnd, watch_requests
 from tenure._base.runtime.sent_requests import SentEmail, SentRequest
-from tenure._durable.library_errors.error_outcomes import (
+from tenure._inspection.library_errors.error_outcomes import (
     IN_DOUBT,
     NOT_DONE,
     outcome_of,

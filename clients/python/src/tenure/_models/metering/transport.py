@@ -18,7 +18,13 @@ from typing import Any, Self
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, await_if_needed, run_blocking
 from tenure._durable.attachment import current_run
 from tenure._durable.calls import current_call
-from tenure._durable.library_errors.error_outcomes import NOT_DONE, RETRY_HEADER, Outcome, outcome_of, outcome_of_status
+from tenure._inspection.library_errors.error_outcomes import (
+    NOT_DONE,
+    RETRY_HEADER,
+    Outcome,
+    outcome_of,
+    outcome_of_status,
+)
 from tenure._jobs import views
 from tenure._jobs.library_errors.provider_errors import LEFT_LIMIT, is_own_error
 from tenure._jobs.library_errors.rejections import carried

@@ -12,8 +12,8 @@ from langgraph.config import get_config
 from langgraph.store.memory import InMemoryStore
 
 from tenure._base import errors
-from tenure._durable.codec import codec
-from tenure._durable.identity.graph_arguments import SEND, list_configured
+from tenure._inspection.codec import codec
+from tenure._inspection.identity.graph_arguments import SEND, list_configured
 from tenure.frameworks._langchain.messages import restore, store
 
 __all__ = ["Channels", "list_loop_state"]

@@ -26,7 +26,7 @@ from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import IN_THREAD, call_either, run_blocking
 from tenure._durable.attachment import find_run
 from tenure._durable.calls import current_call
-from tenure._durable.library_errors.error_outcomes import IN_DOUBT, outcome_of
+from tenure._inspection.library_errors.error_outcomes import IN_DOUBT, outcome_of
 from tenure._jobs.library_errors.rejections import add_base
 from tenure._models.loops.loop import Loop
 from tenure._models.loops.tools import Kind, find_stop, may_repeat

@@ -7,7 +7,7 @@ from typing import Any
 
 from langchain_core.messages import BaseMessage, messages_from_dict
 
-from tenure._durable.identity.parts import DESCEND, replace_parts
+from tenure._inspection.identity.parts import DESCEND, replace_parts
 
 __all__ = ["list_user_contents", "restore", "store"]
 

@@ -8,7 +8,7 @@ from typing import Any
 from langgraph.config import get_config
 
 from tenure._base.runtime.drivers import Driver
-from tenure._durable.identity.graph_arguments import has_throwaway_thread
+from tenure._inspection.identity.graph_arguments import has_throwaway_thread
 from tenure._models.loops.loop import Loop
 from tenure._models.loops.prompts import Prompt
 

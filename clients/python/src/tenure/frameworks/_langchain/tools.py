@@ -8,8 +8,8 @@ from typing import Any
 from langchain_core.tools import BaseTool
 
 from tenure._base.runtime.drivers import IN_LOOP, Driver
-from tenure._durable.codec.loaded_classes import find_loaded
-from tenure._durable.identity.arguments import captured_by
+from tenure._inspection.codec.loaded_classes import find_loaded
+from tenure._inspection.identity.arguments import captured_by
 from tenure._models.loops.tools import Kind, kind_of
 
 __all__ = ["find_function", "find_kind", "is_delegation"]

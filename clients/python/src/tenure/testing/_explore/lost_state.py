@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
-from tenure._durable.changes.omissions import ACCEPTING
+from tenure._inspection.changes.omissions import ACCEPTING
 from tenure.testing._explore.checker import list_fields
 from tenure.testing._explore.memory import Suspect
 from tenure.testing._explore.occurrence import Trial

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from contextlib import ExitStack, contextmanager
 from typing import Any, Protocol
 
-from tenure._durable.library_errors.error_outcomes import outcome_of
+from tenure._inspection.library_errors.error_outcomes import outcome_of
 
 Container = MutableSequence[Any] | MutableMapping[Any, Any] | MutableSet[Any]
 

@@ -1,0 +1,40 @@
+"""Stores the result of an effect."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from tenure._base.serialization import return_hint, serializer_for
+from tenure._inspection.codec import codec
+from tenure._stored_response import summarize_response
+
+
+class ResultSerializer:
+    """The default serializer of effects. It stores every result that a step can store.
+
+    It prefers the formats that older clients can read, although they lose some types. With ``exact``, it does not.
+    """
+
+    def __init__(self, function: Callable[..., Any], *, exact: bool) -> None:
+        self._released = serializer_for(function)
+        self._hint = return_hint(function)
+        self._exact = exact
+
+    def dumps(self, value: Any, /) -> bytes:
+        if not self._exact:
+            # Try the format that older clients can read. If it cannot hold the value, use the codec below.
+            with suppress(Exception):  # pydantic raises many kinds
+                data = self._released.dumps(value)
+                self._released.loads(data)  # raises if a replay could not read it
+                return data
+        return codec.encode(summarize_response(value) or value)
+
+    def loads(self, data: bytes, /) -> Any:
+        try:
+            if codec.is_tagged(data):
+                return codec.decode(data, self._hint)
+            return self._released.loads(data)
+        except (ValueError, TypeError):
+            return codec.decode(data)  # The result does not fit the function's annotation.

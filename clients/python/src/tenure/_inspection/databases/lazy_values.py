@@ -1,0 +1,70 @@
+"""Recognizes the objects that can start a query when they are read, without reading them.
+
+A *row* is an instance of a class that SQLAlchemy maps. A *proxy*, such as Django's ``SimpleLazyObject``, pretends to
+have the class of its target, so even `isinstance` loads that target.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from tenure._inspection.codec.loaded_classes import find_loaded
+from tenure._jobs.proxies import is_proxy
+
+__all__ = ["NotLoadable", "check_loadable", "may_load", "name_row", "own_dict", "row_state"]
+
+
+class NotLoadable(Exception):
+    """A row's field cannot be read. This is no TypeError, for which an identity would just leave the row out."""
+
+
+def own_dict(value: object) -> dict[str, Any]:
+    try:
+        found: dict[str, Any] = {} if is_proxy(value) else object.__getattribute__(value, "__dict__")
+    except AttributeError:
+        return {}
+    return found
+
+
+def row_state(value: object) -> Any:
+    """Return the ``InstanceState`` of a row, or None for any other value."""
+    return own_dict(value).get("_sa_instance_state")
+
+
+def may_load(value: object) -> bool:
+    return type(value) is not str and (is_proxy(value) or row_state(value) is not None)
+
+
+def name_row(value: object) -> dict[str, object] | None:
+    """Return the class and the primary key of a row that is in the database. Even an expired row knows those."""
+    key = getattr(row_state(value), "identity", None)
+    return None if key is None else {"$row": repr([type(value).__name__, *map(str, key)])}
+
+
+def check_loadable(value: object, names: Iterable[str]) -> None:
+    """Raise NotLoadable if reading these fields of a row would fail. Merely trying can roll back an async session."""
+    state = row_state(value)
+    if state is None or state.key is None:
+        return
+    for name in names:
+        if name in state.manager and name not in state.dict and not _can_load(state, name):
+            raise NotLoadable(f"{type(value).__name__}.{name} is not loaded, and cannot be loaded here")
+
+
+def _can_load(state: Any, name: str) -> bool:
+    without_query = find_loaded("sqlalchemy.orm.base", "PASSIVE_NO_FETCH")
+    try:
+        found = state.manager[name].impl.get(state, state.dict, without_query)
+    except AttributeError:  # A synonym or a composite has no loader of its own.
+        return True
+    except Exception:  # noqa: BLE001  the row is detached, or the field has lazy="raise"
+        return False
+    if found is not find_loaded("sqlalchemy.orm.base", "PASSIVE_NO_RESULT"):
+        return True
+    if state.session is None:
+        return False
+    if state.async_session is None:
+        return True
+    # An async session loads only inside ``run_sync``, which has a greenlet of its own.
+    return find_loaded("greenlet", "getcurrent")().parent is not None
