@@ -70,12 +70,7 @@ $(VENV)/.dev: $(MANIFESTS) | $(BIN)/python
 	@echo "installing into $(VENV), with the development tools"
 	@$(call install,dev)
 	@$(compile_tests)
-	@touch $@ $(VENV)/.run $(VENV)/.test $(VENV)/.bench
-
-$(VENV)/.bench: $(MANIFESTS) | $(BIN)/python
-	@echo "installing into $(VENV), with the benchmark dependencies"
-	@$(call install,bench)
-	@touch $@ $(VENV)/.run
+	@touch $@ $(VENV)/.run $(VENV)/.test
 
 # One more group beside the development tools, such as .with-page.
 $(VENV)/.with-%: $(VENV)/.dev
@@ -86,8 +81,6 @@ $(VENV)/.with-%: $(VENV)/.dev
 $(VENV)/docs/.installed: scripts/docs/requirements.txt
 $(VENV)/release/.installed: scripts/release-tools.txt
 $(VENV)/chart/.installed: tests/deploy/chart/requirements.txt
-$(VENV)/peers/.installed: bench/programs/requirements.txt clients/python/pyproject.toml
-$(VENV)/peers/.installed: options := --compile --editable clients/python
 $(VENV)/recipes/.installed: tests/recipes/requirements.txt tests/recipes/constraints.txt clients/python/pyproject.toml
 $(VENV)/recipes-oldest/.installed: tests/recipes/loops/oldest.txt tests/recipes/loops/newest.txt clients/python/pyproject.toml
 $(VENV)/http-oldest/.installed: tests/recipes/http-oldest.txt clients/python/pyproject.toml
@@ -344,20 +337,33 @@ mutation-testing: $(VENV)/.with-mutation  ## random mutants of the safety code; 
 
 ##@ Benchmarks
 
-bench: $(VENV)/.bench  ## locks beside etcd and Redis, memory and growth; 20 minutes (BENCH="locks growth"); --help has more
-	@$(compile)
-	@$(BIN)/python -m bench $(BENCH)
+# Every Python product runs on the image's version, in conda-forge's optimised build.
+BENCH_ENV := $(VENV)/bench
+$(BENCH_ENV)/.installed: $(MANIFESTS) Dockerfile
+	@command -v micromamba >/dev/null || { echo "$(@D) gets its Python from conda-forge: put micromamba on PATH" >&2; exit 1; }
+	@rm -rf $(@D) && micromamba create --quiet --yes --prefix "$(abspath $(@D))" --channel conda-forge python=$(image_python) uv temporalio-cli
+	@$(@D)/bin/python scripts/install.py --constraints=$(CONSTRAINTS) --uv=$(@D)/bin/uv bench
+	@touch $@
 
-bench-quick: $(VENV)/.bench  ## a short benchmark, two minutes
-	@$(compile)
-	@$(BIN)/python -m bench --quick
+$(BENCH_ENV)/peers/.installed: $(BENCH_ENV)/.installed bench/programs/requirements.txt
+	@rm -rf $(@D) && $(BENCH_ENV)/bin/uv venv --quiet --python $(BENCH_ENV)/bin/python $(@D)
+	@$(BENCH_ENV)/bin/uv pip install --quiet --python $(@D)/bin/python --compile --editable clients/python --requirement $(filter %.txt,$^)
+	@touch $@
 
-bench-jobs: $(VENV)/.bench $(VENV)/peers/.installed $(VENV)/temporal/bin/temporal $(if $(NPM),$(TS_PACKAGES))  ## jobs beside DBOS (needs Postgres), Celery and Temporal; 20 minutes (BENCH="burst --rounds 1")
-	@$(compile)
-	@$(BIN)/python -m bench jobs $(BENCH)
+BENCH_TOOLS := $(BENCH_ENV)/peers/.installed $(if $(NPM),$(TS_PACKAGES))
+bench = $(BENCH_ENV)/bin/python -m compileall -q sidecar clients/python/src bench && $(BENCH_ENV)/bin/python -m bench
 
-bench-morning: $(VENV)/.bench $(VENV)/peers/.installed  ## 10,000 customers' tasks that are due together, beside DBOS (needs Postgres); 15 minutes
-	@$(BIN)/python -m bench morning $(BENCH)
+bench: $(BENCH_TOOLS)  ## locks beside etcd and Redis, memory and growth, in 20 minutes; or any other benchmark (BENCH=--list)
+	@$(bench) $(BENCH)
 
-bench-overhead: $(VENV)/.bench $(VENV)/peers/.installed  ## the cost of a turn beside idle tasks, and with a long conversation
-	@$(BIN)/python -m bench overhead $(BENCH)
+bench-quick: $(BENCH_TOOLS)  ## a short benchmark, two minutes
+	@$(bench) --quick
+
+bench-jobs: $(BENCH_TOOLS)  ## jobs beside DBOS (needs Postgres), Celery and Temporal; 20 minutes (BENCH="burst --rounds 1")
+	@$(bench) jobs $(BENCH)
+
+bench-morning: $(BENCH_TOOLS)  ## 10,000 customers' tasks that are due together, beside DBOS (needs Postgres); 15 minutes
+	@$(bench) morning $(BENCH)
+
+bench-overhead: $(BENCH_TOOLS)  ## the cost of a turn beside idle tasks, and with a long conversation
+	@$(bench) overhead $(BENCH)

@@ -14,9 +14,7 @@ from pathlib import Path
 import msgspec
 
 from bench import (
-    footprint,
     jobs,
-    morning,
     neighbours,
     outage,
     overhead,
@@ -42,6 +40,7 @@ from bench.durable import soak
 from bench.etcd_cluster import CLUSTERS
 from bench.figures import HOW_TO_READ, Results, format_plain, table
 from bench.fleet import command as fleet_command
+from bench.morning import command as morning
 from bench.schedulers import NotMeasured
 from bench.snapshots import catch_up, disk_writes
 from bench.targets import check_targets
@@ -55,7 +54,6 @@ STANDALONE = {
     "cost": cost.main,
     "disk": disk_writes.main,
     "fleet": fleet_command.main,
-    "footprint": footprint.main,
     "jobs": jobs.main,
     "history": history.main,
     "eviction": eviction.main,
@@ -73,14 +71,13 @@ STANDALONE_HELP = """
 Standalone benchmarks, each with its own options (see its --help):
 outage       recovery from more leader and lock holder faults than failover covers, also under load
 jobs         scheduled jobs, steps, takeover, agent loops and replays, compared with DBOS, Celery and Temporal
-morning      10,000 customers with a budget and a task that are due together, compared with DBOS
+morning      10,000 customers' tasks that are due together, plain and with budgets, compared with DBOS
 neighbours   the effect of a noisy tenant on another tenant
 fleet        the largest fleet that survives a restart of the Raft leader, beside etcd
 snapshot     how long a large snapshot blocks the event loop of each node
 commits      a lock, a step, an effect and a job in syncs and round trips, and what an idle voter writes
 disk         the bytes that a node writes for each byte of step results
 soak         memory and effects during an hour of agent loops and deploys
-footprint    the code, memory and CPU time of a program with one leader
 overhead     the cost of a turn beside many idle tasks, and with a long conversation
 spending     the overhead of budgets
 cost         how the cost of each command and read grows with the state
@@ -103,6 +100,8 @@ QUICK_WORKLOADS = ("idle", "locks", "failover")
 
 def main(arguments: Sequence[str]) -> int:
     """Run the command and return its exit status."""
+    if warning := report.check_python():
+        print(warning, file=sys.stderr)
     if arguments and arguments[0] in STANDALONE:
         return STANDALONE[arguments[0]](list(arguments[1:]))
     options = _parse(arguments)

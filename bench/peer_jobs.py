@@ -155,7 +155,7 @@ class Temporal(Peer):
     heartbeat_s = 0
 
     async def start_servers(self, cleanup: contextlib.AsyncExitStack) -> str:
-        program = shutil.which("temporal", path=Path(sys.prefix, "temporal/bin")) or shutil.which("temporal")
+        program = shutil.which("temporal", path=Path(sys.prefix, "bin")) or shutil.which("temporal")
         if not program:
             raise NotInstalled("the temporal command is missing: make bench-jobs installs it")
         await self.read_version("server", program, r"Server ([\d.]+)")

@@ -20,6 +20,7 @@ import psutil
 
 from bench.clusters import Tenure
 from bench.figures import HOW_TO_READ, Machine, Results, format_markdown, table
+from bench.schedulers import ROOT
 from bench.targets import check_targets
 
 FIGURES = "results.json"
@@ -52,6 +53,14 @@ def python() -> str:
     if "deb_system" in sysconfig.get_scheme_names():
         return f"{name}, optimised (Debian's or Ubuntu's build)"
     return f"{name}, not optimised (no PGO)"
+
+
+def check_python() -> str:
+    """Return a warning unless the running Python has the image's version, in an optimised build."""
+    image = re.findall(r"^ARG BASE=python:([\d.]+)", (ROOT / "Dockerfile").read_text(), re.MULTILINE)[0]
+    if python().startswith(f"CPython {image}.") and "not optimised" not in python():
+        return ""
+    return f"This is {python()}. For figures like the image's, use make bench, which installs Python {image} with PGO."
 
 
 def _processor() -> str:

@@ -21,6 +21,7 @@ from sidecar.dev.state_dir import StateDir
 TENANT = "default"
 # The maximum number of jobs in one ApplyJobs call.
 BATCH = 1_000
+SLOTS = 64
 TIMEOUT_S = 30.0
 FAR_MS = 4_000_000_000_000  # a due time that no measurement reaches
 AT_LEADER = WORKERS[:1]
@@ -38,7 +39,7 @@ class Tenure(Scheduler):
         self,
         folder: Path,
         workers: Sequence[str] = WORKERS,
-        slots: int = 64,
+        slots: int = SLOTS,
         checkout: Path | None = None,
         python: str = sys.executable,
         nodes: int = 3,

@@ -1,4 +1,7 @@
-"""A DBOS application with one cron schedule for each job. Run it with ``work`` or ``define``."""
+"""A DBOS application with one cron schedule for each job. Run it with ``work`` or ``define``.
+
+The option limits the workflows that each worker runs at once. Without it, the first worker to poll takes all it finds.
+"""
 
 import os
 import sys
@@ -11,6 +14,9 @@ from dbos import DBOS, DBOSClient, _scheduler
 from bench.programs import work
 
 APPLICATION = "bench"
+QUEUE = "jobs" if work.OPTION in os.environ else None
+# A worker refills its slots only when it polls, so the default of a second would leave it idle.
+QUEUE_POLL_S = 0.1
 echo = DBOS.step()(work.echo)
 echo_async = DBOS.step()(work.echo_async)
 
@@ -37,6 +43,7 @@ def define() -> None:
             "workflow_name": "job_async" if name == work.STEPS_ASYNC else "job",
             "schedule": f"{due_s % 60} {work.daily_cron(due_s)}",
             "context": name,
+            "queue_name": QUEUE,
         }
         for name, due_s in work.read_plan().items()
     ]
@@ -50,6 +57,8 @@ def serve() -> None:
     url = os.environ[work.ADDRESS]
     DBOS(config={"name": APPLICATION, "system_database_url": url, "executor_id": worker})
     DBOS.launch()
+    if QUEUE:
+        DBOS.register_queue(QUEUE, worker_concurrency=int(os.environ[work.OPTION]), polling_interval_sec=QUEUE_POLL_S)
     work.report_ready(version("dbos"))
     # In its first minute, a process reloads all schedules every second instead of every 30 s. End that phase once the
     # schedules are loaded, so that DBOS is not charged for work that a long-running application does not do.

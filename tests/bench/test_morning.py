@@ -7,10 +7,10 @@ import math
 
 import pytest
 
-from bench import morning
-from bench.schedulers import run_scheduler
+from bench.morning import backends, command
+from bench.schedulers import ROOT, run_scheduler
 
-CUSTOMERS = morning.Customers(10)
+CUSTOMERS = backends.Customers(10)
 DISABLED, ASKING, PLAIN = CUSTOMERS.tasks[:3]
 
 
@@ -36,28 +36,38 @@ def test_each_fault_names_its_task(name, times, approved_s, fault) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("faults", [[], ["1 ran twice"]])
-def test_exit_status_follows_the_faults(faults, monkeypatch, capsys) -> None:
-    async def measure(self, row, count):
-        self.figures.setdefault(row, {})[count] = {"s": [count + 1_000]}
+def test_report_has_the_ratios_and_the_faults(faults, monkeypatch, capsys) -> None:
+    async def measure(self, row, source, count):
+        per_customer = 20 if source else {"dbos": 8, "dbos-queue": 4}.get(row, 2)
+        self.figures.setdefault(count, {})[command.name_row(row, source)] = {"s": [count * per_customer]}
         return faults
 
-    monkeypatch.setattr(morning.Mornings, "_measure", measure)
-    assert morning.main([]) == len(faults)
+    monkeypatch.setattr(command.Mornings, "_measure", measure)
+    assert command.main(["--beside", str(ROOT)]) == len(faults)
     printed = capsys.readouterr().out
-    assert "| growth for 10× the customers | 5.50× |" in printed
-    assert ("FAILED: Tenure, 1,000 customers: 1 ran twice" in printed) == bool(faults)
+    assert "| plain | 20,000, 0.50× |" in printed
+    assert "| plain / 1,000 customers | 10.00× |" in printed
+    assert f"| bulk / {ROOT.name} | 0.10× |" in printed
+    assert ("FAILED: budgets, 1,000 customers: 1 ran twice" in printed) == bool(faults)
 
 
 @pytest.mark.process
-async def test_small_morning_passes_until_a_session_is_lost(tmp_path) -> None:
-    small = morning.TenureMorning(tmp_path, morning.Customers(20), morning.parse(["--lead=5"]))
+@pytest.mark.parametrize("row", command.TENURE_ROWS)
+async def test_small_morning_passes_until_a_session_is_lost(row, tmp_path) -> None:
+    small = command.TENURE_ROWS[row](tmp_path, backends.Customers(20), command.parse(["--lead=5", "--rest=0"]), None)
     async with run_scheduler(small.scheduler):
-        assert all(0 < value < math.inf for value in (await small.measure()).values())
+        await small.measure()
         assert await small.find_faults() == []
         assert len(small.scheduler.notes("start")) == 18
-        assert (await small.scheduler.backend.get_budget(PLAIN)).spent.usd_micros == 10_000
+        if row != "plain":
+            budget = await small.scheduler.backend.get_budget(PLAIN)
+            assert (budget.cap.usd_micros, budget.spent.usd_micros) == (5_000_000, 10_000)
+            assert [math.isfinite(each) for each in small.approved_s.values()] == [True, True]
         await small.scheduler.workers["w2"].kill()
         async with asyncio.timeout(60):
             while not (faults := await small.find_faults()):
                 pass
         assert faults == ["sessions lost: 1"]
+        await small.measure_restart()
+        assert small.figures["CPU of a restart, s"] > 0
+        assert all(math.isfinite(value) for value in small.figures.values())

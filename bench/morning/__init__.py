@@ -1,0 +1,1 @@
+"""The benchmark of many customers' tasks that are due together."""
