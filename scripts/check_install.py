@@ -165,7 +165,7 @@ def check_upgrade(home: Path) -> None:
     run(["git", "clone", "--shared", "--no-checkout", ROOT, old], ROOT)
     run(["git", "checkout", RELEASES["0.7.0"]], old)
     install(old, next(part.text for part in parts(old / "README.md") if "pip install" in part.text), {})
-    check(copy_checkout(home), block("operate/upgrade.md", "pip uninstall") + " && rm -r .venv/tools", {})
+    check(copy_checkout(home), block("reference/mixed-releases.md", "pip uninstall") + " && rm -r .venv/tools", {})
 
 
 def check_two_projects(home: Path, commands: str, environment: Mapping[str, object]) -> None:

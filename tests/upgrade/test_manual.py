@@ -53,7 +53,7 @@ async def test_documented_upgrade_keeps_queued_work(names: tuple[str, ...], tmp_
             return await asyncio.gather(*(run(commands, node) for node in names))
 
         async def digests_agree() -> bool:
-            return len(set(await run_on_all(block("operate/upgrade.md", "cluster digest")))) == 1
+            return len(set(await run_on_all(block("reference/mixed-releases.md", "cluster digest")))) == 1
 
         async def install(node: str, release: releases.Release) -> None:
             await nodes.stop(node)
@@ -68,7 +68,7 @@ async def test_documented_upgrade_keeps_queued_work(names: tuple[str, ...], tmp_
             await client.apply_job("mail", owner="tests", runbook_url="https://runbooks.test/mail")
         await run("tenure job trigger mail --key order-1 --reason test; tenure drain mail --reason test")
 
-        assert "drain" in await run(block("operate/upgrade.md", "switch ls").replace("JOB", "mail"))
+        assert "drain" in await run(block("reference/mixed-releases.md", "switch ls").replace("JOB", "mail"))
         assert "mail" not in await run("tenure switch ls")
         await eventually(digests_agree, STOP_S, "all nodes print one digest")
         snapshot, backup = block("operate/upgrade.md", "backup save").splitlines()
