@@ -36,7 +36,7 @@ NEXT_STEPS = """
   git commit --all --message 'Release {version}'
   git tag --annotate v{version} --message 'Tenure {version}'
 
-"Releases" in CONTRIBUTING.md continues with publishing. To start again instead, run 'git restore .'."""
+docs/contribute/releasing.md continues with publishing. To start again instead, run 'git restore .'."""
 
 
 class ReleaseError(Exception):

@@ -1,1 +1,1 @@
-"""Mutation testing on a seeded sample (`make mutation-testing`). CONTRIBUTING.md describes its use."""
+"""Mutation testing on a seeded sample (`make mutation-testing`). docs/contribute/releasing.md describes its use."""

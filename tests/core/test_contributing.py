@@ -1,4 +1,4 @@
-"""Follow the example in CONTRIBUTING on a copy of the source, and use the new resource in the real state machine."""
+"""Follow the example of "Extend Tenure" on a copy of the source, and use the new resource in the real state machine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from sidecar.core.kernel.snapshot import Table
 from sidecar.core.machine import Machine
 
 ROOT = Path(__file__).resolve().parents[2]
-EXAMPLE = (ROOT / "CONTRIBUTING.md").read_text().partition("### Example: a new extension")[2]
+EXAMPLE = (ROOT / "docs/contribute/extending.md").read_text().partition("### Example: a new extension")[2]
 COMMANDS, PART, DIFF = re.findall(r"```(?:python|diff)\n(.*?)```", EXAMPLE, re.DOTALL)[:3]
 
 # Runs inside the changed copy. Its argument is the digest of an empty machine in the unchanged source.
@@ -57,7 +57,7 @@ assert set(Reason) <= set(errors.REASONS), "every reason needs a gRPC status"
 
 def replace_once(path: Path, old: str, new: str) -> None:
     text = path.read_text()
-    assert text.count(old) == 1, f"CONTRIBUTING expects {old!r} exactly once in {path.name}"
+    assert text.count(old) == 1, f"the example expects {old!r} exactly once in {path.name}"
     path.write_text(text.replace(old, new))
 
 

@@ -1,7 +1,7 @@
 """The interface between the state machine and its parts.
 
 A part is one kind of replicated resource. It declares its rows, its commands, its deadlines, and what happens when a
-session ends. ``wiring.PARTS`` lists all parts in order. CONTRIBUTING shows how to add one.
+session ends. ``wiring.PARTS`` lists all parts in order. docs/contribute/extending.md shows how to add one.
 """
 
 from __future__ import annotations

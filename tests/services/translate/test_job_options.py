@@ -115,7 +115,7 @@ def test_core_job_spec_has_every_api_field(path: str) -> None:
     struct = STRUCTS[at]
     name = CORE_NAMES.get(name, name)
     todo = f"add {name} as the last field of {struct.__name__} in sidecar/core/jobs/specification.py, with Since"
-    assert name in get_type_hints(struct), f'{todo}; see "Adding a job option" in CONTRIBUTING.md'
+    assert name in get_type_hints(struct), f'{todo}; see "Adding a job option" in docs/contribute/extending.md'
 
 
 @pytest.mark.parametrize("path", FIELDS)
