@@ -29,7 +29,7 @@ EVERYDAY := run test lint format types docs lock release
 
 help:
 	@awk -F ':.*  ## ' 'NF == 2 && index(" $(EVERYDAY) ", " " $$1 " ") { printf "  %-9s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-	@printf '\n"bash .ci/run" runs the checks that every change must pass. "make help-all" lists every target.\n'
+	@printf '\n"bash .ci/run changed" runs the checks that your change needs. "make help-all" lists every target.\n'
 
 help-all:
 	@awk -F ':.*  ## ' '/^##@ / { printf "\n%s:\n", substr($$0, 5) } /^[a-z-]+:.*  ## / { printf "  %-24s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -211,8 +211,8 @@ test-slow: $(VENV)/.dev  ## the other tests that start processes or take long (T
 test-sim: $(VENV)/.dev  ## the other tests that run the simulator, with ten seeds of every profile
 	@$(tier) -n logical --maxprocesses 4 -m 'sim and not (quick or gate)' --durations 10 $(TESTS)
 
-test-paths: $(VENV)/.dev  ## the tests of all four tiers in some files or directories (TESTS=tests/cli)
-	@$(pytest) -n $(WORKERS) --durations 10 $(TESTS)
+test-paths: $(VENV)/.dev  ## the tests of all four tiers in some files or directories (TESTS=tests/cli MARKS="not gate")
+	@$(pytest) -n $(WORKERS) --durations 10 $(if $(MARKS),-m '$(MARKS)') $(TESTS)
 
 test-all:  ## every test; some need the programs that .ci/run installs
 	@$(MAKE) --no-print-directory --keep-going -j1 test test-gate test-slow test-sim test-frameworks test-dashboard \
@@ -302,7 +302,7 @@ $(VENV)/compose/bin/docker-compose: | $(BIN)/python
 
 test-guest: $(VENV)/.dev $(VENV)/compose/bin/docker-compose  ## systemd and Docker in an emulated Debian, with a reboot and power cuts; needs Linux and root (GUEST="-k systemd")
 	@tests/deploy/guest/build_disk.sh
-	@$(BIN)/python -m pytest -v -s --durations 7 -o faulthandler_timeout=0 tests/deploy/guest/checks.py $(GUEST)
+	@$(BIN)/python -m pytest -v -s --durations 7 -o faulthandler_timeout=0 $(or $(TESTS),tests/deploy/guest/checks.py) $(GUEST)
 
 ##@ Fault injection
 

@@ -29,8 +29,16 @@ def report(outcome: Outcome) -> str:
 # ---- ours is clean, and was really tried ---------------------------------------------------------
 
 
+def mark_for_lanes(name: str) -> list[pytest.MarkDecorator]:
+    """Say which code a profile runs, so that a lane can leave out the profiles that its paths cannot affect."""
+    profile = PROFILES[name]
+    if profile.shape.programs or profile.shape.application in ("effects", "election", "slow-hosts"):
+        return [pytest.mark.real_client]
+    return [pytest.mark.raft_only] if profile.shape.application == "register" and not profile.fully_random else []
+
+
 @pytest.mark.sim
-@pytest.mark.parametrize("profile", list(PROFILES))
+@pytest.mark.parametrize("profile", [pytest.param(name, marks=mark_for_lanes(name)) for name in PROFILES])
 def test_short_campaign_has_no_violations(profile: str) -> None:
     for seed in range(10):
         outcome = simulate(profile, seed)

@@ -1,0 +1,10 @@
+"""Marks the cases of the lane `old-releases`."""
+
+import pytest
+
+from chaos.sim.releases import LATEST, RELEASES
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if any(release in item.name for release in RELEASES.keys() - {LATEST}):
+        item.add_marker("old_release")
