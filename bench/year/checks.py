@@ -11,7 +11,7 @@ from tenure.v1 import overview_pb2
 from bench.year.driver import DAY_MS, MONTH_MS, ROUND_MS, TENANT, Customer, Key
 from sidecar.core import commands as c
 from sidecar.core.kernel.snapshot import Table
-from sidecar.services.translate.remembered_keys import describe_key
+from sidecar.services.diagnoses.remembered_keys import describe_key
 
 # A daily job's history is full after 30 days, and its list of forgotten due times nine days later.
 SETTLED_DAY = 40

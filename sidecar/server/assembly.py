@@ -45,8 +45,8 @@ from sidecar.server.log_replay import check_replay
 from sidecar.server.restoring import mark_older_restore
 from sidecar.server.second_cluster import SecondClusterGuard
 from sidecar.services import members
+from sidecar.services.diagnoses.notifications import diagnose
 from sidecar.services.stories import StoryReader
-from sidecar.services.translate.diagnoses import diagnose
 from sidecar.tls.contexts import PeerContexts
 from sidecar.version import VERSION
 from sidecar.watch import WatchHub

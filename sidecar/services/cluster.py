@@ -25,11 +25,11 @@ from sidecar.services.calls.errors import Problem, outcome_unknown, problem
 from sidecar.services.calls.handlers import Writer
 from sidecar.services.calls.pages import SCAN_STEP, in_batches, walk
 from sidecar.services.calls.resource import Resource, is_linearizable
-from sidecar.services.overview.shortened_keys import warn_of_shortened_keys
+from sidecar.services.diagnoses.clock_warnings import describe_repair
+from sidecar.services.diagnoses.history_warnings import warn_of_shortened_history
+from sidecar.services.diagnoses.shortened_keys import warn_of_shortened_keys
+from sidecar.services.diagnoses.token_warnings import warn_of_tokens
 from sidecar.services.translate import job_specs, webhooks
-from sidecar.services.translate.clock_warnings import describe_repair
-from sidecar.services.translate.history_warnings import warn_of_shortened_history
-from sidecar.services.translate.token_warnings import warn_of_tokens
 from sidecar.text import display, durations
 from sidecar.version import VERSION
 

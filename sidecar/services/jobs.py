@@ -28,7 +28,8 @@ from sidecar.services.calls.errors import ApiError, Problem, outcome_unknown, pr
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import BuildResponse, Resource, respond_to_outcome
 from sidecar.services.calls.waiting import Running
-from sidecar.services.translate import job_specs, option_warnings
+from sidecar.services.diagnoses import option_warnings
+from sidecar.services.translate import job_specs
 from sidecar.services.translate.job_views import Views
 from sidecar.text import clauses, durations
 

@@ -25,12 +25,13 @@ from sidecar.services.calls.access.secret_text import reveal
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem, rejection
 from sidecar.services.calls.resource import Resource
-from sidecar.services.explain import Explainer
+from sidecar.services.diagnoses import remembered_keys
+from sidecar.services.diagnoses.clock_warnings import warn_of_clock
+from sidecar.services.diagnoses.doubtful_successes import explain_evicted
+from sidecar.services.diagnoses.explain import Explainer
 from sidecar.services.jobs import job_gone, schedule_in
 from sidecar.services.progress import describe_loss, list_progress, preview_drop
-from sidecar.services.translate import remembered_keys, traces, webhooks
-from sidecar.services.translate.clock_warnings import warn_of_clock
-from sidecar.services.translate.doubtful_successes import explain_evicted
+from sidecar.services.translate import traces, webhooks
 from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.trigger_keys import hash_trigger_key, trigger_record_key, words_to_store
 from sidecar.story import cautions

@@ -21,7 +21,7 @@ from sidecar.services.calls import read_ahead
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_rejection
 from sidecar.services.calls.resource import Resource, revision_response
-from sidecar.services.translate import doubts
+from sidecar.services.diagnoses import doubts
 from sidecar.text.brief_errors import shorten
 
 ENTRIES_MAX = 1_000

@@ -29,7 +29,7 @@ from sidecar.services.calls.waiting import (
     propose_until_decided,
     recall_outcome,
 )
-from sidecar.services.translate.claims import explain_claim
+from sidecar.services.diagnoses.claims import explain_claim
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.story import path_holds
 

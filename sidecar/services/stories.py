@@ -19,12 +19,13 @@ from sidecar.services.calls.access.secret_text import mark_stored
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_rejection
 from sidecar.services.calls.resource import Resource, revision_response
-from sidecar.services.explain import Explainer
+from sidecar.services.diagnoses import doubtful_successes
+from sidecar.services.diagnoses.explain import Explainer
+from sidecar.services.diagnoses.later_effects import find_later_effects
 from sidecar.services.progress import list_progress
-from sidecar.services.translate import doubtful_successes, unconfirmed_costs
+from sidecar.services.translate import unconfirmed_costs
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views
-from sidecar.services.translate.later_effects import find_later_effects
 from sidecar.services.translate.reported_calls import read_calls, write_call
 from sidecar.story import effect_lists, facts
 from sidecar.story.actions import supports_retry

@@ -10,8 +10,8 @@ from playwright.async_api import expect
 from sidecar.core.extensions.notifications.notifications import FAILED, HELD, NEEDS_REVIEW, Notification
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.duties.formats import Sender, render
+from sidecar.services.diagnoses.notifications import diagnose
 from sidecar.services.stories import StoryReader
-from sidecar.services.translate.diagnoses import diagnose
 from sidecar.story.advice import SENTENCES
 from tests.cli.jobs.conftest import Terminal
 from tests.cli.jobs.test_actions import SCENES, offered, scene

@@ -5,7 +5,7 @@ from playwright.async_api import expect
 
 from tests.page.browsing import TOKEN, browser, confirm, open_dashboard, server
 from tests.page.test_occurrence import VIEWER, cluster, polling_agent, visit
-from tests.services.overview.test_doubtful_successes import SKIPPED, succeed
+from tests.services.diagnoses.test_doubtful_successes import SKIPPED, succeed
 from tests.services.work import apply, definition, trigger
 
 __all__ = ["browser", "cluster", "server", "visit"]

@@ -15,7 +15,7 @@ from tenure.v1 import cluster_pb2, dedup_pb2, job_pb2, lease_pb2, session_pb2, s
 
 from sidecar.clock import SystemClock
 from sidecar.scheduling.zones import tzdata_version
-from sidecar.services.explain import Explainer
+from sidecar.services.diagnoses.explain import Explainer
 from sidecar.services.registration import API, SERVER_OPTIONS
 from sidecar.services.translate import job_specs
 from tests.services.api import DEADLINE_S, Code, acquire, get_lease, open_session, refused

@@ -24,7 +24,7 @@ from sidecar.scheduling import schedules
 from sidecar.services.calls import fields
 from sidecar.services.calls.access.secret_text import conceal, mark_stored
 from sidecar.services.calls.errors import ApiError
-from sidecar.services.explain import Explainer
+from sidecar.services.diagnoses.explain import Explainer
 from sidecar.services.translate import job_specs
 from sidecar.text import clauses
 from sidecar.text.frozen import api, older_sidecars, stored

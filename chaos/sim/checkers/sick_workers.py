@@ -19,7 +19,7 @@ from sidecar.core.jobs import occurrence_rows
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
-from sidecar.services.translate import replica_views
+from sidecar.services.diagnoses import replica_views
 
 SERVED = ("batch0", "batch3", "batch4", "*")
 # Only this job has a schedule, and so deadlines that can suspend a backoff.

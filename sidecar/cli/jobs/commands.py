@@ -170,7 +170,7 @@ def drop_unset_limits(jobs: Sequence[job_pb2.AppliedJob], wanted: Sequence[limit
 
     The sidecar reports such warnings in a dry run, because the limit is not stored yet.
     """
-    from sidecar.services.translate.limit_warnings import unset
+    from sidecar.services.diagnoses.limit_warnings import unset
 
     for limit in wanted:
         has_bounds = bool(limit.bounds.ListFields())

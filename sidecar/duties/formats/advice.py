@@ -1,4 +1,4 @@
-"""Renders what to do about notifications: commands, and diagnoses (services/translate/diagnoses.py)."""
+"""Renders what to do about notifications: commands, and diagnoses (services/diagnoses/notifications.py)."""
 
 from __future__ import annotations
 

@@ -10,8 +10,8 @@ from tenure.v1 import election_pb2
 from tenure.v1 import overview_pb2 as pb
 
 from sidecar.core.coordination.lease_rows import Lease
+from sidecar.services.diagnoses.health import JobHealth
 from sidecar.services.overview.groups import Group
-from sidecar.services.overview.health import JobHealth
 from sidecar.story.problems.nodes import is_unavailable
 from sidecar.text.display import pluralize
 

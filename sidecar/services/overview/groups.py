@@ -16,7 +16,7 @@ from tenure.v1.job_pb2 import DOUBT_CAUSE_LEFT_PATH
 from tenure.v1.overview_pb2 import JobCause
 
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
-from sidecar.services.overview.health import JobHealth
+from sidecar.services.diagnoses.health import JobHealth
 from sidecar.services.overview.sentences import state_headline, state_problem
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.story.doubts import ask_group

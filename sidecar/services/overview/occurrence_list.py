@@ -18,10 +18,10 @@ from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource
+from sidecar.services.diagnoses.doubts import DoubtKind, kind_of
+from sidecar.services.diagnoses.remembered_keys import describe_key
 from sidecar.services.progress import list_entries
-from sidecar.services.translate.doubts import DoubtKind, kind_of
 from sidecar.services.translate.job_views import Views
-from sidecar.services.translate.remembered_keys import describe_key
 from sidecar.services.translate.trigger_keys import hash_trigger_key, hash_words, trigger_record_key
 
 LISTED_MAX = 500

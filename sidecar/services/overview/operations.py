@@ -26,22 +26,23 @@ from sidecar.services.calls.notices import FLEET
 from sidecar.services.calls.pages import Page, in_batches
 from sidecar.services.calls.resource import Resource
 from sidecar.services.cluster import Cluster
-from sidecar.services.explain import Explainer, describe_default_decision, describe_deferral
+from sidecar.services.diagnoses import doubtful_successes, replica_views
+from sidecar.services.diagnoses.caveats import FAILED_TRIGGER_HOURS, describe_caveat
+from sidecar.services.diagnoses.explain import Explainer, describe_default_decision, describe_deferral
+from sidecar.services.diagnoses.failure_places import describe_place
+from sidecar.services.diagnoses.health import RECENT_SCAN_MAX, HealthCheck, JobHealth
+from sidecar.services.diagnoses.holds import JobHolds
+from sidecar.services.diagnoses.token_warnings import warn_of_tokens
 from sidecar.services.leases import Leases
 from sidecar.services.limits import Limits
 from sidecar.services.overview.attention import count_problems, list_attention
 from sidecar.services.overview.changes import list_changes
-from sidecar.services.overview.failure_places import describe_place
 from sidecar.services.overview.groups import Group, group_by_cause, most_important
-from sidecar.services.overview.health import RECENT_SCAN_MAX, HealthCheck, JobHealth
 from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket, shown_state
-from sidecar.services.overview.holds import JobHolds
 from sidecar.services.overview.nodes import Nodes
-from sidecar.services.translate import approval_views, budget_views, doubtful_successes, job_specs, replica_views
-from sidecar.services.translate.caveats import FAILED_TRIGGER_HOURS, describe_caveat
+from sidecar.services.translate import approval_views, budget_views, job_specs
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views
-from sidecar.services.translate.token_warnings import warn_of_tokens
 from sidecar.story import path_holds
 from sidecar.story.problems.jobs import describe_group
 from sidecar.story.problems.listing import list_problems

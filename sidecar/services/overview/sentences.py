@@ -11,7 +11,7 @@ from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.services.calls.access.secret_text import secret
-from sidecar.services.overview.health import JobHealth
+from sidecar.services.diagnoses.health import JobHealth
 from sidecar.text.brief_errors import brief_error
 from sidecar.text.display import pluralize
 from sidecar.text.frozen.stored import without_advice

@@ -15,22 +15,14 @@ from sidecar.core.kernel.results import AppliedJob, JobChange
 from sidecar.runtime import Runtime
 from sidecar.scheduling import zones
 from sidecar.scheduling.expected import expected_ms
+from sidecar.services.diagnoses import history_warnings, limit_warnings, option_warnings, remembered_keys
+from sidecar.services.diagnoses.caveats import describe_caveat, has_merged_effects
+from sidecar.services.diagnoses.clock_warnings import warn_of_clock
+from sidecar.services.diagnoses.schedule_warnings import warn_of_new_zone
 from sidecar.services.progress import count_progress, describe_loss
-from sidecar.services.translate import (
-    budget_views,
-    history_warnings,
-    job_specs,
-    limit_warnings,
-    option_warnings,
-    remembered_keys,
-    traces,
-    webhooks,
-)
+from sidecar.services.translate import budget_views, job_specs, traces, webhooks
 from sidecar.services.translate.budget_specs import cost_message
-from sidecar.services.translate.caveats import describe_caveat, has_merged_effects
-from sidecar.services.translate.clock_warnings import warn_of_clock
 from sidecar.services.translate.excerpts import excerpt_of
-from sidecar.services.translate.schedule_warnings import warn_of_new_zone
 from sidecar.services.translate.unconfirmed_costs import (
     booked_by,
     is_capped_by_unconfirmed,

@@ -15,7 +15,8 @@ from sidecar.cli.app import run
 from sidecar.core.jobs.runs import ends
 from sidecar.core.jobs.runs.progress import UNRECORDED
 from sidecar.core.kernel.levels import LEVEL
-from sidecar.services.overview import health, operations
+from sidecar.services.diagnoses import health
+from sidecar.services.overview import operations
 from tests.cli.agent import Agent
 from tests.cli.agent import agent as polling_agent
 from tests.cli.shell import Output

@@ -6,7 +6,8 @@ import pytest
 from tenure.v1 import job_pb2, overview_pb2, overview_pb2_grpc, session_pb2
 
 from sidecar.cli.cluster import status
-from sidecar.services.overview import attention, groups, health, operations
+from sidecar.services.diagnoses import health
+from sidecar.services.overview import attention, groups, operations
 from tests.cli.cluster.scenes import CASES, EACH_SECOND, PARALLEL, paste
 from tests.cli.cluster.scenes import scene as scene
 from tests.cli.cluster.test_warnings import do

@@ -17,7 +17,7 @@ from sidecar.files.job_files import Reader
 from sidecar.migrate import cronjob as import_cronjob
 from sidecar.migrate import crontab as import_crontab
 from sidecar.migrate.imported import Imported, Report, file_of, number_duplicates, valid_name, validate_jobs
-from sidecar.services.translate import option_warnings
+from sidecar.services.diagnoses import option_warnings
 from sidecar.services.translate.job_specs import spec_of
 
 OWN = ("acme", "ops", "https://example.org/r")

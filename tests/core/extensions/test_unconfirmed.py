@@ -10,7 +10,7 @@ from sidecar.core.extensions.budgets import run_costs
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.kernel.costs import CAUSES_MAX
 from sidecar.duties.formats import Sender, render
-from sidecar.services.translate.diagnoses import diagnose
+from sidecar.services.diagnoses.notifications import diagnose
 from sidecar.services.translate.unconfirmed_costs import is_capped_by_unconfirmed
 from tests.core.cost_world import CostWorld, usd
 from tests.support.receivers import CHATS

@@ -4,7 +4,7 @@ import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.jobs.specification import Retry
-from sidecar.services.translate.replica_views import list_sick
+from sidecar.services.diagnoses.replica_views import list_sick
 from tests.core.jobs.fleet import BLOCKED, Fleet, beside_an_export
 
 

@@ -7,7 +7,7 @@ from sidecar.core import commands as c
 from sidecar.core.jobs.runs import doubtful_successes
 from sidecar.core.jobs.runs.commands import Notice
 from sidecar.core.jobs.runs.doubtful_successes import SHOWN_MS
-from sidecar.services.translate.doubtful_successes import explain_evicted, summarize
+from sidecar.services.diagnoses.doubtful_successes import explain_evicted, summarize
 from tests.core.coordination.test_step_space import Store, holder
 from tests.core.job_world import World
 

@@ -15,7 +15,7 @@ from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy, D
 from sidecar.core.kernel.costs import Cost, Unit
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Reason, Rejected, TriggerRepeated
-from sidecar.services.translate.history_warnings import warn_of_shortened_history
+from sidecar.services.diagnoses.history_warnings import warn_of_shortened_history
 from tests.core.derived import check_derived
 from tests.core.job_specs import SPEC
 from tests.core.job_world import AGENT, DAY_MS, EPOCH_MS, WHO, World

@@ -8,7 +8,7 @@ from sidecar.core import commands as c
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.core.kernel.results import JobsApplied, OccurrenceCreated, Rejected
 from sidecar.proposer.proposer import level_of
-from sidecar.services.translate.history_warnings import warnings
+from sidecar.services.diagnoses.history_warnings import warnings
 from tests.core.job_world import DAY_MS, WHO, World
 
 LOWERED = {

@@ -6,7 +6,7 @@ from sidecar.core import commands as c
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
 from sidecar.core.jobs.specification import Retry
 from sidecar.core.kernel.levels import required_level
-from sidecar.services.translate.replica_views import describe_backoff
+from sidecar.services.diagnoses.replica_views import describe_backoff
 from tests.core.job_world import WHO
 from tests.core.jobs.fleet import Fleet
 

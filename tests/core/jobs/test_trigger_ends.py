@@ -4,8 +4,8 @@ import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.jobs.runs.commands import Notice
-from sidecar.services.translate.doubtful_successes import list_calls
-from sidecar.services.translate.remembered_keys import describe_key
+from sidecar.services.diagnoses.doubtful_successes import list_calls
+from sidecar.services.diagnoses.remembered_keys import describe_key
 from tests.core.job_world import DAY_MS, WHO, World
 from tests.core.jobs.test_doubtful_successes import call, report
 

@@ -16,7 +16,7 @@ from tests.services.work import apply, definition, set_switch, trigger
 @pytest.mark.gate
 async def test_holds_hide_no_failure_and_no_blocker(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sidecar.services.overview.operations.HOLDS_STEP", 2)
-    monkeypatch.setattr("sidecar.services.overview.health.RECENT_SCAN_MAX", 2)
+    monkeypatch.setattr("sidecar.services.diagnoses.health.RECENT_SCAN_MAX", 2)
     await fail_jobs(cluster, {"a": "no route"})
     await fail_triggers_then_succeed(cluster, "b", [b"one", b"two"])
     for name, *functions in (("a", "send", "send"), ("a", "send", "book"), ("a", "send"), ("b", "send")):
@@ -40,7 +40,7 @@ async def test_holds_hide_no_failure_and_no_blocker(cluster: Cluster, monkeypatc
 @pytest.mark.gate
 @pytest.mark.parametrize("mode", ["PAUSE", "DRAIN", "KILL"])
 async def test_switch_hides_no_failure(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
-    monkeypatch.setattr("sidecar.services.overview.health.RECENT_SCAN_MAX", 2)
+    monkeypatch.setattr("sidecar.services.diagnoses.health.RECENT_SCAN_MAX", 2)
     await fail_jobs(cluster, {"a": "no route"})
     await fail_triggers_then_succeed(cluster, "b", [b"one", b"two"])
     await fail_triggers_then_succeed(cluster, "well", [])

@@ -4,7 +4,7 @@ import pytest
 from tenure.v1 import job_pb2
 
 from sidecar.services.calls.access.secret_text import conceal
-from sidecar.services.overview.health import HealthCheck
+from sidecar.services.diagnoses.health import HealthCheck
 from sidecar.services.overview.sentences import DOUBTS, state_problem
 from sidecar.services.translate.job_views import Views
 from tests.services.overview.outage import fail_jobs, overview_with

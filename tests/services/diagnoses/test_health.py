@@ -8,7 +8,7 @@ import pytest
 from tenure.v1 import switch_pb2
 
 from sidecar.core.kernel.levels import LEVEL
-from sidecar.services.overview.health import HealthCheck
+from sidecar.services.diagnoses.health import HealthCheck
 from sidecar.services.overview.sentences import state_problem
 from tests.cli.agent import Agent
 from tests.client.budget_helpers import set_budget
@@ -71,7 +71,7 @@ async def test_succeeding_job_needs_attention_only_for_failed_payloads(
     await fail_triggers_then_succeed(cluster, "orders", [b"one", None, b"two"])
     now = await overview_with(cluster, failed=1)
     assert [(group.example.name, group.example.failed_triggers) for group in now.groups] == [("orders", 2)]
-    monkeypatch.setattr("sidecar.services.overview.health.FAILED_TRIGGER_HOURS", 0)
+    monkeypatch.setattr("sidecar.services.diagnoses.health.FAILED_TRIGGER_HOURS", 0)
     await overview_with(cluster)
 
 

@@ -22,10 +22,10 @@ from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.machine import Machine
 from sidecar.scheduling.ahead import waits_for_clock
 from sidecar.scheduling.expected import expected_ms
-from sidecar.services.translate.caveats import FAILED_TRIGGER_HOURS
-from sidecar.services.translate.doubts import DoubtKind
+from sidecar.services.diagnoses.caveats import FAILED_TRIGGER_HOURS
+from sidecar.services.diagnoses.doubts import DoubtKind
+from sidecar.services.diagnoses.replica_views import describe_backoff
 from sidecar.services.translate.job_views import Views
-from sidecar.services.translate.replica_views import describe_backoff
 from sidecar.text.reasons import describe, in_words
 
 # An occurrence that has waited longer than this is late.

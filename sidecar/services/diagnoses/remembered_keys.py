@@ -9,7 +9,7 @@ from sidecar.core.jobs import reasons
 from sidecar.core.jobs.occurrence_rows import OccurrenceKey, OccurrenceState
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.machine import Machine
-from sidecar.services.translate.doubtful_successes import NOTICE_WORDS
+from sidecar.services.diagnoses.doubtful_successes import NOTICE_WORDS
 from sidecar.text.display import pluralize
 from sidecar.text.durations import utc
 from sidecar.text.reasons import in_words

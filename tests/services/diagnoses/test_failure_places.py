@@ -3,8 +3,8 @@
 import pytest
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
-from sidecar.services.overview import failure_places
-from sidecar.services.overview.health import JobHealth
+from sidecar.services.diagnoses import failure_places
+from sidecar.services.diagnoses.health import JobHealth
 from tests.core.jobs.fleet import Fleet
 
 

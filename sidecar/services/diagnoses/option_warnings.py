@@ -19,7 +19,7 @@ from sidecar.scheduling.cron import CronError
 from sidecar.scheduling.density import most_due
 from sidecar.scheduling.schedules import ScheduleError
 from sidecar.scheduling.zones import UnknownZoneError
-from sidecar.services.translate import schedule_warnings
+from sidecar.services.diagnoses import schedule_warnings
 from sidecar.services.translate.job_specs import CORE_NAMES, SCHEDULE_FIELDS
 from sidecar.text.durations import exact_duration
 
@@ -361,7 +361,7 @@ CHECKS: dict[str, tuple[Callable[[JobSpec], str], ...]] = {
     # An apply rejects the combinations that would cancel these (job_specs.py).
     **_unchecked("concurrent_max delivery on_holder_loss expected_by expected_within_ms"),
     **_unchecked("estimated_cost_micros estimated_tokens"),
-    # These depend on the cluster. budget_views.py, limit_warnings.py and webhooks.py warn of them.
+    # These depend on the cluster. limit_warnings.py and translate/'s budget_views.py and webhooks.py warn of them.
     **_unchecked("budget free max_cost_micros max_tokens limits on_failure on_missed on_recovery approval.notify"),
     # These have timers of their own, which the starting deadline does not shorten.
     **_unchecked("timeout_ms interrupt_grace_ms approval.within_ms"),

@@ -10,7 +10,7 @@ from tenure.v1.overview_pb2 import JobCause
 from sidecar.core.jobs.occurrence_rows import TIMELINE_MAX, Occurrence, OccurrenceState
 from sidecar.core.jobs.runs.replica_health import list_failures
 from sidecar.core.machine import Machine
-from sidecar.services.overview.health import JobHealth
+from sidecar.services.diagnoses.health import JobHealth
 from sidecar.text.replicas import name_replica
 
 SAMPLE_MAX = 200  # occurrences

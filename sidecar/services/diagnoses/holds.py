@@ -15,8 +15,8 @@ from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
 from sidecar.core.machine import Machine
-from sidecar.services.overview.health import JobHealth, describe_reason
-from sidecar.services.translate.doubts import DoubtKind, cause_of, kind_of
+from sidecar.services.diagnoses.doubts import DoubtKind, cause_of, kind_of
+from sidecar.services.diagnoses.health import JobHealth, describe_reason
 from sidecar.story.doubts import describe_cause
 
 _NO_SPEC = JobSpec(owner="", runbook_url="", schedule=Schedule(kind=ScheduleKind.MANUAL))

@@ -2,7 +2,7 @@
 
 from sidecar.core import commands as c
 from sidecar.services.calls.access.secret_text import secret
-from sidecar.services.translate.replica_views import ENDED_STALL_SHOWN_MS, explain_other_sick, explain_sick, list_sick
+from sidecar.services.diagnoses.replica_views import ENDED_STALL_SHOWN_MS, explain_other_sick, explain_sick, list_sick
 from tests.core.jobs.fleet import BLOCKED, Fleet
 
 

@@ -15,8 +15,8 @@ from sidecar.core.kernel.levels import LEVEL
 from sidecar.files import job_files
 from sidecar.scheduling import misfires
 from sidecar.scheduling.schedules import RECENT_MS, compile_schedule
+from sidecar.services.diagnoses.option_warnings import CHECKS, warnings
 from sidecar.services.translate.job_specs import spec_of
-from sidecar.services.translate.option_warnings import CHECKS, warnings
 from tests.core.job_world import EPOCH_MS, World
 
 

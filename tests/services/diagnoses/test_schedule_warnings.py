@@ -8,8 +8,8 @@ import pytest
 from sidecar.core.jobs.specification import DAY_MS, HOUR_MS, WALL_MAX_MS
 from sidecar.scheduling import zones
 from sidecar.scheduling.schedules import RECENT_MS, compile_schedule
-from sidecar.services.translate.option_warnings import warnings
-from tests.services.translate.test_option_warnings import cron, every, job
+from sidecar.services.diagnoses.option_warnings import warnings
+from tests.services.diagnoses.test_option_warnings import cron, every, job
 
 NEW_YORK = "America/New_York"
 

@@ -13,8 +13,8 @@ from sidecar.cli.app import run
 from sidecar.clock import SystemClock
 from sidecar.core import commands as c
 from sidecar.core.kernel.levels import LEVEL
+from sidecar.services.diagnoses.shortened_keys import warn_of_shortened_keys
 from sidecar.services.overview import operations
-from sidecar.services.overview.shortened_keys import warn_of_shortened_keys
 from tests.core.job_world import DAY_MS, World
 from tests.services.cluster import running_cluster
 from tests.services.work import apply, definition, machine

@@ -7,8 +7,8 @@ import pytest
 from sidecar.core.extensions.access.tokens import Token
 from sidecar.core.kernel.identity import Role
 from sidecar.services.calls.caller import Access, Peer
+from sidecar.services.diagnoses.token_warnings import DAY_MS, warn_of_tokens
 from sidecar.services.overview import operations
-from sidecar.services.translate.token_warnings import DAY_MS, warn_of_tokens
 from tests.cli.cluster.test_warnings import do
 from tests.cli.cluster.test_warnings import site as site
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from sidecar.services import explain
+from sidecar.services.diagnoses import explain
 from tests.core.job_world import World
 
 

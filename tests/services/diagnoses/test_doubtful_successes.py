@@ -7,7 +7,7 @@ from tenure.v1 import job_pb2, overview_pb2, overview_pb2_grpc, story_pb2, story
 
 from sidecar.core.jobs.runs import call_log
 from sidecar.core.kernel.levels import LEVEL
-from sidecar.services.translate import doubtful_successes
+from sidecar.services.diagnoses import doubtful_successes
 from tests.cli.agent import agent
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import running_cluster

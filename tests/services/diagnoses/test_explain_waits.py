@@ -7,8 +7,8 @@ import pytest
 from sidecar.core.jobs.reasons import WaitCause
 from sidecar.core.jobs.specification import Retry
 from sidecar.core.kernel.levels import LEVEL
-from sidecar.services.explain import Explainer
-from sidecar.services.overview.health import HealthCheck
+from sidecar.services.diagnoses.explain import Explainer
+from sidecar.services.diagnoses.health import HealthCheck
 from sidecar.services.overview.sentences import state_problem
 from sidecar.text.durations import utc
 from tests.core.job_world import EPOCH_MS
