@@ -15,7 +15,6 @@ from typing import Any
 
 from google.protobuf.message_factory import GetMessageClass
 
-from sidecar.clock import SystemClock
 from sidecar.config.settings import Settings
 from sidecar.consensus.files import disk_space
 from sidecar.consensus.ports import Role
@@ -28,6 +27,7 @@ from sidecar.dev.ports import free_ports
 from sidecar.duties.notifier import Notifier
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.webhook_responses import Attempt
+from sidecar.host.clock import SystemClock
 from sidecar.server.assembly import Assembly
 from sidecar.server.sampler import Sampler
 from sidecar.services.calls.access.authentication import ANYBODY

@@ -164,7 +164,7 @@ def _goes_on_without_memory() -> None:
 @mutant("own-monotonic-clock")
 def _own_monotonic_clock() -> None:
     """Derive monotonic time from the wall clock, so that it follows forward clock steps of less than 10 s."""
-    from sidecar.clock import SystemClock
+    from sidecar.host.clock import SystemClock
 
     seen = time.time()
     passed = 0.0

@@ -28,7 +28,7 @@ from sidecar.config.values import (
     is_loopback,
     split_address,
 )
-from sidecar.data_dirs import SYSTEM_DATA_DIR, find_owner
+from sidecar.host.data_dirs import SYSTEM_DATA_DIR, find_owner
 from sidecar.text.packages import install_command
 
 CLUSTER_SIZES = (1, 3, 5, 7)

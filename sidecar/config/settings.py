@@ -32,7 +32,7 @@ from sidecar.config.values import (
 )
 from sidecar.core.commands import Limits
 from sidecar.core.kernel.levels import latest_defaults
-from sidecar.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
+from sidecar.host.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
 
 PREFIX = "TENURE_"
 DEFAULT_SOCKET = "/run/tenure/tenure.sock"

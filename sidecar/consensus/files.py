@@ -13,7 +13,7 @@ from typing import BinaryIO
 import msgspec
 
 from sidecar.consensus.ports import StoreError, StoreIdentity
-from sidecar.lock_files import record_owner
+from sidecar.host.lock_files import record_owner
 
 UNFINISHED = ".part"
 # A node rejects new work when its disk has less free space than this. The remaining space lets the node shut down

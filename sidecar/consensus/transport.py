@@ -42,7 +42,7 @@ from sidecar.consensus.connection import LENGTH_BYTES, Connection, Link, Transpo
 from sidecar.consensus.handshake import Handshake
 from sidecar.consensus.members import Contacts
 from sidecar.consensus.ports import Introduction, PeerEvents
-from sidecar.host_lookups import HostLookupError, HostLookups
+from sidecar.host.host_lookups import HostLookupError, HostLookups
 
 _ADDRESSES_MAX = 4  # maximum number of a host name's IP addresses that one dial tries
 _LOG_INTERVAL_S = 10.0

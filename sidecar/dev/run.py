@@ -23,7 +23,7 @@ from sidecar.dev.errors import DevError
 from sidecar.dev.keys import Keys
 from sidecar.dev.observer import Observed, Observer
 from sidecar.dev.state_dir import StateDir
-from sidecar.stop_signals import StopSignals
+from sidecar.host.stop_signals import StopSignals
 from sidecar.text import display
 
 FRAME_S = 0.25

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import IO
 
 from sidecar.dev.errors import DevError
-from sidecar.lock_files import record_owner
+from sidecar.host.lock_files import record_owner
 
 # A Unix socket's path is limited to 108 bytes on Linux and 104 elsewhere. The longest socket name here has 13 bytes.
 SOCKET_DIR_BYTES_MAX = 80

@@ -19,7 +19,7 @@ import h11
 
 from sidecar.duties.proxies import Proxy
 from sidecar.duties.webhook_urls import port_of
-from sidecar.host_lookups import HostLookupError, HostLookups
+from sidecar.host.host_lookups import HostLookupError, HostLookups
 from sidecar.tls.https import system_context
 
 # A resolver waits 5 s for each dead name server. That time is not taken from the receiver.

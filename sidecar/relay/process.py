@@ -19,7 +19,8 @@ import uvloop
 from sidecar.config.loading import Loaded
 from sidecar.config.settings import Settings
 from sidecar.config.values import split_address
-from sidecar.event_loop import EventLoop
+from sidecar.host.event_loop import EventLoop
+from sidecar.host.stop_signals import StopSignals, list_sidecar_signals
 from sidecar.observability import logs
 from sidecar.relay.calls import Calls
 from sidecar.relay.identity import Identity
@@ -28,7 +29,6 @@ from sidecar.relay.voters import Voters
 from sidecar.server.listeners import ListenError, UnixSocket
 from sidecar.server.systemd import notify_started
 from sidecar.services.calls.wire import SERVER_OPTIONS
-from sidecar.stop_signals import StopSignals, list_sidecar_signals
 from sidecar.tls.contexts import CertificateError
 from sidecar.version import VERSION
 from sidecar.web.health import Health, HealthServer

@@ -12,7 +12,6 @@ import secrets
 from collections.abc import Callable
 from functools import partial
 
-from sidecar.clock import SystemClock
 from sidecar.config.settings import Settings
 from sidecar.config.values import is_loopback, split_address
 from sidecar.consensus.connection import TransportSettings
@@ -34,7 +33,8 @@ from sidecar.duties.timer import AlignedTimer, DutyTimer
 from sidecar.duties.vitals import VitalsDuty
 from sidecar.duties.voters import VoterDuty
 from sidecar.duties.webhooks import Webhooks
-from sidecar.host_lookups import HostLookups
+from sidecar.host.clock import SystemClock
+from sidecar.host.host_lookups import HostLookups
 from sidecar.observability import logs
 from sidecar.observability.metrics import Metrics
 from sidecar.proposer import AsyncProposer, ProposerSettings

@@ -9,7 +9,7 @@ import asyncio
 
 from sidecar.config.settings import Settings
 from sidecar.config.values import split_address
-from sidecar.host_lookups import HostLookupError, HostLookups, SlowLookupError
+from sidecar.host.host_lookups import HostLookupError, HostLookups, SlowLookupError
 from sidecar.observability import logs
 
 WAIT_S = 2.0

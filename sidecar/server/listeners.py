@@ -26,7 +26,7 @@ from tenure._base.socket_id import read_socket_id
 
 from sidecar.config.settings import Settings
 from sidecar.config.values import group_id, split_address
-from sidecar.lock_files import record_owner
+from sidecar.host.lock_files import record_owner
 from sidecar.tls.contexts import CertificateError, CertificateExpired, check_server_files, check_unexpired
 
 

@@ -35,7 +35,8 @@ from sidecar.config.values import split_address
 from sidecar.consensus.files import ForeignStore, LockedStore, disk_space
 from sidecar.consensus.ports import StoreError
 from sidecar.consensus.transport import TransportError
-from sidecar.event_loop import EventLoop
+from sidecar.host.event_loop import EventLoop
+from sidecar.host.stop_signals import StopSignals, list_sidecar_signals
 from sidecar.observability import logs
 from sidecar.observability.metrics import Metrics
 from sidecar.server import single
@@ -52,7 +53,6 @@ from sidecar.server.scheduled_backups import ScheduledBackups
 from sidecar.server.sizing import shortages_here
 from sidecar.server.systemd import notify_started
 from sidecar.services.calls.access.roles import ROUTES
-from sidecar.stop_signals import StopSignals, list_sidecar_signals
 from sidecar.tls.contexts import CertificateError, CertificateExpired, PeerContexts, peer_contexts
 from sidecar.version import VERSION
 from sidecar.web.health import Health, HealthServer

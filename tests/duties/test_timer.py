@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from sidecar.clock import SystemClock
 from sidecar.duties.timer import AlignedTimer, DutyTimer
+from sidecar.host.clock import SystemClock
 
 
 async def test_timer_survives_failing_task(caplog: pytest.LogCaptureFixture) -> None:

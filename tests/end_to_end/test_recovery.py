@@ -43,7 +43,7 @@ agent.run()
 """
 JUMPING_CLOCK = """
 import os
-from sidecar.clock import SystemClock
+from sidecar.host.clock import SystemClock
 read = SystemClock.wall_ms
 SystemClock.wall_ms = lambda self: read(self) + os.path.exists({flag!r}) * 365 * 86_400_000
 """

@@ -8,10 +8,10 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from sidecar.clock import SystemClock
 from sidecar.config.settings import Settings
 from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
+from sidecar.host.clock import SystemClock
 from sidecar.observability.overload import Overload
 from sidecar.services.calls.caller import Access, Operation, Peer
 from sidecar.services.registration import Api

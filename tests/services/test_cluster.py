@@ -13,7 +13,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from tenure.v1 import cluster_pb2, dedup_pb2, job_pb2, lease_pb2, session_pb2, switch_pb2
 
-from sidecar.clock import SystemClock
+from sidecar.host.clock import SystemClock
 from sidecar.scheduling.zones import tzdata_version
 from sidecar.services.diagnoses.explain import Explainer
 from sidecar.services.registration import API, SERVER_OPTIONS

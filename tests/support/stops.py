@@ -11,7 +11,7 @@ from tenure._base.stop_window import StopWindow
 from tests.support.waiting import eventually
 
 # Code after which every repeat is a copy, however slow the machine is.
-ENDLESS_WINDOW = "import sidecar.stop_signals; sidecar.stop_signals.SAME_STOP_S = 3600"
+ENDLESS_WINDOW = "import sidecar.host.stop_signals; sidecar.host.stop_signals.SAME_STOP_S = 3600"
 
 
 async def outlast_stop_window() -> None:

@@ -39,7 +39,7 @@ class Signals:
         self._handler: Callable[[signal.Signals], None] = self._end
 
     def __enter__(self) -> Signals:
-        from sidecar.stop_signals import StopSignals  # --help does not load the client.
+        from sidecar.host.stop_signals import StopSignals  # --help does not load the client.
 
         for group in self._stops:
             self._cleanup.enter_context(StopSignals(_without_ignored(group), self._dispatch))

@@ -24,9 +24,9 @@ from click.core import ParameterSource
 from sidecar.cli.terminal.failures import UNREACHABLE, CliError
 from sidecar.cli.terminal.options import DEFAULT_SOCKET
 from sidecar.cli.terminal.target import CONNECTION_OPTIONS, Target
-from sidecar.data_dirs import default_data_dirs
 from sidecar.dev.discovery import UnusableCluster, find_own_cluster
 from sidecar.dev.state_dir import DEFAULT
+from sidecar.host.data_dirs import default_data_dirs
 from sidecar.text import display
 
 # Variables that lead to another sidecar. An empty one counts, since a script may have failed to fill it in.

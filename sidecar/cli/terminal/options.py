@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Annotated, Any, Generic, TypeVar
 
 from sidecar.cli.terminal.commands import Option
-from sidecar.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
+from sidecar.host.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
 from sidecar.text import durations
 
 E = TypeVar("E", bound=StrEnum)

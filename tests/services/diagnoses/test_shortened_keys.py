@@ -10,9 +10,9 @@ import pytest
 import tenure
 
 from sidecar.cli.app import run
-from sidecar.clock import SystemClock
 from sidecar.core import commands as c
 from sidecar.core.kernel.levels import LEVEL
+from sidecar.host.clock import SystemClock
 from sidecar.services.diagnoses.shortened_keys import warn_of_shortened_keys
 from sidecar.services.overview import operations
 from tests.core.job_world import DAY_MS, World

@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from sidecar.event_loop import EventLoop
+from sidecar.host.event_loop import EventLoop
 
 CALLS = 100
 

@@ -9,8 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
-from sidecar import host_lookups
-from sidecar.host_lookups import HostLookupError, HostLookups, SlowLookupError
+from sidecar.host import host_lookups
+from sidecar.host.host_lookups import HostLookupError, HostLookups, SlowLookupError
 from tests.support.name_server import name_server
 from tests.support.waiting import eventually
 

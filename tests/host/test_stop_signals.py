@@ -8,8 +8,8 @@ import pytest
 import tenure
 import uvloop
 
-from sidecar import stop_signals
-from sidecar.stop_signals import StopSignals
+from sidecar.host import stop_signals
+from sidecar.host.stop_signals import StopSignals
 from tests.support.sidecars import one
 from tests.support.stops import ENDLESS_WINDOW
 from tests.support.waiting import eventually, wait_until

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from sidecar import data_dirs
-from sidecar.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
+from sidecar.host import data_dirs
+from sidecar.host.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
 
 ANN, SERVICE, IMAGE, NAMELESS = 1000, 999, 10001, 123456
 
