@@ -61,7 +61,7 @@ This page has the clients behind an agent, and the options, values and exception
     "python-compatibility.md": """\
 # Python API: compatibility
 
-These forms keep working, but [check less](../guide/steps-and-effects.md#older-forms). In new code, use
+These forms keep working, but [check less](replay-limits.md#older-forms). In new code, use
 `tenure.step` and `tenure.effect`.""",
 }
 

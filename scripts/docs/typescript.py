@@ -26,7 +26,7 @@ This page has the options, values and errors that the [main API](typescript.md) 
     "typescript-compatibility.md": """\
 # TypeScript API: compatibility
 
-These forms keep working, but [check less](../guide/steps-and-effects.md#older-forms). In new code, use
+These forms keep working, but [check less](replay-limits.md#older-forms). In new code, use
 [`step`](typescript.md#step) and [`effect`](typescript.md#effect).""",
 }
 # The sections of the first page. An export that is neither here nor in OLDER goes to the low-level page.

@@ -244,8 +244,22 @@ chaos/README.md:
 
 docs/guide/steps-and-effects.md:
   - quotes:
-      - "the client observes an effect's HTTP requests"
+      - "Later attempts then get the same choice."
+    reading: After a crash, or a retry of the success, the first choice does not follow a fallback that a step has made.
+    tests:
+      - tests/docs/test_fallbacks.py::test_retry_keeps_the_second_models_draft
+      - tests/docs/test_fallbacks.py::test_no_charge_follows_bill_after_crash
+      - tests/docs/test_fallbacks.py::test_retried_success_keeps_the_fallback
+  - quotes:
       - "`strict` is off by default"
+    reading: An agent that omits it repeats a write to a file in every attempt.
+    tests:
+      - tests/docs/test_strict_guarantees.py::test_unseen_write_repeats_only_on_authors_word
+      - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_after_a_rejection
+
+docs/reference/replay-limits.md:
+  - quotes:
+      - "the client observes an effect's HTTP requests"
     reading: An HTTP write before a rejection happens once, and a write to a file in every attempt.
     tests:
       - tests/client/durable/test_observed_requests.py::test_success_before_a_rejection_is_never_repeated

@@ -1,6 +1,7 @@
 """A second attempt does what the guides predict, also in the variants that they describe only in words."""
 
 import asyncio
+import re
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -27,27 +28,14 @@ async def test_declined_charge_is_tried_again():
     assert (ended.result, ended.attempts) == (b"receipt", 2)
 
 
-async def test_no_email_follows_letter_after_crash():
-    mail = Mock(side_effect=[ConnectionRefusedError(), None, None])
-    letters = []
-    program = await execute(
-        block("guide/steps-and-effects.md", "post_letter"),
-        overdue=lambda: [7, 8],
-        draft=tenure.step(name="draft")(lambda invoice: "text"),
-        send=tenure.effect(name="send", key="invoice", one_write=True)(lambda invoice, text: mail(invoice)),
-        post_letter=tenure.effect(name="post")(lambda invoice: letters.append(f"letter {invoice}")),
-    )
-    ended = await asyncio.to_thread(testing.run, as_strict_job(program.remind), crash_after=2, attempts=2)
-    assert (ended.state, letters) == ("succeeded", ["letter 7"])
-    assert [call.args for call in mail.call_args_list] == [(7,), (8,)]
-
-
 @pytest.mark.parametrize("strict", [True, False])
 async def test_idempotent_charge_is_never_repeated(strict):
     bank = Mock(charge=AsyncMock(side_effect=["receipt", KeyError("id")]))
     with testing.cluster():
-        source = block("guide/steps-and-effects.md", "agent.idempotent")
+        decorator = re.search("@agent.idempotent.*", block("guide/python.md", "agent.idempotent"))[0]
+        source = f"{decorator}\nasync def charge(order):\n    return await bank.charge(order)"
         program = await execute(source, agent=tenure.Agent("billing", strict=strict), bank=bank)
+        assert [await program.charge(7), await program.charge(7)] == ["receipt"] * 2
         for error in (KeyError, tenure.RecordUnknown):
             with pytest.raises(error):
                 await program.charge(8)
