@@ -16,7 +16,6 @@ from sidecar.core.jobs.specification import HolderLoss
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Reason
 from tests.core.job_world import DAY_MS, EPOCH_MS, World
-from tests.docs.page import block
 
 ROOT = Path(__file__).resolve().parents[2]
 PROMISES = yaml.safe_load(Path(__file__).with_name("promises.yaml").read_text())
@@ -81,7 +80,7 @@ def test_broken_tie_is_found(text: str, change: dict, problem: str) -> None:
 
 
 def test_election_on_stubs_uses_four_rpcs() -> None:
-    calls = re.findall(r"await \S+?\.([A-Z]\w+)\(", block("guide/leader-election.md", "AcquireLeaseRequest"))
+    calls = re.findall(r"await \S+?\.([A-Z]\w+)\(", (ROOT / "examples/stub_leader.py").read_text())
     assert set(calls) == {"OpenSession", "RenewSession", "AcquireLease", "CloseSession"}
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -115,9 +114,7 @@ async def test_go_agent_meets_conformance_requirements(program: Program, tmp_pat
 def example(request: pytest.FixtureRequest) -> list[str]:
     if request.param == "go":
         return [*request.getfixturevalue("program")[0], "report"]
-    guide = (EXAMPLES.parent / "docs/guide/leader-election.md").read_text()
-    (source,) = (block for block in re.findall(r"```python\n(.*?)```", guide, re.DOTALL) if "_pb2" in block)
-    return [sys.executable, "-c", source]
+    return [sys.executable, str(EXAMPLES / "stub_leader.py")]
 
 
 async def test_example_outlasts_outage_of_default_socket(example: list[str], tmp_path: Path) -> None:

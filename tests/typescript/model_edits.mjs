@@ -1,4 +1,4 @@
-// Schedules and edits as a model writes them, for the backend of docs/guide/customer-tasks.md. See test_guide.py.
+// Schedules and edits as a model writes them, for examples/typescript/tasks.ts. See test_guide.py.
 import assert from "node:assert/strict";
 import { setTimeout } from "node:timers/promises";
 import * as tasks from "./tasks.mjs";

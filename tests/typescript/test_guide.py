@@ -23,6 +23,7 @@ from tests.upgrade.fleet import start
 pytestmark = pytest.mark.process
 
 CLIENT = Path(__file__).parents[2] / "clients/typescript"
+BACKEND = ROOT / "examples/typescript/tasks.ts"
 # test_package.py checks the types.
 TSC = [CLIENT / "node_modules/.bin/tsc", "--noCheck"]
 FAKES = """
@@ -279,7 +280,7 @@ await tasks.agent.close();
 
 async def test_customer_manages_only_their_own_tasks(project: Path) -> None:
     (project / "worker.mts").write_text(block("guide/customer-tasks.md", 'new Agent("worker"'))
-    (project / "tasks.mts").write_text(block("guide/customer-tasks.md", 'new Agent("backend"'))
+    shutil.copy(BACKEND, project / "tasks.mts")
     (project / "customer.mjs").write_text(CUSTOMER)
     node = shutil.which("node")
     steps = [
@@ -294,8 +295,18 @@ async def test_customer_manages_only_their_own_tasks(project: Path) -> None:
     await Reader(ROOT / "docs/guide/customer-tasks.md", project).work_through(Part(*step, 0) for step in steps)
 
 
+def test_guides_edit_keeps_the_zone(project: Path) -> None:
+    shutil.copy(BACKEND, project / "tasks.mts")
+    (project / "usage.mts").write_text(block("guide/customer-tasks.md", "tasks.signUp") + "await tasks.agent.close();")
+    subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "usage.mts"], cwd=project, check=True)
+    with sidecars.running_sync() as sidecar:
+        environment = os.environ | {"TENURE_ADDRESS": sidecar.address}
+        printed = subprocess.check_output(["node", "usage.mjs"], cwd=project, env=environment, text=True, timeout=200)
+    assert re.fullmatch(r"Daily at 08:00, Asia/Tokyo\. Next: .* 08:00 \[\]\n", printed)
+
+
 def test_backend_understands_a_model(project: Path) -> None:
-    (project / "tasks.mts").write_text(block("guide/customer-tasks.md", 'new Agent("backend"'))
+    shutil.copy(BACKEND, project / "tasks.mts")
     shutil.copy(Path(__file__).with_name("model_edits.mjs"), project)
     subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "tasks.mts"], cwd=project, check=True)
     with sidecars.running_sync() as sidecar:
@@ -336,7 +347,7 @@ await tasks.agent.close();
 
 
 def test_full_store_pauses_tasks_and_erases_past_reminders(project: Path) -> None:
-    (project / "tasks.mts").write_text(block("guide/customer-tasks.md", 'new Agent("backend"'))
+    shutil.copy(BACKEND, project / "tasks.mts")
     (project / "full.mjs").write_text(FULL_STORE)
     subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "tasks.mts"], cwd=project, check=True)
     with sidecars.running_sync(limits_job_bytes_max=25_000) as sidecar:
@@ -347,7 +358,7 @@ def test_full_store_pauses_tasks_and_erases_past_reminders(project: Path) -> Non
 def test_backend_runs_on_fake_jobs(project: Path) -> None:
     worker = block("guide/customer-tasks.md", 'new Agent("worker"').replace("await agent.run();", "")
     (project / "handler.mts").write_text(worker.replace("agent.job(", "export default agent.job("))
-    (project / "tasks.mts").write_text(block("guide/customer-tasks.md", 'new Agent("backend"'))
+    shutil.copy(BACKEND, project / "tasks.mts")
     imports = 'import { fakeJobs } from "tenure/testing";\nimport handler from "./handler.mjs";\n'
     customer = CUSTOMER.replace("new Date()", "new Date(Date.now() + 3_600_000)")  # The fake rejects a due reminder.
     (project / "faked.mjs").write_text(imports + 'fakeJobs(tasks.agent, { "task:*": handler });' + customer)

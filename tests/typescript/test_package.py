@@ -178,6 +178,7 @@ async def test_election_guides_standby_replaces_killed_leader(project: Path, sid
 def test_the_snippets_of_the_manual_have_strict_types(project: Path, tmp_path: Path) -> None:
     folder = with_libraries(project, tmp_path)
     shutil.copy(Path(__file__).with_name("typed_usage.mts"), folder)
+    shutil.copy(EXAMPLES / "tasks.ts", folder / "tasks.mts")
     before = ""
     for page, part in ((each, one) for each in PAGES for one in parts(each)):
         if part.kind == "before":

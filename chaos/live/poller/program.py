@@ -5,7 +5,7 @@ from typing import Any
 
 import tenure
 
-agent = tenure.Agent("shop")
+agent = tenure.Agent("shop", strict=True)
 
 
 async def fetch_messages(after: int) -> list[dict[str, Any]]:  # your inbox, oldest first
