@@ -39,6 +39,18 @@ QUICK_WORK_MAX = 100_000
 CATCH_UP_S = 30.0
 # A postponed snapshot must leave this multiple of the disk reserve free. Postponing then raises no disk alert.
 RESERVE_FACTOR = 2
+# A burst lasts while each BURST_STEP of work (requests and events) takes at most BURST_GAP_S. A snapshot follows it,
+# because loading one is far quicker than applying the burst again.
+BURST_STEP = 500
+BURST_GAP_S = 3.0
+# The burst must be long enough for the configured limits, so that raising either of them makes all snapshots rarer.
+LIMIT_ENTRIES_PER_WORK = 10
+LIMIT_BYTES_PER_WORK = 1_000
+# Such a snapshot rewrites at most this much of the last one for each unit of work since then.
+REWRITTEN_BYTES_PER_WORK = 500
+# Voters take these snapshots in turns. A turn lasts TURN_S, plus the time for writing the state at this speed.
+TURN_S = 1.0
+TURN_BYTES_PER_S = 10 << 20
 
 Background = Callable[[Callable[[], object], Callable[[object | BaseException], None]], None]
 SnapshotTaken = Callable[[int, int, str | None], None]  # receives the index, the size in bytes, and an error or None
@@ -95,10 +107,14 @@ class Compaction:
         self._cooldown_until_s = 0.0
         self._catching_up_until_s = 0.0
         self._work_at_snapshot = 0  # the application's ``work_applied`` when the last snapshot was stored
+        self._burst_start = 0  # the work at which the current burst started
+        self._step = (0, clock.monotonic_s())  # the work and the time at which its current step started
+        self._calm_since_s: float | None = None  # set while a burst waits for its snapshot
         # True if obsolete snapshot files may exist, which ``retain`` deletes.
         self._retain_due = store.snapshot is not None
         # Returns True to postpone compaction while another component needs the log or the current snapshot.
         self.held: Callable[[], bool] = lambda: False
+        self.is_overloaded: Callable[[], bool] = lambda: False
         self.on_state_dropped: Callable[[], None] = lambda: None
         self._shrink_due = False  # True while the log's file should release its unused space
         self._shrink_if_short()
@@ -111,12 +127,14 @@ class Compaction:
         self._shrink_if_short()
 
     def start_if_due(self) -> None:
-        """Start writing a snapshot if one was requested, the stored one is outdated, or the log is too long."""
+        """Start writing a snapshot on request, if the stored one is outdated, for a long log, or after a burst."""
+        self._track_burst()
         if self._writing:
             return
         raft = self._raft
         is_needed = raft.needs_snapshot() and self._clock.monotonic_s() >= self._retry_s
-        if not (self._wanted or is_needed or self._log_is_long()):
+        is_required = self._wanted or is_needed or self._log_is_long()
+        if not (is_required or self._burst_has_ended()):
             return
         snapshot = self._store.snapshot
         index = raft.applied_index()
@@ -134,7 +152,7 @@ class Compaction:
         term = raft.term_at(index)
         previous_term = raft.term_at(index - 1)
         assert term is not None and previous_term is not None
-        self._write(index, (term, previous_term), self._application.capture())
+        self._write(index, (term, previous_term), self._application.capture(), keeps_log=not is_required)
 
     def write(self, index: int, terms: tuple[int, int], captured: Captured, done: SnapshotTaken) -> None:
         """Write a snapshot of a state that was captured earlier.
@@ -147,7 +165,7 @@ class Compaction:
             self._waiters.append(done)
             self._write(index, terms, captured)
 
-    def _write(self, index: int, terms: tuple[int, int], captured: Captured) -> None:
+    def _write(self, index: int, terms: tuple[int, int], captured: Captured, *, keeps_log: bool = False) -> None:
         """Start writing a snapshot. ``terms`` holds the terms of entry ``index`` and of the entry before it."""
         snapshots = self._snapshots
         replacements = self._raft.replacements
@@ -157,7 +175,39 @@ class Compaction:
         def write() -> SnapshotMeta:
             return snapshots.write(index, *terms, with_roster(roster, captured.encode(give_way)))
 
-        self._background(write, lambda result: self._on_written(result, replacements))
+        self._background(write, lambda result: self._on_written(result, replacements, keeps_log))
+
+    def _track_burst(self) -> None:
+        """Note whether a burst is under way that deserves a snapshot. Slower work never adds up to one."""
+        work = self._application.work_applied()
+        now_s = self._clock.monotonic_s()
+        step_work, step_s = self._step
+        if work - step_work >= BURST_STEP:
+            self._step = (work, now_s)
+            limits = self._settings
+            burst_min = max(limits.entries // LIMIT_ENTRIES_PER_WORK, limits.size_bytes // LIMIT_BYTES_PER_WORK)
+            is_long = work - max(self._burst_start, self._work_at_snapshot) >= burst_min
+            is_worth_it = (work - self._work_at_snapshot) * REWRITTEN_BYTES_PER_WORK >= self._snapshot_bytes()
+            if (is_long and is_worth_it) or self._calm_since_s is not None:
+                self._calm_since_s = now_s
+        elif now_s - step_s > BURST_GAP_S:
+            self._step = (work, now_s)
+            self._burst_start = work
+
+    def _burst_has_ended(self) -> bool:
+        """Return True if it is this node's turn to take a snapshot after a burst. It yields to everything else."""
+        if self._calm_since_s is None:
+            return False
+        raft = self._raft
+        now_s = self._clock.monotonic_s()
+        if self.is_overloaded() or self.held() or raft.transfers() or not raft.is_fit_for_snapshot():
+            self._calm_since_s = now_s
+        turn = sum(voter < raft.settings.node_id for voter in raft.members)
+        wait_s = BURST_GAP_S + turn * (TURN_S + self._snapshot_bytes() / TURN_BYTES_PER_S)
+        if now_s <= max(self._calm_since_s + wait_s, self._cooldown_until_s):
+            return False
+        self._calm_since_s = None  # A burst gets one attempt, and none on a disk that is nearly full.
+        return self._spare_bytes(self._store.size_bytes) >= self._margin(now_s)
 
     def _log_is_long(self) -> bool:
         """Return True if the log has enough entries or bytes to be compacted.
@@ -200,7 +250,7 @@ class Compaction:
         is_catching_up = now_s < self._catching_up_until_s
         return max(bytes_max, factor * snapshot_bytes) if is_catching_up else bytes_max
 
-    def _on_written(self, result: object | BaseException, replacements: int) -> None:
+    def _on_written(self, result: object | BaseException, replacements: int, keeps_log: bool) -> None:
         """Compact the log up to the snapshot that was just written, or report why it cannot be used.
 
         ``replacements`` is the number of repairs of this node's state when the write started. If there has been another
@@ -227,13 +277,21 @@ class Compaction:
         snapshot = self._store.snapshot
         # A newer snapshot may have arrived from the leader during the write.
         if snapshot is None or result.index > snapshot.index:
-            keep_entries = self._settings.entries // TAIL_FRACTION
-            self._raft.compact_log(result, keep_entries, self._settings.size_bytes // TAIL_FRACTION)
+            if keeps_log:  # A follower that has missed the burst can still catch up from the log.
+                self._store.set_snapshot(result)
+            else:
+                keep_entries = self._settings.entries // TAIL_FRACTION
+                self._raft.compact_log(result, keep_entries, self._settings.size_bytes // TAIL_FRACTION)
             self._shrink_if_short(obsolete=snapshot)
-            self._work_at_snapshot = self._application.work_applied()
+            self._note_snapshot()
         self._retain_due = True  # ``retain`` deletes the older of the two snapshot files.
         self._cooldown_until_s = self._clock.monotonic_s() + self._settings.rest_s
         self._end(result.index, result.size_bytes, error=None)
+
+    def _note_snapshot(self) -> None:
+        """Record that a stored snapshot covers the work so far."""
+        self._work_at_snapshot = self._application.work_applied()
+        self._calm_since_s = None
 
     def _end(self, index: int, size_bytes: int, error: str | None) -> None:
         """Report a snapshot's result to all callers that are waiting for it."""
@@ -281,7 +339,7 @@ class Compaction:
         if self._raft.install(meta, roster, swap):
             self._shrink_if_short(obsolete=previous)
             logger.info("the state was replaced by the leader's snapshot up to entry %d", meta.index)
-            self._work_at_snapshot = self._application.work_applied()
+            self._note_snapshot()
         # Either the old state or the loaded one is now unused. Have its file deleted and its memory freed.
         self._retain_due = True
         self._complete(self.on_state_dropped)

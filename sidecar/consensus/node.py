@@ -1042,6 +1042,10 @@ class Node:
         """Run ``collect`` in the background whenever a whole state has become garbage, as after a snapshot's swap."""
         self._compaction.on_state_dropped = lambda: self._background(collect, lambda result: None)
 
+    def detect_overload_with(self, is_overloaded: Callable[[], bool]) -> None:
+        """Postpone the snapshot after a burst for as long as ``is_overloaded`` returns True."""
+        self._compaction.is_overloaded = is_overloaded
+
     def take_snapshot(self, done: Callable[[int, int, str | None], None]) -> None:
         """Take a snapshot now, and call ``done(index, size_bytes, error)`` at the end of a cycle."""
         if reason := self.describe_distrust():

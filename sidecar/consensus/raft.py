@@ -1448,13 +1448,14 @@ class Raft(Library):
         return not (self.state_is_wrong or self.awaits_verdict or self.is_reapplying())
 
     def needs_snapshot(self) -> bool:
-        """Return True if the stored snapshot is outdated (rule 9), and the state is fit to replace it.
-
-        A node must first check all the checksums in its log. A snapshot would make a wrong replay permanent.
-        """
+        """Return True if the stored snapshot is outdated (rule 9), and the state is fit to replace it."""
         stored = self.store.snapshot
         is_outdated = (stored.index if stored else 0) < max(self._level_index, self.empty_node_index)
-        return is_outdated and self.joined and self.can_be_trusted() and not self.mismatch_index()
+        return is_outdated and self.is_fit_for_snapshot()
+
+    def is_fit_for_snapshot(self) -> bool:
+        """Return True if the log's checksums have matched. A snapshot would make a wrong replay permanent."""
+        return self.joined and self.can_be_trusted() and not self.mismatch_index()
 
     def compact_log(self, meta: SnapshotMeta, keep_entries: int, keep_bytes: int) -> None:
         """Record this node's new snapshot and truncate the log before it, keeping a tail for slow followers."""

@@ -258,6 +258,7 @@ class Assembly:
         self.runtime.started_s = clock.monotonic_s()
         notifier.diagnose = partial(diagnose, proposer.machine, StoryReader(self.runtime).tell)
         vitals.own = self.runtime.vitals_now
+        node.detect_overload_with(lambda: self.runtime.overload.is_overloaded)
         self.runtime.readiness_checks.append(self.transport.describe_rejection)
         self.runtime.warnings.append(node.other_clusters.warnings)
         self.runtime.warnings.append(node.warnings)

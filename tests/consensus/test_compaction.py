@@ -125,3 +125,136 @@ def test_log_file_shrinks_at_a_start_on_a_small_disk():
     cluster.restart(host.name)
     cluster.run(1_000)
     assert len(shrinks) == 1
+
+
+# ---- after a burst ---------------------------------------------------------------------------------------------------
+
+BURST = 10_000  # the work of 2,000 plain runs
+
+
+def calm_cluster(size=1, **settings):
+    """Return a cluster with the sidecar's default limits, and its leader."""
+    cluster = Cluster(size, **{"compact_bytes": 8 << 20, **settings})
+    return cluster, cluster.leader()
+
+
+def apply_work(cluster, work, per_s=5_000):
+    """Apply ``work`` on every running node, in one entry per second."""
+    for _ in range(work // per_s):
+        for host in cluster.running():
+            host.application.requests += per_s - 1
+        cluster.propose(b"x")
+        cluster.run(1_000, step_ms=100)
+
+
+def rest(cluster):
+    cluster.run(30_000, step_ms=100)
+
+
+def test_one_snapshot_follows_a_burst_once_it_has_ended():
+    cluster, host = calm_cluster()
+    apply_work(cluster, 10 * BURST)
+    assert host.store.snapshot is None
+    cluster.run(3_000)
+    snapshot = host.store.snapshot
+    assert snapshot.index == host.raft.applied_index()
+    apply_work(cluster, BURST // 2)
+    rest(cluster)
+    assert host.store.snapshot == snapshot
+
+
+def test_steady_renewals_never_add_up_to_a_burst():
+    cluster, host = calm_cluster()
+    apply_work(cluster, 3 * BURST, per_s=100)  # Five nodes propose this many batches for sessions with a TTL of 1 s.
+    rest(cluster)
+    assert host.store.snapshot is None
+
+
+def test_small_bursts_never_add_up_to_a_large_one():
+    cluster, host = calm_cluster()
+    for _ in range(10):
+        apply_work(cluster, BURST // 2)
+        rest(cluster)
+    assert host.store.snapshot is None
+
+
+@pytest.mark.parametrize("raised", [{"compact_entries": 500_000}, {"compact_bytes": 50_000_000}])
+def test_raised_limit_needs_a_longer_burst(raised):
+    cluster, host = calm_cluster(**raised)
+    apply_work(cluster, 4 * BURST)
+    rest(cluster)
+    assert host.store.snapshot is None
+    apply_work(cluster, 6 * BURST)
+    rest(cluster)
+    assert host.store.snapshot is not None
+
+
+def store_large_snapshot(cluster, size_bytes):
+    cluster.propose(b"x")
+    for host in cluster.running():
+        host.application.applied.append(bytes(size_bytes))
+        host.node.take_snapshot(lambda *_: None)
+    cluster.settle()
+
+
+def test_large_state_is_rewritten_only_after_enough_work():
+    cluster, host = calm_cluster()
+    store_large_snapshot(cluster, 12_000_000)
+    snapshots = []
+    for _ in range(6):
+        apply_work(cluster, BURST)
+        rest(cluster)
+        snapshots.append(host.store.snapshot)
+    assert [snapshots.index(each) for each in snapshots] == [0, 0, 2, 2, 2, 5]
+
+
+def test_voters_take_turns_that_grow_with_the_state():
+    cluster, _ = calm_cluster(3)
+    store_large_snapshot(cluster, compaction.TURN_BYTES_PER_S)
+    apply_work(cluster, 3 * BURST)
+    times_s = []
+    for host in cluster.running():
+        cluster.run_until(lambda host=host: host.store.snapshot.index == host.raft.applied_index())
+        times_s.append(cluster.clock.now_s)
+    assert [round(each - times_s[0]) for each in times_s] == [0, 2, 4]
+
+
+@pytest.mark.parametrize("reason", ["overload", "comparison", "transfer", "mismatch"])
+def test_snapshot_after_a_burst_waits_for_other_trouble(reason):
+    cluster, host = calm_cluster()
+    reasons = {reason}
+    host.node.detect_overload_with(lambda: "overload" in reasons)
+    host.node._compaction.held = lambda: "comparison" in reasons
+    host.raft.transfers = lambda: "transfer" in reasons
+    host.raft.mismatch_index = lambda: int("mismatch" in reasons)
+    apply_work(cluster, BURST)
+    rest(cluster)
+    assert host.store.snapshot is None
+    reasons.clear()
+    rest(cluster)
+    assert host.store.snapshot is not None
+
+
+def test_follower_that_missed_a_burst_catches_up_from_the_log():
+    cluster, leader = calm_cluster(3, compact_entries=40)
+    follower = cluster.followers()[0]
+    cluster.crash(follower.name)
+    apply_work(cluster, 30 * 5_000)  # more entries than a compaction keeps
+    rest(cluster)
+    assert leader.store.snapshot.index == leader.raft.applied_index()
+    cluster.restart(follower.name)
+    cluster.run_until(cluster.converged)
+    assert follower.snapshots.received_bytes == 0
+
+
+@pytest.mark.parametrize("disk", ["nearly full", "failing"])
+def test_burst_is_forgotten_if_its_snapshot_does_not_fit(disk):
+    cluster, host = calm_cluster()
+    host.store.free_bytes = lambda: 1 << 20 if disk == "nearly full" else 1 << 30
+    host.snapshots.disk.full = disk == "failing"
+    apply_work(cluster, BURST)
+    rest(cluster)
+    host.store.free_bytes = lambda: 1 << 30
+    host.snapshots.disk.full = False
+    rest(cluster)
+    assert host.store.snapshot is None

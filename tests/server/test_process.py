@@ -99,6 +99,33 @@ async def test_leases_survive_kill_and_restart(folder: Path, started: list[Proce
 
 
 @pytest.mark.process
+async def test_restart_after_a_burst_starts_from_a_snapshot(folder: Path, started: list[Process]) -> None:
+    node = one(folder, snapshot_entries=10_000, snapshot_bytes=1 << 20)
+    started.append(node)
+    node.start()
+    await node.ready()
+
+    def read_gauge(name: str) -> float:
+        return float(node.get("metrics")[1].split(f"\ntenure_{name} ")[1].split()[0])
+
+    schedule = job_pb2.Schedule(once_wall_ms=4_000_000_000_000)
+    spec = job_pb2.JobSpec(owner="me", runbook_url="https://example.org", schedule=schedule)
+    async with node.channel() as channel:
+        for batch in "ab":
+            defined = [job_pb2.JobDefinition(tenant="default", name=f"{batch}{n}", spec=spec) for n in range(1_000)]
+            request = job_pb2.ApplyJobsRequest(jobs=defined, request_id=batch, actor="me")
+            await jobs(channel).ApplyJobs(request, timeout=30)
+    burst_index = read_gauge("raft_applied_index")
+    await eventually(lambda: read_gauge("snapshot_index") >= burst_index, timeout_s=60)
+    node.kill()
+    node.start()
+    await node.ready()
+    async with node.channel() as channel:
+        found = await jobs(channel).GetJob(job_pb2.GetJobRequest(tenant="default", name="b999"), timeout=10)
+    assert found.job.spec.schedule.once_wall_ms == schedule.once_wall_ms
+
+
+@pytest.mark.process
 async def test_a_socket_may_have_any_path(folder: Path, started: list[Process]) -> None:
     """Also with what means something in a URI."""
     odd = folder / "c# ?a=50% %20"

@@ -167,9 +167,9 @@ def snapshot_the_latest_members() -> Patches:
     """Write the latest list of members into a snapshot, even if it is not committed yet."""
     write = compaction.Compaction._write
 
-    def write_latest(self: compaction.Compaction, *args: Any) -> None:
+    def write_latest(self: compaction.Compaction, *args: Any, **options: Any) -> None:
         with mock.patch.object(Rosters, "at", lambda rosters, index: rosters.last):
-            write(self, *args)
+            write(self, *args, **options)
 
     yield compaction.Compaction, "_write", write_latest
 
