@@ -201,6 +201,7 @@ class Cluster:
         now = datetime.datetime.now(datetime.UTC)
         for node in self.nodes:
             (folder / f"{node}.pem").unlink()
+            (folder / f"{node}.key").unlink()
         begun = now - datetime.timedelta(seconds=DAY_S - lifetime_s)
         write_certificates(folder, CLUSTER_ID, dict.fromkeys(self.nodes, LOCAL_HOSTS), days=1, now=begun)
 
