@@ -329,8 +329,9 @@ chaos-membership: $(VENV)/.dev  ## real clusters grow to five voters, move and s
 	@$(BIN)/python -m pytest -q tests/end_to_end/test_members.py
 	@$(BIN)/python -m chaos live members
 
-chaos-long: $(VENV)/.run  ## an hour of chaos, with new seeds each time
-	@$(BIN)/python -m chaos live election regression exploratory --minutes 60
+chaos-long: $(VENV)/.dev $(TS_PACKAGES)  ## an hour of simulation, generated handlers and live faults, with new seeds; needs Node 20 (MINUTES=60 SEED=7)
+	@cd $(TS) && npm run --silent pretest
+	@$(BIN)/python -m chaos long $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 mutation-testing: $(VENV)/.with-mutation  ## random mutants of the safety code; the tests must catch each; twenty minutes (SEED=0 SAMPLE=300)
 	@$(BIN)/python -u -m scripts.mutation $(if $(SEED),--seed $(SEED)) $(if $(SAMPLE),--sample $(SAMPLE))

@@ -6,6 +6,7 @@ import argparse
 import importlib
 import os
 import sys
+import traceback
 
 from chaos.sim.releases import ReleaseError
 
@@ -18,6 +19,7 @@ COMMANDS = {
     "handlers": ("check that generated handlers end as undisturbed runs would", "chaos.handlers.command"),
     "check": ("check saved histories", "chaos.checking.command"),
     "mutants": ("check that the simulator catches each mutant (deliberate bug)", "chaos.sim.hunt"),
+    "long": ("spend an hour on simulation, handlers and live faults, with new seeds", "chaos.long"),
     "smoke": ("run the example agents under faults (about two minutes)", "chaos.live.command"),
 }
 # The names that `smoke` accepts, and the `live` scenario that each one runs. The first two run by default.
@@ -49,6 +51,10 @@ def main(arguments: list[str]) -> int:
         return 141
     except ReleaseError as error:
         print(f"chaos: {error}", file=sys.stderr)
+        return 2
+    except Exception:  # noqa: BLE001  Python would exit with 1, which means a violated guarantee
+        traceback.print_exc()
+        print("chaos: the test itself has failed, so it has no verdict", file=sys.stderr)
         return 2
 
 

@@ -159,6 +159,7 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument("--strict", action="store_true", help="use a strict agent, and accept each of its holds")
     parser.add_argument("--no-waits", action="store_true", help="let each timer of replay expire at once")
+    parser.add_argument("--allow-holds", action="store_true", help="print needless holds, but do not fail for them")
     parser.add_argument("--examples", type=int, default=1, help="how many findings of each kind to shrink (default: 1)")
     parser.add_argument("--mutant", choices=MUTANTS, help="remove one rule from the Python engine")
     options = parser.parse_args(arguments)
@@ -179,4 +180,8 @@ def main(arguments: list[str]) -> int:
         }
     if len(options.client) > 1:
         print(f"\n{comparison.format_table(outcomes)}")
-    return 0 if all(each.has_passed(client) for (_, client), each in outcomes.items()) else 1
+    return (
+        0
+        if all(each.has_passed(client, allows_holds=options.allow_holds) for (_, client), each in outcomes.items())
+        else 1
+    )

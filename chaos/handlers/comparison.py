@@ -43,12 +43,12 @@ class Outcome:
         if is_unaided and verdict.kind == "right":
             self.unaided.add(seed)
 
-    def has_passed(self, client: str) -> bool:
+    def has_passed(self, client: str, *, allows_holds: bool = False) -> bool:
         """A release keeps its faults, and what it has begun only has to finish."""
         if client != "current":
             return client == "released" or "no recovery" not in self.kinds
         has_few_holds = self.kinds.count("needless hold") * HANDLERS_PER_NEEDLESS_HOLD < len(self.kinds)
-        return has_few_holds and {"violation", "no recovery"}.isdisjoint(self.kinds)
+        return (has_few_holds or allows_holds) and {"violation", "no recovery"}.isdisjoint(self.kinds)
 
 
 def format_table(outcomes: Mapping[tuple[str, str], Outcome]) -> str:

@@ -25,7 +25,7 @@ RUNNER = "build/test/handlers"
 @contextmanager
 def start(release: str | None = None) -> Iterator[Callable[[Case], list[Event]]]:
     if shutil.which("node") is None or not (CLIENT / RUNNER).exists():
-        raise SystemExit("--form typescript needs Node 20 and the compiled client. Run 'make sim-handlers'")
+        raise releases.ReleaseError("--form typescript needs Node 20 and the compiled client. Run 'make sim-handlers'")
 
     def play_upgrade(case: Case) -> list[Event]:
         occurrence = _Occurrence(case, released)

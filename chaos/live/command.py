@@ -210,7 +210,7 @@ async def _campaign(options: argparse.Namespace) -> int:
             if options.agent:
                 program = Program(command=options.agent, jobs=options.jobs, effects=options.effects)
                 chosen = msgspec.structs.replace(chosen, agent=program)
-            network, problem = _choose_network(chosen, options.network)
+            network, problem = choose_network(chosen, options.network)
             if external_cluster is None and problem:
                 print(f"{chosen.name}: skipped. {problem}", flush=True)
                 continue
@@ -279,7 +279,7 @@ def _plan(
         rounds += 1
 
 
-def _choose_network(chosen: Scenario, wanted: str | None) -> tuple[str, str]:
+def choose_network(chosen: Scenario, wanted: str | None) -> tuple[str, str]:
     """Choose the network type. Return (type, problem), where the problem is "" if this machine supports the type.
 
     ``wanted`` comes from --network and is binding. The scenario's own setting is only a preference.
