@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SNIPPET = Path(__file__).with_name("snippet.py")
 BIN = Path(sys.executable).parent
 # Besides tests, which are files of the project.
-ELSEWHERE = {"Docker", "Kubernetes", "Celery", "systemd", "a package index"}
+ELSEWHERE = {"Docker", "Kubernetes", "Celery", "systemd", "a package index", "much time"}
 
 
 class Reader:
