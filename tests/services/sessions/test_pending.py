@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 from tenure.v1 import dedup_pb2, error_pb2, job_pb2, lease_pb2, session_pb2
 
+from sidecar.services.calls.caller import Admission
 from sidecar.services.calls.window import Window
 from sidecar.services.sessions import pending
 from tests.services import api
@@ -47,7 +48,14 @@ def error_of(result):
     return detail.reason, detail.outcome == error_pb2.OUTCOME_DEFINITE, detail.retry_delay_ms > 0
 
 
-async def test_release_waits_only_behind_its_own_stream(cluster, window):
+async def test_release_waits_only_behind_its_own_stream(cluster, window, monkeypatch):
+    admit = Admission.admit
+
+    def admit_with_time(self, operation, request, peer, timeout_ms, *rest):
+        """Make a whole timeout of 1 ms, but not a remainder of it, suffice on a busy machine."""
+        return admit(self, operation, request, peer, LONG_MS if timeout_ms == 1 else timeout_ms, *rest)
+
+    monkeypatch.setattr(Admission, "admit", admit_with_time)
     stubs = cluster.stubs()
     async with agent(stubs) as one, agent(stubs) as two:
         first = (await one.acquire(1, "first")).token

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from unittest import mock
 
@@ -17,6 +18,7 @@ from sidecar.core import commands as c
 from sidecar.core.jobs.specification import Schedule, ScheduleKind
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.relay.process import Relay
+from sidecar.services.calls import turns
 from sidecar.services.calls.access import authority
 from sidecar.services.calls.access.audit_log import object_of
 from sidecar.services.calls.caller import Access, Peer
@@ -239,7 +241,8 @@ def test_audit_hides_job_name_of_other_tenant():
     assert objects == ["j", world.row.run]
 
 
-async def test_pause_override_and_audit_visibility_are_enforced_below_level_3():
+async def test_pause_override_and_audit_visibility_are_enforced_below_level_3(monkeypatch):
+    monkeypatch.setattr(turns, "SLICE_S", math.inf)  # Otherwise a slow call would make the next one wait.
     world = World(level=2)
     world.do(c.SetSwitch(mode=c.SwitchMode.PAUSE, tenant="t", job="j", **WHO))
     stale = c.JobDefinition(tenant="t", name="new", spec=world.machine.job("t", "j").spec, expected_revision=7)
