@@ -202,6 +202,7 @@ def test_empty_table_prints_a_message(capsys: Out) -> None:
     assert capsys.readouterr().out == "nothing runs now\n"
 
 
+@pytest.mark.gate
 @given(name=st.text(st.characters(codec="utf-8", exclude_characters="\0\r"), min_size=1, max_size=20))
 def test_names_are_shell_quoted(name: str) -> None:
     import shlex

@@ -1,5 +1,7 @@
 """A state machine with one job and one worker, for directed tests."""
 
+import os
+
 from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
 from sidecar.core.jobs.restored import Restored
@@ -14,6 +16,8 @@ DAY_MS = 86_400_000
 EPOCH_MS = 1_800_000_000_000  # the wall time at cluster time 0
 WHO = {"actor": "ann", "reason": "test"}
 AGENT = Author(identity="bot", role=Role.AGENT, address="", call="Test", object="j")
+# Twins take nine tenths of a command's time. So `make test` leaves them to the lanes, which repeat its tests.
+HAS_TWINS = not os.environ.get("WITHOUT_TWINS")
 
 
 class World:
@@ -50,6 +54,11 @@ class World:
         self.now_ms += 1
         stamp = c.Stamp(self.now_ms, EPOCH_MS + self.now_ms)
         request = c.Request(command=command, by=by, key=key)
+        result = self._apply_with_twins(stamp, request) if HAS_TWINS else self.machine.apply(stamp, request)[0]
+        check_occurrences(self.machine)
+        return result
+
+    def _apply_with_twins(self, stamp, request):
         if self.followed != (self.machine, self.machine.digest()):  # The state has changed outside this method.
             self.twins = Twins(self.machine, twins_max=1)
             self.twins.restart()
@@ -57,7 +66,6 @@ class World:
         self.twins.follow(stamp, request, result, events)
         self.twins.restart()
         self.followed = (self.machine, self.machine.digest())
-        check_occurrences(self.machine)
         return result
 
     def wait(self, ms):

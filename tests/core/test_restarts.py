@@ -123,7 +123,9 @@ def test_zone_rules_or_the_upgrade_reset_due_times(schedule, is_recomputed, leve
 # ---- random walks, and the twin itself -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 60))])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=pytest.mark.gate if seed < 2 else pytest.mark.slow) for seed in range(60)]
+)
 @pytest.mark.parametrize("level", [5, LEVEL])
 def test_twins_agree_on_a_random_walk(seed, level):
     walk(seed, level)

@@ -178,6 +178,7 @@ near_fields = st.one_of(
 )
 
 
+@pytest.mark.gate
 @given(st.one_of(st.lists(near_fields, min_size=5, max_size=5).map(" ".join), st.text(max_size=30)))
 @example("² * * * *")
 @example("*/² * * * *")

@@ -190,7 +190,7 @@ def list_cases():
     for name, (_, situation) in SITUATIONS.items():
         yield pytest.param(name, 8, marks=pytest.mark.slow)
         if not situation.busy_s or len(situation.work) < 200:  # A long queue takes a second per seed.
-            yield name, 1
+            yield pytest.param(name, 1, marks=pytest.mark.gate)
 
 
 @pytest.mark.parametrize(("name", "seeds"), list(list_cases()))
