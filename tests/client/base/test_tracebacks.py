@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import tenure
+from tenure._base import tracebacks
 from tenure._base.raised import as_exc_info
 from tenure._base.runtime.loop import log
 
@@ -31,16 +32,25 @@ def catch(call):
 def chain(): raise ValueError("x" * 2000 + "end\\nERROR forged") from catch(send)
 def group(): raise ExceptionGroup("all", [catch(send) for _ in range(5)])
 def agent(): loop(send)
+def nested(): raise ExceptionGroup("outer", [catch(group), catch(chain)]) from catch(agent)
+def handled():
+    try: drive(bug)
+    except AttributeError: again()
+def again(n=5): return drive(lambda: again(n - 1), 0) if n else reject()
 """,
 }
 
 
-def log_failure(name: str, caplog: pytest.LogCaptureFixture, level: int = logging.INFO) -> list[str]:
-    """Log the error of one of the functions above, and return the functions that the text shows."""
+def catch_failure(name: str) -> Any:
     names: dict[str, Any] = {"tenure": tenure}
     for path, source in SOURCES.items():
         exec(compile(source, path, "exec"), names)
-    error = names["catch"](names[name])
+    return names["catch"](names[name])
+
+
+def log_failure(name: str, caplog: pytest.LogCaptureFixture, level: int = logging.INFO) -> list[str]:
+    """Log the error of one of the functions above, and return the functions that the text shows."""
+    error = catch_failure(name)
     before = traceback.format_exception(error)
     with caplog.at_level(level, "tenure"):
         log.error("failed", exc_info=as_exc_info(error))
@@ -70,3 +80,21 @@ def test_messages_stay_whole_and_escaped(caplog: pytest.LogCaptureFixture) -> No
 
 def test_debug_level_shows_the_clients_frames(caplog: pytest.LogCaptureFixture) -> None:
     assert "drive" in log_failure("send", caplog, logging.DEBUG)
+
+
+@pytest.mark.parametrize("name", ["send", "chain", "group", "agent", "reject", "bug", "nested", "handled"])
+def test_report_is_the_same_without_formatting_the_clients_frames(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    error = catch_failure(name)
+    with monkeypatch.context() as patch:
+        patch.setattr(tracebacks, "_list_parts", traceback.format_exception)
+        expected = tracebacks.format_traceback(error)
+    formatted = []
+    format_frame = traceback.StackSummary.format_frame_summary
+
+    def record(stack: Any, frame: traceback.FrameSummary, **options: Any) -> str:
+        formatted.append(Path(frame.filename).name)
+        return format_frame(stack, frame, **options)
+
+    monkeypatch.setattr(traceback.StackSummary, "format_frame_summary", record)
+    assert tracebacks.format_traceback(error) == expected
+    assert "shop.py" in formatted and "driver.py" not in formatted

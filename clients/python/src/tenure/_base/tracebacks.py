@@ -13,6 +13,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from tenure._base import errors
 from tenure._base.escaping import MARK, escape_lines
@@ -52,12 +53,31 @@ def format_traceback(error: BaseException) -> str:
     with suppress(Exception):
         parts = [
             part if len(part) < ERROR_BYTES_MAX else f"{part[:ERROR_BYTES_MAX]}...\n"
-            for part in traceback.format_exception(error)
+            for part in _list_parts(error)
             if not _is_internal(part)
         ]
         text = "".join(_drop_frames(parts, _find_application(error)))
         return text.encode(errors="replace")[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
     return ""
+
+
+class _CheapStack(traceback.StackSummary):
+    """Formatting a frame reads and parses its source, so Tenure's own frames get only a placeholder.
+
+    Removing them instead would change the headings, and which frames count as repeated.
+    """
+
+    def format_frame_summary(self, frame_summary: traceback.FrameSummary, **options: Any) -> str:
+        place = f'File "{frame_summary.filename}'
+        return place if _is_internal(place) else super().format_frame_summary(frame_summary, **options)
+
+
+def _list_parts(error: BaseException) -> list[str]:
+    linked = [traceback.TracebackException.from_exception(error, lookup_lines=False, compact=True)]
+    for each in linked:
+        each.stack = _CheapStack(each.stack)
+        linked += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
+    return list(linked[0].format())
 
 
 def _is_internal(part: str) -> bool:
