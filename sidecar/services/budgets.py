@@ -38,7 +38,8 @@ class Budgets(Resource):
         self, request: budget_pb2.ListBudgetsRequest, caller: Caller
     ) -> budget_pb2.ListBudgetsResponse:
         """Return a page, or without a page size all budgets, which released callers expect."""
-        name = request.name and check.job_name(request.name)
+        # A whole list could overfill a stream's send buffer, so a stream must name one budget.
+        name = check.job_name(request.name) if request.name or caller.session else ""
         search = check.text(request.search, "search", field_bounds.NAME_BYTES_MAX).casefold()
         page = Page(("budgets", caller.tenant, name, *filter(None, [search])), request.page_size, request.page_token)
         if linearizable := is_linearizable(request):
@@ -93,6 +94,8 @@ class Budgets(Resource):
         command = budget_command(request, caller, self._runtime.clock.wall_ms())
         warnings = self._warnings(command.tenant, command.name, request.spec.notify)
         respond = partial(budget_pb2.SetBudgetResponse, warnings=warnings)
+        if request.request_id:  # It identifies a stream operation too, so that a unary call can repeat that safely.
+            caller = replace(caller, session="")
         self._change_or_dry_run(command, request, caller, answer, respond)
 
     def _warnings(self, tenant: str, name: str, notify: str) -> list[str]:

@@ -56,6 +56,8 @@ def test_pending_operations_are_replayed_with_remaining_time():
         ("complete_record", True, "ATTEMPT_STALE", "ATTEMPT_STALE"),
         ("complete_record", False, "NO_LEADER", "NO_LEADER"),
         ("get_record", True, "NO_LEADER", "NO_LEADER"),
+        ("set_budget", True, "NO_LEADER", "OUTCOME_UNKNOWN"),
+        ("list_budgets", True, "NO_LEADER", "NO_LEADER"),
     ],
 )
 def test_operation_stays_indefinite_when_its_replay_is_rejected(body, repeated, reason, told):

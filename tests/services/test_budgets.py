@@ -5,7 +5,7 @@ import json
 from tenure.v1 import approval_pb2, approval_pb2_grpc, budget_pb2, budget_pb2_grpc, job_pb2
 
 from sidecar.core.kernel.levels import LEVEL
-from tests.services.api import DEADLINE_S, Code, refused
+from tests.services.api import DEADLINE_S, Code, agent, refused
 from tests.services.overview.reading import overview
 from tests.services.translate.webhook_server import hooked
 from tests.services.work import BY, apply, assigned, complete, definition, explain, get_job, machine, trigger, worker
@@ -187,3 +187,61 @@ async def test_oversized_whole_list_leaves_out_history(cluster, monkeypatch):
     stub = budget_pb2_grpc.BudgetServiceStub(stubs.channel)
     (budget,) = (await stub.ListBudgets(budget_pb2.ListBudgetsRequest(), timeout=DEADLINE_S)).budgets
     assert [each.revision for each in budget.revisions] == [2] and "history is left out" in budget.warnings[0]
+
+
+def cap_request(amount, **fields):
+    caps = [{"unit": "BUDGET_UNIT_TOKENS", "window": "BUDGET_WINDOW_DAY", "amount": amount}]
+    return budget_pb2.SetBudgetRequest(name="b", spec={"caps": caps}, **BY, **fields)
+
+
+async def test_unary_repeat_of_a_streamed_change_keeps_a_later_one(cluster):
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stubs = cluster.stubs(local=True)
+    stub = budget_pb2_grpc.BudgetServiceStub(stubs.channel)
+    first = cap_request(1, tenant="default", request_id="first")
+    async with agent(stubs) as one:
+        applied = (await one.do(1, set_budget=first)).set_budget
+        await one.do(2, close_session={})
+    await stub.SetBudget(cap_request(2, tenant="default"), timeout=DEADLINE_S)
+    assert await stub.SetBudget(first, timeout=DEADLINE_S) == applied
+    assert machine(cluster).budgets.table["default", "b"].spec.caps[0].amount == 2
+
+
+async def test_streamed_change_without_request_id_is_applied_once(cluster):
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    async with agent(cluster.stubs(local=True)) as one:
+        applied = await one.do(1, set_budget=cap_request(1))
+        await one.do(2, set_budget=cap_request(2))
+        del one.results[1]
+        assert await one.do(1, set_budget=cap_request(1)) == applied
+    assert machine(cluster).budgets.table["default", "b"].spec.caps[0].amount == 2
+
+
+async def test_stream_reads_one_budget_of_its_own_tenant(cluster):
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stubs = cluster.stubs(local=True)
+    for tenant in ("", "default", "other"):
+        await set_budget(stubs, tenant)
+    request = budget_pb2.ListBudgetsRequest(tenant="default", name="b")
+    unary = await budget_pb2_grpc.BudgetServiceStub(stubs.channel).ListBudgets(request, timeout=DEADLINE_S)
+    async with agent(stubs) as one:
+        listed = (await one.do(1, list_budgets={"name": "b"})).list_budgets
+        assert listed.read.linearizable and listed.budgets == unary.budgets
+        assert [each.tenant for each in listed.budgets] == ["", "default"]
+        assert (await one.do(2, list_budgets={})).error.detail.reason == "NAME_INVALID"
+        assert (await one.do(3, list_budgets={"name": "b", "tenant": "other"})).error.detail.reason == "FIELD_INVALID"
+        assert (await one.do(4, set_budget=cap_request(1, tenant="other"))).error.detail.reason == "FIELD_INVALID"
+
+
+async def test_streamed_and_unary_changes_are_audited_alike(cluster):
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stubs = cluster.stubs(local=True)
+    await budget_pb2_grpc.BudgetServiceStub(stubs.channel).SetBudget(
+        cap_request(1, tenant="default"), timeout=DEADLINE_S
+    )
+    async with agent(stubs) as one:
+        await one.do(1, set_budget=cap_request(2, request_id="second"))
+        await one.do(2, set_budget=cap_request(3))
+    rows = [row for row in machine(cluster).audit_entries() if row.call == "SetBudget"]
+    assert len(rows) == 3
+    assert len({(row.identity, row.role, row.address, row.tenant, row.objects, row.note) for row in rows}) == 1

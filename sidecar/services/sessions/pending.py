@@ -14,8 +14,9 @@ Rules:
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -32,6 +33,8 @@ from sidecar.services.calls.queued_calls import QueuedCall
 from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.unknown_fields import reject_unknown_fields
 from sidecar.services.sessions.outbox import Outbox
+
+log = logging.getLogger("tenure.services")
 
 OPERATIONS_MAX = 1_024
 # Operations that end work may exceed that limit by this many.
@@ -67,6 +70,7 @@ class PendingOperations:
         self._loop = asyncio.get_running_loop()
         self._source = Source("")
         self._pending: dict[int, tuple[session_pb2.Operation, QueuedCall]] = {}
+        self._reads: set[asyncio.Task[None]] = set()
         self._acknowledged = 0
         # Rule 3: the highest id that may have been started, and how many more operations may be resent ones.
         self._started_id = 0
@@ -166,7 +170,12 @@ class PendingOperations:
         if given_up or is_retry:
             caller = replace(caller, given_up=given_up, anew=is_retry)
         self._on_start(body, request)
-        return wanted.serve(request, caller, answer)
+        if not wanted.is_coroutine:
+            return wanted.serve(request, caller, answer)
+        task = self._loop.create_task(_answer_read(wanted.serve(request, caller), answer))
+        self._reads.add(task)
+        task.add_done_callback(self._reads.discard)
+        return None
 
     def _answer(
         self, operation: session_pb2.Operation, body: str, arrived_s: float, result: Message | ApiError
@@ -192,3 +201,13 @@ class PendingOperations:
             self._retry_allowed_at_s.setdefault(number, self._loop.time() + error.retry_delay_ms / 1000)
             if len(self._retry_allowed_at_s) > REJECTED_MAX:
                 self._retry_allowed_at_s.popitem(last=False)
+
+
+async def _answer_read(reading: Awaitable[Message], answer: Answer) -> None:
+    try:
+        answer(await reading)
+    except ApiError as error:
+        answer(error)
+    except Exception:
+        log.exception("a stream operation failed")
+        answer(problem(Problem.INTERNAL, "internal error; see the sidecar's log for details"))

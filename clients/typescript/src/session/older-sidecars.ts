@@ -25,6 +25,7 @@ const LEVELS = {
   doubtfulSuccesses: 7,
   leaseCheckpoints: 7,
   expiredTerms: 7,
+  streamedBudgets: 9,
 };
 
 export const LATEST_LEVEL = Math.max(...Object.values(LEVELS));

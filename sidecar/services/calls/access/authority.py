@@ -82,6 +82,7 @@ GUARDED: Mapping[str, str] = {
         Operation: acquire_lease release_lease transfer_lease check_lease get_lease begin_record complete_record
             fail_record get_record close_session serve_jobs checkpoint_run complete_run fail_run acknowledge_interrupt
             apply_jobs trigger_job get_job extend_share save_step get_step report_calls report_stalls checkpoint_lease
+            list_budgets set_budget
     """,
     "Only a fleet limit trusts tenants (services/limits.py).": "SetLimit: trusted_tenants",
     "An access token gets at most its creator's role (services/access.py).": "CreateToken: role",

@@ -104,8 +104,8 @@ class ConnectOptions(TypedDict, total=False):
     timeout: Seconds | None
     """The default timeout of each call, in seconds. Defaults to 10.
 
-    Keyed triggers, retries of jobs, budgets and listings are each sent 16 at a time, and the timeout of a waiting one
-    restarts whenever another is answered.
+    Keyed triggers, retries of jobs, budgets and listings are each sent 16 at a time (budgets 64 on the session's
+    stream), and the timeout of a waiting one restarts whenever another is answered.
     """
     in_flight_max: int
     """How many calls are sent before others must wait: 1 to 1,000, the default. Releases and outcomes get 24 more."""

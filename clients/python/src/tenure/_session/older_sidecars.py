@@ -51,6 +51,7 @@ class Feature(IntEnum):
     DOUBTFUL_SUCCESSES = 7
     EXPIRED_TERMS = 7
     LEASE_CHECKPOINTS = 7
+    STREAMED_BUDGETS = 9
 
     def is_in(self, message: job_pb2.Run | session_pb2.SwitchesChanged) -> bool:
         """Return whether the cluster had this feature when it sent ``message``."""

@@ -635,6 +635,8 @@ class Operation(_message.Message):
     SAVE_STEP_FIELD_NUMBER: _builtins.int
     GET_STEP_FIELD_NUMBER: _builtins.int
     REPORT_CALLS_FIELD_NUMBER: _builtins.int
+    LIST_BUDGETS_FIELD_NUMBER: _builtins.int
+    SET_BUDGET_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The client chooses the id. Ids start at 1, increase, and are unique within the session. Together, the session and
     the id take the place of `request_id`. The body may leave `session_id` and `tenant` empty, because the stream
@@ -700,6 +702,14 @@ class Operation(_message.Message):
     def get_step(self) -> _job_pb2.GetStepRequest: ...
     @_builtins.property
     def report_calls(self) -> _job_pb2.ReportCallsRequest: ...
+    @_builtins.property
+    def list_budgets(self) -> _budget_pb2.ListBudgetsRequest:
+        """These two need release 0.9.0, which feature level 9 implies. `list_budgets` requires a `name`. If `set_budget` has
+        a `request_id`, that identifies it instead of the operation's id, so a unary call can repeat it safely.
+        """
+
+    @_builtins.property
+    def set_budget(self) -> _budget_pb2.SetBudgetRequest: ...
     def __init__(
         self,
         *,
@@ -729,12 +739,14 @@ class Operation(_message.Message):
         save_step: _job_pb2.SaveStepRequest | None = ...,
         get_step: _job_pb2.GetStepRequest | None = ...,
         report_calls: _job_pb2.ReportCallsRequest | None = ...,
+        list_budgets: _budget_pb2.ListBudgetsRequest | None = ...,
+        set_budget: _budget_pb2.SetBudgetRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "list_budgets", b"list_budgets", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "set_budget", b"set_budget", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "timeout_ms", b"timeout_ms", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "list_budgets", b"list_budgets", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "set_budget", b"set_budget", "timeout_ms", b"timeout_ms", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "checkpoint_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "report_stalls", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "checkpoint_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "report_stalls", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls", "list_budgets", "set_budget"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
@@ -940,6 +952,8 @@ class OperationResult(_message.Message):
     SAVE_STEP_FIELD_NUMBER: _builtins.int
     GET_STEP_FIELD_NUMBER: _builtins.int
     REPORT_CALLS_FIELD_NUMBER: _builtins.int
+    LIST_BUDGETS_FIELD_NUMBER: _builtins.int
+    SET_BUDGET_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     @_builtins.property
     def error(self) -> _error_pb2.OperationError: ...
@@ -991,6 +1005,10 @@ class OperationResult(_message.Message):
     def get_step(self) -> _job_pb2.GetStepResponse: ...
     @_builtins.property
     def report_calls(self) -> _job_pb2.ReportCallsResponse: ...
+    @_builtins.property
+    def list_budgets(self) -> _budget_pb2.ListBudgetsResponse: ...
+    @_builtins.property
+    def set_budget(self) -> _budget_pb2.SetBudgetResponse: ...
     def __init__(
         self,
         *,
@@ -1020,12 +1038,14 @@ class OperationResult(_message.Message):
         save_step: _job_pb2.SaveStepResponse | None = ...,
         get_step: _job_pb2.GetStepResponse | None = ...,
         report_calls: _job_pb2.ReportCallsResponse | None = ...,
+        list_budgets: _budget_pb2.ListBudgetsResponse | None = ...,
+        set_budget: _budget_pb2.SetBudgetResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "list_budgets", b"list_budgets", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "set_budget", b"set_budget", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_lease", b"checkpoint_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "list_budgets", b"list_budgets", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "report_stalls", b"report_stalls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "set_budget", b"set_budget", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["error", "acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "checkpoint_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "report_stalls", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["error", "acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "checkpoint_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "report_stalls", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls", "list_budgets", "set_budget"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 

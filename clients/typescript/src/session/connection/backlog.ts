@@ -2,7 +2,7 @@
 
 import type { Operation } from "../../base/generated/tenure/v1/session_pb.js";
 
-const PENDING_MAX = 1_000;
+export const PENDING_MAX = 1_000;
 /** Acquires can occupy every slot for hours, so calls that end work have extra slots. A sidecar accepts 1,024 in all. */
 const ENDING_RESERVE = 24;
 /** These go first, because they free what the others may wait for. A run's last report must precede its outcome. */

@@ -41,7 +41,7 @@ export class SidecarConnection implements Connection, SessionHost {
   ) {
     this.tenant = settings.tenant;
     this.isStrict = settings.strict ?? false;
-    this.calls = new UnaryCalls(settings);
+    this.calls = new UnaryCalls(settings, () => (this.current?.takesBudgets ? this.current : undefined));
     this.lateOutcomes = new LateOutcomes(log);
   }
 

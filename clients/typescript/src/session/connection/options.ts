@@ -27,7 +27,8 @@ export interface ConnectionOptions {
   ttl?: Duration;
   /**
    * The time for each call and its retries. Defaults to 10 s. Triggers, retries of jobs, budgets and listings are each
-   * sent 16 at a time, and the time of a waiting one restarts whenever another is answered.
+   * sent 16 at a time (budgets 64 on the session's stream), and the time of a waiting one restarts whenever another
+   * is answered.
    */
   timeout?: Duration;
   /** The version of your program. Operators see it, and a job's selector can match it. */

@@ -11,6 +11,7 @@ import type { Run } from "../../base/generated/tenure/v1/job_pb.js";
 import { OperationSchema, SwitchesChangedSchema } from "../../base/generated/tenure/v1/session_pb.js";
 import type { Logger } from "../../base/log.js";
 import { supports } from "../older-sidecars.js";
+import { PENDING_MAX } from "./backlog.js";
 import { Begins } from "./begins.js";
 import { type Failure, isReadOnly, toError } from "./failures.js";
 import type { FromThread, ThreadData, ToThread } from "./messages.js";
@@ -120,6 +121,12 @@ export class ThreadSession implements Session {
     if (remaining > 0) return remaining;
     this.end(lost(`session ${this.id} has ended: it could not be renewed in time`), { retire: true });
     return 0;
+  }
+
+  /** Whether the stream can send a call about a budget right now. */
+  get takesBudgets(): boolean {
+    const isFree = !this.problem && this.callers.size < PENDING_MAX;
+    return isFree && supports(this.switches, "streamedBudgets") && this.remainingMs() > 0;
   }
 
   localTime(clusterMs: bigint): number | undefined {

@@ -10,6 +10,8 @@ import { now } from "../../base/clock.js";
 import type { Failure } from "./failures.js";
 
 const TURNS_MAX = 16;
+/** Calls on the stream share log entries, so more are sent at once. Their responses must still fit its send buffer. */
+const STREAM_TURNS_MAX = 64;
 
 /** Returns whether the method brings new work or lists state. A call that stops or ends work must never wait. */
 export const takesTurns = (method: string): boolean => /^(triggerJob|retryOccurrence|setBudget|list[A-Z])/.test(method);
@@ -18,9 +20,13 @@ export const takesTurns = (method: string): boolean => /^(triggerJob|retryOccurr
 export class Turns {
   /** The failure of the latest try, if it got no answer. */
   problem: Failure | undefined;
-  #free = TURNS_MAX;
+  #free: number;
   #answeredAt = Number.NEGATIVE_INFINITY;
   readonly #waiting = new Set<() => void>();
+
+  constructor(isOnStream = false) {
+    this.#free = isOnStream ? STREAM_TURNS_MAX : TURNS_MAX;
+  }
 
   /** Waits for a turn, and returns the call's remaining time. It must then `leave`, unless that time is 0. */
   async enter(timeoutMs: number, signal: AbortSignal): Promise<number> {

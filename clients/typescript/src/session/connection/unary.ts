@@ -11,16 +11,17 @@ import {
   fromBinary,
   type MessageInitShape,
   type MessageShape,
+  toBinary,
 } from "@bufbuild/protobuf";
 import { Client, connectivityState } from "@grpc/grpc-js";
 import { now } from "../../base/clock.js";
-import { AgentClosed, Indefinite } from "../../base/errors.js";
+import { AgentClosed, Indefinite, SessionLost, Unavailable } from "../../base/errors.js";
 import { metadataOf, openChannel, unreachable } from "./channel.js";
 import { type Failure, fromStatus, isOverload, isReadOnly, retryDelayMs, timedOut, toError } from "./failures.js";
 import type { Address, Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
 import { Turns, takesTurns } from "./turns.js";
-import type { CallOptions } from "./types.js";
+import type { CallOptions, Session } from "./types.js";
 
 /** Keeps a caller from spinning while the sidecar rejects its streams. */
 const AFTER_STREAM_MS = 500;
@@ -29,6 +30,10 @@ const OVERLOADED_TRIES = 4;
 
 const isTransient = ({ kind }: Failure): boolean => kind === "Unavailable" || kind === "Indefinite";
 
+/** A call about one budget first tries the session's stream, where it costs a sidecar far less. */
+const fitsStream = ({ localName }: DescMethod, { name, tenant }: Record<string, unknown>): boolean =>
+  (localName === "setBudget" || localName === "listBudgets") && !!name && !tenant;
+
 export class UnaryCalls {
   private index = 0;
   private client: Client | undefined;
@@ -36,7 +41,10 @@ export class UnaryCalls {
   private readonly running = new Set<AbortController>();
   private readonly turns = new Map<string, Turns>();
 
-  constructor(private readonly settings: Settings) {}
+  constructor(
+    private readonly settings: Settings,
+    private readonly findSession: () => Session | undefined,
+  ) {}
 
   /** Sends later calls to this address. Calls in progress finish where they are. */
   moveTo(index: number): void {
@@ -65,7 +73,8 @@ export class UnaryCalls {
     const abort = () => stop.abort();
     options.signal?.addEventListener("abort", abort);
     this.running.add(stop);
-    const turns = this.turnsOf(method.localName);
+    const isOnStream = fitsStream(method, request) && !!this.findSession();
+    const turns = this.turnsOf(method.localName, isOnStream);
     const leftMs = turns ? await turns.enter(timeoutMs, stop.signal) : timeoutMs;
     const expiresAt = now() + leftMs;
     const timer = setTimeout(abort, leftMs);
@@ -74,7 +83,10 @@ export class UnaryCalls {
     let cause = leftMs ? undefined : turns?.problem;
     try {
       for (let tries = 0; leftMs && !stop.signal.aborted; tries++) {
-        const answer = await this.tryOnce(method, bytes, expiresAt, stop.signal, tries);
+        const session = !tries && isOnStream && this.findSession();
+        const answer = await (session
+          ? this.tryOnStream(session, method, bytes, { timeoutMs: leftMs, signal: stop.signal })
+          : this.tryOnce(method, bytes, expiresAt, stop.signal, tries));
         if (Buffer.isBuffer(answer) || !isTransient(answer)) turns?.noteAnswer();
         else if (turns && answer.kind === "Unavailable") turns.problem = answer;
         if (Buffer.isBuffer(answer)) return fromBinary(method.output, answer);
@@ -136,9 +148,10 @@ export class UnaryCalls {
     stream.cancel();
   }
 
-  private turnsOf(method: string): Turns | undefined {
-    if (takesTurns(method) && !this.turns.has(method)) this.turns.set(method, new Turns());
-    return this.turns.get(method);
+  private turnsOf(method: string, isOnStream: boolean): Turns | undefined {
+    const key = isOnStream ? `${method} on the stream` : method;
+    if (takesTurns(method) && !this.turns.has(key)) this.turns.set(key, new Turns(isOnStream));
+    return this.turns.get(key);
   }
 
   /** Encodes a request, and fills in an empty tenant and request id. */
@@ -147,6 +160,24 @@ export class UnaryCalls {
     if (method.input.field.tenant) filled.tenant ||= this.settings.tenant;
     if (method.input.field.requestId) filled.requestId ||= randomUUID();
     return Buffer.from(encodeRequest(method.localName, method.input, filled));
+  }
+
+  /** Makes one try on the stream. It has the call's request id, so a later try cannot apply the change again. */
+  private async tryOnStream(session: Session, method: DescMethodUnary, request: Buffer, options: CallOptions) {
+    const name = method.localName as "setBudget" | "listBudgets";
+    try {
+      const response = await session.call(name, fromBinary(method.input, request) as object, options);
+      return Buffer.from(toBinary(method.output, response));
+    } catch (error) {
+      const { message = "", reason = "", facts, retryDelayMs } = Object(error);
+      const isUnanswered = error instanceof Indefinite || options.signal?.aborted;
+      if (isUnanswered || [Unavailable, SessionLost, AgentClosed].some((each) => error instanceof each)) {
+        const kind = isUnanswered && !isReadOnly(name) ? "Indefinite" : "Unavailable";
+        return { kind, message, reason, facts, retryDelayMs } as Failure;
+      }
+      this.turnsOf(name, true)?.noteAnswer();
+      throw error;
+    }
   }
 
   /** Makes one try, and returns the response or the failure. If the sidecar fails, later tries use the next address. */

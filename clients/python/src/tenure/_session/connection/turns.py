@@ -20,6 +20,8 @@ from tenure._session.connection.resending import UNANSWERED
 T = TypeVar("T")
 
 TURNS_MAX = 16
+# Calls on the stream share log entries, so more are sent at once. Their responses must still fit its send buffer.
+STREAM_TURNS_MAX = 64
 
 
 def takes_turns(method: str) -> bool:
@@ -30,8 +32,8 @@ def takes_turns(method: str) -> bool:
 class Turns:
     """The calls of one method, in order of arrival. Used on the I/O thread only."""
 
-    def __init__(self) -> None:
-        self._free = TURNS_MAX
+    def __init__(self, size: int = TURNS_MAX) -> None:
+        self._free = size
         self._waiting: OrderedDict[asyncio.Future[bool], None] = OrderedDict()
         self._answered_at = -math.inf
         self._problem: errors.TenureError | None = None  # the latest definite failure since the last answer

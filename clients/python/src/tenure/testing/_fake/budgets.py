@@ -31,6 +31,12 @@ class FakeBudgets(FakeJobs):
         self._costs: dict[str, list[job_pb2.Cost]] = {}  # of each job's successful runs
 
     async def _call_set_budget(self, request: budget_pb2.SetBudgetRequest, context: Any) -> Any:
+        return self._set_budget(None, 0, request)
+
+    async def _call_list_budgets(self, request: budget_pb2.ListBudgetsRequest, context: Any) -> Any:
+        return self._list_budgets(None, 0, request)
+
+    def _set_budget(self, session: object, number: int, request: budget_pb2.SetBudgetRequest) -> Any:
         name = request.name
         key = (request.tenant, name)
         check_job_name(name)
@@ -45,7 +51,7 @@ class FakeBudgets(FakeJobs):
             del self._budgets[key]
         return budget_pb2.SetBudgetResponse()
 
-    async def _call_list_budgets(self, request: budget_pb2.ListBudgetsRequest, context: Any) -> Any:
+    def _list_budgets(self, session: object, number: int, request: budget_pb2.ListBudgetsRequest) -> Any:
         response = budget_pb2.ListBudgetsResponse()
         for (tenant, name), budget in self._budgets.items():
             if tenant == request.tenant and request.name in ("", name):
