@@ -233,7 +233,8 @@ class BulkMorning(BudgetMorning):
         due_s = self.choose_due_s(len(tasks) * self.scheduler.lead_per_job_s)
         stub = budget_pb2_grpc.BudgetServiceStub(self.scheduler.channel)
         for start in range(0, len(tasks), CUSTOMERS_PER_FILE):
-            request = budget_pb2.ApplyFileRequest(tenant=TENANT, request_id=str(uuid.uuid4()), apply={"actor": "bench"})
+            request = budget_pb2.ApplyFileRequest(tenant=TENANT, request_id=str(uuid.uuid4()))
+            request.apply.actor = "bench"
             for name in tasks[start : start + CUSTOMERS_PER_FILE]:
                 self._add_customer(request, name, due_s)
             await stub.ApplyFile(request, timeout=TIMEOUT_S)
