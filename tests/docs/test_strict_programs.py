@@ -5,12 +5,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from scripts.source_files import list_source_files
 from tests.docs.page import block, parts
 from tests.docs.reviews import assert_strict_adds_no_review
 from tests.docs.test_pages import PAGES, ROOT, has_blocks
 
-CREATES_AGENT = re.compile(r"(tenure\.|new )Agent\(")
-HAS_EFFECTS = re.compile(r"tenure\.effect|\beffect\(|\.idempotent\(|tenure\.frameworks|tenure/ai")
+CREATES_AGENT = re.compile(r"(?:tenure\.|new )Agent\((?:[^()]|\([^()]*\))*\)")
+ACTS = re.compile(r"\.job\(|tenure\.effect|\beffect\(|\.idempotent\(|tenure\.frameworks|tenure/ai")
+IS_STRICT = re.compile("strict=True|strict: true")
 TASK_WORKER = (ROOT / "examples/tasks/worker.py").read_text().replace("sleep(THINKING_S)", "sleep(0)")
 # Each handler's source, its payload, and the start of the lines that its effect prints.
 PROGRAMS = {
@@ -22,14 +24,27 @@ PROGRAMS = {
 }
 
 
-def test_every_program_with_effects_is_strict():
-    pages = [name for name in PAGES if has_blocks(name) and not name.startswith("chaos/")]
-    sources = {f"{name}:{part.line}": part.text for name in pages for part in parts(ROOT / name)}
-    examples = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/*/*.py"), *ROOT.glob("examples/typescript/*.ts")]
-    sources |= {path.name: path.read_text() for path in examples}
-    acting = {name: text for name, text in sources.items() if CREATES_AGENT.search(text) and HAS_EFFECTS.search(text)}
-    assert {"support_agent.py", "support.ts"} < acting.keys()
-    assert [name for name, text in acting.items() if not re.search("strict=True|strict: true", text)] == []
+def find_acting_agents(blocks: list[str]) -> list[str]:
+    """Return the calls that create an agent with a job or an effect. Fragments extend a page's first agent."""
+    programs = [text for text in blocks if CREATES_AGENT.search(text)]
+    if programs:
+        programs[0] += "\n".join(text for text in blocks if text not in programs)
+    return [call for text in programs if ACTS.search(text) for call in CREATES_AGENT.findall(text)]
+
+
+def test_every_agent_with_job_or_effect_is_strict():
+    pages = [name for name in PAGES if has_blocks(name)]
+    sources = {name: [part.text for part in parts(ROOT / name) if part.is_block] for name in pages}
+    examples = [path for path in list_source_files() if path.is_relative_to(ROOT / "examples")]
+    sources |= {str(path.relative_to(ROOT)): [path.read_text()] for path in examples if path.suffix in (".py", ".ts")}
+    agents = [(name, call) for name, blocks in sources.items() for call in find_acting_agents(blocks)]
+    assert {"README.md", "examples/digest_agent.py", "examples/typescript/support.ts"} < dict(agents).keys()
+    assert [(name, call) for name, call in agents if not IS_STRICT.search(call)] == []
+
+
+def test_job_in_fragment_belongs_to_first_agent():
+    blocks = ["tenure.Agent(name(), slots=2)", 'tenure.Agent("web")', '@agent.job("report")']
+    assert find_acting_agents(blocks) == ["tenure.Agent(name(), slots=2)"]
 
 
 def test_every_idempotent_example_is_safe_without_strict():
