@@ -126,7 +126,7 @@ pytest = $(BIN)/python -m pytest -q --dist worksteal
 tier = $(pytest) --ignore tests/examples/test_other_languages.py
 
 test: $(VENV)/.test  ## the fast tests of every layer, and an election on three real nodes
-	@WITHOUT_TWINS=1 $(tier) -n 3 -m 'quick or not (process or slow or sim or gate)' $(TESTS)
+	@WITHOUT_TWINS=1 $(tier) -n 3 -m 'quick or not (process or slow or sim or gate)' $(or $(TESTS),--ignore tests/bench)
 
 # $(call biome,COMMAND), for the TypeScript client, its examples and the dashboard.
 biome = $(if $(NPM),$(TS)/node_modules/.bin/biome $(1),echo "skipped TypeScript and the dashboard: Biome needs Node 20 or later" >&2)

@@ -40,6 +40,7 @@ def commands(group: Group, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[s
 ALL = dict(commands(app))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("path", ALL, ids=" ".join)
 def test_every_command_has_help(path: tuple[str, ...], capsys: Out) -> None:
     assert run([*path, "--help"]) == 0

@@ -13,6 +13,7 @@ MODULES = sorted(Path(sidecar.core.__file__).parent.rglob("*.py"))
 IMPURE_NAMES = {"open", "print", "input", "hash", "id", "eval", "exec", "globals", "float", "round"}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: path.stem)
 def test_core_is_deterministic(path: Path) -> None:
     for node in ast.walk(ast.parse(path.read_text())):

@@ -162,6 +162,7 @@ def call(stubs: Stubs, service: str, method: str, fields: dict[str, Any]) -> Any
     return getattr(getattr(stubs, service), method)(REQUESTS[method](**fields), timeout=DEADLINE_S)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("service", "method", "fields", "code", "reason", "field"),
     [pytest.param(*case, id=f"{case[1]}-{case[4]}-{case[5]}-{number}") for number, case in enumerate(CASES)],

@@ -139,6 +139,7 @@ def call(stubs: Stubs, method: str, **fields: Any) -> Any:
     return getattr(stubs.job, method)(REQUESTS[method](**fields), timeout=DEADLINE_S)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("method", "fields", "code", "reason", "field"),
     [pytest.param(*case, id=f"{case[0]}-{case[3]}-{case[4]}-{number}") for number, case in enumerate(CASES)],

@@ -75,6 +75,7 @@ async def test_only_a_lost_field_is_doubtful(start, style, caplog, old, new):
                 assert await list_doubtful() == ["lost in a step", "lost"]
 
 
+@pytest.mark.gate
 def test_explore_names_the_field_and_the_remedy():
     done = []
 

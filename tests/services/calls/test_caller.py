@@ -330,6 +330,7 @@ REQUESTS = [
 ]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_unknown_field_is_rejected_at_any_depth(kind: Descriptor) -> None:
     for message, field in with_unknown(kind):

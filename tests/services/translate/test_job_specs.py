@@ -152,6 +152,7 @@ CASES: list[tuple[dict[str, Any], str, str, str]] = [
 ]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("fields", "path", "reason", "said"),
     [pytest.param(*case, id=f"{case[1]}-{number}") for number, case in enumerate(CASES)],

@@ -70,6 +70,7 @@ def test_each_operation_requires_its_role(method: MethodDescriptor, monkeypatch:
         let_in(method, Role.ADMIN)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("method", OURS)
 def test_tenant_role_applies_only_to_its_tenant(method: MethodDescriptor) -> None:
     """Whatever names a tenant is refused for another one, and whatever concerns the cluster is refused at all."""
