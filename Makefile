@@ -346,9 +346,10 @@ $(BENCH_ENV)/.installed: $(MANIFESTS) Dockerfile
 	@$(@D)/bin/python scripts/install.py --constraints=$(CONSTRAINTS) --uv=$(@D)/bin/uv bench
 	@touch $@
 
+$(BENCH_ENV)/peers/.installed: options := --compile --editable clients/python
 $(BENCH_ENV)/peers/.installed: $(BENCH_ENV)/.installed bench/programs/requirements.txt
 	@rm -rf $(@D) && $(BENCH_ENV)/bin/uv venv --quiet --python $(BENCH_ENV)/bin/python $(@D)
-	@$(BENCH_ENV)/bin/uv pip install --quiet --python $(@D)/bin/python --compile --editable clients/python --requirement $(filter %.txt,$^)
+	@$(BENCH_ENV)/bin/uv pip install --quiet --python $(@D)/bin/python $(options) --requirement $(filter %.txt,$^)
 	@touch $@
 
 BENCH_TOOLS := $(BENCH_ENV)/peers/.installed $(if $(NPM),$(TS_PACKAGES))
