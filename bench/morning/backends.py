@@ -26,7 +26,6 @@ from bench.programs import work
 from bench.schedulers import NotMeasured, Scheduler
 from bench.tenure_jobs import TENANT, TIMEOUT_S
 
-BACKEND_CALLS_MAX = 32
 CUSTOMERS_PER_FILE = 500
 POLL_S = 1.0
 # The tasks that are left count as missing once none has finished for this long.
@@ -54,16 +53,6 @@ class Customers:
             "ran without approval": {name for name, times in runs.items() if min(times) < approved_s.get(name, 0)},
         }
         return [f"{len(names):,} {what}, such as {min(names)}" for what, names in faults.items() if names]
-
-
-async def call_each(call: Callable[[T], Awaitable[object]], items: Iterable[T]) -> None:
-    remaining = iter(items)
-
-    async def drain() -> None:
-        for item in remaining:
-            await call(item)
-
-    await asyncio.gather(*(drain() for _ in range(BACKEND_CALLS_MAX)))
 
 
 class Morning:
@@ -197,11 +186,20 @@ class BudgetMorning(PlainMorning):
     async def sign_up(self) -> int:
         tasks = self.customers.tasks
         started_cpu_s = self.scheduler.cpu_s()
-        await call_each(lambda name: self.scheduler.backend.set_budget(name, usd="5/month"), tasks)
+        await self._call_each(lambda name: self.scheduler.backend.set_budget(name, usd="5/month"), tasks)
         self.figures["CPU per set_budget, ms"] = (self.scheduler.cpu_s() - started_cpu_s) * 1_000 / len(tasks)
         due_s = self.choose_due_s(len(tasks) * LEAD_PER_CALL_S)
-        await call_each(lambda name: self._create_task(name, due_s), tasks)
+        await self._call_each(lambda name: self._create_task(name, due_s), tasks)
         return due_s
+
+    async def _call_each(self, call: Callable[[T], Awaitable[object]], items: Iterable[T]) -> None:
+        remaining = iter(items)
+
+        async def drain() -> None:
+            for item in remaining:
+                await call(item)
+
+        await asyncio.gather(*(drain() for _ in range(self.options.calls)))
 
     async def _create_task(self, name: str, due_s: int) -> None:
         options = tenure.JobOptions(
@@ -218,7 +216,7 @@ class BudgetMorning(PlainMorning):
         await self.scheduler.backend.apply_job(name, **options)
 
     async def attend(self) -> None:
-        await call_each(self._approve, await self.scheduler.backend.list_approvals("task:*"))
+        await self._call_each(self._approve, await self.scheduler.backend.list_approvals("task:*"))
 
     async def _approve(self, request: tenure.ApprovalRequest) -> None:
         self.approved_s[request.job] = time.time()
