@@ -462,6 +462,14 @@ class OccurrenceTable(Part, ABC):
         if before is None or _need_of(row) is not _need_of(before):
             self._update_steps(progress_key(row))
 
+    def put_costs(self, row: Occurrence) -> None:
+        """Replace a row of which only the costs have changed. No index of a running row depends on them."""
+        if row.state is OccurrenceState.RUNNING:
+            self.table[row.tenant, row.job, row.due_ms, row.sequence] = row
+            self.changed[row.tenant, row.job] = None
+        else:
+            self.put(row)
+
     def _update_steps(self, occurrence: ProgressKey) -> None:
         """Keep an occurrence's steps for the row that needs them most. Remove them if no row is left."""
         if not self._steps.uses_space(occurrence):

@@ -22,14 +22,16 @@ class Sorted(Generic[Entry]):
     """A sorted list of distinct keys. It is stored in chunks, so that an insert or removal moves only a few keys."""
 
     def __init__(self, keys: Iterable[Entry] = ()) -> None:
+        self._chunks: list[list[Entry]] = []
+        self._lasts: list[Entry] = []  # the last key of each chunk, for finding a key's chunk by binary search
         ordered = list(keys)
-        if ordered:  # Most lists start empty, and many are created on hot paths.
-            # Sort in short runs and merge them, because one long ``sorted`` would block all other threads.
-            runs = [sorted(ordered[start : start + _RUN_KEYS_MAX]) for start in range(0, len(ordered), _RUN_KEYS_MAX)]
-            ordered = list(merge(*runs))
+        if not ordered:  # Most lists start empty, and many are created on hot paths.
+            return
+        # Sort in short runs and merge them, because one long ``sorted`` would block all other threads.
+        runs = [sorted(ordered[start : start + _RUN_KEYS_MAX]) for start in range(0, len(ordered), _RUN_KEYS_MAX)]
+        ordered = list(merge(*runs))
         size = _CHUNK_KEYS_MAX // 2  # Half-full chunks can grow before they split.
         self._chunks = [ordered[start : start + size] for start in range(0, len(ordered), size)]
-        # The last key of each chunk, for finding a key's chunk by binary search.
         self._lasts = [chunk[-1] for chunk in self._chunks]
 
     def __len__(self) -> int:

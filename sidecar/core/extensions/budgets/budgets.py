@@ -523,7 +523,8 @@ class Budgets(JobListener):
         for key in keys:  # ``keys`` grows during this loop, so that the parents of parents are visited too.
             if key not in found:
                 found[key] = None
-                keys += self.keys_for_name(key[0], self.table[key].spec.parent)
+                if parent := self.table[key].spec.parent:
+                    keys += self.keys_for_name(key[0], parent)
         return tuple(found)
 
     def rows(self, keys: Iterable[Key]) -> list[Budget]:

@@ -99,7 +99,7 @@ class Corrections(Part):
     def _note_reports_costs(self, key: OccurrenceKey) -> None:
         row = self._occurrences.table.get(key)
         if row is not None and not row.reports_costs:
-            self._occurrences.put(replace(row, reports_costs=True))
+            self._occurrences.put_costs(replace(row, reports_costs=True))
 
     def settle(self, command: SettleRun) -> Done | RunCorrected | Rejected:
         """Set the cost of an ended run, from the late report of a session that lost it or from an operator."""
@@ -210,13 +210,13 @@ class Corrections(Part):
         """Change one run's part of its occurrence's cost from ``before`` to ``after``."""
         row = self._occurrences.table.get(key)
         if row is not None and before != after:
-            self._occurrences.put(replace(row, cost=row.cost - before + after))
+            self._occurrences.put_costs(replace(row, cost=row.cost - before + after))
 
     def _count_lost(self, key: OccurrenceKey, before: Cost, after: Cost) -> None:
         """Change the amount that the occurrence's lost runs may have spent unreported (run_caps.py)."""
         row = self._occurrences.table.get(key)
         if row is not None and before != after:
-            self._occurrences.put(replace(row, lost_allowance=row.lost_allowance - before + after))
+            self._occurrences.put_costs(replace(row, lost_allowance=row.lost_allowance - before + after))
 
     def _correct_job(self, row: RunCost, reported: Cost, amounts: dict[Unit, int]) -> None:
         """Apply a run's corrected cost to its job's total and to the estimate of the next run."""
