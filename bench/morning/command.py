@@ -133,7 +133,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     add("--cron", action="store_true", help="wait for a whole minute, so that Tenure uses cron, not intervals")
     add("--lead", type=at_least(0), default=0, metavar="SECONDS", help="extra time to create tasks on a slow machine")
     add("--calls", type=at_least(1), default=32, help="concurrent calls of the backend [32]")
-    add("--rest", type=at_least(0), default=10, metavar="SECONDS", help="time from the last task to the restart [10]")
+    add("--rest", type=at_least(0), default=15, metavar="SECONDS", help="time from the last task to the restart [15]")
     add("--beside", type=checkout, action="append", default=[], metavar="FOLDER", help="also measure this checkout")
     add("--peers", type=Path, default=peers, metavar="FOLDER", help=f"the environment with DBOS [{peers}]")
     return parse_options(parser, arguments)
