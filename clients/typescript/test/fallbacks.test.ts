@@ -83,6 +83,12 @@ const PAYMENTS: Record<string, (send: Send, ask: Send) => Promise<unknown>> = {
   },
   "a nested helper": (send) =>
     payEither(async (to) => await (to === "bank" ? send(to) : payEither((it) => send(it === "card" ? it : "cheque")))),
+  "a nested helper whose task has two consumers": (send) =>
+    payEither(async (to) => {
+      if (to === "card") return await send(to);
+      const task = payEither((it) => send(it === "card" ? "cheque" : it));
+      return await Promise.all([task, Promise.allSettled([task])]);
+    }),
   "a step": (send) => payEither(step("pay", (to: string) => send(to))),
   "a third choice": (send) => send("card").catch(() => send("cheque").catch(() => send("bank"))),
   "a block after cleanup": (send) =>
@@ -140,6 +146,21 @@ for (const shape of ["counts", "describes", "logs", "cleans up"]) {
     });
   }
 }
+
+test("a batch recovers inside the catch block of its own helper", async (t) => {
+  const { send, accepted } = await openShop(t, { card: [429], a: [429] });
+  const { succeeds } = await start(t, async () => {
+    let failed = 0;
+    await payEither(async (to) => {
+      if (to === "card") return await send(to);
+      await payEither(async (it) => (it === "card" ? await send("a") : failed++));
+      return await send("summary");
+    });
+    assert.equal(failed, 0);
+  });
+  await succeeds();
+  assert.deepEqual(accepted, ["summary", "a"]);
+});
 
 test("a batch that alerts is reported, and its retry asks", async (t) => {
   const { send, ask, accepted } = await openShop(t, { a: [429] });

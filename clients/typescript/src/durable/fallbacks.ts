@@ -15,7 +15,7 @@ import { callId } from "../base/codec/keys.js";
 import type { Site } from "../base/stacks.js";
 import { enclosingIds, type Facts, mayHaveHappened, type Named } from "./facts.js";
 import { type Entry, hasFailed, lineOf } from "./journal/entries.js";
-import { listBlocks } from "./journal/handling.js";
+import { hasNestedTry, isCut, listBlocks } from "./journal/handling.js";
 
 /** A call of a strict attempt that has errors to replay. */
 export interface Seen extends Named {
@@ -66,8 +66,11 @@ function findHandled(calls: Calls): Handled {
       const inTry = tries.flatMap((name) => all.filter(({ around }) => around.includes(name)));
       for (const each of [...(pending.get(entries[at - 1]?.label ?? "") ?? []), ...inTry]) before.add(each);
     }
+    // A cut stack has too low depths, so an inner `catch` can have the name of an outer one.
+    const isNew = (block: string, around: string[]) =>
+      !around.includes(block) || (hasNestedTry(around, block) && isCut(calls.get(entry)?.site));
     const within = (kind: RegExp) =>
-      [...before].filter(({ around }) => blocks.some((each) => kind.test(each) && !around.includes(each)));
+      [...before].filter(({ around }) => blocks.some((each) => kind.test(each) && isNew(each, around)));
     const errors = within(/^catch/).map((each) => each.error);
     if (errors.length) handled.set(entry, errors);
     const own = hasFailed(entry) ? [{ error: entry, around: blocks }] : [];

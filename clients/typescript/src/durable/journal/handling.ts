@@ -48,6 +48,18 @@ export function listBlocks(site: Site | undefined): string[] | undefined {
   });
 }
 
+/** Returns whether a stack lacks its outer frames. V8 drops those at a promise with two consumers, as in a task pool. */
+export function isCut(site: Site | undefined): boolean {
+  const files = (site?.stack ?? "").split("\n").flatMap((frame) => FRAME.exec(frame)?.[2] ?? []);
+  return !files.findLast((file) => !file.startsWith("node:"))?.includes(CLIENT_FOLDER);
+}
+
+/** Returns whether `around` has the `try` of a block's statement inside that block, as with a nested helper. */
+export function hasNestedTry(around: string[], block: string): boolean {
+  const statement = block.slice(block.indexOf(" "), block.lastIndexOf(" "));
+  return around.slice(around.indexOf(block)).some((each) => each.startsWith(`try${statement} `));
+}
+
 function readSource(file: string): Source | undefined {
   if (sources.has(file)) return sources.get(file);
   let source: Source | undefined;
