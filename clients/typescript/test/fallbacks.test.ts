@@ -89,6 +89,10 @@ const PAYMENTS: Record<string, (send: Send, ask: Send) => Promise<unknown>> = {
       const task = payEither((it) => send(it === "card" ? "cheque" : it));
       return await Promise.all([task, Promise.allSettled([task])]);
     }),
+  "a nested helper with a promise's method": (send) => {
+    const either = (first: string, second: () => Promise<string>) => send(first).catch(() => second());
+    return either("card", () => either("cheque", () => send("bank")));
+  },
   "a step": (send) => payEither(step("pay", (to: string) => send(to))),
   "a third choice": (send) => send("card").catch(() => send("cheque").catch(() => send("bank"))),
   "a block after cleanup": (send) =>

@@ -11,7 +11,7 @@ interface Source {
   /** The functions whose promises a `catch` returns without `await`. Their stacks do not show that block. */
   handlers: Set<string>;
   /** A `catch` clause has the `id` of its `try`. */
-  blocks: { kind: string; id: number; start: number; end: number }[];
+  blocks: { kind: string; id: number; start: number; end: number; isInstant: boolean }[];
 }
 
 const FRAME = /^\s+at (?:async )?(?:\S*?([\w$]*)(?: [^(]*)? \()?(.+):(\d+):(\d+)\)?$/;
@@ -20,7 +20,10 @@ const REST_OF_TEMPLATE = /(?:\\[\s\S]|[^\\])*?(?:`|\$\{)/y;
 const REST_OF_PATTERN = /(?:\\.|\[(?:\\.|[^\]\\\n])*\]|[^/\\[\n])+\//y;
 const MEMBERS = /(?:\.[\w$]+)*/y;
 const BEFORE_PATTERN = /^(?:[(,=:[!&|?{;+]|=>|return|case|)$/;
+/** A callback that cannot wait, and has no function inside it that could run later. */
+const INSTANT = /^[(,]\s*(?:\([^()]*\)|[\w$]+)\s*=>(?![\s\S]*(?:=>|function))/;
 
+let instants = 0;
 const sources = new Map<string, Source | undefined>();
 
 /** Returns a name for each block, which starts with its kind. Returns undefined if the caller's source is unreadable. */
@@ -35,8 +38,9 @@ export function listBlocks(site: Site | undefined): string[] | undefined {
     names ??= [];
     if ([...sources.values()].some((each) => each?.handlers.has(caller))) names.push(`catch ${caller}`);
     const at = Number(source.lineStarts[Number(line) - 1]) + Number(column) - 1;
-    for (const { kind, id } of source.blocks.filter((each) => each.start < at && at < each.end)) {
-      names.push(`${kind} ${file} ${id}`);
+    for (const { kind, id, isInstant } of source.blocks.filter((each) => each.start < at && at < each.end)) {
+      // An instant callback ends before its calls do, so a later call in it belongs to another use of the helper.
+      names.push(`${kind} ${file} ${id}${isInstant ? `#${++instants}` : ""}`);
     }
   }
   // A shared helper can be inside one statement several times, so each name gets its depth, counted from the outside.
@@ -103,7 +107,9 @@ export function scan(text: string): Source | undefined {
       const block = open.pop();
       if (!block) return undefined;
       if (block.kind === "try") lastId = block.id;
-      if (["try", "catch", "finally"].includes(block.kind)) blocks.push({ ...block, end: at });
+      if (["try", "catch", "finally"].includes(block.kind)) {
+        blocks.push({ ...block, end: at, isInstant: INSTANT.test(text.slice(block.start, at)) });
+      }
       // A clause's body follows its parameter, and a template continues after its expression.
       if (block.kind === "catch" && token === ")") token = "catch";
       if (block.kind === "${") token = "`";
