@@ -133,6 +133,11 @@ describe("the warning about a poll in a step", () => {
     assert.deepEqual([...cases.warns, ...cases.silent].filter(warns), cases.warns);
   });
 
+  test("does not walk a result that is not pending", () => {
+    const large = new Proxy({}, { ownKeys: () => assert.fail("the result was walked") });
+    assert.equal(isPendingPoll("draft", large), false);
+  });
+
   const isDone = step("isDone", () => false);
   const purchase = step("buy", buy);
   const trigger = step("trigger", () => {});

@@ -11,6 +11,7 @@ export function isPendingPoll(name: string, result: unknown, args: readonly unkn
   const answers = [result, ...ANSWERS.map((each) => fields[each])];
   const isPending = answers.some((each) => each === false || (typeof each === "string" && PENDING.test(each)));
   if (POLL.test(name.replace(/.*\.|[-_ ]/g, ""))) return isPending || result == null || answers.includes(202);
+  if (!isPending) return false; // The keys of a text or a buffer are all its positions.
   const hasId = Object.keys(fields).some((each) => /id$|^name$/i.test(each));
-  return isPending && (!hasId || (typeof fields.id === "string" && args.includes(fields.id)));
+  return !hasId || (typeof fields.id === "string" && args.includes(fields.id));
 }

@@ -24,5 +24,7 @@ def is_pending_poll(name: str, result: object, arguments: Sequence[object]) -> b
     is_pending = any(each is False or PENDING.fullmatch(str(each)) for each in answers)
     if POLL.fullmatch(re.sub(r".*\.|[-_ ]", "", name.lower())):
         return is_pending or result is None or 202 in answers
+    if not is_pending:
+        return False
     has_id = "name" in fields or any(str(each).lower().endswith("id") for each in fields)
-    return is_pending and (not has_id or any(isinstance(each, str) and each == fields.get("id") for each in arguments))
+    return not has_id or any(isinstance(each, str) and each == fields.get("id") for each in arguments)
