@@ -364,7 +364,7 @@ bench-quick: $(BENCH_TOOLS)  ## a short benchmark, two minutes
 bench-jobs: $(BENCH_TOOLS)  ## jobs beside DBOS (needs Postgres), Celery and Temporal; 20 minutes (BENCH="burst --rounds 1")
 	@$(bench) jobs $(BENCH)
 
-bench-morning: $(BENCH_TOOLS)  ## 10,000 customers' tasks that are due together, beside DBOS (needs Postgres); 15 minutes
+bench-morning: $(BENCH_TOOLS)  ## 10,000 customers' tasks that are due together, beside DBOS (needs Postgres); ten minutes
 	@$(bench) morning $(BENCH)
 
 bench-overhead: $(BENCH_TOOLS)  ## the cost of a turn beside idle tasks, and with a long conversation

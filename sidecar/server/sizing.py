@@ -1,7 +1,7 @@
 """Estimates the memory and disk that a node needs when the state reaches all its limits.
 
-The factors are measured (see bench/RESULTS.md). Every node holds the whole state, so if the state
-outgrows memory, all nodes crash and none can restart.
+The factors are measured at a node's peak, during a snapshot or a restart. Every node holds the whole state, so if the
+state outgrows memory, all nodes crash and none can restart.
 """
 
 from __future__ import annotations
