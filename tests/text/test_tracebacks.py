@@ -1,7 +1,7 @@
 """The user's frames survive both the client's cut and the story's summary."""
 
 import pytest
-from tenure._base.tracebacks import TRACEBACK_BYTES_MAX, format_traceback
+from tenure._jobs.tracebacks import TRACEBACK_BYTES_MAX, format_traceback
 
 from sidecar.story.tracebacks import summarize
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 import tenure
-from tenure._base import tracebacks
 from tenure._base.raised import as_exc_info
 from tenure._base.runtime.loop import log
+from tenure._jobs import tracebacks
 
 SOURCES = {
     str(Path(tenure.__file__).with_name("driver.py")): """

@@ -9,21 +9,27 @@ import os
 import re
 import traceback
 import weakref
-from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from tenure._base import errors
 from tenure._base.escaping import MARK, escape_lines
 from tenure._base.raised import first_error
 from tenure._base.text import shorten
 
-__all__ = ["TrimmingFilter", "describe_error", "format_traceback", "identify_error", "list_causes"]
+__all__ = [
+    "ERROR_BYTES_MAX",
+    "TrimmingFilter",
+    "describe_error",
+    "find_application",
+    "identify_error",
+    "is_internal",
+    "list_causes",
+    "package_of",
+]
 
 ERROR_BYTES_MAX = 1_024
-TRACEBACK_BYTES_MAX = 8_192
 CAUSES_MAX = 100
 STANDARD_LIBRARY = "(standard library)"
 # The log shows at most this many consecutive frames that are not the user's.
@@ -40,7 +46,7 @@ def describe_error(error: BaseException | str) -> str:
     return shorten(type(error).__name__, ERROR_BYTES_MAX)
 
 
-def _package_of(path: str) -> str:
+def package_of(path: str) -> str:
     """Return the installed package that a file belongs to, or "" if it is not installed."""
     path = path.replace("\\", "/")
     if installed := re.findall(r"(?:site-packages|dist-packages)/([^/]+)", path):
@@ -48,65 +54,15 @@ def _package_of(path: str) -> str:
     return STANDARD_LIBRARY if re.search(r"^<frozen |/lib(64)?/python3[.\dt]*/", path) else ""
 
 
-def format_traceback(error: BaseException) -> str:
-    """Return a traceback without Tenure's own frames. If it is too long, the frames of libraries go first."""
-    with suppress(Exception):
-        parts = [
-            part if len(part) < ERROR_BYTES_MAX else f"{part[:ERROR_BYTES_MAX]}...\n"
-            for part in _list_parts(error)
-            if not _is_internal(part)
-        ]
-        text = "".join(_drop_frames(parts, _find_application(error)))
-        return text.encode(errors="replace")[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
-    return ""
-
-
-class _CheapStack(traceback.StackSummary):
-    """Formatting a frame reads and parses its source, so Tenure's own frames get only a placeholder.
-
-    Removing them instead would change the headings, and which frames count as repeated.
-    """
-
-    def format_frame_summary(self, frame_summary: traceback.FrameSummary, **options: Any) -> str:
-        place = f'File "{frame_summary.filename}'
-        return place if _is_internal(place) else super().format_frame_summary(frame_summary, **options)
-
-
-def _list_parts(error: BaseException) -> list[str]:
-    linked = [traceback.TracebackException.from_exception(error, lookup_lines=False, compact=True)]
-    for each in linked:
-        each.stack = _CheapStack(each.stack)
-        linked += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
-    return list(linked[0].format())
-
-
-def _is_internal(part: str) -> bool:
+def is_internal(part: str) -> bool:
     return any(marker in part for marker in _INTERNAL)
 
 
-def _find_application(error: BaseException) -> str:
+def find_application(error: BaseException) -> str:
     """Return the package of the function that Tenure has called. It can be installed like a library."""
     paths = (frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
-    packages = (_package_of(path) for path in paths if not _is_internal(f'File "{path}'))
+    packages = (package_of(path) for path in paths if not is_internal(f'File "{path}'))
     return next((each for each in packages if each != STANDARD_LIBRARY), "")
-
-
-def _drop_frames(parts: list[str], application: str) -> list[str]:
-    """Drop frames until the parts fit. Start with the library that has the most, and end with the user's."""
-    sizes = [len(part.encode(errors="replace")) for part in parts]
-    if sum(sizes) <= TRACEBACK_BYTES_MAX:
-        return parts
-    note = "(some frames are omitted)\n"
-    excess = sum(sizes) + len(note) - TRACEBACK_BYTES_MAX
-    frames = (re.match(r'[ |]+File "([^"]+)"', part) for part in parts)
-    packages = {at: _package_of(found[1]) for at, found in enumerate(frames) if found}
-    counts = Counter(packages.values())
-    kept = dict(enumerate(parts))
-    for at in sorted(packages, key=lambda at: (not packages[at], packages[at] == application, -counts[packages[at]])):
-        if excess > 0:
-            excess -= sizes[at]
-            del kept[at]
-    return [note, *kept.values()]
 
 
 class TrimmingFilter(logging.Filter):
@@ -125,7 +81,7 @@ class TrimmingFilter(logging.Filter):
 
 def _format_for_log(error: BaseException) -> str:
     """Return the whole messages of an error, its causes and its members, with each distinct trimmed stack once."""
-    application = _find_application(error)
+    application = find_application(error)
     whole = traceback.TracebackException.from_exception(error, compact=True)
     pending: list[tuple[BaseException | None, traceback.TracebackException | None]] = [(error, whole)]
     seen = set()
@@ -148,16 +104,14 @@ def _format_for_log(error: BaseException) -> str:
 
 def _is_client_frame(frame: traceback.FrameSummary) -> bool:
     # The client's wrappers of coroutines inherit methods from collections.abc.
-    return _is_internal(f'File "{frame.filename}') or (
-        frame.name == "__next__" and "_collections_abc" in frame.filename
-    )
+    return is_internal(f'File "{frame.filename}') or (frame.name == "__next__" and "_collections_abc" in frame.filename)
 
 
 def _drop_client_frames(error: BaseException, frames: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
     """Drop Tenure's frames. Keep those in which an unexpected error arose, because it may be a bug of the client."""
     end = len(frames)
     if isinstance(error, Exception) and not isinstance(error, errors.TenureError):
-        while end and (_is_client_frame(frames[end - 1]) or _package_of(frames[end - 1].filename) in _CLIENT_LIBRARIES):
+        while end and (_is_client_frame(frames[end - 1]) or package_of(frames[end - 1].filename) in _CLIENT_LIBRARIES):
             end -= 1
     return [frame for frame in frames[:end] if not _is_client_frame(frame)] + frames[end:]
 
@@ -168,7 +122,7 @@ def _drop_library_frames(frames: list[traceback.FrameSummary], application: str)
     def find_owner(frame: traceback.FrameSummary) -> str:
         if _is_client_frame(frame):
             return "client"
-        package = _package_of(frame.filename)
+        package = package_of(frame.filename)
         # An installed application can span several packages, so each then keeps some frames.
         return "" if package in ("", application) else package if application else "libraries"
 

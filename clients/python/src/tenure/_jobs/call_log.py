@@ -29,7 +29,8 @@ from tenure._base import errors
 from tenure._base.amounts import AMOUNT_MAX
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.text import shorten
-from tenure._base.tracebacks import describe_error, format_traceback, identify_error, list_causes
+from tenure._base.tracebacks import describe_error, identify_error, list_causes
+from tenure._jobs.tracebacks import format_traceback
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import REPORT_CALLS, Operation, Session
 from tenure._session.older_sidecars import Feature
