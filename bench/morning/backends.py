@@ -224,7 +224,7 @@ class BudgetMorning(PlainMorning):
 
 
 class BulkMorning(BudgetMorning):
-    """The same budgets and tasks, defined with ``ApplyFile``, as ``tenure job apply`` does."""
+    """Tenure with budgets and approvals, defined with ``ApplyFile``, as ``tenure job apply`` does."""
 
     async def sign_up(self) -> int:
         tasks = self.customers.tasks

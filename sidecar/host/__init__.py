@@ -1,1 +1,1 @@
-"""What a sidecar needs from its host: the clock, the event loop, directories, lock files, DNS and signals."""
+"""Helpers for the host: the clock, the event loop, directories, lock files, DNS and signals."""
