@@ -57,6 +57,16 @@ async def test_rejected_bill_lets_the_charge_retry():
     assert (ended.result, ended.attempts, send_bill.call_count) == (b"receipt", 2, 1)
 
 
+@pytest.mark.parametrize(
+    ("rejection", "state", "in_doubt"), [(tenure.NotDone, "succeeded", ()), (tenure.NotDone(), "held", ("charge",))]
+)
+async def test_not_done_object_is_proof_only_once(rejection, state, in_doubt):
+    charge_or_bill, _, send_bill = await load_billing(rejection)
+    handler = as_strict_job(lambda run: [charge_or_bill(7), charge_or_bill(8)])
+    ended = await asyncio.to_thread(testing.run, handler, attempts=2)
+    assert (ended.state, ended.in_doubt, send_bill.call_count) == (state, in_doubt, 2)
+
+
 @pytest.mark.gate
 async def test_no_interruption_breaks_the_fallback():
     charge_or_bill, _, send_bill = await load_billing(lambda invoice: DECLINED)
