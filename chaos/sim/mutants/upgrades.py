@@ -19,6 +19,7 @@ from sidecar.proposer import proposer
 def change_a_rule_before_all_know_it() -> Patches:
     """Let an upgraded node apply the new rules immediately, while other nodes still apply the old rules."""
     yield Context, "level", LEVEL
+    yield Context, "has", lambda self, feature: True
 
 
 @register_mutant("upgrade", breaks="digest")
