@@ -35,7 +35,7 @@ def test_handed_over_loops_keep_the_guarantee() -> None:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("seed", [47, 80, 130, 162, 171, 234, 323, 961, 978, 1193])
+@pytest.mark.parametrize("seed", [47, 80, 130, 162, 171, 234, 323, 961, 978, 1193, 11689522, 940418568])
 def test_earlier_finding_stays_fixed(seed: int) -> None:
     assert_guarantee(STRICT.draw(seed))
 

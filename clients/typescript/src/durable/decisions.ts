@@ -278,7 +278,7 @@ export function decideLostTurn(facts: Facts, turn: Named, loopId: string, lostMs
 export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
   const unreached = listSkipped(facts);
   // A person may have let the attempt make another effect in place of one of them. See One answer.
-  const skipped = unreached.filter((record) => !facts.listAnsweredHolds(record).some((each) => isReached(facts, each)));
+  const skipped = unreached.filter((record) => !isReplaced(facts, record));
   // Rule "Owed effects": `ship()` fails, so the handler calls `refund()`. On a retry, `ship()` succeeds and `refund()`
   // is skipped. Both have happened, so hold. New effects still start, or no batch could recover.
   for (const record of skipped) {
@@ -311,11 +311,16 @@ function listStrictHolds(facts: Facts, skipped: Record[]): Hold[] {
   ];
 }
 
+/** Returns whether the attempt has reached an effect that a person has let it make in place of this one. */
+function isReplaced(facts: Facts, record: Record): boolean {
+  return facts.listAnsweredHolds(record).some((each) => isReached(facts, each));
+}
+
 /** Returns the effects that an earlier attempt meant to make, and that this one has not called. */
 export function listDropped(facts: Facts): Record[] {
   // Rule "Dropped effect": under `strict`, a success needs each approved effect, and each undone one whose error is not
   // known to be caught. endings.ts exempts needless fallbacks, and effects that another occurrence took over.
-  const notDone = [...facts.effects.values()].filter((each) => isLeftUndone(facts, each));
+  const notDone = [...facts.effects.values()].filter((each) => isLeftUndone(facts, each) && !isReplaced(facts, each));
   const due = [...notDone, ...facts.listApproved()].filter((each) => !facts.isAccepted(each.runToken));
   return due.filter((each) => !wasCalled(facts, each));
 }

@@ -317,10 +317,11 @@ export class Facts {
     return token < this.#acceptedToken;
   }
 
-  /** Returns the effects that were held for this one, and about which a person has decided. */
+  /** Returns the effects that were held for this one's latest try, and about which a person has decided. */
   listAnsweredHolds(record: Record): Record[] {
     const answers = this.answers.filter((each) => each.stands_for === this.idOf(record.key));
-    return answers.flatMap((each) => this.#effectsById.get(each.call) ?? []);
+    const current = answers.filter((each) => record.runToken <= each.token);
+    return current.flatMap((each) => this.#effectsById.get(each.call) ?? []);
   }
 
   /** Returns a record without a state for each effect that has not begun since its last verdict, an approval. */

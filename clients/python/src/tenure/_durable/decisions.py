@@ -385,7 +385,9 @@ def list_dropped(facts: Facts) -> list[Record]:
     """Return the effects that an earlier attempt meant to make, and that this one has not called."""
     # Rule "Dropped effect": under `strict`, a success needs each approved effect, and each undone one whose error is
     # not known to be caught. endings.py exempts needless fallbacks, and effects that another occurrence took over.
-    not_done = [each for each in facts.effects.values() if _is_left_undone(facts, each)]
+    not_done = [
+        each for each in facts.effects.values() if _is_left_undone(facts, each) and not _is_replaced(facts, each)
+    ]
     due = [each for each in not_done + facts.list_approved() if not facts.is_accepted(each.run_token)]
     return [each for each in due if not _was_called(facts, each)]
 

@@ -319,8 +319,9 @@ class Facts:
         return token < self._accepted_token
 
     def list_answered_holds(self, record: Record) -> list[Record]:
-        """Return the effects that were held for this one, and about which a person has decided."""
-        held = (each.call for each in self.answers if each.stands_for == self.id_of(record.key))
+        """Return the effects that were held for this one's latest try, and about which a person has decided."""
+        answers = (each for each in self.answers if each.stands_for == self.id_of(record.key))
+        held = (each.call for each in answers if record.run_token <= each.token)
         return [self.effects[self._keys[each]] for each in held if each in self._keys]
 
     def list_approved(self) -> list[Record]:
