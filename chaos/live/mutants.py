@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
-import socket
 import sqlite3
 import time
 from collections.abc import Callable
@@ -133,18 +132,17 @@ def _renewed_once() -> None:
     CertReload.check = check_once  # type: ignore[method-assign]
 
 
-@mutant("late-packets-end-connections")
-def _late_packets_end_connections() -> None:
-    """Close a peer connection when a packet is not acknowledged within 100 ms."""
-    from sidecar.consensus import transport
+@mutant("one-late-link-deposes")
+def _one_late_link_deposes() -> None:
+    """Let an impatient follower skip the pre-vote, and so depose a leader that the other follower still hears."""
+    from sidecar.consensus.raft import Raft
 
-    tune = transport._tune
+    _impatient()
 
-    def hasty(sock: socket.socket, settings: Any) -> None:
-        tune(sock, settings)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 100)
+    def assume_pre_votes(self: Raft) -> None:
+        self._pre_votes = set(self.members)
 
-    transport._tune = hasty
+    Raft._ask_pre_votes = assume_pre_votes  # type: ignore[method-assign]
 
 
 @mutant("goes-on-without-memory")

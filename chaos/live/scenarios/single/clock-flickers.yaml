@@ -1,5 +1,6 @@
-about: The leader's wall clock keeps jumping, and is wrong by up to five seconds.
+about: The leader's wall clock keeps jumping, and is wrong by up to five seconds. This must not cause an election.
 duration: 12s
+elections_max: 0
 mistake: own-monotonic-clock
 cluster: {network: proxies}
 faults:

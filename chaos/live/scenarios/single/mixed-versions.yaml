@@ -1,6 +1,6 @@
 about: A cluster on the release of the previous feature level gets a rolling upgrade under load.
 duration: 16s
-mistake: change-a-rule-before-all-know-it
+mistake: write-a-new-field-too-early
 cluster: {network: proxies}
 faults:
   - {kind: upgrade, target: follower, at: 2s, lasts: 4s}
