@@ -5,6 +5,7 @@ That process has today's interpreter and operator, so only the client differs. T
 
 from __future__ import annotations
 
+import copyreg
 import gc
 import logging
 import os
@@ -24,6 +25,9 @@ from chaos.handlers.events import Event
 from chaos.handlers.on_call import ATTEMPTS_MAX
 from chaos.handlers.trees import Case
 from chaos.sim import releases
+
+# The test double keeps a live view of its open requests. Only job scope reads it, and no generated handler has that.
+copyreg.pickle(type({}.values()), lambda view: (tuple, (tuple(view),)))  # type: ignore[arg-type, return-value]
 
 
 class Resumable(Protocol):
