@@ -165,6 +165,25 @@ async def test_renewals_postpone_health_checks_but_not_a_requested_one(hosts, mo
         await eventually(lambda: chooser.moves)
 
 
+async def test_new_voter_gets_a_whole_check_after_a_postponed_one(hosts, monkeypatch):
+    for name in ("STATUS_EVERY_S", "POSTPONE_S", "CHECK_TIMEOUT_S"):
+        monkeypatch.setattr(voters, name, 3_600)
+    async with choosing(hosts) as chooser:
+        own = await chooser.wait_for_voter(30)
+        own.note_renewal()
+        await eventually(lambda: chooser._is_postponed)
+        (other,) = (host for name, host in hosts.items() if name != own.address)
+        other.status.applied_index = 1
+        await eventually(lambda: chooser.report_overdue(own) or chooser.moves)
+        silences = []
+        monkeypatch.setattr(chooser, "_on_silence", silences.append)
+        chooser.request_check()
+        await eventually(lambda: not chooser._check_requested.is_set() and chooser._status_due_s)
+        chooser.current.note_renewal()
+        await eventually(lambda: chooser._is_postponed or silences)
+        assert not silences
+
+
 async def test_overdue_renewals_start_no_comparison_after_a_failover(hosts, monkeypatch):
     monkeypatch.setattr(voters, "SETTLE_S", 3_600)
     async with choosing(hosts) as chooser:
