@@ -33,6 +33,7 @@ def run_tests_with(packages: list[str], names: list[str], tmp_path: Path) -> Non
     tests = [f"build/test/{name}.test.js" for name in names]
     # Node finds the other libraries one directory further up.
     (tmp_path / "node_modules").symlink_to(CLIENT / "node_modules")
+    (tmp_path / "conformance").symlink_to(CLIENT.parent / "conformance")
     project = tmp_path / "project"
     project.mkdir()
     (project / "package.json").write_text("{}")
