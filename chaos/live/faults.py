@@ -14,6 +14,7 @@
 ``leader``          the current Raft leader
 ``follower``        a random node other than the leader
 ``holder``          the node of an agent that holds a lease or runs a job; in an election, of the leading replica
+``post``            the node of the agent that holds the load's long-held lease (see ``post_ms`` in the workload)
 ``bystander``       a random node that is neither ``leader`` nor ``holder``
 ``minority``        as many random nodes as the cluster can lose without losing its majority
 ``majority``        enough random nodes to form a majority
@@ -21,8 +22,8 @@
 ``random``          one random node
 ==================  ================================================================================================
 
-For an agent fault, these words select the agents of those nodes, except that ``holder`` and ``random`` select a single
-agent. The target ``volunteer`` waits until an agent has written its name into the file ``{folder}/volunteer``.
+For an agent fault, these words select the agents of those nodes, except that ``holder``, ``post`` and ``random`` select
+a single agent. The target ``volunteer`` waits until an agent has written its name into the file ``{folder}/volunteer``.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ from sidecar.dev.links import HEALTHY, Direction, LinkConditions
 FIND_S = 5.0
 VOLUNTEER_S = 60.0
 POLL_S = 0.02
-TARGET_WORDS = ("leader", "follower", "holder", "bystander", "minority", "majority", "all", "random")
+TARGET_WORDS = ("leader", "follower", "holder", "post", "bystander", "minority", "majority", "all", "random")
+HELD_SUBJECTS = {"holder": "", "post": "lease/post"}  # what the agent of each target holds; "" means anything
 
 
 def find(name: str) -> Kind:
@@ -241,9 +243,9 @@ class Faults:
             return [self._agents.replicas.first_standby]
         if word == "volunteer":
             return (await self._wait_for_name(lambda: self._agents.holder(word), VOLUNTEER_S)).split()
-        if word == "holder" and (holder := await self._wait_for_name(self._agents.holder)):
+        if word in HELD_SUBJECTS and (holder := await self._wait_for_holder(word)):
             return [holder]
-        if word in ("random", "holder"):
+        if word in ("random", *HELD_SUBJECTS):
             return [self._rng.choice(names)] if names else []
         nodes = await self._nodes_of(word, [])
         return [name for name in names if self._agents.node_of(name) in nodes]
@@ -260,8 +262,8 @@ class Faults:
             case "follower":
                 followers = [node for node in rest if node != self._observer.leader]
                 return [self._rng.choice(followers)] if followers else []
-            case "holder":
-                holder = await self._wait_for_name(self._agents.holder)
+            case "holder" | "post":
+                holder = await self._wait_for_holder(word)
                 return [self._agents.node_of(holder) if holder else self._rng.choice(rest)]
             case "bystander":
                 busy = [*await self._nodes_of("holder", []), self._observer.leader]
@@ -278,6 +280,9 @@ class Faults:
         raise DevError(
             f"unknown target {word}: choose from {', '.join([*TARGET_WORDS, *nodes, *self._agents.names()])}"
         )
+
+    async def _wait_for_holder(self, word: str) -> str:
+        return await self._wait_for_name(lambda: self._agents.holder(HELD_SUBJECTS[word]))
 
     async def _wait_for_name(self, lookup: Callable[[], str], within_s: float = FIND_S) -> str:
         """Poll ``lookup`` until it returns a name. Return "" if that takes longer than ``within_s``."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
+import resource
 import sqlite3
 import time
 from collections.abc import Callable
@@ -147,15 +148,31 @@ def _one_late_link_deposes() -> None:
 
 @mutant("goes-on-without-memory")
 def _goes_on_without_memory() -> None:
-    """Ignore a MemoryError, so that the node keeps running without the task that failed."""
+    """Ignore a MemoryError, so that the node keeps running without the task that failed.
+
+    A crash in native code would hide the bug, because the node is then restarted. So Raft's task is the first to run
+    out of memory, and the shortage ends with that error.
+    """
+    from sidecar.consensus.node import Cycle, Node
     from sidecar.server.process import Sidecar
 
+    begin_cycle = Node.begin_cycle
     fail = Sidecar.fail
+    usual_limits = resource.getrlimit(resource.RLIMIT_DATA)
+
+    def allocate_and_begin(self: Node) -> Cycle:
+        try:
+            bytes(64 << 20)  # too large for the heap, so it needs a new mapping, whose pages stay untouched
+        except MemoryError:
+            resource.setrlimit(resource.RLIMIT_DATA, usual_limits)
+            raise
+        return begin_cycle(self)
 
     def overlook(self: Sidecar, error: BaseException) -> None:
         if not isinstance(error, MemoryError):
             fail(self, error)
 
+    Node.begin_cycle = allocate_and_begin  # type: ignore[method-assign]
     Sidecar.fail = overlook  # type: ignore[method-assign]
 
 

@@ -1,7 +1,8 @@
 about: The connections between agents and their sidecar are dropped, and only the sidecar notices.
-duration: 28s
+duration: 30s
 mistake: cut-who-cannot-know
 cluster: {network: proxies}
+workload: {post_ms: 60000}  # the holder must still want its lease after the grace period
 faults:
-  # A holder may happen to release its lease just after one fault, which then shows nothing.
-  - {kind: agent-forgotten, target: holder, at: 2s, every: 8s, lasts: 6s}
+  - {kind: agent-forgotten, target: holder, at: 2s, every: 8s, until: 19s, lasts: 6s}
+  - {kind: agent-forgotten, target: post, at: 26s, lasts: 4s}
