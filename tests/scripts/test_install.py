@@ -56,8 +56,10 @@ def build_editable(directory, *_):
 
 
 def write_wheel(directory, name, version, *, tag="py3-none-any", code="", metadata="", scripts=""):
+    # uv can install two versions within a second. If they had the same size, Python would reuse the first's bytecode.
+    padding = "\n" * version
     with zipfile.ZipFile(directory / f"{name}-{version}-{tag}.whl", "w") as wheel:
-        wheel.writestr(f"{name}.py", f"VERSION = '{version}'\n{code}")
+        wheel.writestr(f"{name}.py", f"VERSION = '{version}'\n{code}{padding}")
         for file, text in {
             "METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{metadata}",
             "WHEEL": f"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: {tag}\n",
