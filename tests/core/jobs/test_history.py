@@ -62,6 +62,11 @@ RELEASES = {
     "0_8_budgets": Expected("73674ba68062f15366090f3e53e2e6dbe79da0498d2a0e41cab92278155d705c", 455, 57),
     "0_8_limits": Expected("a0ac77133aaa8a3d70c6ca6501f5a5869174460a44b190e98740cb10b5f93a54", 806, 88),
     "0_8_effects": Expected("64e7a93bc407a592a4d1aba3fb23179f62a6c700c4e21b710131ae3cc63c143b", 696, 81),
+    "0_9": Expected("56e747fc147ed52d21be5264b3dcc10836d97eaed4641c8b7e8a4ee741c50c03", 1309, 204),
+    "0_9_jobs": Expected("6329e51aa1b0ffb4ad33d96e516e90d23a04b75547ad2d1fbfe857fc261e1973", 3165, 210),
+    "0_9_budgets": Expected("e5347ac1dbdd9566dae83395e80ea8bb5b5349e19c71eb0c74387e6afbecaae5", 455, 57),
+    "0_9_limits": Expected("d1cd067cef730bdb3c78c6eb66f1d7ce2abd1a4a7703c8b8039802c7334fdd55", 806, 88),
+    "0_9_effects": Expected("adb8d5e22e8a6115fcec94f30df48d7812a1e28e7d50ced5d1e94387fd097433", 696, 81),
 }
 
 
