@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, closing, suppress
 from typing import Any, cast
 
+from tenure._api.run import Run, SyncRun, state_of
 from tenure._base.marks import Suspension
 from tenure._base.runtime.drivers import run_blocking
 from tenure._base.runtime.spawned import SpawnTracker
@@ -18,7 +19,6 @@ from tenure._jobs.reports import Reports
 from tenure._jobs.views import enter
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
-from tenure.run import Run, SyncRun, state_of
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop
 from tenure.testing._explore.scenario import Crash

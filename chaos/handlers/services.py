@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 
 import tenure
-from tenure.run import state_of
+from tenure._api.run import state_of
 from tenure.testing._explore.scenario import Crash
 
 from chaos.handlers.events import Event, Kind
@@ -27,7 +27,7 @@ ERROR_TYPES = {"reject": Rejection, "defer": tenure.NotNow, "lose": TimeoutError
 
 def describe_error(error: Exception) -> str:
     """Return an error's data. A replay must therefore bring back both its type and its data."""
-    if isinstance(error, tenure.errors.ApprovalRejected):
+    if isinstance(error, tenure.ApprovalRejected):
         return "denied"
     return str(error) if type(error) in (BatchFailed, ConnectionRefusedError, *ERROR_TYPES.values()) else "other"
 

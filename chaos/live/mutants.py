@@ -222,7 +222,7 @@ def _no_news_is_good_news() -> None:
 @mutant("late-expiry", of="replica")
 def _late_expiry() -> None:
     """Make the client rely on its leases for a minute after they have expired."""
-    from tenure import clock
+    from tenure._base import clock
 
     vars(clock)["margin"] = lambda _: -60.0
 

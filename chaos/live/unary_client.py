@@ -10,8 +10,8 @@ from typing import TypeVar
 
 import grpc.aio
 import tenure
-from tenure import errors
-from tenure.clock import Validity
+from tenure._base import errors
+from tenure._base.clock import Validity
 from tenure.v1 import (
     dedup_pb2,
     dedup_pb2_grpc,

@@ -20,7 +20,7 @@ from scripts.docs.markdown import escape, fence, link_pages
 
 SOURCE = Path(__file__).resolve().parents[2] / "clients/python/src"
 SUBMODULES = ("testing", "metering", "providers", "postgres", "redis", "temporal")
-# The sections of the first page. An export that is neither here nor in OLDER goes to the low-level page.
+# The sections of the first page. An export that is not here goes to the low-level page.
 MAIN = {
     "Agents and runs": "Agent Run SyncRun JobOptions OccurrenceInfo",
     "Steps and effects": "step effect",
@@ -31,7 +31,6 @@ MAIN = {
         "LeaseHeld LeaseLost"
     ),
 }
-OLDER = ("once", "Run.step", "Run.once", "SyncRun.step", "SyncRun.once")
 # The methods that come first in their class.
 FIRST = {"Agent": ("job", "leader", "run", "lifespan", "work")}
 # The types and constants that are not exported, but that a reader of the signatures needs.
@@ -47,8 +46,8 @@ INTRODUCTIONS = {
 Most programs need only these names. To learn them, start with the [Python guide](../guide/python.md).
 `Seconds` stands for a number of seconds, a `timedelta` or text such as `"10m"`.
 
-Other pages have the [modules](python-modules.md) for tests, metering and databases, the
-[low-level API](python-low-level.md), and the [older forms](python-compatibility.md) of steps and effects.""",
+Other pages have the [modules](python-modules.md) for tests, metering and databases, and the
+[low-level API](python-low-level.md).""",
     "python-modules.md": """\
 # Python API: modules
 
@@ -58,11 +57,6 @@ These modules extend the [main API](python.md). [Agent loops](../guide/agent-loo
 
 This page has the clients behind an agent, and the options, values and exceptions that the
 [main API](python.md) omits.""",
-    "python-compatibility.md": """\
-# Python API: compatibility
-
-These forms keep working, but [check less](replay-limits.md#older-forms). In new code, use
-`tenure.step` and `tenure.effect`.""",
 }
 
 Member: TypeAlias = griffe.Object | griffe.Alias
@@ -151,9 +145,8 @@ def render_class(cls: griffe.Class, public: set[str]) -> Iterator[str]:
         members = [each for each in members if each not in of_agent]
     methods = {each.name: each for each in members if isinstance(each, griffe.Function)}
     for name in dict.fromkeys([*FIRST.get(cls.name, ()), *methods]):
-        if f"{cls.name}.{name}" not in OLDER:
-            yield f"#### {cls.name}.{name}"
-            yield from render_function(name, methods[name])
+        yield f"#### {cls.name}.{name}"
+        yield from render_function(name, methods[name])
 
 
 def follow_forward(member: griffe.Object) -> griffe.Object:
@@ -226,7 +219,7 @@ def choose_section(name: str, member: griffe.Object) -> str:
 
 
 def render_low_level(package: griffe.Object, exports: dict[str, griffe.Object]) -> Sections:
-    elsewhere = {*" ".join(MAIN.values()).split(), *OLDER}
+    elsewhere = " ".join(MAIN.values()).split()
     sections: Sections = {"Clients": [], "Classes": [], "Functions": [], "Exceptions": []}
     for name, member in exports.items():
         if name not in elsewhere:
@@ -236,16 +229,8 @@ def render_low_level(package: griffe.Object, exports: dict[str, griffe.Object]) 
     return sections
 
 
-def render_older(exports: dict[str, griffe.Object]) -> Sections:
-    members = {}
-    for name in OLDER:
-        export, _, method = name.partition(".")
-        members[name] = resolve(exports[export][method]) if method else exports[export]
-    return {"Older forms": list(render_section("tenure.", members, set(exports)))}
-
-
 def link_names(page: str, text: str, headings: Headings) -> str:
-    """Link each mention of a class or a method, such as `Run.once`, to its section."""
+    """Link each mention of a class or a method, such as `Run.checkpoint`, to its section."""
     anchors = Counter(heading.lower() for heading in headings.pages)
 
     def replace(found: re.Match[str]) -> str:
@@ -262,12 +247,13 @@ def link_names(page: str, text: str, headings: Headings) -> str:
 
 def render() -> dict[str, str]:
     package = resolve(griffe.load("tenure", search_paths=[SOURCE], allow_inspection=False))
-    exports = list_exports(package["_exports"])
+    # The package computes its ``__all__``, so take the names that it imports for type checkers.
+    imported = sorted(name for name, path in package.imports.items() if path.startswith("tenure._"))
+    exports = {name: resolve(package[name]) for name in imported}
     sections = {
         "python.md": render_main(exports),
         "python-modules.md": render_modules(package, set(exports)),
         "python-low-level.md": render_low_level(package, exports),
-        "python-compatibility.md": render_older(exports),
     }
     pages = {page: render_page(INTRODUCTIONS[page], sections[page]) for page in sections}
     headings = Headings(pages)

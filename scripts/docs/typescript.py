@@ -17,19 +17,13 @@ INTRODUCTIONS = {
 
 Most programs need only these names. To learn them, start with the [TypeScript guide](../guide/typescript.md).
 
-Other pages have [the remaining options, values and errors](typescript-low-level.md), and the
-[older forms](typescript-compatibility.md) of steps and effects.""",
+Another page has [the remaining options, values and errors](typescript-low-level.md).""",
     "typescript-low-level.md": """\
 # TypeScript API: low level
 
 This page has the options, values and errors that the [main API](typescript.md) omits.""",
-    "typescript-compatibility.md": """\
-# TypeScript API: compatibility
-
-These forms keep working, but [check less](replay-limits.md#older-forms). In new code, use
-[`step`](typescript.md#step) and [`effect`](typescript.md#effect).""",
 }
-# The sections of the first page. An export that is neither here nor in OLDER goes to the low-level page.
+# The sections of the first page. An export that is not here goes to the low-level page.
 MAIN = {
     "Agents and runs": "Agent Run JobOptions Occurrence Lease",
     "Steps and effects": "step effect EffectOptions",
@@ -37,7 +31,6 @@ MAIN = {
     "Errors to throw": "Retry NotNow Permanent NotDone",
     "Errors to catch": "TenureError ApprovalRejected RecordInProgress OccurrenceFailed ResultTimeout LeaseHeld",
 }
-OLDER = "Run.step Run.once StepOptions OnceOptions"
 # The prefix of the names in each of TypeDoc's files.
 PREFIXES = {"index.md": "", "*ai.md": "ai.", "*testing.md": "testing."}
 # TypeDoc's sections that only repeat the signature above them.
@@ -70,10 +63,7 @@ def read_exports(text: str, prefix: str) -> Iterator[tuple[str, str, list[str]]]
             member = title.removesuffix("()")
             is_symbol = member.startswith("\\[")
             method = name + member if is_symbol else f"{name}.{member}"
-            if method in OLDER.split():
-                yield "Methods", method, [f"### {method}", body]
-            else:
-                blocks += [f"#### {method}", body]
+            blocks += [f"#### {method}", body]
         elif title not in REPEATS and not (name != "TenureError" and INHERITED_BY_ERRORS.search(body)):
             if title == "Call Signature":  # Overloads share a comment. Print it after the last one only.
                 blocks[-1] = blocks[-1].removesuffix(body.rpartition("```")[2])
@@ -118,7 +108,6 @@ def render() -> dict[str, str]:
     low_level: Sections = {"Functions": [], "Interfaces": [], "Type aliases": []}
     sections = {
         "typescript.md": take_sections(MAIN, unplaced),
-        "typescript-compatibility.md": take_sections({"Older forms": OLDER}, unplaced),
         "typescript-low-level.md": low_level,
     }
     for kind, name, blocks in exports:

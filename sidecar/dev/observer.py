@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 import grpc
 import grpc.aio
-from tenure.errors import from_rpc_error
+from tenure._base.errors import from_rpc_error
 from tenure.v1 import (
     cluster_pb2,
     cluster_pb2_grpc,

@@ -44,7 +44,7 @@ def test_light_command_avoids_heavy_imports() -> None:
     """Most of the time that a command takes is imports. Who asks a sidecar needs gRPC and the stubs, and no more."""
     heavy = {
         "pydantic", "rich", "yaml", "msgspec", "uvloop", "pysyncobj", "h11", "cryptography", "difflib", "lzma",
-        "shutil", "tenure.client", "sidecar.config", "sidecar.core", "sidecar.scheduling", "sidecar.services",
+        "shutil", "tenure._api.client", "sidecar.config", "sidecar.core", "sidecar.scheduling", "sidecar.services",
     }  # fmt: skip
     ask = ["job", "show", "x", "--address", "unix:/nonexistent/s"]
     for arguments, unneeded in ((ask, heavy), (["version"], {"grpc", "tenure", "pydantic", "sidecar.config"})):

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from datetime import timedelta
 
 import tenure
-from tenure.switches import Guard
+from tenure._session.switches import Guard
 
 from tests.support.waiting import eventually
 

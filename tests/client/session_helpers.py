@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from tenure._api.run import Run, state_of
+from tenure._base.clock import Validity
 from tenure._session.connection.session import Hooks, Session, Timing
-from tenure.clock import Validity
-from tenure.run import Run, state_of
 from tenure.v1 import job_pb2, session_pb2
 
 

@@ -69,7 +69,7 @@ async def test_rejected_connection_raises_in_work_but_is_retried_in_lifespan(
         await server._abort(context, refusal(grpc.StatusCode.NOT_FOUND, "TENANT_UNKNOWN"))
 
     monkeypatch.setattr(server, "_attach", refused)
-    monkeypatch.setattr("tenure.agent.RETRY_REJECTED_S", 0.01)
+    monkeypatch.setattr("tenure._api.agent.RETRY_REJECTED_S", 0.01)
     with pytest.raises(tenure.NotFound):
         await agent.work()
     with pytest.raises(tenure.NotFound):

@@ -14,10 +14,10 @@ import pytest
 import tenure
 from hypothesis import given, strategies
 from tenure import testing
+from tenure._api.jobs.options import job_spec
 from tenure._jobs.account import Account
-from tenure.budgets import warn_unreadable
-from tenure.jobs import job_spec
-from tenure.usage import micros, read_usage
+from tenure._models.metering.budgets import warn_unreadable
+from tenure._models.metering.usage import micros, read_usage
 from tenure.v1 import budget_pb2, job_pb2
 
 PRICE = tenure.Price(input=2, output=10, cache_read=0.5, cache_write=3)

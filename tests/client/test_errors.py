@@ -6,7 +6,7 @@ import grpc
 import grpc.aio
 import pytest
 import tenure
-from tenure import errors
+from tenure._base import errors
 from tenure.v1 import error_pb2
 
 from tests.client.double import refusal

@@ -8,8 +8,8 @@ from typing import Any, cast
 import grpc
 import pytest
 import tenure
+from tenure._api.jobs.options import JobOptions, job_spec
 from tenure._jobs.undefined_jobs import unknown
-from tenure.jobs import JobOptions, job_spec
 from tenure.v1 import job_pb2
 
 from tests.client.double import Double, refusal

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 import grpc
 import pytest
 import tenure
+from tenure._api.client import state_of
 from tenure._session.leases.state import LeaseState
-from tenure.client import state_of
 
 from tests.client.double import refusal
 from tests.client.timed import connected
@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 
 
 async def test_local_queue_is_fair_and_survives_cancellations() -> None:
-    from tenure.lease import LocalQueue
+    from tenure._session.leases.lease import LocalQueue
 
     line = LocalQueue()
     assert await line.enter("a", 0)

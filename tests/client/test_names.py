@@ -12,7 +12,7 @@ from typing import Any
 import grpc.aio
 import pytest
 import tenure
-from tenure import clock
+from tenure._base import clock
 from tenure._session.connection import addresses, connection
 
 from tests.client.double import Double

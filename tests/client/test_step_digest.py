@@ -6,9 +6,9 @@ from collections.abc import Callable
 from decimal import Decimal
 
 import pytest
+from tenure._base.fingerprint import fingerprint
 from tenure._inspection.identity.arguments import digest
 from tenure._inspection.identity.hashing import CHARACTERS_MIN, EMPTY_HASH, Conversations, start_step_hash
-from tenure.fingerprint import fingerprint
 
 
 @pytest.mark.parametrize("value", [[], "é\ud800", [{"b": 1.0, "a": (None, b"x")}, {1: {2, 3}}, float("nan"), int]])

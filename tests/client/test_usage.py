@@ -18,7 +18,7 @@ from hypothesis import given, strategies
 from tenure import testing
 from tenure._base import notices
 from tenure._models.metering import prices
-from tenure.usage import highest_cost, max_cost, read_usage
+from tenure._models.metering.usage import highest_cost, max_cost, read_usage
 
 from tests.support.prices import use_fixed_prices
 
@@ -383,7 +383,7 @@ def circular():
     ],
 )
 def test_unreadable_usage_raises_one_kind_of_error(usage):
-    with pytest.raises(tenure.errors.UnsupportedType, match="usd= or tokens="):
+    with pytest.raises(tenure.UnsupportedType, match="usd= or tokens="):
         read_usage(usage, PRICE)
 
 
@@ -421,7 +421,7 @@ def test_the_price_list_loads_only_when_needed_and_uses_no_network():
     program = """
 import sys
 import tenure
-from tenure.usage import read_usage
+from tenure._models.metering.usage import read_usage
 response = {"model": "gpt-4o", "usage": {"input_tokens": 1000, "output_tokens": 100}}
 assert read_usage(response, tenure.Price(input=1, output=1)) == (1100, 1100)
 assert "genai_prices" not in sys.modules

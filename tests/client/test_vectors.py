@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 import tenure
 import tenure.testing
+from tenure._api.run import encode_value
+from tenure._base.fingerprint import fingerprint
 from tenure._base.serialization import JsonSerializer
 from tenure._durable.calls import current_call
 from tenure._durable.forms.older_forms import once_effect, once_policy
@@ -20,8 +22,6 @@ from tenure._inspection.identity.arguments import step_identity
 from tenure._inspection.library_errors.error_outcomes import NOT_DONE, outcome_of_status
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.unawaited import Unawaited
-from tenure.fingerprint import fingerprint
-from tenure.run import encode_value
 from tenure.v1 import job_pb2
 
 NOTATION: dict[str, Callable[[Any], object]] = {

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tenure.durations import milliseconds
-from tenure.jobs import JobOptions, job_spec
+from tenure._api.jobs.options import JobOptions, job_spec
+from tenure._base.durations import milliseconds
 from tenure.v1 import job_pb2
 
 from sidecar.cli.terminal.failures import USAGE, CliError, explain

@@ -435,7 +435,7 @@ async def test_the_cap_holds_for_fees(budget: Budget, send: Client, model: str, 
 
     async def handler(run: tenure.Run) -> None:
         async with tenure.metering.async_client(price=price, assumed_input_tokens=1) as http:
-            with pytest.raises(tenure.errors.OverBudget):
+            with pytest.raises(tenure.OverBudget):
                 for _ in range(20):
                     await send(Call(budget.server.url, model, http, fields=fields))
 

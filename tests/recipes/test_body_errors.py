@@ -11,7 +11,8 @@ import anthropic
 import openai
 import pytest
 import tenure
-from tenure import errors, metering, testing
+from tenure import metering, testing
+from tenure._base import errors
 from tenure._base.marks import Mark
 from tenure._base.notices import warn_once
 from tenure.providers import not_now, patient

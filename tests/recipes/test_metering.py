@@ -19,10 +19,10 @@ from typing import Any
 import pytest
 import tenure
 from tenure import metering, testing
+from tenure._api.run import state_of
 from tenure._base import notices
 from tenure._models.metering import prices
-from tenure.run import state_of
-from tenure.usage import Cost
+from tenure._models.metering.usage import Cost
 
 from tests.client.failing_servers import refusing
 from tests.support.waiting import wait_until

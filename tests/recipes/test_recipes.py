@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from tenure import testing
-from tenure.usage import Price, read_usage
+from tenure._models.metering.usage import Price, read_usage
 
 from tests.docs.page import block
 from tests.recipes import programs

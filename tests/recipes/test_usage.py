@@ -9,8 +9,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from tenure._base import notices
-from tenure.errors import UnsupportedType
-from tenure.usage import Price, read_usage
+from tenure._base.errors import UnsupportedType
+from tenure._models.metering.usage import Price, read_usage
 
 pytest.importorskip("anthropic", reason="make test-frameworks")
 

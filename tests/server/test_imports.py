@@ -12,7 +12,7 @@ from sidecar.dev.state_dir import StateDir
 pytestmark = pytest.mark.process
 
 # By a module inside, where the package is asked for in vain: Python lists those attempts, too.
-HEAVY = {"pydantic", "cryptography.hazmat", "click", "rich", "yaml", "opentelemetry", "tenure.client"}
+HEAVY = {"pydantic", "cryptography.hazmat", "click", "rich", "yaml", "opentelemetry", "tenure._api.client"}
 UNUSED = {"http.server", "urllib.request", "email", "importlib.metadata", "tempfile", "difflib", "statistics"}
 
 

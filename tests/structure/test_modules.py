@@ -33,15 +33,6 @@ def test_files_form_no_import_cycle() -> None:
     TopologicalSorter({name: used_modules(path, set(paths)) for name, path in paths.items()}).prepare()
 
 
-def test_re_exporting_modules_have_no_code_and_no_users_in_the_client() -> None:
-    """`re_export` replaces such a module with a private one."""
-    client = {name: path for name, path in modules() if fits(name, "tenure")}
-    public = {name for name, path in client.items() if "tenure._base.forwarding.re_export" in imports(path)}
-    code = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.Assign | ast.AnnAssign
-    assert not [name for name in public for node in nodes_of(client[name]) if isinstance(node, code)]
-    assert {name for name, path in client.items() if imports(path) & public} == {"tenure._exports"}
-
-
 def test_no_module_is_unused() -> None:
     """Every module is imported by another file of the project, run as a program, or an entry point."""
     used: set[str] = set()

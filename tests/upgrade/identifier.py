@@ -22,8 +22,8 @@ import uuid
 from typing import Any
 
 import pydantic
+from tenure import fingerprint
 from tenure._durable.definitions import Definition
-from tenure.fingerprint import fingerprint
 
 try:
     from tenure._inspection.identity.arguments import digest, step_identity

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import tenure
-from tenure.run import state_of
+from tenure._api.run import state_of
 
 from chaos.sim import releases
 from tests.support.waiting import eventually

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 import tenure
-from tenure.sync import SyncLease
+from tenure._api.sync import SyncLease
 
 from chaos.history import ELECTED, Leadership, StoreWrite, Writer
 from chaos.live import mutants
@@ -26,7 +26,7 @@ from chaos.sickness import Sickness
 
 WORK_S = 0.025
 RUN_S = 0.3
-JOB: tenure.jobs.HandlerOptions = {
+JOB: tenure._api.jobs.options.HandlerOptions = {
     "owner": "chaos",
     "runbook_url": "https://wiki.example/chaos",
     "overlap_policy": "allow",

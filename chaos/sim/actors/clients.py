@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, cast
 
 import tenure
-from tenure import lease
+from tenure._session.leases import lease
 from tenure._session.leases.state import HELD
 
 from chaos.sim.actors.programs import Program

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
-from tenure import clock
+from tenure._base import clock
 from tenure._base.runtime import forks, stalls
 from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import CallbackThread, Mailbox

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 import tenure
-from tenure.run import current
+from tenure._api.run import current
 from tenure.v1.session_pb2 import ConnectResponse
 
 from chaos.sim.actors.clients import Client

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from tenure import clock
+from tenure._base import clock
+from tenure._base.clock import Validity
 from tenure._jobs.leftovers import Leftovers
 from tenure._jobs.worker import Worker as Client
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.switch_cache import Switches
 from tenure._session.leases.state import LeaseState
-from tenure.clock import Validity
 
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.jobs.runs import ends

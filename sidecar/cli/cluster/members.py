@@ -42,7 +42,7 @@ class _Changer:
         missing leader, only for the target's timeout.
         """
         import grpc
-        from tenure.errors import from_rpc_error
+        from tenure._base.errors import from_rpc_error
 
         kind = cluster_pb2.MemberAction.Value(f"MEMBER_ACTION_{action}")
         request = cluster_pb2.ChangeMemberRequest(

@@ -19,8 +19,8 @@ STATUS_TIMEOUT_S = 2.0
 
 async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenure.Client]]) -> tenure.Client:
     """Call ``connect`` until it succeeds, and print one notice meanwhile. Raise the errors that waiting cannot cure."""
+    from tenure._base.errors import ConnectError
     from tenure._session.connection import addresses
-    from tenure.errors import ConnectError
 
     # Calling ``connect`` only validates the options. The connection starts when the result is awaited.
     connecting = connect()
@@ -59,7 +59,7 @@ async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenur
 async def raise_if_not_ready(target: Target, outcome: str) -> None:
     """Raise CliError with the reason if the sidecar responds but is not ready. The message starts with ``outcome``."""
     import grpc
-    from tenure.errors import TenureError
+    from tenure._base.errors import TenureError
 
     try:
         async with asyncio.timeout(STATUS_TIMEOUT_S):

@@ -22,7 +22,7 @@ class CostFollower:
     """Follows the program's cost file for the duration of an ``async with`` block."""
 
     def __init__(self, run: tenure.Run, process: RunProcess) -> None:
-        from tenure.run import state_of
+        from tenure._api.run import state_of
 
         self._account = state_of(run).account
         self._process = process

@@ -11,7 +11,7 @@ from sidecar.cli.terminal.stubs import election_pb2
 
 if TYPE_CHECKING:
     import tenure
-    from tenure.lease import LeaseContext
+    from tenure._session.leases.lease import LeaseContext
 
 
 class LeaseClaim:
@@ -24,9 +24,9 @@ class LeaseClaim:
 
     def hold(self, client: tenure.Client, wait_s: float) -> LeaseContext:
         """Like ``client.lease``, which can neither declare an election nor step down."""
+        from tenure._api.client import state_of
         from tenure._session.leases.candidacy import Candidacy
-        from tenure.client import state_of
-        from tenure.lease import LeaseContext
+        from tenure._session.leases.lease import LeaseContext
 
         self.step_down = asyncio.Event()
         on_step_down = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self.step_down.set)
@@ -41,7 +41,7 @@ class LeaseClaim:
 def parse_election(election: bool, owner: str, runbook_url: str, capacity: int) -> election_pb2.ElectionSpec | None:
     """Return the election that the options declare, or None for a plain lease."""
     from tenure._api.jobs.checks import election_spec
-    from tenure.errors import InvalidArgument
+    from tenure._base.errors import InvalidArgument
 
     if not election:
         if owner or runbook_url:
@@ -57,7 +57,7 @@ def parse_election(election: bool, owner: str, runbook_url: str, capacity: int) 
 
 def report_end(lease: tenure.Lease, end: election_pb2.TermEnd.ValueType, error: str = "") -> None:
     """Set the reason that the lease's release will report. The cluster keeps it only for an election."""
-    from tenure.lease import state_of
+    from tenure._session.leases.lease import state_of
 
     state = state_of(lease)
     state.term_end = end
@@ -66,7 +66,7 @@ def report_end(lease: tenure.Lease, end: election_pb2.TermEnd.ValueType, error: 
 
 def report_if_expiring(lease: tenure.Lease) -> None:
     """Report an interrupted term as expired if its session was not renewed in time, unless it had already ended."""
-    from tenure.lease import state_of
+    from tenure._session.leases.lease import state_of
 
     state = state_of(lease)
     if state.was_expiring and not state.term_end:

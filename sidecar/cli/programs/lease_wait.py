@@ -47,7 +47,7 @@ class LeaseWait:
     @asynccontextmanager
     async def hold(self, client: tenure.Client, claim: LeaseClaim) -> AsyncIterator[tenure.Lease]:
         """Hold the lease during a ``with`` block. Until the deadline, wait for other holders and switches to end."""
-        from tenure import errors
+        from tenure._base import errors
 
         while True:
             await self._wait_for_switches(client)
@@ -67,14 +67,14 @@ class LeaseWait:
                 return
 
     def _find_switch(self, client: tenure.Client) -> tenure.SwitchInfo | None:
+        from tenure._api.client import state_of
         from tenure._base.names import normalize_name
-        from tenure.client import state_of
 
         # Read the switches directly. The public Client.guard accepts only job names, but a lease may be named a/b.
         return state_of(client).connection.switches.strongest(normalize_name(self._name))
 
     async def _wait_for_switches(self, client: tenure.Client) -> None:
-        from tenure.errors import SwitchedOff
+        from tenure._base.errors import SwitchedOff
 
         announced = ""
         while (switch := self._find_switch(client)) is not None:

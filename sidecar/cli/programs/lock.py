@@ -142,7 +142,7 @@ async def lock(
 
 
 async def connect_once(target: Target, connect: Callable[[], Awaitable[tenure.Client]]) -> tenure.Client:
-    from tenure.errors import ConnectError
+    from tenure._base.errors import ConnectError
 
     try:
         with target.notice_if_slow(target.address, CONNECT_S):
@@ -166,7 +166,7 @@ async def run_under_lease(
     context: AbstractAsyncContextManager[Lease], claim: LeaseClaim, under: LeasedCommand, wait: float
 ) -> int:
     """Acquire the lease, run the command, and return its exit status. Map failures to the statuses in HELP."""
-    from tenure import errors
+    from tenure._base import errors
 
     try:
         async with context as lease:

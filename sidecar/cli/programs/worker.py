@@ -112,9 +112,9 @@ async def worker(
     labels = dict(pair_of(each) for each in label or [])
     with Signals(STOP_SIGNALS) as signals:
         import tenure
+        from tenure._api.client import state_of
+        from tenure._base.errors import TenureError
         from tenure._jobs.undefined_jobs import unknown
-        from tenure.client import state_of
-        from tenure.errors import TenureError
 
         client = await wait_for_cluster(
             target,
@@ -156,7 +156,7 @@ class CommandWorker:
 
     async def run(self, run: tenure.Run) -> bytes | EncodedResult:
         """Handle one run. Return its result, or raise an error that determines whether it is retried."""
-        from tenure.run import state_of
+        from tenure._api.run import state_of
 
         async with RunDeadline(state_of(run)) as deadline:
             return await self._run_command(run, deadline)
@@ -164,8 +164,8 @@ class CommandWorker:
     async def _run_command(self, run: tenure.Run, deadline: RunDeadline) -> bytes | EncodedResult:
         """Run the command to its end. Return its result, or save its checkpoint and raise the error to report."""
         import tenure
+        from tenure._api.run import state_of
         from tenure._base.job_values.results import EncodedResult
-        from tenure.run import state_of
 
         details = details_of(run)
         command = RunProcess(

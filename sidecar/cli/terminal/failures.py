@@ -15,7 +15,7 @@ from sidecar.text.durations import rounded_duration
 from sidecar.text.frozen import api
 
 if TYPE_CHECKING:
-    from tenure.errors import TenureError
+    from tenure._base.errors import TenureError
 
 DONE = 0
 REFUSED = 1
@@ -199,7 +199,7 @@ def explain(error: Exception) -> CliError | None:
 def explain_call(error: Exception) -> CliError | None:
     """Convert a client or gRPC error into a CliError. Return None for any other error."""
     import grpc
-    from tenure.errors import TenureError, from_rpc_error
+    from tenure._base.errors import TenureError, from_rpc_error
 
     if isinstance(error, grpc.RpcError) and isinstance(error, grpc.Call | grpc.aio.AioRpcError):
         error = from_rpc_error(error, error.trailing_metadata())
@@ -219,7 +219,7 @@ def explain_call(error: Exception) -> CliError | None:
 
 
 def choose_exit_status(error: TenureError) -> int:
-    from tenure import errors
+    from tenure._base import errors
 
     if isinstance(error, errors.Unavailable):
         return UNREACHABLE
@@ -229,7 +229,7 @@ def choose_exit_status(error: TenureError) -> int:
 
 
 def suggest_next_step(error: TenureError) -> str:
-    from tenure import errors
+    from tenure._base import errors
 
     if isinstance(error, errors.ConnectError):  # its message already includes a next step
         if error.reason == "PLAINTEXT_REFUSED":

@@ -28,7 +28,7 @@ def add_suggestions(target: Target, error: Exception, job: object) -> CliError |
     if failure is None or failure.reason != "JOB_NOT_FOUND" or not isinstance(job, str):
         return None
     import grpc
-    from tenure.errors import TenureError
+    from tenure._base.errors import TenureError
 
     tenant, name = job_helpers.split_name(target, job)
     if click.get_current_context().info_name in LEADER_COMMANDS:

@@ -148,7 +148,7 @@ class Target:
     async def _choose_address(
         self, candidates: Sequence[SidecarAddress], credentials: grpc.ChannelCredentials | None, *, prefer_ready: bool
     ) -> SidecarAddress:
-        from tenure.errors import ConnectError
+        from tenure._base.errors import ConnectError
 
         problems = []
         not_ready = []

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from random import Random
 from unittest import mock
 
-import tenure.clock
+import tenure._base.clock
 from msgspec.structs import replace
 
 from chaos.handlers.command import FORMS
@@ -23,7 +23,7 @@ NEWER_KINDS = ("called", "computed", "fell_back")
 
 def main(form: str, seeds: int) -> None:
     logging.disable()
-    tenure.clock.now = lambda: 1.0  # Replay would take a pause of a busy machine for a handler's timer.
+    tenure._base.clock.now = lambda: 1.0  # Replay would take a pause of a busy machine for a handler's timer.
     print(tenure.__file__)
     # A loop keeps its running tools in a set, whose order would depend on their addresses.
     with mock.patch.object(Future, "__hash__", lambda _: 0), FORMS[form].start() as play:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tenure.jobs import JobOptions, job_spec
+from tenure._api.jobs.options import JobOptions, job_spec
 from tenure.v1 import job_pb2
 
 from sidecar.cli.jobs.markdown import RISKS, list_risks, markdown

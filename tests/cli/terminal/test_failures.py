@@ -7,7 +7,7 @@ import json
 import grpc
 import grpc.aio
 import pytest
-from tenure import errors
+from tenure._base import errors
 from tenure.v1 import error_pb2
 
 from sidecar.cli.terminal.failures import CliError, explain, json_wanted, render

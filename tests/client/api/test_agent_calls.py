@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import tenure
-from tenure.agent import _before_fork
+from tenure._api.agent import _before_fork
 from tenure.testing import cluster
 
 from tests.support.waiting import eventually

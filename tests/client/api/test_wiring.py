@@ -15,7 +15,7 @@ import pytest
 import tenure
 from tenure import _exports
 from tenure._api import wiring
-from tenure.run import state_of
+from tenure._api.run import state_of
 
 from tests.client.sidecar_helpers import options
 from tests.support.waiting import eventually
@@ -135,7 +135,7 @@ def test_first_step_in_a_shutdown_imports_nothing(address):
 def test_name_first_read_under_a_patch_keeps_no_mock(monkeypatch):
     original = tenure.Agent
     monkeypatch.delitem(vars(tenure), "Agent")
-    with mock.patch("tenure.agent.Agent") as patched:
+    with mock.patch("tenure._api.agent.Agent") as patched:
         assert tenure.Agent is patched
     assert tenure.Agent is original
 

@@ -12,6 +12,7 @@ import pytest
 import requests
 import tenure
 from tenure._inspection.identity.arguments import digest
+from tenure._jobs import views
 from tenure.v1 import job_pb2
 
 from tests.client.durable.support import approve_all, asked, fail_first, serving, triggered
@@ -169,7 +170,7 @@ async def test_enclosing_effect_is_not_in_doubt(start, style, mail, approve, swa
             session.trust_env = False
             session.get(mail.url, timeout=30)
         await note("note")
-        with contextlib.suppress(*[tenure.errors.AwaitingApproval] * swallows):
+        with contextlib.suppress(*[tenure._base.errors.AwaitingApproval] * swallows):
             await refund(to)
 
     async def handler(run):
@@ -210,7 +211,7 @@ async def test_task_group_finishes_begun_effects(address, mail):
     @tenure.effect
     async def slow():
         begun.set()
-        await eventually(lambda: tenure.run.state_of(tenure.effects.current.get()).requests)
+        await eventually(lambda: views.state_of(views.current.get()).requests)
         await asyncio.to_thread(mail.send, "slow")
 
     later = tenure.effect(lambda: mail.send("later"), name="later")
@@ -455,7 +456,7 @@ async def test_decision_of_the_previous_release_counts(address, cls, shown):
         if run.attempt == 1:
             key = digest([run.key("Transfer.send/ann"), {**shown, "to": "ann"}])
             request = job_pb2.ActionRequest(key=key, function="Transfer.send", arguments="{}")
-            tenure.run.state_of(run).requests[key] = request
+            views.state_of(run).requests[key] = request
         else:
             await cls("db://a:b@c").send("ann")
 

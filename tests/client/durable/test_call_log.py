@@ -11,7 +11,7 @@ import httpx2
 import pytest
 import tenure
 from tenure._inspection.identity.arguments import describe_arguments
-from tenure._jobs import call_log
+from tenure._jobs import call_log, views
 from tenure._session.connection.session import Session
 from tenure.metering import async_client
 from tenure.v1 import job_pb2, limit_pb2, limit_pb2_grpc, story_pb2, story_pb2_grpc
@@ -55,12 +55,12 @@ async def shows(job, lines):
 async def test_retry_shows_reused_calls_without_cost(start, style, mail):
     @style.step
     def draft(topic):
-        tenure.run.current.get().spend(usd=0.25, tokens=7)
+        views.current.get().spend(usd=0.25, tokens=7)
 
     @style.step
     async def research():
         await draft("a")
-        tenure.run.current.get().spend(tokens=3)
+        views.current.get().spend(tokens=3)
 
     async def handler(run):
         await research()
@@ -153,7 +153,7 @@ async def test_doubt_and_deferral_name_their_calls(start, style, mail):
 
     @style.step
     def poll():
-        if tenure.run.current.get().attempt == 1:
+        if views.current.get().attempt == 1:
             raise tenure.NotNow("not ready", after=0.01)
 
     async def handler(run):

@@ -9,7 +9,7 @@ import threading
 import pytest
 import requests
 import tenure
-from tenure.run import state_of
+from tenure._api.run import state_of
 
 from tests.client.durable.support import fail_first
 from tests.support.waiting import eventually
@@ -212,7 +212,7 @@ async def test_no_effect_starts_after_a_kill(start, style, mail, decorated):
 async def test_effect_is_not_executed_if_run_is_lost_while_it_begins(start, style, mail, monkeypatch, decorated):
     send = style.effect(mail.send)
     runs = []
-    begin = tenure.dedup.begin_record
+    begin = tenure._session.records.dedup.begin_record
 
     async def begin_and_freeze(*args, **options):
         begun = await begin(*args, **options)

@@ -7,7 +7,7 @@ import sys
 import pytest
 import requests
 import tenure
-from tenure.effects import current
+from tenure._api.effects import current
 
 from tests.client.durable.failing_effects import REMEDY, ChatError, chat, post, post_with_retry, request, run
 from tests.client.failing_servers import Http, serving

@@ -5,9 +5,10 @@ import contextlib
 
 import pytest
 import tenure
+from tenure._api.run import state_of
 from tenure._durable.attachment import attach
 from tenure._durable.journal.journal_pages import JournalPages
-from tenure.run import state_of
+from tenure._jobs import views
 
 from tests.client.durable.support import triggered
 from tests.support.waiting import eventually
@@ -28,7 +29,7 @@ def acts():
 def act(style, acts):
     @style.effect(key="what")
     def act(what):
-        acts.append((tenure.effects.current.get().attempt, what))
+        acts.append((views.current.get().attempt, what))
 
     return act
 
@@ -86,7 +87,7 @@ async def test_finished_item_may_leave_the_list(start, act, acts):
 async def test_run_that_cannot_move_finishes(start, style, act, acts, why, monkeypatch):
     @style.effect
     async def outer():
-        stop_replica(tenure.effects.current.get())
+        stop_replica(views.current.get())
         await act("a")
 
     async def reject(_):
@@ -140,7 +141,7 @@ async def test_task_group_cancels_no_begun_effect(address, acts):
 
     @tenure.effect
     async def send(to):
-        run = tenure.effects.current.get()
+        run = views.current.get()
         if to == "ann":
             stop_replica(run)
             begun.set()
@@ -161,7 +162,7 @@ async def test_task_group_cancels_no_begun_effect(address, acts):
 @pytest.mark.parametrize("shape", ["gather", "wait", "thread", "blocking", "cleanup"])
 async def test_async_handler_sees_no_failed_task(address, acts, shape):
     def send(to):
-        acts.append((tenure.effects.current.get().attempt, to))
+        acts.append((views.current.get().attempt, to))
 
     @tenure.effect
     async def send_async(to):
@@ -198,7 +199,7 @@ async def test_key_of_another_task_prevents_a_hand_over(address, acts):
 
     @tenure.effect
     async def send():
-        acts.append(tenure.effects.current.get().attempt)
+        acts.append(views.current.get().attempt)
         sent.set()
 
     async def charge():

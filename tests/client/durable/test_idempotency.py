@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from tenure._durable.forms.idempotent import Idempotency
 from tenure._session.records.attempts import AttemptState
-from tenure.dedup import Attempt, Completed, JsonSerializer
+from tenure._session.records.dedup import Attempt, Completed, JsonSerializer
 
 
 async def test_unstorable_or_unreadable_result_error_explains_why() -> None:

@@ -5,8 +5,9 @@ import shutil
 
 import pytest
 import tenure
+from tenure._api.run import state_of
+from tenure._jobs import views
 from tenure._session.connection.session import BEGIN, Session
-from tenure.run import state_of
 
 from tests.client.durable.support import OPTIONS, triggered
 from tests.client.sidecar_helpers import until_ended, working
@@ -16,7 +17,7 @@ pytestmark = pytest.mark.process
 
 
 def lose_session():
-    state = state_of(tenure.effects.current.get())
+    state = state_of(views.current.get())
     state.connection.io_thread.post(state.session.end, "expired")
     wait_until(lambda: state.cancelled)
 
@@ -25,7 +26,7 @@ def lose_session():
 async def test_known_outcome_needs_no_person(start, style, mail, is_rejected):
     @style.effect
     def send(to):
-        if tenure.effects.current.get().attempt == 1:
+        if views.current.get().attempt == 1:
             lose_session()
             if is_rejected:
                 raise tenure.NotDone
@@ -140,7 +141,7 @@ async def test_agent_serves_a_recreated_cluster(sidecar):
 
     @tenure.effect
     async def outlast_the_cluster():
-        ids.append(tenure.effects.current.get().run_id)
+        ids.append(views.current.get().run_id)
         await eventually(lambda: len(ids) == 2, 60)
 
     async def trigger():

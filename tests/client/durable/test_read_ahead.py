@@ -7,9 +7,9 @@ from collections import Counter
 import grpc
 import pytest
 import tenure
+from tenure._api.run import state_of
 from tenure._durable.attachment import attach
 from tenure._session.connection.connection import Connection
-from tenure.run import state_of
 from tenure.v1 import dedup_pb2, dedup_pb2_grpc
 
 from tests.client.durable import support

@@ -9,7 +9,7 @@ import uuid
 import pytest
 import requests
 import tenure
-from tenure.effects import current
+from tenure._api.effects import current
 
 from tests.client.durable import support
 from tests.client.durable.failing_effects import REMEDY, ChatError, chat, post, post_with_retry, request, run

@@ -6,8 +6,9 @@ import functools
 
 import pytest
 import tenure
+from tenure._api.run import state_of
 from tenure._durable.journal.journal_pages import JournalPages
-from tenure.run import state_of
+from tenure._jobs import views
 
 from tests.client.durable.support import asked, fail_first, triggered, wait_for_successes
 
@@ -356,7 +357,7 @@ async def test_stored_result_hides_no_skipped_effect(strict, style, effect, mail
     async def fulfil():
         if not (mail.received and returns_early):
             await charge(7)
-            fail_first(tenure.effects.current.get())
+            fail_first(views.current.get())
             await ship(7)
 
     enclosing = style.step(fulfil) if cover == "step" else style.effect(fulfil, in_doubt="repeat")

@@ -10,10 +10,10 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 import tenure
+from tenure._base.clock import Validity
 from tenure._election import key_waits
+from tenure._session.leases.lease import state_of
 from tenure._session.records.open_keys import OpenKeys
-from tenure.clock import Validity
-from tenure.lease import state_of
 from tenure.v1 import election_pb2 as pb
 from tenure.v1 import session_pb2
 

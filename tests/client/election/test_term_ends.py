@@ -7,9 +7,9 @@ import threading
 
 import pytest
 import tenure
+from tenure._base.clock import Validity
 from tenure._base.runtime.stalls import StallDetector
 from tenure._election.leaders import Leaders
-from tenure.clock import Validity
 from tenure.v1 import election_pb2 as pb
 
 from tests.client.election.test_leaders import Replica

@@ -9,7 +9,7 @@ import pytest
 import tenure
 from tenure._election import leaders
 from tenure._election.terms import Term
-from tenure.lease import state_of
+from tenure._session.leases.lease import state_of
 from tenure.v1 import election_pb2 as pb
 from tenure.v1 import session_pb2
 

@@ -6,7 +6,8 @@ import asyncio
 import time
 
 import pytest
-from tenure import errors, testing
+from tenure import testing
+from tenure._base import errors
 from tenure._jobs import account as accounts
 from tenure._jobs.account import Account
 from tenure.v1 import budget_pb2, job_pb2

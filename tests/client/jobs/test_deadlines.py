@@ -7,9 +7,9 @@ import threading
 
 import pytest
 import tenure
+from tenure._api.run import Run, state_of
 from tenure._jobs import deadlines, handlers
 from tenure._session.connection.session import CONFIRMING_MAX
-from tenure.run import Run, state_of
 from tenure.v1 import job_pb2, session_pb2
 
 from tests.client.jobs.frozen import assert_lost_run_is_not_started

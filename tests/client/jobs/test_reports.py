@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 import tenure
-from tenure import errors
+from tenure._base import errors
 from tenure._jobs.reports import Reports
 
 from tests.client.session_helpers import run_of

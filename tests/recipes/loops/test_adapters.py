@@ -8,6 +8,7 @@ import uuid
 import grpc
 import pytest
 import tenure
+from tenure._jobs import views
 from tenure._models.loops.tools import SETTLED
 from tenure.v1 import job_pb2, job_pb2_grpc, story_pb2, story_pb2_grpc
 
@@ -132,7 +133,7 @@ async def test_kill_stops_the_loop(framework, address, world, mode):
     runs = []
 
     def wait_for_kill():
-        runs.append(tenure.effects.current.get())
+        runs.append(views.current.get())
         assert tenure.SyncRun.of(runs[0]).wait_cancelled(60)
         runs[0].raise_if_cancelled()
 

@@ -27,6 +27,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, Send, interrupt
 from langsmith import tracing_context
 from tenure import testing
+from tenure._jobs import views
 from tenure.frameworks.langchain import TenureMiddleware
 
 from tests.recipes.loops.jobs import fail_first, triggered
@@ -602,7 +603,7 @@ async def test_deferral_passes_the_tool_retry(address, world, first):
     attempts = []
 
     def defer(call):
-        attempts.append(tenure.effects.current.get().attempt)
+        attempts.append(views.current.get().attempt)
         if len(attempts) == 1:
             raise tenure.NotNow("busy")
         return call()

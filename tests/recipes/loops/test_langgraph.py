@@ -25,6 +25,7 @@ from langgraph.store.base import BaseStore
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, StreamWriter
 from tenure import testing
+from tenure._jobs import views
 from tenure._models.loops.tools import Kind
 from tenure.frameworks.langchain import TenureMiddleware
 
@@ -184,7 +185,7 @@ def deep_agent(check=lambda: None, *, is_durable=True):
 
 async def test_interrupted_sub_agent_continues_with_its_files(address):
     def defer():
-        if tenure.effects.current.get().attempt == 1:
+        if views.current.get().attempt == 1:
             raise tenure.NotNow("busy")
 
     research, asked = deep_agent(defer)

@@ -17,6 +17,7 @@ from pydantic_ai.models.openai import OpenAIResponsesModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from tenure import testing
+from tenure._jobs import views
 from tenure.frameworks.pydantic_ai import TenureDurability
 
 from tests.recipes.loops.jobs import fail_first, triggered
@@ -46,7 +47,7 @@ async def ignore(ctx, events):
 async def test_tool_continues_with_restored_dependencies(decorate):
     async def fail_between(ctx, request_context):
         if ctx.run_step == 2:
-            fail_first(tenure.effects.current.get())
+            fail_first(views.current.get())
         return request_context
 
     script = Script(*SHOPPING)

@@ -197,7 +197,7 @@ async def test_tool_that_catches_its_wait_starts_no_step(framework, address, wor
         """Refund an order."""
         try:
             return effect(case, note)
-        except tenure.errors.AwaitingApproval:
+        except tenure._base.errors.AwaitingApproval:
             return fallback(case, note)
 
     async with triggered(address, handler_for(framework, "async", case, [tenure.step(refund)])) as job:

@@ -13,7 +13,7 @@ from typing import Any, get_type_hints
 
 import pytest
 from tenure._api.jobs.messages import option_of
-from tenure.jobs import ApprovalOptions, CanaryOptions, JobOptions, job_spec
+from tenure._api.jobs.options import ApprovalOptions, CanaryOptions, JobOptions, job_spec
 from tenure.v1 import job_pb2
 from tenure.v1._job_ranges import RANGES
 

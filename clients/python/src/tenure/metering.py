@@ -20,6 +20,7 @@ from typing import Any, Literal, TypedDict, Unpack
 
 from tenure._base import errors
 from tenure._base.default_waits import BUDGET_WAIT_S, LIMIT_WAIT_S
+from tenure._base.durations import Seconds, seconds
 from tenure._base.runtime.host_process.requests import watch_websockets
 from tenure._jobs.library_errors.rejections import rejection_in
 from tenure._models.metering import prices
@@ -29,7 +30,6 @@ from tenure._models.metering.recording.transport import AsyncRecordingTransport,
 from tenure._models.metering.requests import NUMBER_MAX, Assumptions
 from tenure._models.metering.transport import AsyncTransport, Transport, bind
 from tenure._models.metering.usage import Price
-from tenure.durations import Seconds, seconds
 
 __all__ = ["Options", "async_client", "async_transport", "client", "rejection_in", "transport"]
 __dir__ = __all__.copy

@@ -20,7 +20,6 @@ from typing import Any, TypeVar, overload
 
 from tenure._api.run import Retry
 from tenure._base import errors
-from tenure._base.forwarding import forward_old_names
 from tenure._jobs.handler_errors import check_limit, verdict_of
 from tenure._jobs.library_errors.provider_errors import has_left_limit, retry_after
 from tenure._models.metering.not_now import not_now
@@ -96,6 +95,3 @@ patient = _Patient()
 
 ``patient(limit="model")`` names the shared limit that such an error holds, and ``patient(limit=None)`` holds none.
 """
-
-
-forward_old_names(__name__)

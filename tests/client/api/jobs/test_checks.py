@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import tenure
 from tenure._api.jobs.checks import find_problems, reword_rejection
-from tenure.jobs import job_spec
+from tenure._api.jobs.options import job_spec
 
 from sidecar.services.calls.errors import ApiError
 from sidecar.services.translate.job_specs import spec_of
@@ -45,7 +45,7 @@ def ask_sidecar(options: Any) -> tenure.InvalidArgument | None:
     return None
 
 
-@pytest.mark.parametrize("name", tenure.jobs.HandlerOptions.__annotations__)
+@pytest.mark.parametrize("name", tenure._api.jobs.options.HandlerOptions.__annotations__)
 @pytest.mark.gate
 def test_invalid_option_values_are_rejected_consistently(name: str) -> None:
     for value, base in itertools.product(VALUES, ({}, {"schedule": "@daily", "zone": "UTC"})):

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from google.protobuf.json_format import ParseDict
-from tenure.jobs import _PATHS, JobOptions, job_spec
+from tenure._api.jobs.options import _PATHS, JobOptions, job_spec
 from tenure.v1 import job_pb2
 
 

@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 import tenure
-from tenure.jobs import job_spec
+from tenure._api.jobs.options import job_spec
 
 from sidecar.files.times import parse_moment
 from sidecar.scheduling import zones

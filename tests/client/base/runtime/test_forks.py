@@ -9,7 +9,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 import tenure
-from tenure import agent
+from tenure._api import agent
 from tenure._base.runtime import forks
 
 

@@ -18,11 +18,11 @@ import pytest
 import requests
 import tenure
 import urllib3
-from tenure import errors
+from tenure._base import errors
+from tenure._base.stored_response import error_for
 from tenure._inspection.codec.exceptions import STORED_BYTES_MAX, decode_error, encode_error
 from tenure._inspection.library_errors.error_outcomes import outcome_of
 from tenure._jobs.library_errors.provider_errors import classify
-from tenure._stored_response import error_for
 from tenure.v1 import error_pb2
 
 from tests.client.failing_servers import PATIENCE, Http, Smtp, error_of, refusing, serving

@@ -15,10 +15,10 @@ from typing import Any
 
 import grpc
 import pytest
-from tenure import errors
+from tenure._base import errors
 from tenure._base.marks import Mark
+from tenure._base.stored_response import ErrorResponse, StoredResponse
 from tenure._inspection.library_errors.error_outcomes import ERRORS_MAX, outcome_of, outcome_of_response
-from tenure._stored_response import ErrorResponse, StoredResponse
 
 from sidecar.tls.issue import write_development_certificates
 from tests.client.failing_servers import (

@@ -187,7 +187,7 @@ async def test_process_is_killed_at_deadline() -> None:
 
 @pytest.mark.parametrize("advanced_s", [0, 86_400])
 async def test_process_does_not_start_after_deadline(monkeypatch: pytest.MonkeyPatch, advanced_s: int) -> None:
-    monkeypatch.setattr("tenure.clock._moved", advanced_s)  # as after a fake cluster's advance()
+    monkeypatch.setattr("tenure._base.clock._moved", advanced_s)  # as after a fake cluster's advance()
     async with start_child("touch begun", lambda: tenure.now() - 1) as program:
         with pytest.raises(NotStarted, match="time was over"):
             await program.wait()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import AsyncMock, Mock
 
-from tenure import errors
+from tenure._base import errors
 from tenure._jobs.commands import run_deadline
 from tenure._jobs.commands.run_deadline import RunDeadline
 from tenure.v1 import job_pb2

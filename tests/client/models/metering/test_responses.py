@@ -10,7 +10,7 @@ import tracemalloc
 import pytest
 from tenure._models.metering import responses
 from tenure._models.metering.responses import ResponseReader, stored_sizes
-from tenure.usage import read_usage
+from tenure._models.metering.usage import read_usage
 
 USAGE = {"prompt_tokens": 10, "completion_tokens": 5}
 TEXT = {"choices": [{"delta": {"content": 'é \u2028 "usage": [\\'}}], "usage": None}

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
-from tenure import errors
+from tenure._base import errors
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import BACKOFF_MAX, DEATH_NOTICED_WITHIN, TAKEN_OVER
 from tenure._session.connection.jitter import positive_jitter

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 import tenure
-from tenure import errors
+from tenure._base import errors
 from tenure._session.connection import connection as connection_module
 from tenure._session.connection.connection import TAKEN_OVER, Connection
 from tenure._session.connection.stream import Stream

@@ -13,11 +13,11 @@ from pathlib import Path
 import grpc
 import pytest
 import tenure
+from tenure._api.client import state_of
 from tenure._base.socket_id import read_socket_id
 from tenure._session.connection import addresses, connection
 from tenure._session.connection.addresses import parse_addresses
 from tenure._session.connection.stream import Stream
-from tenure.client import state_of
 from tenure.v1 import dedup_pb2, session_pb2
 
 from tests.client.double import Double, Held, double, refusal

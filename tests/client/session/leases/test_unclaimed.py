@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 import tenure
-from tenure.client import state_of
+from tenure._api.client import state_of
 
 from tests.client.sidecar_helpers import nothing_left
 from tests.support.sidecars import Process

@@ -7,7 +7,7 @@ import asyncio
 import grpc
 import pytest
 import tenure
-from tenure.agent import _before_fork
+from tenure._api.agent import _before_fork
 
 from tests.client.double import double, refusal
 from tests.support.sidecars import one
@@ -34,7 +34,7 @@ each_form = pytest.mark.parametrize("hold", [in_task, in_thread])
 
 @pytest.fixture
 async def make_agent(folder, monkeypatch):
-    monkeypatch.setattr("tenure.agent.WARN_AFTER_S", 0.05)
+    monkeypatch.setattr("tenure._api.agent.WARN_AFTER_S", 0.05)
     agents = []
 
     def make(address=f"unix:{folder}/double.sock", **options):

@@ -27,7 +27,6 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast
 
-from tenure import durations
 from tenure._api import wiring
 from tenure._api.agent_calls import AgentCalls
 from tenure._api.client import Client, ConnectOptions, read_options, state_of
@@ -36,9 +35,9 @@ from tenure._api.jobs.labels import election_spec
 from tenure._api.jobs.messages import ShortTraceback
 from tenure._api.jobs.options import HandlerOptions, JobOptions
 from tenure._api.sync import SyncClient, SyncLease
-from tenure._base import errors
+from tenure._base import durations, errors
 from tenure._base.default_waits import LIMIT_WAIT_S
-from tenure._base.forwarding import publish_as
+from tenure._base.durations import Seconds
 from tenure._base.names import job_name, normalize_name
 from tenure._base.runtime import forks
 from tenure._base.runtime.async_with import NeedsAsyncWith
@@ -56,8 +55,7 @@ from tenure._session.records.dedup import (
     SyncBeginResult,
 )
 from tenure._session.serving.handler_calls import Handler, returns_awaitable
-from tenure.durations import Seconds
-from tenure.switches import Guard
+from tenure._session.switches import Guard
 
 __all__ = ["Agent", "IdempotentOptions", "LeaseOptions"]
 
@@ -800,6 +798,3 @@ def _after_fork_in_child() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)
-
-
-publish_as("tenure.agent", __name__)

@@ -11,8 +11,8 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypeVar
 from tenure._api.client import Client
 from tenure._api.sync import SyncClient
 from tenure._base import errors
-from tenure.values import LeaseInfo
-from tenure.watching import OutageLog, check_on_outage
+from tenure._base.values import LeaseInfo
+from tenure._session.watching import OutageLog, check_on_outage
 
 __all__ = ["AgentCalls"]
 

@@ -16,18 +16,18 @@ from typing import Any, Literal, ParamSpec, TypedDict, TypeVar, Unpack, overload
 import grpc
 import grpc.aio
 
-from tenure import durations
 from tenure._api import wiring
 from tenure._api.client_state import ClientState
 from tenure._api.jobs.approvals import ApprovalRequest, list_approvals
 from tenure._api.jobs.calls import JobCalls, resolve_actor
-from tenure._base import errors
+from tenure._base import durations, errors
 from tenure._base.default_waits import LIMIT_WAIT_S
-from tenure._base.forwarding import publish_as
+from tenure._base.durations import Seconds
 from tenure._base.names import job_name, normalize_name
 from tenure._base.runtime import forks, loop
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.mailbox import for_callback
+from tenure._base.values import EventKind, LeaseInfo, RecordInfo, TokenCheck, lease_info, record_info, token_check
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import CALL_MAX, Connection, Options
 from tenure._session.connection.session import CHECK, GET_LEASE, GET_RECORD, Kind, Timing
@@ -43,7 +43,7 @@ from tenure._session.records.dedup import (
 )
 from tenure._session.records.doubts import EffectInDoubt, list_doubts
 from tenure._session.records.records import begin_record
-from tenure.durations import Seconds
+from tenure._session.watching import Watch, check_on_outage, observe
 from tenure.v1 import (
     approval_pb2,
     approval_pb2_grpc,
@@ -54,8 +54,6 @@ from tenure.v1 import (
     lease_pb2_grpc,
     session_pb2,
 )
-from tenure.values import EventKind, LeaseInfo, RecordInfo, TokenCheck, lease_info, record_info, token_check
-from tenure.watching import Watch, check_on_outage, observe
 
 __all__ = ["Client", "ConnectOptions", "Connecting", "connect"]
 
@@ -698,6 +696,3 @@ class _Decorator:
     def __call__(self, function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]: ...
     def __call__(self, function: Callable[P, Any]) -> Callable[P, Coroutine[Any, Any, Any]]:
         return wiring.idempotent.decorate(self._idempotency, self._begin, function)
-
-
-publish_as("tenure.client", __name__)

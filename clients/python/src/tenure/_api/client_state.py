@@ -9,9 +9,9 @@ import threading
 from collections.abc import Callable
 from datetime import timedelta
 
-from tenure import durations
 from tenure._api import wiring
-from tenure._base import errors
+from tenure._base import durations, errors
+from tenure._base.durations import Seconds
 from tenure._base.names import normalize_name
 from tenure._base.runtime import forks
 from tenure._session.connection.connection import CALL_MAX, Connection
@@ -20,7 +20,6 @@ from tenure._session.leases.leases import Leases
 from tenure._session.leases.state import LeaseState
 from tenure._session.records.attempts import Owner
 from tenure._session.serving.serving import Serving
-from tenure.durations import Seconds
 from tenure.v1 import lease_pb2
 
 __all__ = ["ClientState"]

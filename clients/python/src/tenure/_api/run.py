@@ -18,12 +18,11 @@ from datetime import UTC, datetime
 from subprocess import CompletedProcess
 from typing import Any, TypeVar, overload
 
-from tenure import durations
 from tenure._api import wiring
-from tenure._base import errors
+from tenure._base import durations, errors
 from tenure._base.amounts import Cost, Dollars
 from tenure._base.default_waits import BUDGET_WAIT_S
-from tenure._base.forwarding import publish_as
+from tenure._base.durations import Seconds
 from tenure._base.notices import warn_once
 from tenure._base.remedies import STORE_ELSEWHERE
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
@@ -39,8 +38,7 @@ from tenure._jobs.waits import check_not_closing
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import CHECKPOINT, Session
 from tenure._session.records.dedup import Classify, ErrorOutcome, InDoubt
-from tenure.durations import Seconds
-from tenure.switches import enum_name
+from tenure._session.switches import enum_name
 from tenure.v1 import job_pb2
 
 __all__ = ["NotNow", "Permanent", "Retry", "Run", "SyncRun"]
@@ -558,5 +556,3 @@ class SyncRun(Run):
 
 # The run whose handler is executing in this context.
 current: ContextVar[Run] = views.current
-
-publish_as("tenure.run", __name__)

@@ -18,20 +18,20 @@ from importlib import import_module
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
-from tenure import durations
 from tenure._api import wiring
 from tenure._api.client import Client, ConnectOptions, abandon, connect
 from tenure._api.client import state_of as client_state_of
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator
 from tenure._api.jobs.messages import ShortTraceback
 from tenure._api.jobs.options import HandlerOptions
-from tenure._base import errors
+from tenure._base import durations, errors
 from tenure._base.default_waits import LIMIT_WAIT_S
-from tenure._base.forwarding import publish_as
+from tenure._base.durations import Seconds
 from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.runtime import forks
 from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import for_callback
+from tenure._base.values import Event, EventKind, TokenCheck
 from tenure._session.connection.session import LeaseEvent
 from tenure._session.leases.lease import Lease, state_of
 from tenure._session.leases.state import LeaseState
@@ -49,9 +49,7 @@ from tenure._session.records.dedup import (
 )
 from tenure._session.records.records import begin_in_thread
 from tenure._session.serving.handler_calls import is_async
-from tenure.durations import Seconds
-from tenure.switches import SwitchState
-from tenure.values import Event, EventKind, TokenCheck
+from tenure._session.switches import SwitchState
 
 __all__ = ["SyncAttempt", "SyncClient", "SyncLease", "connect_sync"]
 
@@ -535,6 +533,3 @@ def _register_plain(decorator: JobDecorator, function: Callable[..., Any]) -> No
 
 def _no_way_to_stop() -> None:
     """Do nothing, because a thread cannot be cancelled. The block must check ``lease.cancelled``."""
-
-
-publish_as("tenure.sync", __name__)

@@ -19,5 +19,4 @@ class Cost(NamedTuple):
         return self.usd_micros / 1e6
 
 
-Cost.__module__ = "tenure.usage"  # Stored results and pickles refer to this path.
 NOTHING = Cost()

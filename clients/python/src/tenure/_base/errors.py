@@ -15,7 +15,6 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 
 from tenure._base.escaping import escape_lines
-from tenure._base.forwarding import publish_as
 from tenure._base.marks import Suspension
 from tenure.v1 import error_pb2
 
@@ -494,6 +493,3 @@ def _unpack(value: bytes) -> error_pb2.ErrorDetail | None:
     except DecodeError:  # the details are corrupt or come from a proxy, so use only the status code
         return None
     return None
-
-
-publish_as("tenure.errors", __name__)

@@ -15,13 +15,13 @@ from typing import Protocol
 
 from tenure._base import errors
 from tenure._base.marks import Mark
+from tenure._base.stored_response import error_for, status_of
 from tenure._base.text import shorten
 from tenure._durable.calls import Call
 from tenure._inspection.library_errors.error_outcomes import WRAPPERS_MAX, Outcome, outcome_of
 from tenure._inspection.library_errors.verdicts import Evidence, Verdict, decide_verdict
 from tenure._session.records.attempts import Failure
 from tenure._session.records.older_formats import mark_interrupted
-from tenure._stored_response import error_for, status_of
 from tenure.v1 import dedup_pb2
 
 __all__ = [

@@ -16,6 +16,7 @@ from tenure._base.remedies import STORE_ELSEWHERE
 from tenure._base.runtime.drivers import Driver
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.serialization import Serializer, yields
+from tenure._base.stored_modules import register_stored_modules
 from tenure._durable.calls import Call
 from tenure._durable.error_policy import ErrorPolicy
 from tenure._inspection.codec.codec import is_tagged
@@ -56,7 +57,7 @@ class EffectOptions:
         match begun:
             case Completed(result=stored):
                 try:
-                    return self.serializer.loads(stored)
+                    return self._load(stored)
                 except ValueError as error:
                     error.add_note(f"The stored result of {where} is not one that this function's serializer wrote.")
                     raise
@@ -72,6 +73,15 @@ class EffectOptions:
             case _:
                 message = f"{where} is in doubt: it may have taken effect. Settle it with `tenure dedup resolve`"
                 raise errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=facts)
+
+    def _load(self, stored: bytes) -> Any:
+        try:
+            return self.serializer.loads(stored)
+        except ModuleNotFoundError as error:
+            if not str(error.name).startswith("tenure."):
+                raise
+        register_stored_modules()
+        return self.serializer.loads(stored)
 
     def store(self, value: Any) -> tuple[Any, bytes | None, str]:
         """Serialize a result. Return the value for the caller, the bytes to store, and an error text.

@@ -24,11 +24,11 @@ from typing import Any
 from tenure._base import errors
 from tenure._base.runtime.django_connections import ConnectionScope
 from tenure._base.runtime.mailbox import CallbackThread, Dispatcher
+from tenure._base.values import EventKind
 from tenure._jobs.views import RunView, state_of
 from tenure._session.connection.connection import Connection
 from tenure._session.serving.handler_calls import is_async
-from tenure.values import EventKind
-from tenure.watching import Watch
+from tenure._session.watching import Watch
 
 __all__ = ["EveryReplica"]
 

@@ -1,7 +1,4 @@
-"""The exceptions with which a handler chooses its outcome, and the difference between a deferral and a failure.
-
-The classes name ``tenure.run`` as their module, because stored errors and pickles refer to them by that path.
-"""
+"""The exceptions with which a handler chooses its outcome, and the difference between a deferral and a failure."""
 
 from __future__ import annotations
 
@@ -9,8 +6,8 @@ from collections.abc import Callable
 from datetime import timedelta
 from types import EllipsisType
 
-from tenure import durations
-from tenure._base import errors
+from tenure._base import durations, errors
+from tenure._base.durations import Seconds
 from tenure._base.marks import Suspension
 from tenure._jobs.library_errors.provider_errors import (
     Verdict,
@@ -19,7 +16,6 @@ from tenure._jobs.library_errors.provider_errors import (
     mark_left_limit,
 )
 from tenure._jobs.library_errors.retry_after import Answer
-from tenure.durations import Seconds
 
 __all__ = ["NotNow", "Permanent", "Retry", "check_limit", "is_deferral", "is_deferred", "verdict_of"]
 
@@ -31,8 +27,6 @@ class Retry(Exception):
     provider's response or exception. If that names a retry time, the run is deferred as with `NotNow`, which uses up no
     attempt. A billing error or a request that can never fit stays a failure.
     """
-
-    __module__ = "tenure.run"
 
     def __init__(self, message: str = "", *, after: Seconds | Answer | None = 0.0) -> None:
         super().__init__(message)
@@ -71,8 +65,6 @@ class NotNow(Retry):
     effect yet. Otherwise the occurrence is held for review.
     """
 
-    __module__ = "tenure.run"
-
     def __init__(
         self,
         reason: str = "",
@@ -89,8 +81,6 @@ class NotNow(Retry):
 
 class Permanent(Exception):
     """Raise this in a handler to fail the occurrence without further attempts."""
-
-    __module__ = "tenure.run"
 
 
 def check_limit(limit: str | EllipsisType | None) -> str | EllipsisType | None:

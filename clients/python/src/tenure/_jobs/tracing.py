@@ -13,7 +13,7 @@ from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.call_log import LogEntry
 from tenure._jobs.handler_errors import Retry
 from tenure._jobs.views import RunView, state_of
-from tenure.switches import enum_name
+from tenure._session.switches import enum_name
 from tenure.v1 import job_pb2
 from tenure.version import __version__
 

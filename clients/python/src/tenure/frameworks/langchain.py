@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection
 from typing import Annotated, Any
 from uuid import uuid4
 
-from tenure._base.forwarding import forward_old_names
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, bind_work, call_either, run_blocking
 from tenure._durable.attachment import find_run
 from tenure._durable.state import RunState
@@ -309,6 +308,3 @@ def _find_index(call: Any, messages: list[BaseMessage]) -> int | str:
 
 def _reply(call: Any, text: str, status: str = "success") -> ToolMessage:
     return ToolMessage(str(text), tool_call_id=call["id"], name=call["name"], status=status)
-
-
-forward_old_names(__name__)

@@ -11,14 +11,13 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
+from tenure._api.fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
 from tenure._api.run import Run
 from tenure._base import errors
-from tenure._base.forwarding import forward_old_names
+from tenure._base.clock import now
 from tenure._base.runtime.drivers import await_if_needed
 from tenure._base.serialization import serializer_for
-from tenure._fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
 from tenure._session.records.older_formats import warn_of_old_schema
-from tenure.clock import now
 from tenure.postgres.drivers import Database, sqlstate_of
 
 __all__ = ["Done", "enter", "enter_fence", "enter_sync", "fenced_transaction", "once", "once_sync"]
@@ -149,6 +148,3 @@ async def enter_fence(database: Database, right: Right, key: str | None, name: s
     if not version:
         warn_of_old_schema()
     return Done(result) if done else None
-
-
-forward_old_names(__name__)

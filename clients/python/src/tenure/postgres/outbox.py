@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
+from tenure._api.fencing import Right, raise_if_over, run_without_loop
 from tenure._api.run import Retry
 from tenure._base import errors
 from tenure._base.runtime.drivers import await_if_needed
-from tenure._fencing import Right, raise_if_over, run_without_loop
 from tenure.postgres.drivers import Database, sqlstate_of
 from tenure.postgres.fence import NO_FUNCTION, SERIALIZATION_FAILURE, fenced_transaction
 

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from tenure._api.fencing import run_without_loop
 from tenure._base import errors
-from tenure._fencing import run_without_loop
 from tenure.redis.clients import script, text
 
 __all__ = ["LOCKS", "LOCKS_MAX", "ChangeOver", "change_overs", "note", "watch"]

@@ -7,7 +7,6 @@ from typing import Any
 
 import redis.asyncio
 
-from tenure._base.forwarding import forward_old_names
 from tenure._base.runtime.drivers import await_if_needed
 
 __all__ = ["is_cluster", "require_client", "script", "text"]
@@ -37,6 +36,3 @@ async def script(client: Any, source: str, keys: Sequence[object], *arguments: o
 
 def text(reply: str | bytes) -> str:
     return reply.decode(errors="replace") if isinstance(reply, bytes) else reply
-
-
-forward_old_names(__name__)

@@ -8,9 +8,9 @@ from typing import Any
 
 from redis.exceptions import ClusterCrossSlotError, ResponseError
 
+from tenure._api.fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
 from tenure._base import errors
-from tenure._fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
-from tenure.durations import Seconds, seconds
+from tenure._base.durations import Seconds, seconds
 from tenure.redis.clients import is_cluster, require_client, script, text
 from tenure.redis.command_keys import find_keys
 from tenure.redis.integers import CALL_EXACTLY, correct

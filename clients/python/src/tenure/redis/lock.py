@@ -21,12 +21,12 @@ from redis.exceptions import LockError, LockNotOwnedError, RedisError
 
 from tenure._api.agent import Agent, borrow_client
 from tenure._api.client import Client
+from tenure._api.fencing import run_without_loop
 from tenure._api.sync import SyncClient, SyncLease, unwrap_lease
 from tenure._base import errors
+from tenure._base.durations import seconds
 from tenure._base.runtime.drivers import await_if_needed
-from tenure._fencing import run_without_loop
 from tenure._session.leases.lease import Lease, state_of
-from tenure.durations import seconds
 from tenure.redis.change_over import LOCKS, ChangeOver, note
 from tenure.redis.clients import require_client, script, text
 

@@ -18,10 +18,10 @@ from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from tenure import durations
 from tenure._api.client import Client, connect, state_of
 from tenure._api.sync import SyncLease
-from tenure._base import errors
+from tenure._base import durations, errors
+from tenure._base.durations import Seconds
 from tenure._base.runtime import loop
 from tenure._base.runtime.django_connections import share_transactions
 from tenure._election.declarations import Declaration, declaration_of
@@ -32,7 +32,6 @@ from tenure._session.leases.checkpoints import encode_state
 from tenure._session.leases.lease import Lease
 from tenure._session.leases.state import LeaseState
 from tenure._session.serving.handler_calls import CallerContext, Handler, returns_awaitable
-from tenure.durations import Seconds
 from tenure.testing._leader_loop import LeaderLoop
 from tenure.testing.cluster import Cluster, present
 from tenure.testing.cluster import cluster as new_cluster

@@ -9,12 +9,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from tenure import clock, durations
 from tenure._api.client_state import ClientState
-from tenure._base.forwarding import forward_old_names
+from tenure._base import clock, durations
+from tenure._base.durations import Seconds
 from tenure._base.runtime import forks, loop
 from tenure._session.connection import addresses
-from tenure.durations import Seconds
 from tenure.testing._fake.checks import Rejected
 from tenure.testing.pretend import PretendSidecar, until
 
@@ -167,6 +166,3 @@ async def _shut_down(sidecar: PretendSidecar, fake_addresses: tuple[addresses.Ad
         await asyncio.wait(closing)
     await sidecar.stop(STOP_S)
     sidecar.cancel_timers()
-
-
-forward_old_names(__name__)

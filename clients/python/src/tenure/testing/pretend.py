@@ -12,7 +12,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from tenure._base.forwarding import forward_old_names
 from tenure.testing._fake.approvals import FakeApprovals
 from tenure.testing._fake.checks import Code, Rejected, check_lease_name, refusal
 from tenure.testing._fake.leases import Held
@@ -45,6 +44,3 @@ class PretendSidecar(FakeApprovals):
             raise Rejected(refusal(Code.RESOURCE_EXHAUSTED, "LIMIT_REACHED", retry_delay_ms=left_ms, message=message))
         await until(lambda: self._hold_left_ms(request.name) <= 0)
         return limit_pb2.TakeFromLimitResponse()
-
-
-forward_old_names(__name__)

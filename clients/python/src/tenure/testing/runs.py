@@ -20,6 +20,7 @@ from tenure._api.jobs.options import job_spec, wall_ms
 from tenure._api.run import Run, SyncRun
 from tenure._base import errors
 from tenure._base.amounts import NOTHING, Cost, Dollars
+from tenure._base.durations import Seconds, seconds
 from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.raised import result_of
 from tenure._base.runtime.django_connections import share_transactions
@@ -30,7 +31,6 @@ from tenure._jobs.handlers import check_handler
 from tenure._models.metering.usage import micros, validate_tokens
 from tenure._models.providers.outages import forget_models
 from tenure._session.serving.handler_calls import is_async, returns_awaitable
-from tenure.durations import Seconds, seconds
 from tenure.testing._fake.checks import UNSUPPORTED, Rejected, check_job_name
 from tenure.testing._fake.history import History, first_run
 from tenure.testing._fake.lifecycle import CANCELLED, FAILED, RETRYING, SUCCEEDED, Attempt, Outcome

@@ -11,7 +11,7 @@ from tenure._api.jobs.listing import literal_prefix, matches
 from tenure._base import errors
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import read_filtered_pages
-from tenure.switches import enum_name
+from tenure._session.switches import enum_name
 from tenure.v1 import approval_pb2, approval_pb2_grpc
 
 __all__ = ["ApprovalRequest", "list_approvals"]

@@ -41,6 +41,7 @@ from tenure._api.jobs.options import (
 )
 from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
 from tenure._base import errors
+from tenure._base.durations import LONGEST, Seconds, milliseconds, seconds
 from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.names import job_name, normalize_name
 from tenure._session.connection.connection import Connection
@@ -48,8 +49,7 @@ from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary
 from tenure._session.older_sidecars import Feature, call_at_level_8, needs_level, retry_if_supported
 from tenure._session.serving.serving import DefaultTimeout
-from tenure.durations import LONGEST, Seconds, milliseconds, seconds
-from tenure.switches import Guard, SwitchInfo, SwitchMode, SwitchState, switch_info
+from tenure._session.switches import Guard, SwitchInfo, SwitchMode, SwitchState, switch_info
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2, job_pb2_grpc, switch_pb2, switch_pb2_grpc
 
 __all__ = ["JobCalls", "JobDecorator", "handler_spec", "resolve_actor"]

@@ -14,9 +14,9 @@ from fnmatch import fnmatchcase
 
 from tenure._api.jobs.options import OccurrenceInfo, occurrence_info, wall_ms
 from tenure._base import errors
+from tenure._base.durations import Seconds, seconds
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import iterate_pages
-from tenure.durations import Seconds, seconds
 from tenure.v1 import job_pb2, job_pb2_grpc
 
 __all__ = [

@@ -18,11 +18,10 @@ from tenure._api.jobs.schedule_text import describe_clock_change, describe_unrea
 from tenure._api.jobs.zones import describe_unknown_zone, is_known_zone
 from tenure._base import errors
 from tenure._base.amounts import NOTHING, Cost
-from tenure._base.forwarding import publish_as
+from tenure._base.durations import LONGEST, Seconds, milliseconds
 from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.text import format_value
-from tenure.durations import LONGEST, Seconds, milliseconds
-from tenure.switches import enum_name
+from tenure._session.switches import enum_name
 from tenure.v1 import job_pb2
 from tenure.v1._job_ranges import INTERVAL_MS, RANGES
 
@@ -581,6 +580,3 @@ def job_info(message: job_pb2.Job, options: JobOptions | None = None) -> JobInfo
         cost=Cost(message.cost.total.usd_micros, message.cost.total.tokens),
         options=options,
     )
-
-
-publish_as("tenure.jobs", __name__)

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ParamSpec, TypeVar, cast
 
 from tenure._base import errors
+from tenure._base.fingerprint import fingerprint as fingerprint_of
+from tenure._base.fingerprint import incomparable
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._base.serialization import JsonSerializer, Serializer
 from tenure._durable.calls import Call, idempotent_call
@@ -30,8 +32,6 @@ from tenure._session.records.dedup import (
     SyncBeginResult,
     state_of,
 )
-from tenure.fingerprint import fingerprint as fingerprint_of
-from tenure.fingerprint import incomparable
 
 __all__ = ["Idempotency", "configure", "decorate", "decorate_sync", "run_once", "warn_if_unsafe"]
 

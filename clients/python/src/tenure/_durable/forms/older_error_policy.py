@@ -11,6 +11,7 @@ import logging
 
 from tenure._base import errors
 from tenure._base.notices import warn_once
+from tenure._base.stored_response import ErrorResponse, status_of
 from tenure._durable.calls import Call
 from tenure._durable.error_policy import find_unconfirmed_write, is_proof, judge_declined, repeatable_failure
 from tenure._inspection.library_errors.error_outcomes import outcome_of
@@ -20,7 +21,6 @@ from tenure._session.records.dedup import (
     ErrorOutcome,
     OwnerLoss,
 )
-from tenure._stored_response import ErrorResponse, status_of
 
 __all__ = ["OlderErrorPolicy"]
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, cast
 
 from tenure._base import errors
+from tenure._base.fingerprint import fingerprint
 from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.attachment import attach
@@ -28,7 +29,6 @@ from tenure._inspection.codec.results import ResultSerializer
 from tenure._inspection.identity.arguments import captured_by, step_identity, summarize
 from tenure._jobs.active_run import ActiveRun
 from tenure._session.records.dedup import Classify, ErrorOutcome, InDoubt
-from tenure.fingerprint import fingerprint
 
 __all__ = ["bind_arguments", "build_once", "once_effect", "once_policy", "run_step"]
 

@@ -20,6 +20,7 @@ from types import ModuleType, NoneType, SimpleNamespace
 from typing import Any, NamedTuple
 
 from tenure._base.credentials import is_credential
+from tenure._base.stored_modules import stored_module
 from tenure._inspection.changes.checksums import MEMORY_FILES, checksum_for, is_sampled
 from tenure._inspection.changes.rows import find_session, list_states
 from tenure._inspection.codec.loaded_classes import derives
@@ -213,7 +214,7 @@ def is_connection(value: object) -> bool:
 @functools.lru_cache(maxsize=1_024)
 def _is_client_class(cls: type) -> bool | None:
     """Return whether all instances of a class are clients, or None if that depends on the instance."""
-    if str(cls.__module__).partition(".")[0] in _MACHINERY or cls.__module__ == "tenure.run":
+    if str(cls.__module__).partition(".")[0] in _MACHINERY or stored_module(str(cls.__module__)) == "tenure.run":
         return True
     if derives(cls, "sqlalchemy.engine.base", "Engine") or derives(cls, "sqlalchemy.ext.asyncio.engine", "AsyncEngine"):
         return True

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from tenure._base.runtime.host_process.inspection import find_in_callers, list_instances
+from tenure._base.stored_modules import current_module
 from tenure._inspection.codec.loaded_classes import ClassReference, find_loaded, reference_to
 
 __all__ = ["find_error_class", "import_library", "is_library", "reference_to_error"]
@@ -33,7 +34,7 @@ def import_library(module: str) -> None:
     """Import a module of a known library, but never one such as ``__main__``, which would run a program."""
     if module not in sys.modules and is_library(module) and "__" not in module:
         with suppress(ImportError):
-            importlib.import_module(module)
+            importlib.import_module(current_module(module))
 
 
 def reference_to_error(cls: type) -> ClassReference:

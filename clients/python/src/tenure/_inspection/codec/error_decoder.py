@@ -23,8 +23,6 @@ __all__ = ["ErrorDecoder", "Omitted"]
 class Omitted:
     """Stands for an object that an error's message shows, such as a connection."""
 
-    __module__ = "tenure._durable.codec.error_decoder"  # Pickles keep their released path.
-
     def __init__(self, text: str) -> None:
         self._text = text
 

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from tenure._base.credentials import MASK, is_credential, mask_text, name_of_pair
+from tenure._base.stored_response import summarize_response
 from tenure._inspection.codec import object_state
 from tenure._inspection.codec.encoder import Encoder, Unbounded, Unsupported
 from tenure._inspection.codec.error_classes import is_library, reference_to_error
@@ -25,7 +26,6 @@ from tenure._inspection.codec.orm_objects import is_promise, is_query
 from tenure._inspection.codec.standard_types import base_of
 from tenure._inspection.library_errors.error_outcomes import list_outcomes
 from tenure._jobs.library_errors.provider_errors import framework_origin
-from tenure._stored_response import summarize_response
 
 __all__ = ["ErrorEncoder"]
 

@@ -52,7 +52,7 @@ def as_reference(stored: list[Any]) -> ClassReference:
 
 def find_loaded(module: str, name: str) -> Any:
     """Return a module's attribute or None. This reads namespaces directly, since getattr can trigger a lazy import."""
-    found: Any = sys.modules.get(current_module(module) if module[:8] == "tenure._" else module)
+    found: Any = sys.modules.get(current_module(module) if module[:7] == "tenure." else module)
     # Two shortcuts, because each object among a call's arguments is compared with the classes of several libraries.
     if found is None:
         return None

@@ -7,8 +7,8 @@ from contextlib import suppress
 from typing import Any
 
 from tenure._base.serialization import return_hint, serializer_for
+from tenure._base.stored_response import summarize_response
 from tenure._inspection.codec import codec
-from tenure._stored_response import summarize_response
 
 
 class ResultSerializer:

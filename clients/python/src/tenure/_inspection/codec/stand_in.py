@@ -95,6 +95,3 @@ def _dump(value: Any) -> Any:
 
 def stored_form_of(stand_in: StandIn) -> Stored:
     return stand_in._stored
-
-
-StandIn.__module__ = Stored.__module__ = "tenure._durable.codec.stand_in"  # Pickles keep their released path.

@@ -19,11 +19,12 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.credentials import MASK, is_credential, mask_text, name_of_pair
+from tenure._base.fingerprint import OWN_FORM, canonical_data, dump_canonical, fingerprint, hash_text
+from tenure._base.stored_modules import stored_module
 from tenure._base.text import shorten
 from tenure._inspection.databases.lazy_values import check_loadable, name_row, own_dict
 from tenure._jobs.call_log import DETAIL_BYTES_MAX
 from tenure._jobs.proxies import is_proxy
-from tenure.fingerprint import OWN_FORM, canonical_data, dump_canonical, fingerprint, hash_text
 
 __all__ = [
     "canonicalize",
@@ -311,7 +312,8 @@ def _comparable(value: Any, *, may_load: bool = True) -> object:
     # A name with "<lambda>" or "<locals>" does not identify a function.
     if isinstance(value, type) or (inspect.isfunction(value) and "<" not in value.__qualname__):
         return {"$name": value.__qualname__}
-    if type(value).__module__ == "tenure.run":  # a run differs in every attempt, and does not distinguish calls
+    module = stored_module(str(kind.__module__))
+    if module == "tenure.run":  # a run differs in every attempt, and does not distinguish calls
         return {"$name": "Run"}
     if isinstance(value, Set):
         return {"$set": sorted(fingerprint(_comparable(each, may_load=may_load)).hex() for each in value)}
@@ -320,7 +322,7 @@ def _comparable(value: Any, *, may_load: bool = True) -> object:
     fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is None:
         return value
-    if kind.__module__ == "tenure.jobs":  # The fields of later releases must not change a recorded call's key.
+    if module == "tenure.jobs":  # The fields of later releases must not change a recorded call's key.
         later = ("checkpoint", "options", "waits_for_budget")
         fields = {name: each for name, each in fields.items() if each or name not in later}
     converted = {}

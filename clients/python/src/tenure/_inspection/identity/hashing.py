@@ -19,8 +19,8 @@ import uuid
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from tenure._base.fingerprint import dump_canonical, start_hash
 from tenure._inspection.identity.arguments import canonicalize, serialize
-from tenure.fingerprint import dump_canonical, start_hash
 
 __all__ = ["EMPTY_HASH", "Conversations", "Hash", "start_step_hash"]
 

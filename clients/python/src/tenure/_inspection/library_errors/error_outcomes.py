@@ -19,7 +19,7 @@ from typing import Any, Final, Literal
 
 from tenure._base.errors import NotDone, RecordInProgress
 from tenure._base.marks import Mark
-from tenure._stored_response import ErrorResponse
+from tenure._base.stored_response import ErrorResponse
 
 __all__ = [
     "IN_DOUBT",

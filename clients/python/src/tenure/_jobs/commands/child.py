@@ -22,8 +22,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, ClassVar
 
+from tenure._base.clock import to_system_clock
 from tenure._jobs.commands import guard
-from tenure.clock import to_system_clock
 
 GUARD_SCRIPT = str(Path(guard.__file__))
 # A copy of the environment at startup, which programs inherit. os.environ is not used directly, because the client

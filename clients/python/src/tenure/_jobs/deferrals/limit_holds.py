@@ -8,13 +8,13 @@ import uuid
 from collections.abc import Awaitable, Callable, Sequence
 
 from tenure._base import errors
+from tenure._base.durations import Seconds, milliseconds
 from tenure._base.text import shorten
 from tenure._jobs.deferrals.deferrals import find_hold
 from tenure._jobs.handler_errors import Retry
 from tenure._jobs.run_right import RunRight
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import call_unary
-from tenure.durations import Seconds, milliseconds
 from tenure.v1 import limit_pb2, limit_pb2_grpc
 
 __all__ = ["hold", "hold_limits", "try_hold"]

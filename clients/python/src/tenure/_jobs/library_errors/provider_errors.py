@@ -103,6 +103,7 @@ _BEDROCK_OPERATIONS = ("Converse", "ConverseStream", "InvokeModel", "InvokeModel
 LEFT_LIMIT = "_tenure_left_limit"
 # The attribute of a replayed error that stands for its traceback.
 _ORIGIN = "_tenure_origin"
+_OWN_MODULES = ("tenure._base.errors", "tenure._jobs.handler_errors")
 ERRORS_MAX = 20
 NESTING_MAX = 4
 TEXT_MAX = 16_384
@@ -344,8 +345,7 @@ def has_left_limit(error: BaseException) -> bool:
 def causes_of(error: BaseException) -> Iterator[BaseException]:
     """Yield an exception and its causes, up to a group or one of Tenure's own exceptions."""
     for _ in range(ERRORS_MAX):
-        is_from_tenure = any(cls.__module__ in ("tenure", "tenure.errors", "tenure.run") for cls in type(error).__mro__)
-        if is_from_tenure:
+        if any(cls.__module__ in _OWN_MODULES for cls in type(error).__mro__):
             return
         yield error
         cause = _find_cause(error)
@@ -499,6 +499,3 @@ def _frame_modules(error: BaseException) -> list[str]:
     if _ORIGIN in vars(error):
         return list(vars(error)[_ORIGIN])
     return [str(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)] or [""]
-
-
-Verdict.__module__ = "tenure._providers.errors"  # Every release can load a pickle with this path.

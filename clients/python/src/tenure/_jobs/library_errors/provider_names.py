@@ -82,6 +82,3 @@ def is_model_request(url: str, module: str = "") -> bool:
 def _uses(modules: Sequence[str], package: str) -> bool:
     """Return whether one of the modules belongs to a provider's package, or to LiteLLM's adapter for that provider."""
     return any(f"{module}.".startswith((f"{package}.", f"litellm.llms.{package}.")) for module in modules)
-
-
-Provider.__module__ = "tenure._providers.names"  # Every release can load a pickle with this path.

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Any, Protocol
 
-from tenure.durations import LONGEST
+from tenure._base.durations import LONGEST
 
 __all__ = ["OVERLOAD_STATUSES", "Answer", "Delay", "attribute", "headers_of", "read_delay", "status_of"]
 

@@ -17,7 +17,7 @@ from typing import Any
 from tenure._base import errors
 from tenure._base.amounts import Cost, Dollars
 from tenure._base.default_waits import DefaultWait
-from tenure._base.forwarding import publish_as
+from tenure._base.durations import Seconds, seconds
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver
 from tenure._jobs.account import Account
 from tenure._jobs.active_run import ActiveRun
@@ -26,7 +26,6 @@ from tenure._jobs.waits import Wait, before_request
 from tenure._models.metering.fees import warn_if_capped
 from tenure._models.metering.request_log import RequestLog, cause_of
 from tenure._models.metering.usage import Price, highest_cost, micros, read_tokens, read_usage, validate_tokens
-from tenure.durations import Seconds, seconds
 
 __all__ = ["Account", "Reservation"]
 
@@ -281,6 +280,3 @@ def amounts(
 def warn_unreadable(kind: str, problem: str) -> None:
     """Warn once for each kind of usage and problem."""
     log.warning("cannot read the cost of a call from a %s: %s. Only its reservation counts, if any", kind, problem)
-
-
-publish_as("tenure.budgets", __name__)

@@ -15,7 +15,7 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.default_waits import LIMIT_WAIT_S
-from tenure._base.forwarding import publish_as
+from tenure._base.durations import Seconds, milliseconds, seconds
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver
 from tenure._base.runtime.loop import IOThread
@@ -32,7 +32,6 @@ from tenure._models.metering.not_now import not_now
 from tenure._models.metering.queueing import queue_for_run
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import call_unary
-from tenure.durations import Seconds, milliseconds, seconds
 from tenure.v1 import limit_pb2, limit_pb2_grpc
 
 __all__ = ["Limit", "SyncLimit"]
@@ -209,6 +208,3 @@ async def take_for_run(limit: Limit, entry: LogEntry, wait: Wait | None = None) 
 
 async def try_hold(limit: Limit, after: float, reason: str) -> None:
     await limit_holds.try_hold(limit.hold, limit.name, after, reason)
-
-
-publish_as("tenure.limits", __name__)

@@ -19,6 +19,7 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.amounts import AMOUNT_MAX
+from tenure._base.durations import Seconds, seconds
 from tenure._base.runtime.drivers import Driver
 from tenure._base.text import shorten
 from tenure._durable.attachment import current_run
@@ -35,7 +36,6 @@ from tenure._models.metering.request_log import cause_of, current_logs
 from tenure._models.metering.requests import Assumptions, ModelRequest, as_object, read_request
 from tenure._models.metering.responses import stored_sizes
 from tenure._models.metering.usage import Price, max_cost, read_usage
-from tenure.durations import Seconds, seconds
 from tenure.v1 import job_pb2
 
 __all__ = ["LimitUse", "Meter", "MeteredCall", "notice_websocket"]

@@ -11,9 +11,9 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.default_waits import DefaultWait
+from tenure._base.durations import Seconds
 from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._jobs.waits import Wait
-from tenure.durations import Seconds
 
 __all__ = ["queue_for_run"]
 

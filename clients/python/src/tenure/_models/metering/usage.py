@@ -9,7 +9,6 @@ from decimal import Decimal
 
 from tenure._base import errors
 from tenure._base.amounts import AMOUNT_MAX, NOTHING, Cost, Dollars
-from tenure._base.forwarding import publish_as
 from tenure._base.notices import warn_once
 from tenure._models.metering import prices
 from tenure._models.metering.formats import CallUsage, UnreadableUsage, read_calls
@@ -218,6 +217,3 @@ def _cost(call: CallUsage, price: Price | None, model: str | None, provider: str
 def _round_up(usd_micros: float) -> int:
     """Round up, but not for floating-point noise: 3.0000000000000004 becomes 3."""
     return math.ceil(usd_micros * (1 - 1e-15))
-
-
-publish_as("tenure.usage", __name__)

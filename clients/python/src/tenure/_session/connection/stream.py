@@ -9,11 +9,11 @@ import grpc
 import grpc.aio
 
 from tenure._base import errors
+from tenure._base.clock import Clock
 from tenure._base.runtime import forks
 from tenure._session.connection import addresses
 from tenure._session.connection.quota_log import log_if_exhausted
 from tenure._session.connection.session import Session
-from tenure.clock import Clock
 from tenure.v1 import session_pb2, session_pb2_grpc
 
 __all__ = ["Stream"]

@@ -18,10 +18,10 @@ import logging
 from collections.abc import Callable
 
 from tenure._base import errors
+from tenure._base.clock import Clock
 from tenure._session.connection.session import Session
 from tenure._session.older_sidecars import Feature
-from tenure.clock import Clock
-from tenure.switches import SwitchInfo, SwitchState, switch_info
+from tenure._session.switches import SwitchInfo, SwitchState, switch_info
 from tenure.v1 import session_pb2
 
 __all__ = ["Switches"]

@@ -11,20 +11,19 @@ from types import TracebackType
 from typing import Any
 
 from tenure._base import errors
-from tenure._base.forwarding import publish_as
+from tenure._base.durations import Seconds, resolve_timeout
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.loop import on_io_thread
 from tenure._base.runtime.scopes import BlockScope
 from tenure._base.runtime.spawned import SpawnTracker
+from tenure._base.values import TokenCheck, token_check
 from tenure._session.connection import causes
 from tenure._session.connection.session import ACQUIRE, CHECK, GET_LEASE, RELEASE, LeaseEvent
 from tenure._session.leases import checkpoints
 from tenure._session.leases.local_queue import LocalQueue
 from tenure._session.leases.state import LeaseState
 from tenure._session.older_sidecars import metadata_not_changed
-from tenure.durations import Seconds, resolve_timeout
 from tenure.v1 import lease_pb2
-from tenure.values import TokenCheck, token_check
 
 __all__ = ["Lease", "LeaseContext", "LocalQueue"]
 
@@ -268,6 +267,3 @@ class LeaseContext(NeedsAsyncWith):
         if error is None or was_cancelled_by_lease:
             raise lost from error
         error.add_note(str(lost))
-
-
-publish_as("tenure.lease", __name__)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.durations import LONGEST
 from tenure._session.connection.connection import WAIT_MAX, Connection
 from tenure._session.connection.session import ACQUIRE, Session
 from tenure._session.leases.candidacy import Candidacy
@@ -19,7 +20,6 @@ from tenure._session.leases.state import LeaseState
 from tenure._session.leases.unclaimed import UnclaimedLeases
 from tenure._session.leases.waits import Waits
 from tenure._session.older_sidecars import Feature
-from tenure.durations import LONGEST
 from tenure.v1 import lease_pb2
 
 __all__ = ["Leases"]

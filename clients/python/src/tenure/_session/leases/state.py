@@ -28,6 +28,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from tenure._base import errors
+from tenure._base.durations import Seconds, resolve_timeout
 from tenure._base.runtime.mailbox import Dispatcher, for_callback
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.text import shorten
@@ -35,7 +36,6 @@ from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import RELEASE, TRANSFER, UNKNOWN_TOKEN, LeaseEvent, Operation, Session
 from tenure._session.older_sidecars import Feature
-from tenure.durations import Seconds, resolve_timeout
 from tenure.v1 import election_pb2, lease_pb2
 
 __all__ = ["LeaseState"]

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.durations import Seconds, resolve_timeout
 from tenure._base.text import shorten
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED
@@ -18,7 +19,6 @@ from tenure._session.older_sidecars import drop_new_fields
 from tenure._session.records.late_outcomes import report_late, send_in_any_session
 from tenure._session.records.older_formats import mark_interrupted
 from tenure._session.records.open_keys import OpenKey
-from tenure.durations import Seconds, resolve_timeout
 from tenure.v1 import dedup_pb2
 
 __all__ = ["RESULT_BYTES_MAX", "AttemptState", "Failure", "Owner", "current_owner", "unstorable"]

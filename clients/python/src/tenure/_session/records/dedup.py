@@ -6,17 +6,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from tenure._base.forwarding import publish_as
+from tenure._base.durations import Seconds
 from tenure._base.serialization import JsonSerializer, Serializer
 from tenure._session.records.attempts import AttemptState
-from tenure.durations import Seconds
 
 __all__ = [
     "Attempt",
     "BeginResult",
     "Completed",
     "Failed",
-    "Idempotency",  # noqa: F822  a released name; see _base/aliases.py
     "InProgress",
     "JsonSerializer",
     "OwnerLoss",
@@ -162,6 +160,3 @@ SyncBeginResult = SyncAttempt | Known
 
 def state_of(attempt: Attempt | SyncAttempt) -> AttemptState:
     return attempt._state
-
-
-publish_as("tenure.dedup", __name__)

@@ -14,6 +14,8 @@ from datetime import timedelta
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.durations import Seconds, parse_milliseconds, resolve_timeout, seconds
+from tenure._base.fingerprint import fingerprint as fingerprint_of
 from tenure._base.names import normalize_name
 from tenure._base.runtime.loop import IOThread
 from tenure._session.connection.connection import WAIT_MAX, Connection
@@ -33,8 +35,6 @@ from tenure._session.records.dedup import (
     state_of,
 )
 from tenure._session.records.open_keys import OpenKey, open_key, open_key_in_thread
-from tenure.durations import Seconds, parse_milliseconds, resolve_timeout, seconds
-from tenure.fingerprint import fingerprint as fingerprint_of
 from tenure.v1 import dedup_pb2
 
 __all__ = ["Admission", "begin_in_thread", "begin_record", "give_up"]

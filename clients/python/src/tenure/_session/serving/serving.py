@@ -20,6 +20,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.durations import Seconds, seconds
 from tenure._base.runtime.host_process import exit_hook, forced_exit, techniques
 from tenure._base.runtime.loop import wait
 from tenure._base.runtime.scopes import wait_uninterrupted
@@ -34,8 +35,7 @@ from tenure._session.serving.handler_calls import CallerContext
 from tenure._session.serving.parts import Part
 from tenure._session.serving.stall_reports import StallReports
 from tenure._session.serving.status_log import StatusLog
-from tenure.durations import Seconds, seconds
-from tenure.switches import Guard
+from tenure._session.switches import Guard
 from tenure.v1 import election_pb2, session_pb2
 
 __all__ = ["DefaultTimeout", "Serving"]

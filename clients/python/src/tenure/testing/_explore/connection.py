@@ -12,7 +12,7 @@ from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
-from tenure import clock
+from tenure._base import clock
 from tenure._base.runtime import forks
 from tenure._durable.calls import current_call
 from tenure._durable.explanations import KEEP_PATH, advise

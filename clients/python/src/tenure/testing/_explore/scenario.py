@@ -18,8 +18,8 @@ from http.client import IncompleteRead
 from typing import Any, Literal, NamedTuple, get_args
 
 from tenure._api.run import NotNow
+from tenure._base.stored_response import ErrorResponse, StoredResponse
 from tenure._durable.calls import current_call
-from tenure._stored_response import ErrorResponse, StoredResponse
 from tenure.testing._explore.result import ProblemKind
 from tenure.testing._explore.tripwire import Tripwire
 from tenure.testing._explore.world import MockCall, World

@@ -51,7 +51,7 @@ class History:
     run: job_pb2.Run  # the latest run. It carries the checkpoint to the next one.
     cap: RunCap = field(default_factory=RunCap)
     attempts: list[Attempt] = field(default_factory=list)  # since the trigger or the last retry by command
-    deadline: float = float("inf")  # of the latest run, on `tenure.clock`
+    deadline: float = float("inf")  # of the latest run, on `tenure.now()`
     approve: Callable[[str, Any], object] = lambda _function, _arguments: True
     requests: list[tuple[str, Any]] = field(default_factory=list)  # the function and arguments of each approval request
     has_approver: bool = False  # True if requests stay open, and `approve` is not asked

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from tenure import clock
+from tenure._base import clock
 from tenure.testing._fake.checks import FEATURE_LEVEL, STORED_BYTES_MAX, check_key, check_sizes, conflict, not_found
 from tenure.testing._fake.history import History
 from tenure.testing._fake.lifecycle import TIMEOUT, Report

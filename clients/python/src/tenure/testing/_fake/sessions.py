@@ -20,7 +20,7 @@ import grpc
 import grpc.aio
 from google.protobuf import descriptor_pool, message_factory
 
-from tenure import clock
+from tenure._base import clock
 from tenure.testing._fake.checks import Rejected, refusal, unsupported_error
 from tenure.v1 import error_pb2, session_pb2
 
@@ -302,7 +302,7 @@ class FakeSessions:
         self._timers[timer] = (when, action)
 
     def advance(self, milliseconds: int) -> None:
-        """Fire or reschedule the timers after the caller has moved `tenure.clock` forward by ``milliseconds``."""
+        """Fire or reschedule the timers after the caller has moved `tenure.now()` forward by ``milliseconds``."""
         self.advanced_ms += milliseconds
         for when, action in self.cancel_timers():
             if when <= clock.now():

@@ -15,12 +15,12 @@ import grpc.aio
 from tenure._base import errors
 from tenure._base.runtime import forks
 from tenure._base.runtime.loop import on_io_thread
+from tenure._base.values import Event, LeaseInfo, event, lease_info
 from tenure._session.connection.connection import Connection, is_task_cancelled
 from tenure._session.connection.jitter import negative_jitter, positive_jitter
 from tenure._session.connection.quota_log import log_if_exhausted
 from tenure._session.leases.waits import Waits
 from tenure.v1 import lease_pb2, lease_pb2_grpc, watch_pb2, watch_pb2_grpc
-from tenure.values import Event, LeaseInfo, event, lease_info
 
 __all__ = ["Watch", "observe"]
 __dir__ = __all__.copy

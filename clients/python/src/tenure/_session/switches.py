@@ -9,13 +9,12 @@ from types import TracebackType
 from typing import Any, Literal, NoReturn, Protocol
 
 from tenure._base import errors
-from tenure._base.forwarding import forward_old_names
 from tenure._base.names import normalize_name
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.loop import IOThread
 from tenure._base.runtime.scopes import BlockScope
+from tenure._base.values import from_message
 from tenure.v1 import switch_pb2
-from tenure.values import from_message
 
 __all__ = ["Guard", "SwitchInfo", "SwitchMode", "SwitchState", "enum_name", "switch_info"]
 
@@ -155,6 +154,3 @@ class Guard(NeedsAsyncWith):
         if self._stop_error is None and self._scope is not None:
             self._stop_error = why
             self._scope.stop(why.message)
-
-
-forward_old_names(__name__)

@@ -9,7 +9,6 @@ import re
 from datetime import timedelta
 
 from tenure._base import errors
-from tenure._base.forwarding import forward_old_names
 from tenure._base.text import format_value
 
 __all__ = ["Seconds", "milliseconds", "parse_milliseconds", "resolve_timeout", "seconds"]
@@ -73,6 +72,3 @@ def parse_milliseconds(time: Seconds, field: str, most: int) -> int:
         seconds(time, field)  # Validate the number before scaling it, so that an error quotes the caller's value.
         time = min(time, LONGEST * 1000) / 1000
     return milliseconds(time, field, most)
-
-
-forward_old_names(__name__)

@@ -9,7 +9,7 @@ import grpc
 import pytest
 import tenure
 from tenure._session.connection.switch_cache import Switches
-from tenure.switches import SwitchState, switch_info
+from tenure._session.switches import SwitchState, switch_info
 from tenure.v1 import session_pb2, switch_pb2
 
 from tests.client.double import Double, refusal

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import tenure
-from tenure.client import state_of
+from tenure._api.client import state_of
 
 from tests.client.program import EACH_SECOND
 from tests.client.sidecar_helpers import MANUAL, until_ended, until_served, working

@@ -10,7 +10,6 @@ from typing import Any, Literal, TypeVar, overload
 
 from tenure._api.run import current
 from tenure._base import errors
-from tenure._base.forwarding import forward_old_names
 from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._durable.approvals import Approval
@@ -383,6 +382,3 @@ def _outside_a_run(name: str, decorator: str) -> RuntimeError:
     message = f"{name} uses {decorator}, but was called outside a run, so it did nothing. {_IN_THREADS}"
     elsewhere = 'agent.idempotent(key=..., on_owner_loss="unknown", other_errors="in_doubt")'
     return RuntimeError(f"{message}. In a test, use tenure.testing.run. Elsewhere, use {elsewhere}")
-
-
-forward_old_names(__name__)

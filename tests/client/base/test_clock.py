@@ -8,8 +8,8 @@ import pytest
 import tenure
 from hypothesis import given
 from hypothesis import strategies as st
-from tenure import clock
-from tenure.clock import margin
+from tenure._base import clock
+from tenure._base.clock import margin
 
 from tests.client.session_helpers import validity
 
