@@ -15,7 +15,6 @@ export * from "./base/errors.js";
 export type { Logger } from "./base/log.js";
 export { NotNow, type NotNowOptions, Permanent, Retry, type RetryOptions } from "./base/outcomes.js";
 export type { EffectOptions, KeyOptions } from "./durable/forms/decorators.js";
-export type { OnceOptions, StepOptions } from "./durable/forms/older-forms.js";
 export type { LeaderOptions } from "./election/leader-options.js";
 export type { Reservation, ReserveOptions } from "./jobs/account.js";
 export type { ApprovalRequest, DecideOptions } from "./jobs/client/approvals.js";

@@ -26,12 +26,17 @@ import { type Guard, type GuardOptions, openGuard } from "../session/switches.js
 import { acceptCalls, finishCalls, type IdempotentOptions, idempotent } from "./idempotent.js";
 import { registered, registeredLeaders } from "./registry.js";
 import type { Handler } from "./run.js";
-import { currentContext, currentTerm, durable, election, jobs, serveJobs } from "./wiring.js";
+import { currentContext, currentTerm, election, jobs, serveJobs } from "./wiring.js";
 
 const SLOTS_MAX = 1_000;
 /** `close` aborts handlers without first letting them finish, so they get longer to clean up than in a shutdown. */
 const CLOSE_CLEAN_UP_MS = 25_000;
-const AGENT_OPTIONS: Record<keyof AgentOptions, OptionType> = { slots: "number", logger: "any", ...CONNECTION_OPTIONS };
+const AGENT_OPTIONS: Record<keyof AgentOptions, OptionType> = {
+  slots: "number",
+  logger: "any",
+  strict: "any",
+  ...CONNECTION_OPTIONS,
+};
 
 /** The options of `new Agent`. */
 export interface AgentOptions extends ConnectionOptions {
@@ -39,6 +44,8 @@ export interface AgentOptions extends ConnectionOptions {
   slots?: number;
   /** Defaults to standard error. */
   logger?: Logger;
+  /** Has no effect. It is accepted because programs of earlier releases pass it. */
+  strict?: true;
 }
 
 /** The options of `agent.run`. */
@@ -80,7 +87,14 @@ export class Agent implements AsyncDisposable {
 
   constructor(name: string, options: AgentOptions = {}) {
     checkOptions(options, "Agent", AGENT_OPTIONS);
-    const { slots = 1, logger = standardError, ...connection } = options;
+    const { slots = 1, logger = standardError, strict = true, ...connection } = options;
+    if (strict !== true) {
+      const message =
+        "strict: false is no longer supported, because a run could then repeat or lose work and still succeed. " +
+        'Let unfinished occurrences end on the old client, remove the option, and follow "Action needed" for 0.10.0 ' +
+        "in CHANGELOG.md";
+      throw new InvalidArgument(message, { facts: { field: "strict" } });
+    }
     if (!Number.isInteger(slots) || slots < 1 || slots > SLOTS_MAX) {
       throw new InvalidArgument(`slots must be a whole number from 1 to ${SLOTS_MAX}, not ${String(slots)}`);
     }
@@ -120,13 +134,10 @@ export class Agent implements AsyncDisposable {
     jobs().checkSchema(schema);
     if (definition) jobs().toJobSpec(name, definition); // Only validates. The worker deploys the definition.
 
-    // Otherwise the handler's call could be the first use, in the middle of a shutdown.
-    if (/\brun\.(step|once)\(/.test(String(handler))) durable();
-
     const isReload = this.#jobs.has(name);
     if (isReload) noteReload();
     this.#jobs.set(name, { handler, schema, definition });
-    registered.set(handler, { name, handler, schema, definition, isStrict: this.#connection.isStrict });
+    registered.set(handler, { name, handler, schema, definition });
     if (this.#replica) serveJobs(this.#replica, this.#jobs, this.#slots);
     return handler;
   }

@@ -1,16 +1,18 @@
 /** Functions that take effect once per key, inside or outside a run. */
 
 import { checkChoice, checkOptions, invalid } from "../base/arguments.js";
-import { checkFunction, ERROR_RULES } from "../base/checks.js";
+import { checkFunction } from "../base/checks.js";
 import { isPlainObject } from "../base/codec/json.js";
 import { identify } from "../base/codec/keys.js";
 import { type Duration, toMs } from "../base/durations.js";
 import { AgentClosed, SessionLost } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../base/log.js";
+import type { Place } from "../durable/forms/run-keys.js";
 import type { Connection } from "../session/connection/types.js";
-import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, type Policy, replay } from "../session/records/records.js";
-import { currentContext, currentTerm } from "./wiring.js";
+import type { ErrorOutcome } from "../session/records/error-outcomes.js";
+import { ANSWER_MS, Attempt, type Policy, replay } from "../session/records/records.js";
+import { currentContext, currentTerm, durable, jobs } from "./wiring.js";
 
 const USAGE = "agent.idempotent(fn, { key: (...args) => string })";
 /** The longest wait that the cluster accepts in one request. */
@@ -22,18 +24,22 @@ const WAIT_MIN_MS = 10;
 const running = new WeakMap<Connection, Set<Promise<unknown>>>();
 const closing = new WeakSet<Connection>();
 
-export interface IdempotentOptions<A extends unknown[] = never> extends ErrorRules {
-  /** Returns the idempotency key of a call. */
+export interface IdempotentOptions<A extends unknown[] = never> {
+  /** Returns the idempotency key of a call. A key from `run.key` puts the call on that run's recorded path. */
   key: (...args: A) => string;
   /** Returns the data that must be equal in all calls with one key. Defaults to the arguments. */
   payload?: (...args: A) => unknown;
   /** How long to keep the result, at most 90 days. Defaults to 30 days, or one day if there are very many records. */
   retention?: Duration;
   /**
-   * With "unknown", a crash or a timeout leaves the effect in doubt, and "retry" frees the key. The default is "retry".
-   * In a strict agent it is "unknown", and errors are judged like those of an `effect`.
+   * With "unknown", the default, a crash leaves the key in doubt, and errors are judged like those of an `effect`.
+   * With "retry", a crash or any error frees the key, so the work may repeat.
    */
   onOwnerLoss?: "retry" | "unknown";
+  /** Overrides the built-in rules for an error of the function, or returns undefined to apply them. */
+  classify?: (error: unknown) => ErrorOutcome | undefined;
+  /** The outcome of an error that no rule covers. Defaults to "inDoubt". "notDone" frees the key without proof. */
+  otherErrors?: ErrorOutcome;
   /** States that the function makes only one write, so that a clear rejection frees the key. See `effect`. */
   oneWrite?: boolean;
   /** The time to wait for a running call with the same key, before `RecordInProgress` is thrown. Defaults to 0. */
@@ -62,24 +68,26 @@ export function idempotent<A extends unknown[], T>(
     oneWrite: "boolean",
     wait: "any",
     isFinal: "function",
-    ...ERROR_RULES,
+    classify: "function",
+    otherErrors: "string",
   });
   if (!options?.key) throw invalid("key", `the option key is missing: ${USAGE}`);
-  checkChoice(options.onOwnerLoss, "onOwnerLoss", ["retry", "unknown"]);
-  const policy = choosePolicy(options, connection.isStrict);
-  checkPolicy(policy, 'Use them with onOwnerLoss: "unknown"');
+  const policy = choosePolicy(options);
   const waitMs = toMs(options.wait ?? 0, "wait");
   const retentionMs = options.retention === undefined ? undefined : BigInt(toMs(options.retention, "retention"));
   const ownerLoss = policy.repeat ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN;
 
   return async function (this: unknown, ...args: A): Promise<T> {
-    if (policy.repeat || options.otherErrors !== "inDoubt") connection.adviseStrict?.();
     const key = options.key(...args);
     if (typeof key !== "string" || /\p{Surrogate}/u.test(key)) throw invalid("key", "key must return valid text");
     const payload = options.payload ? options.payload(...args) : defaultPayload(args);
     const fingerprint = identify(payload, "pass { payload } to select the arguments to compare");
     const work = () => fn.apply(this, args);
-    const call = (whyStopped?: () => unknown) => callOnce({ key, fingerprint }, work, whyStopped);
+    const call = (whyStopped?: () => unknown): Promise<T> => {
+      const begin = (place?: Place) => callOnce({ key, fingerprint }, work, whyStopped, place);
+      const run = jobs.loaded?.findRunOfKey(connection, key);
+      return run ? durable().followPath(run, key, fn.name || "idempotent", begin) : begin();
+    };
     return currentTerm()?.keys.during(call) ?? call();
   };
 
@@ -87,16 +95,18 @@ export function idempotent<A extends unknown[], T>(
     { key, fingerprint }: Identity,
     work: () => T | PromiseLike<T>,
     whyStopped?: () => unknown,
+    place?: Place,
   ): Promise<T> {
     const session = await connection.session();
     const waitUntil = performance.now() + waitMs;
     for (;;) {
       const wait = Math.ceil(Math.min(Math.max(waitUntil - performance.now(), 0), WAIT_MAX_MS));
-      const request = { key, fingerprint, ownerLoss, retentionMs, waitMs: BigInt(wait) };
+      const request = { key, fingerprint, ownerLoss, retentionMs, waitMs: BigInt(wait), ...place?.fields };
       const timeoutMs = wait ? wait + ANSWER_MS : undefined;
       const begun = await session.call("beginRecord", request, { timeoutMs, startsWork: true });
       if (begun.outcome === BeginOutcome.NEW && begun.record) {
         const attempt = new Attempt(session, log, { key, attempt: begun.record.attempt }, fn);
+        await place?.start(attempt);
         // A handler or a leader may still make calls while the agent closes, because the replica waits for it.
         const term = currentTerm();
         const isLeading = term?.connection === connection && term.isRunning;
@@ -118,12 +128,16 @@ export function idempotent<A extends unknown[], T>(
   }
 }
 
-/** Fills in the agent's defaults. An option that frees the key without proof keeps its meaning in a strict agent. */
-function choosePolicy<A extends unknown[]>(options: IdempotentOptions<A>, isStrict = false): Policy {
-  const { onOwnerLoss = isStrict ? "unknown" : "retry", otherErrors = isStrict ? "inDoubt" : "notDone" } = options;
+function choosePolicy<A extends unknown[]>(options: IdempotentOptions<A>): Policy {
+  const { onOwnerLoss, otherErrors, classify, isFinal, oneWrite } = options;
+  checkChoice(onOwnerLoss, "onOwnerLoss", ["retry", "unknown"]);
+  checkChoice(otherErrors, "otherErrors", ["notDone", "inDoubt"]);
   const repeat = onOwnerLoss === "retry";
-  const needsProof = !repeat && otherErrors === "inDoubt" && (isStrict || options.oneWrite === true);
-  return { ...options, repeat, needsProof, isStrict: isStrict && needsProof };
+  if (repeat && (classify || otherErrors === "inDoubt")) {
+    const problem = "classify and otherErrors have no effect when every error frees the key";
+    throw invalid("classify", `${problem}. Use them with onOwnerLoss: "unknown"`);
+  }
+  return { isIdempotent: true, skipsProof: repeat || otherErrors === "notDone", repeat, oneWrite, classify, isFinal };
 }
 
 /** Keeps a hand-over, a run's report and `close` from cutting off a call whose function has started. */

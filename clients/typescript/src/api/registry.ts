@@ -3,5 +3,5 @@
 import type { LeaderSettings } from "../election/leader-options.js";
 import type { Job } from "../jobs/worker.js";
 
-export const registered = new WeakMap<object, Job & { readonly name: string; readonly isStrict?: boolean }>();
+export const registered = new WeakMap<object, Job & { readonly name: string }>();
 export const registeredLeaders = new WeakMap<object, { readonly name: string; readonly settings: LeaderSettings }>();

@@ -5,8 +5,6 @@ import { runKey } from "../base/codec/keys.js";
 import { decodeValue, encodeValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
 import { InvalidArgument, RunEnded, SessionLost } from "../base/errors.js";
 import { STORE_ELSEWHERE } from "../base/remedies.js";
-import type { OnceOptions, StepOptions } from "../durable/forms/older-forms.js";
-import type * as DurableCalls from "../durable/index.js";
 import type { Reservation, ReserveOptions } from "../jobs/account.js";
 import type { Attempt } from "../jobs/attempt.js";
 import { type CommandOptions, type CommandResult, runCommand } from "../jobs/commands/command.js";
@@ -42,7 +40,6 @@ export class Run<Payload = unknown> {
    */
   readonly signal: AbortSignal;
   readonly #attempt: Attempt;
-  readonly #loadDurable: () => typeof DurableCalls;
   #checkpoint: Uint8Array;
 
   static {
@@ -50,7 +47,7 @@ export class Run<Payload = unknown> {
   }
 
   /** Only the agent creates runs. In tests, use `runHandler` of "tenure/testing". */
-  constructor(attempt: Attempt, payload: Payload, loadDurable: () => typeof DurableCalls) {
+  constructor(attempt: Attempt, payload: Payload) {
     const { message } = attempt;
     this.id = message.runId;
     this.tenant = message.tenant;
@@ -64,7 +61,6 @@ export class Run<Payload = unknown> {
     this.idempotencyKey = message.idempotencyKey;
     this.signal = attempt.cancellation;
     this.#attempt = attempt;
-    this.#loadDurable = loadDurable;
     this.#checkpoint = message.checkpoint;
   }
 
@@ -87,29 +83,6 @@ export class Run<Payload = unknown> {
   /** Returns how long the run is certain to belong to this agent. After an interrupt, this is the time to clean up. */
   remainingMs(): number {
     return this.#attempt.remainingMs();
-  }
-
-  /**
-   * Calls `fn(input)` and stores its result, which later attempts get without the call.
-   *
-   * The name and the input, or `key`, identify the step, so an identical call gets the first result. Prefer `step`.
-   */
-  step<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: StepOptions): Promise<T> {
-    const { attach, runStep } = this.#loadDurable();
-    const work = () => runStep(attach(this.#attempt), name, input, fn, options);
-    return this.#attempt.calls.start(`run.step(${String(name)})`, work, "run.step");
-  }
-
-  /**
-   * Calls `fn(input)` once across all attempts at this occurrence. Later calls get its result.
-   *
-   * After a timeout, a broken connection or a crash, the effect is in doubt, and by default it is not repeated.
-   * Prefer `effect`, which is also safe after an unknown error and a change of the code. A strict agent requires it.
-   */
-  once<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: OnceOptions<I, T>): Promise<T> {
-    const { attach, runOnce } = this.#loadDurable();
-    const work = () => runOnce(attach(this.#attempt), name, input, fn, options);
-    return this.#attempt.calls.start(`run.once(${String(name)})`, work, "run.once");
   }
 
   /** The last state that this or an earlier attempt has stored with `checkpoint`, or undefined. */

@@ -27,7 +27,7 @@ export const metering = part<typeof import("../models/metering/fetch.js")>(() =>
 
 const extensions: Extensions = {
   attachDurable: (attempt) => durable().attach(attempt),
-  createRun: (attempt, payload) => new (jobs().Run)(attempt, payload, durable),
+  createRun: (attempt, payload) => new (jobs().Run)(attempt, payload),
   providers: {
     // Only `meteredFetch` and `patient` make the errors that these two look for.
     findOwnError: (error, costs) => providers.loaded?.providerErrors.findOwnError(error, costs),

@@ -1,9 +1,7 @@
 /** Checks of the arguments of steps, effects and idempotent functions. */
 
-import { checkChoice, invalid } from "./arguments.js";
+import { invalid } from "./arguments.js";
 import { typeName } from "./codec/json.js";
-
-export const ERROR_RULES = { classify: "function", otherErrors: "string" } as const;
 
 export function checkName(name: unknown, usage: string): void {
   if (typeof name !== "string" || !name) throw invalid("name", `the name must be non-empty text: ${usage}`);
@@ -13,9 +11,4 @@ export function checkFunction(fn: unknown, usage: string): void {
   if (typeof fn === "function") return;
   if (fn instanceof Promise) fn.catch(() => {}); // the error below is the one to report
   throw invalid("fn", `expected a function, not ${typeName(fn)}. Pass it without calling it: ${usage}`);
-}
-
-export function checkInDoubt<Choice>(inDoubt: Choice | undefined): Choice | "throw" {
-  if (typeof inDoubt !== "function") checkChoice(inDoubt, "inDoubt", ["throw", "repeat"], " or a function");
-  return inDoubt ?? "throw";
 }

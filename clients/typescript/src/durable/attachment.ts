@@ -57,7 +57,7 @@ class Attachment implements Durable {
 
   get metDoubt(): Error | undefined {
     const error = this.state.findRejection()?.error;
-    return this.state.facts.isStrict && error instanceof RecordUnknown ? error : undefined;
+    return error instanceof RecordUnknown ? error : undefined;
   }
 
   get isWorking(): boolean {

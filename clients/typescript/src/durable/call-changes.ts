@@ -10,10 +10,7 @@ import { callId } from "../base/codec/keys.js";
 import { attachChanges } from "../base/codec/results.js";
 import { VALUE_BYTES_MAX } from "../base/codec/values.js";
 import { errorText, quoted } from "../base/descriptions.js";
-import { ResultNotKept } from "../base/errors.js";
-import { CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
-import type { Entry } from "../jobs/reporting/call-log.js";
 import { Differences, pathTo } from "./changes/differences.js";
 import { fieldOf, listChangedFields } from "./changes/fields.js";
 import { type Cause, type Changes, type Key, listOmissions, type Omission, type Patch } from "./changes/patches.js";
@@ -22,9 +19,8 @@ import { inSlice, observe } from "./changes/slices.js";
 import { isInExposed, routeTo, Snapshot, type Visit } from "./changes/snapshots.js";
 import { Unrestored } from "./changes/unrestored.js";
 import { show } from "./facts.js";
-import { holdPath } from "./holds.js";
+import type { OmittedChanges } from "./omitted-changes.js";
 import type { RunState } from "./state.js";
-import type { StrictChanges } from "./strict-changes.js";
 
 export class Recording implements ChangingCall {
   /** The enclosing calls, and then this one. */
@@ -32,16 +28,14 @@ export class Recording implements ChangingCall {
   hasReturned = false;
   /** Why the changes cannot be stored, or "". */
   whyLost = "";
-  readonly #entry: Entry;
   readonly #patches: Patch[] = [];
   #snapshot: Snapshot | undefined;
   #isRunning = false;
   #hasResult = false;
   #hasChangedShared = false;
   #unrestored: Unrestored | undefined;
-  #hasOmitted = false;
   #isBlind = false;
-  /** Under `strict`: what a replay leaves out, and the fields that it also lacks if the changes are lost. */
+  /** What a replay leaves out, and the fields that it also lacks if the changes are lost. */
   readonly #omissions: Omission[] = [];
   readonly #changedFields: Key[][] = [];
 
@@ -50,10 +44,9 @@ export class Recording implements ChangingCall {
     readonly about: { key: string; name: string; detail: string },
     readonly loop: LoopState,
     readonly parent: Recording | undefined,
-    private readonly strict: StrictChanges | undefined,
+    readonly omitted: OmittedChanges,
   ) {
     this.lineage = [...(parent?.lineage ?? []), this];
-    this.#entry = state.context.callLog.current;
   }
 
   /** True once the call has returned, and its changes are stored with its result or with an enclosing call's. */
@@ -129,13 +122,11 @@ export class Recording implements ChangingCall {
     const [conflict] = restorer.settle((call) => call.lineage.includes(this));
     if (conflict) this.whyLost ||= `those of ${show(conflict.call.about)} were not restored`;
     this.#compareUnrestored();
-    if (this.#hasOmitted || this.#isBlind) this.state.handOver.hasUnstoredChanges = true;
-    const named = this.strict?.collect(this.#omissions, { isLost: this.whyLost !== "" });
-    const hasOmission = named ? named.length > 0 : this.#hasChangedShared || this.#hasOmitted;
-    const mayHaveMore = this.#isBlind || this.#snapshot?.isPartial === true;
-    if (this.strict && this.#isBlind) this.#showNotice();
-    const isIncomplete = hasOmission || mayHaveMore;
-    const switched = this.strict?.collectSwitched();
+    if (this.#isBlind) this.state.handOver.hasUnstoredChanges = true;
+    const named = this.omitted.collect(this.#omissions, { isLost: this.whyLost !== "" });
+    if (this.#isBlind) this.omitted.showNotice();
+    const isIncomplete = named.length > 0 || this.#isBlind || this.#snapshot?.isPartial === true;
+    const switched = this.omitted.collectSwitched();
     const isNeeded = this.#patches.length > 0 || this.whyLost !== "" || isIncomplete;
     if (!isNeeded && !switched) return "";
 
@@ -145,7 +136,7 @@ export class Recording implements ChangingCall {
       patches: this.#patches,
       shared: isIncomplete,
       switched,
-      omitted: named ?? (mayHaveMore && !hasOmission ? [] : undefined),
+      omitted: named,
     } satisfies Changes);
     if (measure(text) > VALUE_BYTES_MAX) {
       if (!isNeeded) return "";
@@ -156,27 +147,26 @@ export class Recording implements ChangingCall {
     const why = `the changes of ${show(this.about)} to its context are not stored (${this.whyLost})`;
     context.log.warn(`a later attempt repeats a step, or is held at an effect: ${quoted(why)}. Keep plain data there`);
     replay.noteUnreplayable(why);
-    this.#showNotice();
+    this.omitted.showNotice();
     this.#omit("unstored", this.#changedFields);
     if (!this.#omissions.some((each) => each.cause === "unstored")) this.#omit("unstored", [[0]]);
-    const omitted = this.strict?.collect(this.#omissions, { isLost: true });
+    const omitted = this.omitted.collect(this.#omissions, { isLost: true });
     return JSON.stringify({ ...origin, lost: this.whyLost, omitted } satisfies Changes);
   }
 
   /** Takes the changes of a replayed outcome. They are restored when the call returns. */
-  async load(text: string): Promise<void> {
+  load(text: string): void {
     const { context, restorer } = this.state;
     // Two loops can make the same call of an effect. Its function ran once, so only the first loop gets the changes.
     const firstLoop = restorer.loops.get(this.about.key) ?? this.loop.key;
     if (!text || firstLoop !== this.loop.key) return;
     restorer.loops.set(this.about.key, this.loop.key);
-    const { occurrence, token, patches, lost = "", shared, omitted }: Changes = JSON.parse(text);
+    const { occurrence, token, patches, shared, omitted }: Changes = JSON.parse(text);
     // An effect with job scope may have happened in another occurrence, whose state is not this one's.
-    if (occurrence !== callId(context.message.idempotencyKey)) return this.#showNotice();
-    // `strict` shows a named omission only if this attempt lacks it.
-    if (shared && !(this.strict && omitted?.length)) this.#showNotice();
+    if (occurrence !== callId(context.message.idempotencyKey)) return;
+    // A named omission is shown only if this attempt lacks it.
+    if (shared && !omitted?.length) this.omitted.showNotice();
     if (patches) restorer.add({ call: this, token, patches });
-    else if (!this.strict) await this.giveUp(token, lost, []);
   }
 
   /** Notes that the caller gets the outcome now. */
@@ -189,44 +179,14 @@ export class Recording implements ChangingCall {
     this.state.restorer.restore((call) => call === this);
   }
 
-  /** Holds the occurrence for changes of the run with this token, unless a person has accepted their loss. */
-  async giveUp(token: number, cause: string, omissions: Omission[]): Promise<void> {
-    const { state, strict } = this;
-    this.#showNotice();
-    strict?.add(omissions);
-    if (strict) return await strict.holdIfIncomplete();
-    const isFromThisRun = token === state.restorer.token;
-    if (isFromThisRun || state.facts.isCleared(BigInt(token))) return;
-    const why = `the changes of ${show(this.about)} to its context cannot be restored (${cause})`;
-    // A cluster without the journal cannot hold a path, so the call fails instead.
-    if (!state.replay.isOn) throw new ResultNotKept(why, { reason: "RESULT_NOT_KEPT" });
-    throw await holdPath(state, this.about, `${why}. Accept the new path to continue without them`);
-  }
-
-  noteOmitted(): void {
-    this.#hasOmitted = true;
-  }
-
   /** Notes edits that the replay has left out. */
   noteSkipped(omissions: Omission[]): void {
-    if (!this.strict) this.#showNotice();
-    else if (this.hasReturned) this.state.restorer.incomplete.add(this);
-    this.strict?.add(omissions);
-  }
-
-  holdIfIncomplete(): Promise<never> | undefined {
-    return this.strict?.holdIfIncomplete();
-  }
-
-  /** Reports that the result is from a person or a lookup, so that the call's changes are unknown. */
-  reportNotRestored(): void {
-    this.#entry.state = CallState.REUSED;
-    this.#showNotice();
+    if (this.hasReturned) this.state.restorer.incomplete.add(this);
+    this.omitted.add(omissions);
   }
 
   #omit(cause: Cause, paths: Key[][]): void {
-    this.#hasOmitted ||= cause === "hidden" && paths.length > 0;
-    if (this.strict) for (const path of paths) this.#omissions.push({ cause, path });
+    for (const path of paths) this.#omissions.push({ cause, path });
   }
 
   /** Keeps the edits of a shared object, by which a replay tells whether the object has them. */
@@ -238,10 +198,6 @@ export class Recording implements ChangingCall {
     } catch {
       this.#omit("shared", listChangedFields(visit));
     }
-  }
-
-  #showNotice(): void {
-    this.state.notices.add(CallNotice.STATE_NOT_RESTORED, this.about, this.#entry);
   }
 
   #compareUnrestored(): void {
@@ -299,10 +255,10 @@ export class Recording implements ChangingCall {
       const isShared = restorer.claimAndCheckShared(route);
       if (isShared) {
         this.#hasChangedShared = true;
-        if (this.strict) this.#omitShared(this.#snapshot, visit);
+        this.#omitShared(this.#snapshot, visit);
         continue;
       }
-      if (this.strict) for (const each of listChangedFields(visit)) this.#changedFields.push(each);
+      for (const each of listChangedFields(visit)) this.#changedFields.push(each);
       const edits = differences.list(visit);
       if (!edits.length) continue;
       restorer.noteEdits(writer, route, edits);
@@ -319,12 +275,15 @@ export async function settleChanges({ restorer }: RunState, isChosen: (call: Cha
     const [conflict] = restorer.settle(isChosen);
     for (const call of restorer.incomplete) {
       restorer.incomplete.delete(call);
-      const holding = call.holdIfIncomplete();
+      const holding = call.omitted.holdIfIncomplete();
       if (holding) await holding;
     }
     if (!conflict) return;
     const omissions = listOmissions(conflict.patches[0]?.targets ?? [], "misfit");
     restorer.dropFirstPatch(conflict);
-    await conflict.call.giveUp(conflict.token, "the data is not as the call had found it", omissions);
+    const { omitted } = conflict.call;
+    omitted.showNotice();
+    omitted.add(omissions);
+    await omitted.holdIfIncomplete();
   }
 }

@@ -1,4 +1,4 @@
-/** The one description of a call that every form of step and effect gives to the engine. */
+/** The description of a call that the wrappers and the agent loops give to the engine. */
 
 import type { Shown } from "../jobs/reporting/call-log.js";
 import type { Entry } from "./journal/entries.js";
@@ -9,18 +9,14 @@ export interface Callee {
   readonly self?: unknown;
 }
 
-/** One call of a step or an effect, in any of their forms. */
+/** One call of a step or an effect. */
 export interface Call<T> {
   readonly name: string;
   /** The texts that operators see. */
   readonly description: { name: string; detail: string };
-  /** True for `step()` and `effect()`, and false for `run.step` and `run.once`. */
-  readonly decorated: boolean;
-  /** True if the user has wrapped the function. The calls of an agent loop are only `decorated`. */
-  readonly isWrapped?: boolean;
   /** How the call is reported, beyond its description. Tenure's own steps lack it, and are not reported. */
   readonly shown?: Partial<Shown>;
-  /** Chooses the caught errors that are replayed. By default, those are all errors of a wrapped function. */
+  /** Chooses the caught errors that are replayed. Without it, none is. */
   readonly keepsError?: (error: unknown) => boolean;
   /** True for the step around a tool's own step or effect. It stores only the errors that the model is told. */
   readonly isWrapper?: boolean;

@@ -107,13 +107,13 @@ export function decideStep(step: { wasSaved: boolean; isUsable: boolean }): Deci
 
 /** Decides whether a step whose function has returned may store its result and return it. */
 export function decideStepResult(facts: Facts, stepId: string, given: { isInEffect: boolean }): Decision {
-  // Rule "Hidden doubt": under `strict`, a step that has caught the error of an effect in doubt stops the attempt. Its
+  // Rule "Hidden doubt": a step that has caught the error of an effect in doubt stops the attempt. Its
   // stored result would hide the person's answer, and a model that reads it would ask for the effect again.
   const doubt = [...facts.doubts.values()].find(
     (it) => it.inside.includes(stepId) && !facts.finishedEffects.has(it.key),
   );
   // An enclosing effect may finish, or it would be left in doubt too.
-  if (!doubt || !facts.isStrict || given.isInEffect) return RUN;
+  if (!doubt || given.isInEffect) return RUN;
   return { action: "stop", why: `the effect ${show(doubt)} is in doubt, and a step has caught its error` };
 }
 
@@ -123,7 +123,7 @@ export function hasOtherArguments(facts: Facts, call: EffectCall): boolean {
   const record = facts.effects.get(call.key);
   if (!record || !mayHaveHappened(record)) return false;
   const recorded = record.placement?.arguments;
-  if (!recorded || !call.digests) return false; // Older records and the older forms have no digests.
+  if (!recorded || !call.digests) return false; // Older records and the tools of a loop have no digests.
   return recorded !== call.digests;
 }
 
@@ -138,7 +138,7 @@ export function decideOtherArguments(facts: Facts, call: EffectCall, given: { ha
   else if (given.hasSwappedSteps) cause = explanations.AFTER_SWAP;
   // Rule "Key in a step": a replayed step has used this key, and without the replay other arguments would be an error.
   // An identical step is exempt, because the handler's own retry loop repeats it for the same work.
-  else if (facts.isStrict && isUsedByOtherCall(facts, record, call)) cause = explanations.AFTER_USE;
+  else if (isUsedByOtherCall(facts, record, call)) cause = explanations.AFTER_USE;
   else return REPLAY;
   let why = `${cause}, and the effect ${show(call)} is now called with other arguments than when it happened`;
   if (cause === explanations.AFTER_USE)
@@ -157,7 +157,7 @@ function isUsedByOtherCall(facts: Facts, record: Record, call: EffectCall): bool
 
 /** Returns whether a new effect without a key looks like the handler's retry of an effect that is now in doubt. */
 export function mayRepeatDoubt(facts: Facts, call: EffectCall): boolean {
-  if (!facts.doubts.size || call.keyDefinition || !call.isWrapped) return false;
+  if (!facts.doubts.size || call.keyDefinition || !call.digests) return false;
   const ownArguments = call.digests.split(".").slice(0, -1); // The last digest is that of `this`.
   for (const doubt of facts.doubts.values()) {
     if (doubt.name !== call.name) continue;
@@ -205,8 +205,8 @@ export function decideEffect(facts: Facts, call: EffectCall, given: { mayWait: b
   // Rule "Recorded effect": a record that is done, failed, running or in doubt answers, or the effect would repeat.
   if (facts.hasAnswer(call.key)) return REPLAY;
   // Rule "Recorded path": a new effect starts only once the attempt has reached every earlier one that may have
-  // happened, because it could be one of them in another form. Handlers with only `run.once` have no path.
-  if (!facts.hasPath || !facts.effects.size) return RUN;
+  // happened, because it could be one of them in another form.
+  if (!facts.effects.size) return RUN;
   // Waiting effects poll this, so only the first record is computed until a hold needs them all.
   const unreached = iterateUnreached(facts, call);
   const first = unreached.next();
@@ -222,7 +222,7 @@ export function decideEffect(facts: Facts, call: EffectCall, given: { mayWait: b
 export function isEarlierDoubt(facts: Facts, call: EffectCall): boolean {
   // After a restore, each new effect is put in doubt anyway, and a person can settle them together.
   if (facts.run.restored) return false;
-  return call.decorated && !facts.doubts.has(call.key);
+  return !facts.doubts.has(call.key);
 }
 
 /** Decides by the answer of an effect's `inDoubt` function whether try number `tryNumber` runs. */
@@ -233,16 +233,14 @@ export function decideLookup(facts: Facts, call: EffectCall, answer: Lookup, try
   const record = facts.effects.get(call.key);
   // The answer is unclear. If an operator has already allowed this try, another hold would ask them forever.
   const isAllowedByOperator = record?.resolved && record.attempt === tryNumber - 1;
-  if (isAllowedByOperator) return RUN;
-  // The older forms take an unclear answer for the result.
-  return call.decorated ? { action: "hold", why: "" } : REPLAY;
+  return isAllowedByOperator ? RUN : { action: "hold", why: "" };
 }
 
 /** Decides whether an effect that has happened answers this call. `wasCalled` is true for a repeat. */
 export function decideMerge(facts: Facts, call: EffectCall, given: { wasCalled: boolean }): Decision {
-  // Rule "Merge": under `strict`, a second identical call is held. Accepting that excuses only this effect.
-  // A key is its author's word that the calls are one. So is the name of an older form.
-  if (!facts.isStrict || call.keyDefinition || !call.isWrapped) return REPLAY;
+  // Rule "Merge": a second identical call is held. Accepting that excuses only this effect.
+  // A key is its author's word that the calls are one.
+  if (call.keyDefinition || !call.digests) return REPLAY;
   const record = facts.effects.get(call.key);
   const isRepeat = given.wasCalled || (record && isInsideReplayedCall(facts, record));
   if (!isRepeat || facts.accepted.has(`merge ${call.key}`)) return REPLAY;
@@ -251,8 +249,8 @@ export function decideMerge(facts: Facts, call: EffectCall, given: { wasCalled: 
 
 /** Decides whether a replayed call continues although one of its recorded changes is missing. */
 export function decideUnrestored(facts: Facts, key: string): Decision {
-  // Rule "Unrestored state": under `strict`, it is held. Accepting that excuses only this call.
-  return !facts.isStrict || facts.accepted.has(`state ${key}`) ? REPLAY : { action: "hold", why: "" };
+  // Rule "Unrestored state": it is held. Accepting that excuses only this call.
+  return facts.accepted.has(`state ${key}`) ? REPLAY : { action: "hold", why: "" };
 }
 
 // ---- a model turn, and the handler's return
@@ -298,11 +296,11 @@ export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
   const abandoned = unreached.filter((each) => each.state === RecordState.RETRYABLE && !each.fingerprint.length);
   const holds = abandoned.map((about): Hold => ({ action: "hold", why: explanations.explainAbandoned(about), about }));
   // Both questions are asked together. Otherwise the answer about an abandoned try would only lead to the next hold.
-  return facts.isStrict ? [...holds, ...listStrictHolds(facts, skipped).slice(0, 1)] : holds;
+  return [...holds, ...listPathHolds(facts, skipped).slice(0, 1)];
 }
 
-/** Returns a hold for each effect that a strict agent's return lacks. */
-function listStrictHolds(facts: Facts, skipped: Record[]): Hold[] {
+/** Returns a hold for each effect that the handler's return lacks. */
+function listPathHolds(facts: Facts, skipped: Record[]): Hold[] {
   // Rule "Same path": the handler may have taken another branch, so not even a key excuses an unreached effect.
   const missing = skipped.filter((each) => !facts.isAccepted(each.runToken));
   return [
@@ -318,7 +316,7 @@ function isReplaced(facts: Facts, record: Record): boolean {
 
 /** Returns the effects that an earlier attempt meant to make, and that this one has not called. */
 export function listDropped(facts: Facts): Record[] {
-  // Rule "Dropped effect": under `strict`, a success needs each approved effect, and each undone one whose error is not
+  // Rule "Dropped effect": a success needs each approved effect, and each undone one whose error is not
   // known to be caught. endings.ts exempts needless fallbacks, and effects that another occurrence took over.
   const notDone = [...facts.effects.values()].filter((each) => isLeftUndone(facts, each) && !isReplaced(facts, each));
   const due = [...notDone, ...facts.listApproved()].filter((each) => !facts.isAccepted(each.runToken));
@@ -341,8 +339,9 @@ function isLeftUndone(facts: Facts, record: Record): boolean {
   return wasTried && isNotDone && !facts.caught.has(facts.idOf(record.key));
 }
 
-/** Returns the decorated effects that may have happened, and that the attempt has not reached. */
+/** Returns the effects that may have happened, and that the attempt has not reached. */
 export function listSkipped(facts: Facts): Record[] {
+  // An older client has stored some effects without this flag, and a success does not need those.
   return facts.listPossible().filter((each) => each.placement?.decorated && !isReached(facts, each));
 }
 
@@ -376,7 +375,7 @@ function* chain<T>(...parts: Iterable<T>[]): Generator<T> {
 /** Returns the effects that only their keys excuse, although those have the same value as the call's. See Same path. */
 function listSameKeyValue(facts: Facts, call: EffectCall): Record[] {
   const { keyFor } = call;
-  if (!facts.isStrict || !keyFor) return [];
+  if (!keyFor) return [];
   const sameValue = [...facts.keyedNames].flatMap((name) => facts.effects.get(keyFor(name)) ?? []);
   const possible = sameValue.filter((each) => mayHaveHappened(each) && !isAnswered(facts, each));
   return possible.filter((each) => isExcused(facts, each, call) && !isOwed(facts, each, call));
@@ -424,7 +423,7 @@ function isOwed(facts: Facts, record: Record, call: EffectCall): boolean {
 /** Returns whether a key can excuse the record before a new effect at all. See Same path and One answer. */
 function trustsKey(facts: Facts, record: Record): boolean {
   // After calls have overlapped or were cancelled, items may come in any order. The return still checks them all.
-  return !facts.isStrict || facts.mayChangeOrder || isAnswered(facts, record);
+  return facts.mayChangeOrder || isAnswered(facts, record);
 }
 
 function isAnswered(facts: Facts, record: Record): boolean {
@@ -434,8 +433,7 @@ function isAnswered(facts: Facts, record: Record): boolean {
 
 /** Returns whether the present code would give the record's work the same key, so that it cannot be repeated. */
 function isKnownByKey(facts: Facts, record: Record, call: EffectCall): boolean {
-  // Rule "Keys": such an effect need not be reached, so a work list can shrink. Its arguments may change too.
-  if (!facts.hasDecoratedCall) return false;
+  // Rule "Keys": a new effect need not wait for such a one, so items can swap. Its arguments may change too.
   // By the rule Loss, a key excuses nothing after a loss. After an earlier attempt's loss, `definition` below is "".
   if (record.begunMs >= facts.lostStepMs || facts.followsUnreachedRequest(record)) return false;
   const definition = record.placement?.keyDefinition ?? "";

@@ -15,7 +15,6 @@ import { quoted } from "../base/descriptions.js";
 import { ApprovalRejected, RecordInProgress, RecordUnknown, ResultNotKept, TenureError } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy, type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
-import { warnOnce } from "../base/log.js";
 import { throwAsRunEnded } from "../jobs/context.js";
 import { effectsNotEnabled, supports } from "../session/older-sidecars.js";
 import { mayAwaitApproval } from "../session/records/evidence.js";
@@ -23,7 +22,6 @@ import { RequestLog } from "../session/records/observed-requests.js";
 import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
 import type { Call, RunUserCode } from "./calls.js";
-import { watchArguments } from "./changes/arguments.js";
 import {
   decideLookup,
   decideMerge,
@@ -34,11 +32,11 @@ import {
 } from "./decisions.js";
 import { REPEATED_TOOL } from "./explanations.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
-import { holdPath } from "./holds.js";
+import { holdAttempt, holdPath } from "./holds.js";
 import { JournaledCall } from "./journaled-calls.js";
 import { explainNotKept } from "./oversized.js";
-import { type Admission, holdError } from "./path.js";
-import type { RunState } from "./state.js";
+import type { Admission } from "./path.js";
+import { conflictError, type RunState } from "./state.js";
 
 /** The wait for another attempt is split, so that the end of the run is noticed without abandoning a request. */
 const WAIT_MS = 2000;
@@ -59,7 +57,6 @@ interface Rules<T> {
 }
 
 export async function performEffect<T>(state: RunState, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
-  state.context.connection.adviseStrict?.();
   const key = runKey(state.context.message, suffix);
   const journaled = new JournaledCall(state, call, key);
   await journaled.enter();
@@ -84,8 +81,6 @@ class Effect<T> {
       name: call.description.name,
       detail: call.description.detail,
       key,
-      decorated: call.decorated,
-      isWrapped: call.isWrapped ?? false,
       inside: state.scope.inside,
       keyDefinition: rules.keyDefinition,
       keyFor: rules.keyFor,
@@ -129,7 +124,7 @@ class Effect<T> {
       throw invalid("fn", `effect ${name} has not started, because its tool has already failed`);
     }
     const feature = hasJobScope ? "jobScope" : "paths";
-    if (call.decorated && !supports(message, feature)) throw effectsNotEnabled(name, message.featureLevel, feature);
+    if (!supports(message, feature)) throw effectsNotEnabled(name, message.featureLevel, feature);
     if (inside.includes(callId(key))) {
       throw invalid("key", `effect ${name} calls itself, and would wait forever. Give the calls other keys`);
     }
@@ -141,8 +136,7 @@ class Effect<T> {
   async #replayOrPerform(): Promise<T> {
     const { key, rules } = this;
     const { context, facts, path, approvals, handOver } = this.state;
-    if (facts.isStrict && !this.call.decorated) await this.#rejectNewOlderForm();
-    handOver.isExpected ||= this.call.decorated;
+    handOver.isExpected = true;
     if (rules.approval) approvals.throwIfRejected(this.#effect, rules.approval);
     await this.#compareArguments();
     const elsewhere = await this.#findInJob();
@@ -167,22 +161,7 @@ class Effect<T> {
     // A shutdown may have begun during the waits above. The hand-over then goes before a hold, because the effect that
     // was not reached may belong to a task that only waits for the hand-over.
     if (this.#isNewWork) await handOver.admitEffect(this.call, this.journaled);
-    return context.effects.during(
-      { id: callId(key), isProtected: facts.hasPath, mayRepeat: rules.policy.repeat },
-      begin,
-    );
-  }
-
-  /** Rejects `run.once`, unless an earlier attempt has recorded this call. That lets a started occurrence replay. */
-  async #rejectNewOlderForm(): Promise<void> {
-    const { state, call, key } = this;
-    await state.path.isNotDone(key); // This loads the records.
-    if (state.facts.effects.has(key)) return;
-    const name = quoted(call.name);
-    const problem = `run.once(${name}) has not started, because it can repeat an effect, which a strict agent forbids`;
-    const error = invalid("fn", `${problem}. Wrap the function in effect(${name}, fn), and call that instead`);
-    state.reject(Symbol(), error); // The attempt fails even if the handler catches this.
-    throw error;
+    return context.effects.during({ id: callId(key), mayRepeat: rules.policy.repeat }, begin);
   }
 
   get #isNewWork(): boolean {
@@ -207,7 +186,7 @@ class Effect<T> {
     const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt }, this.call.name);
     replay.hasTriedEffect = true;
     attempt.name = begun.record.name;
-    if (hold) return this.#hold(attempt, hold);
+    if (hold) return holdAttempt(this.state, attempt, hold);
     attempt.mayAwaitApproval = mayAwaitApproval(earlier);
     attempt.attach = (result) => this.journaled.attachChanges(result);
     const value = await context.durations.measure(this.call.name, () => this.#start(attempt, isAfterRequest));
@@ -284,22 +263,21 @@ class Effect<T> {
   /** Begins the record. If another attempt still runs the effect, waits for its outcome. */
   async #begin({ standsFor = "", peek = false } = {}): Promise<Begun> {
     const { key } = this;
-    const { context, facts } = this.state;
-    const { session, message } = context;
+    const { context, facts, path } = this.state;
     const request = {
       key,
       peek,
       // A hold must end in doubt even if this process dies, whatever the effect's own policy is.
       ownerLoss: this.rules.policy.repeat && !standsFor ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN,
       waitMs: BigInt(WAIT_MS),
-      ...(supports(message, "effectNames") && this.call.description),
-      ...(supports(message, "paths") && { placement: this.#place(standsFor) }),
+      ...this.call.description,
+      placement: path.place(this.#effect, standsFor),
     };
     const options = { timeoutMs: WAIT_MS + ANSWER_MS, startsWork: !peek && !standsFor };
     try {
       for (;;) {
         context.throwIfEnded();
-        const begun = await session.call("beginRecord", request, options);
+        const begun = await context.session.call("beginRecord", request, options);
         if (begun.outcome !== BeginOutcome.IN_PROGRESS) return begun;
       }
     } catch (error) {
@@ -308,25 +286,6 @@ class Effect<T> {
       facts.noteNotBegun(key);
       throw error;
     }
-  }
-
-  /** Returns the effect's place on the path, for later attempts. */
-  #place(standsFor: string) {
-    const { context, path } = this.state;
-    const { decorated, keyDefinition, inside, digests, hasJobScope } = this.#effect;
-    // A step that was not stored may answer differently in a later attempt, which must then reach this effect.
-    // Recording the effect as decorated and without a key definition enforces that.
-    const form = path.stepNotStored ? { decorated: true } : { decorated, keyDefinition };
-    const placement = { ...form, inside: inside.join("/"), standsFor };
-    if (!supports(context.message, "journal")) return placement;
-    return { ...placement, arguments: digests, afterLoss: path.stepNotStored, jobScope: hasJobScope };
-  }
-
-  /** Puts the begun record in doubt without calling the function, so that a person decides about it. */
-  async #hold(attempt: Attempt, why: string): Promise<never> {
-    await attempt.fail(why, "held");
-    this.state.stopEffects(why);
-    throw holdError(why);
   }
 
   /** Performs the effect, unless a lookup finds it or a check at the last moment stops it. */
@@ -338,18 +297,16 @@ class Effect<T> {
       await attempt.fail("the caller gave up before it began", "notDone");
       throw error;
     };
-    this.#warnIfNewWithoutPath(attempt);
     state.effectArguments.set(key, rules.arguments);
 
     // After a restore from a backup, even an effect with a new record may have happened.
     const mayHaveHappened = rules.policy.repeat && (attempt.id.attempt > 1 || message.restored);
     const found = mayHaveHappened ? await this.#lookUp(attempt.id.attempt).catch(giveUp) : undefined;
     const { action } = decideLookup(facts, this.#effect, classifyLookup(found), attempt.id.attempt);
-    if (action === "hold") return this.#hold(attempt, this.#explainUnclearLookup(found));
+    if (action === "hold") return holdAttempt(this.state, attempt, this.#explainUnclearLookup(found));
     if (action === "replay") return this.#keepFound(attempt, found as T);
 
-    const isEarlierTryRuledOut = !mayHaveHappened || rules.lookup !== undefined;
-    attempt.untried = supports(message, "paths") && isEarlierTryRuledOut;
+    attempt.untried = !mayHaveHappened || rules.lookup !== undefined;
     // `#replayOrPerform` checks the approval only for an effect that has certainly not happened.
     // This covers the others.
     const waits = await this.#mustAwaitApproval({ isAfterRequest }).catch(giveUp);
@@ -367,17 +324,8 @@ class Effect<T> {
   #keepFound(attempt: Attempt, found: T): Promise<T> {
     this.state.facts.noteReplay(this.key);
     this.state.replay.hasNewEffect = true;
-    this.journaled.changes?.reportNotRestored(); // What the earlier try had changed is unknown.
+    this.journaled.changes?.omitted.reportUnknown(); // What the earlier try had changed is unknown.
     return attempt.keep(found, this.rules.policy);
-  }
-
-  #warnIfNewWithoutPath(attempt: Attempt): void {
-    const { context, facts } = this.state;
-    const { name } = this.call;
-    const isNewInLaterAttempt = context.message.hasEffects && attempt.id.attempt === 1;
-    if (!isNewInLaterAttempt || facts.hasPath) return;
-    const risk = `run.once(${quoted(name)}) is new in a later attempt, and repeats an effect if the code has changed`;
-    warnOnce(context.log, `new ${name}`, `${risk}. A function wrapped in effect() is held in that case`);
   }
 
   #explainUnclearLookup(found: unknown): string {
@@ -404,15 +352,9 @@ class Effect<T> {
     // The effect has happened, so its result is kept even if the journal cannot be saved.
     const noteBypassed = () => state.replay.saveBypassed(callId(key)).catch(() => {});
     const work = state.facts.covered.has(callId(key)) ? () => invoke().finally(noteBypassed) : invoke;
-    // Under `strict`, `JournaledCall` watches the arguments.
-    const given = state.facts.isStrict ? [] : (call.given ?? []).filter((each) => each !== call.callee.self);
-    const compareArguments = given.length ? watchArguments(given) : undefined;
     try {
       const value = await this.runUserCode(() => attempt.perform(work, this.rules.policy));
-      const hasChanged = compareArguments?.(value, state.scope.loop?.roots) === "public";
-      if (hasChanged) state.notices.add(CallNotice.STATE_NOT_RESTORED, this.#effect);
-      if (attempt.returnedFailure) state.context.callLog.current.fail(attempt.returnedFailure);
-      else state.replay.hasNewEffect = true;
+      state.replay.hasNewEffect = true;
       return value;
     } catch (error) {
       if (attempt.isUncertain) state.uncertainEffects.set(key, { error, inside: this.#effect.inside });
@@ -450,8 +392,8 @@ class Effect<T> {
     if (parent && isSettledByOperator) state.aroundSettled.add(parent);
     const changes = readChanges(begun.record?.result);
     // An operator supplies only a result, so the effect's changes to its loop's state are reported as not restored.
-    if (!changes && isSettledByOperator) this.journaled.changes?.reportNotRestored();
-    await this.journaled.loadChanges(changes);
+    if (!changes && isSettledByOperator) this.journaled.changes?.omitted.reportUnknown();
+    this.journaled.loadChanges(changes);
     return result;
   }
 
@@ -466,8 +408,8 @@ class Effect<T> {
     if (first === undefined) state.effectArguments.set(key, rules.arguments);
     else if (first !== rules.arguments) {
       const remedy = `Add what tells the calls apart to the key. ${REPEATED_TOOL}`;
-      state.conflict(call, "one key and different arguments", remedy);
-    } else if (call.isWrapped) state.notices.add(CallNotice.MERGED, this.#effect);
+      throw conflictError(call, "one key and different arguments", remedy);
+    } else if (rules.digests) state.notices.add(CallNotice.MERGED, this.#effect);
   }
 }
 

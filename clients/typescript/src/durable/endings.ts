@@ -27,12 +27,9 @@ export async function checkSuccess(state: RunState): Promise<void> {
   const { context, facts, replay } = state;
   if (!context.message.hasPath || state.approvals.requests.size) return;
   await replay.load();
-  if (facts.isStrict) {
-    for (const id of findNeedlessFallbacks(replay.journal)) facts.caught.add(id);
-    await reachTakenOver(state);
-  }
-  const holds = replay.isOn || facts.isStrict ? decideReturn(facts, replay.journal.stops.values()) : [];
-  for (const { about, why, holdsPath } of holds) {
+  for (const id of findNeedlessFallbacks(replay.journal)) facts.caught.add(id);
+  await reachTakenOver(state);
+  for (const { about, why, holdsPath } of decideReturn(facts, replay.journal.stops.values())) {
     if (holdsPath) throw await holdPath(state, about, why);
     await holdTry(context, about, why);
   }
@@ -71,12 +68,8 @@ export async function closeJournal(
 
   const described = failure && describeFailure(state, failure.error, providers);
   const ending = decideEnding(describeAttempt(state), described);
-  if (state.facts.isStrict) {
-    const asked = new Map(
-      [...state.approvals.requests.values()].map((each) => [callId(each.effect ?? ""), each.jobScope]),
-    );
-    noteUnfinished(journal, new Set(described && [...described.ending, ...described.uncaught]), asked);
-  }
+  const asked = new Map([...state.approvals.requests.values()].map((it) => [callId(it.effect ?? ""), it.jobScope]));
+  noteUnfinished(journal, new Set(described && [...described.ending, ...described.uncaught]), asked);
   for (const [owed, released] of ending.releases) {
     if (released.length) journal.release(released, owed, state.path.withOtherArguments);
   }
@@ -157,7 +150,7 @@ function describeFailure(state: RunState, error: unknown, providers: ProviderErr
     ending: new Set(ending),
     uncaught: listUncaught(replay, ending),
     batches: new Set(raised.filter((each) => enclosing.has(each.call))),
-    recovered: new Set(replay.journal.findRecovered({ needsEqualArguments: state.facts.isStrict }).keys()),
+    recovered: new Set(replay.journal.findRecovered({ needsEqualArguments: true }).keys()),
     bare: new Set(replayed.filter((each) => each.bare)),
     replaced: listReplaced(
       state,

@@ -24,7 +24,7 @@ export function explainNewEffect(facts: Facts, call: Named, closest: Record, unr
   const problem = `this attempt has not reached ${missing} ${show(closest)}, so ${show(call)} did not start`;
   let advice = explainReplacedLoop(facts, closest);
   if (facts.oversizedRepeat && closest.placement?.afterLoss) advice ||= `: ${facts.oversizedRepeat}`;
-  if (facts.isStrict) advice ||= `, or the handler has taken another path. ${advise(closest)}`;
+  advice ||= `, or the handler has taken another path. ${advise(closest)}`;
   return `${problem}. It may be the same work in another form${advice}`;
 }
 

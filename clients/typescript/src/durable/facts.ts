@@ -18,17 +18,13 @@ export const CHECKPOINT = "checkpoint";
 export type Named = Pick<Record, "key" | "name" | "detail">;
 
 export interface EffectCall extends Named {
-  /** False for the older forms. */
-  decorated: boolean;
-  /** True if the user has wrapped the function. The tools of an agent loop are only `decorated`. */
-  isWrapped: boolean;
   /** The ids of the enclosing calls. */
   inside: readonly string[];
   /** How `{ key }` derives the key, or "" without that option. */
   keyDefinition: string;
   /** With `{ key }`: returns the key that the effect of this name would have for the same value. */
   keyFor?: ((name: string) => string) | undefined;
-  /** A digest of each argument, separated by ".". */
+  /** A digest of each argument, separated by ".". It is "" unless the user has wrapped the function in `effect`. */
   digests: string;
   /** True if the call, or one that has led to it, failed in an earlier attempt. */
   isRetry: boolean;
@@ -58,8 +54,6 @@ export type Question =
   | "state"; // May the handler continue without the changes of one call?
 
 export class Facts {
-  isStrict = false;
-
   // ---- the record of the earlier attempts
 
   /** By key, oldest first. */
@@ -97,7 +91,6 @@ export class Facts {
   /** How many calls are open, by id. */
   readonly open = new Map<string, number>();
   readonly unreachedRequests = new UnreachedRequests();
-  hasDecoratedCall = false;
   hasLoadedCheckpoint = false;
   /** When the earliest step whose result it has missed was saved. */
   lostStepMs = Number.POSITIVE_INFINITY;
@@ -147,7 +140,7 @@ export class Facts {
     }
   }
 
-  /** Gathers the answers for a strict agent. `kept` has those that earlier attempts have put in the journal. */
+  /** Gathers the answers about holds. `kept` has those that earlier attempts have put in the journal. */
   loadAnswers(kept: Answer[]): void {
     const { answers } = this;
     answers.push(...kept);
@@ -209,11 +202,6 @@ export class Facts {
   noteCall(call: EffectCall): void {
     this.reached.add(call.key);
     this.#admitted.add(call.key);
-    if (call.decorated && !this.hasDecoratedCall) {
-      this.hasDecoratedCall = true;
-      // From now on, keys can excuse earlier effects, so the cached blockers are outdated.
-      this.blockers.clear();
-    }
   }
 
   /**
@@ -274,11 +262,6 @@ export class Facts {
   }
 
   // ---- queries
-
-  /** True once any attempt has come to a decorated effect. */
-  get hasPath(): boolean {
-    return this.run.hasPath || this.hasDecoratedCall;
-  }
 
   /** Returns whether an earlier attempt has left the effect done, failed, running or in doubt. */
   hasAnswer(key: string): boolean {

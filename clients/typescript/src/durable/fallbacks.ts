@@ -17,7 +17,7 @@ import { enclosingIds, type Facts, mayHaveHappened, type Named } from "./facts.j
 import { type Entry, hasFailed, lineOf } from "./journal/entries.js";
 import { hasNestedTry, isCut, listBlocks } from "./journal/handling.js";
 
-/** A call of a strict attempt that has errors to replay. */
+/** A call of an attempt that has errors to replay. */
 export interface Seen extends Named {
   site: Site | undefined;
   hasValue: boolean;

@@ -1,4 +1,4 @@
-/** Holds an occurrence for review where no call is about to begin a record. */
+/** Holds an occurrence for review. */
 
 import { runKey } from "../base/codec/keys.js";
 import { RecordInProgress, type RecordUnknown } from "../base/errors.js";
@@ -35,6 +35,13 @@ export async function holdPath(
     await putInDoubt(context, { ...about, key, placement }, why);
   }
   return error;
+}
+
+/** Puts a begun record in doubt without calling its function, so that a person decides about it. */
+export async function holdAttempt(state: RunState, attempt: Attempt, why: string): Promise<never> {
+  await attempt.fail(why, "held");
+  state.stopEffects(why);
+  throw holdError(why);
 }
 
 /** Puts an abandoned try in doubt. The cluster then holds the occurrence. */

@@ -2,4 +2,4 @@
 
 export { attach } from "./attachment.js";
 export { effect, step } from "./forms/decorators.js";
-export { runOnce, runStep } from "./forms/older-forms.js";
+export { followPath } from "./forms/run-keys.js";

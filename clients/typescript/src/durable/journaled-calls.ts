@@ -10,12 +10,10 @@ import { callId } from "../base/codec/keys.js";
 import { attachChanges } from "../base/codec/results.js";
 import { VALUE_BYTES_MAX } from "../base/codec/values.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown } from "../base/errors.js";
-import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
 import { listCauses } from "../base/stacks.js";
 import { digestSite } from "../jobs/reporting/sites.js";
 import { Recording } from "./call-changes.js";
 import type { Call, OpenCall, TakenNumbers } from "./calls.js";
-import { OMITTED } from "./changes/arguments.js";
 import { decideFailedCall, isOutdated, isStillInDoubt } from "./decisions.js";
 import { show } from "./facts.js";
 import { holdPath } from "./holds.js";
@@ -23,15 +21,15 @@ import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome } from "./j
 import type { Journal } from "./journal/journal.js";
 import { TaskLocation } from "./journal/locations.js";
 import type { KeyedTry } from "./keyed-tries.js";
+import { OmittedChanges } from "./omitted-changes.js";
 import { type Position, positionOf, Rank } from "./order.js";
 import { holdError } from "./path.js";
 import type { Replay } from "./replay.js";
 import type { RunState, Scope } from "./state.js";
-import { StrictChanges } from "./strict-changes.js";
 
 type Ending<T> = { value: T } | { error: unknown };
 
-/** Create this before the call's first `await`. The errors of `run.step` and `run.once` are not recorded. */
+/** Create this before the call's first `await`. */
 export class JournaledCall implements OpenCall {
   readonly location: TaskLocation;
   entry!: Entry;
@@ -47,7 +45,7 @@ export class JournaledCall implements OpenCall {
   /** Set inside a tool that has a context. */
   changes: Recording | undefined;
   isStep = false;
-  #strict: StrictChanges | undefined;
+  #omitted!: OmittedChanges;
   readonly #replay: Replay;
   readonly #journal: Journal;
   readonly #scope: Scope;
@@ -247,8 +245,7 @@ export class JournaledCall implements OpenCall {
     if (isNewError && "error" in ending) {
       // This can wait for I/O, so it precedes the delivery, in which nothing may be awaited.
       encodedError = await encodeError(ending.error);
-      entry.patches =
-        this.changes?.encode((text) => Buffer.byteLength(encodedError + text)) ?? this.#strict?.encode() ?? "";
+      entry.patches = this.changes?.encode((text) => Buffer.byteLength(encodedError + text)) ?? this.#omitted.encode();
     }
 
     if (!this.#replaysError) {
@@ -257,7 +254,7 @@ export class JournaledCall implements OpenCall {
     }
     await state.path.whileBlocked([...this.#scope.inside, entry.call], order.waitUntilNext(this.#position));
     this.#deliver(ending, outcome, encodedError);
-    const holding = this.#strict?.holdIfIncomplete();
+    const holding = this.#omitted.holdIfIncomplete();
     if (holding) await holding;
     if ("error" in ending) throw ending.error;
     return ending.value;
@@ -272,42 +269,30 @@ export class JournaledCall implements OpenCall {
     const [parent] = this.#ancestors;
     const { state, call, isStep } = this;
     const about = { ...call.description, key };
-    if (state.facts.isStrict) {
-      const { given = [] } = call;
-      const self = !isStep && isSubject(call.callee.self) ? call.callee.self : undefined;
-      const isNested = parent !== undefined && !parent.call.isWrapper;
-      const caller = { inside: this.entry.inside, started: parent ? parent.#startEvent : 0 };
-      this.#strict = new StrictChanges(state, {
-        about,
-        caller,
-        isNested,
-        given,
-        self,
-        roots: loop?.roots ?? [],
-        isStep,
-      });
-    }
-    this.changes = loop && new Recording(state, about, loop, parent?.changes, this.#strict);
+    const { given = [] } = call;
+    const self = !isStep && isSubject(call.callee.self) ? call.callee.self : undefined;
+    const isNested = parent !== undefined && !parent.call.isWrapper;
+    const caller = { inside: this.entry.inside, started: parent ? parent.#startEvent : 0 };
+    const roots = loop?.roots ?? [];
+    this.#omitted = new OmittedChanges(state, { about, caller, isNested, given, self, roots, isStep });
+    this.changes = loop && new Recording(state, about, loop, parent?.changes, this.#omitted);
   }
 
-  /** Returns the result to store, with the call's changes. `otherwise` stands for those if nothing here records any. */
-  attachChanges(result: Uint8Array, otherwise = ""): Uint8Array {
-    const stored = this.changes?.attachTo(result) ?? attachChanges(result, this.#strict?.encode() ?? otherwise);
+  /** Returns the result to store, with the call's changes. */
+  attachChanges(result: Uint8Array): Uint8Array {
+    const stored = this.changes?.attachTo(result) ?? attachChanges(result, this.#omitted.encode());
     // A change that is only reported must not cost the result.
-    if (stored.length > VALUE_BYTES_MAX && this.#strict?.hasOnlyReports && !this.changes) return result;
-    if (stored !== result) this.#strict?.noteResult();
+    if (stored.length > VALUE_BYTES_MAX && this.#omitted.hasOnlyReports && !this.changes) return result;
+    if (stored !== result) this.#omitted.noteResult();
     return stored;
   }
 
   /** Takes the changes of a replayed outcome. */
-  async loadChanges(text: string, { isError = false } = {}): Promise<void> {
+  loadChanges(text: string, { isError = false } = {}): void {
     if (!text) return;
-    if (!isError) this.#strict?.noteResult();
-    this.#strict?.load(text);
-    if (this.changes) await this.changes.load(text);
-    else if (!this.#strict && (text === OMITTED || JSON.parse(text).omitted?.length)) {
-      this.state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...this.call.description, key: this.#key });
-    }
+    if (!isError) this.#omitted.noteResult();
+    this.#omitted.load(text);
+    this.changes?.load(text);
   }
 
   /** Ends the call, and restores its changes. */
@@ -332,9 +317,8 @@ export class JournaledCall implements OpenCall {
   /** Calls the user's function inside this call. */
   invoke<T>(work: () => T | PromiseLike<T>): T | PromiseLike<T> {
     const { changes } = this;
-    this.#strict?.watchArguments();
-    const strict = this.#strict;
-    const watched = () => (changes ? changes.record(work) : strict ? strict.invoke(work) : work());
+    this.#omitted.watchArguments();
+    const watched = () => (changes ? changes.record(work) : this.#omitted.invoke(work));
     return this.state.enter(this.#key, watched, this);
   }
 
@@ -369,7 +353,7 @@ export class JournaledCall implements OpenCall {
       throw await holdPath(state, about, `${why}. Its class must extend Error, and be loaded once before the call`);
     }
 
-    if (this.changes || entry.patches) await this.loadChanges(entry.patches, { isError: true });
+    this.loadChanges(entry.patches, { isError: true });
     this.#claimChildren();
     this.#replaysError = true;
     state.facts.noteFailure([entry, ...this.#children].map((each) => each.call));
@@ -389,7 +373,7 @@ export class JournaledCall implements OpenCall {
       const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
       return isStoredAnswer ? "result" : "open";
     }
-    const isKept = this.call.keepsError?.(error) ?? this.call.isWrapped;
+    const isKept = this.call.keepsError?.(error) ?? false;
     const wasCutShort = !this.state.context.valid || this.state.findRejection(this.#key) !== undefined;
     return isKept && !wasCutShort ? "error" : "open";
   }

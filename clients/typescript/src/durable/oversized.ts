@@ -50,9 +50,8 @@ export async function giveUp(state: RunState, error: unknown): Promise<unknown> 
 
 function isUnavoidable({ facts }: RunState, error: unknown): boolean {
   if (!(error instanceof ResultNotKept) || !error.facts.size) return false;
-  // A work list may lose an item whose effect belongs to another occurrence, or has a key (decisions.ts, Keys).
-  const record = facts.effects.get(error.facts.key ?? "");
-  return record !== undefined && (facts.isStrict || !record.placement?.keyDefinition);
+  // A work list may lose an item whose effect belongs to another occurrence.
+  return facts.effects.has(error.facts.key ?? "");
 }
 
 function mayEndOtherwise({ context, facts, replay }: RunState, members: unknown[]): boolean {

@@ -16,6 +16,7 @@ import { OccurrenceOrigin } from "../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../jobs/context.js";
 import { persistInRun } from "../jobs/context.js";
 import { addToCounts } from "../jobs/waits.js";
+import { supports } from "../session/older-sidecars.js";
 import { reloadListeners } from "../session/reloads.js";
 import { decideEffect, decideLostTurn } from "./decisions.js";
 import { type EffectCall, Facts, mayHaveHappened, type Named } from "./facts.js";
@@ -84,7 +85,6 @@ export class Path {
 
   constructor(private readonly context: RunContext) {
     this.facts = new Facts(context.message, callId, isDefined);
-    this.facts.isStrict = context.connection.isStrict ?? false;
     this.effectScan = new EffectScan(context);
   }
 
@@ -121,7 +121,7 @@ export class Path {
   async admit(call: EffectCall): Promise<Admission> {
     const { facts } = this;
     facts.noteCall(call);
-    if (!facts.hasPath || !this.context.message.hasEffects) return {};
+    if (!this.context.message.hasEffects) return {};
     await this.#loadEffects();
     facts.noteRecord(call.key);
     if (decideEffect(facts, call, { mayWait: true }).action === "replay") return {};
@@ -129,6 +129,16 @@ export class Path {
     const { action, why, about } = decideEffect(facts, call, { mayWait: false });
     if (action === "stop") throw holdError(why);
     return action === "hold" ? this.#hold(why, about) : {};
+  }
+
+  /** Returns the effect's place on the path, for later attempts. */
+  place(call: EffectCall & { hasJobScope?: boolean }, standsFor = "") {
+    // A step that was not stored may answer differently in a later attempt, which must then reach this effect.
+    // Recording the effect without a key definition enforces that.
+    const keyDefinition = this.stepNotStored ? "" : call.keyDefinition;
+    const placement = { decorated: true, keyDefinition, inside: call.inside.join("/"), standsFor };
+    if (!supports(this.context.message, "journal")) return placement;
+    return { ...placement, arguments: call.digests, afterLoss: this.stepNotStored, jobScope: call.hasJobScope };
   }
 
   /** Returns a hold if a turn that has no stored response was followed by effects. `lostMs` is 0 if it is unknown. */

@@ -27,7 +27,7 @@ export class Replay {
   readonly outdatedErrors = new Set<Entry>();
   /** The count of events when the handler threw. Its other tasks continue after that. */
   handlerEnded = Number.POSITIVE_INFINITY;
-  /** The ended calls, if the attempt is strict and has errors to replay. */
+  /** The ended calls, if the attempt has errors to replay. */
   seen: Map<Entry, Seen> | undefined;
   hasNewStep = false;
   hasNewEffect = false;
@@ -80,7 +80,7 @@ export class Replay {
    */
   async saveBypassed(cover: string): Promise<void> {
     const { journal, path } = this;
-    if (!path.facts.isStrict || !this.context.message.hasPath) return;
+    if (!this.context.message.hasPath) return;
     await this.load();
     const ids = listBypassed(path.facts, cover);
     if (ids.join() === (journal.bypassed[cover] ?? []).join()) return;
@@ -100,17 +100,15 @@ export class Replay {
     journal.restore(pages, happened);
 
     facts.loadCalls([...journal.recorded.keys()], journal);
-    if (facts.isStrict) {
-      facts.loadAnswers(journal.lastPage?.answers ?? []);
-      journal.bypassed = { ...journal.lastPage?.bypassed };
-      facts.loadCovers(journal.bypassed);
-      journal.answers = facts.answers;
-      journal.needsSaving ||= facts.answers.length > 0;
-    }
+    facts.loadAnswers(journal.lastPage?.answers ?? []);
+    journal.bypassed = { ...journal.lastPage?.bypassed };
+    facts.loadCovers(journal.bypassed);
+    journal.answers = facts.answers;
+    journal.needsSaving ||= facts.answers.length > 0;
     for (const { call } of journal.leftOut) facts.leftOut.add(call);
     facts.unreachedRequests.expect(journal.recorded.values(), journal.lastPage?.token);
     this.expected = journal.listExpected();
-    if (facts.isStrict && [...journal.recorded.keys()].some(hasFailed)) this.seen = new Map();
+    if ([...journal.recorded.keys()].some(hasFailed)) this.seen = new Map();
     this.recovered = journal.findRecovered();
     if (journal.isConcurrent) this.order.expect(this.expected);
   }

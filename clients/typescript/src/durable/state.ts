@@ -11,9 +11,8 @@ import { RecentHashes } from "../base/codec/hashes.js";
 import { publicData } from "../base/codec/instances.js";
 import { callId } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
-import { ApprovalRejected, InvalidArgument, RecordFailed, RecordUnknown } from "../base/errors.js";
+import { ApprovalRejected, type InvalidArgument, RecordFailed, RecordUnknown } from "../base/errors.js";
 import type { CallKind } from "../base/generated/tenure/v1/job_pb.js";
-import { warnOnce } from "../base/log.js";
 import type { RunContext } from "../jobs/context.js";
 import type { CallObserver } from "../jobs/extensions.js";
 import type { Calls } from "../jobs/unawaited.js";
@@ -73,8 +72,8 @@ export class RunState {
   readonly aroundSettled = new Set<string>();
   /** The effects that still run, or have failed and may have happened. A tool that ends around one stops its loop. */
   readonly uncertainEffects = new Map<string, Failure>();
-  /** The steps that this attempt has stored or replayed, by key, each with the callee of its first call. */
-  readonly storedSteps = new Map<string, Callee>();
+  /** The steps that this attempt has stored or replayed, by key. */
+  readonly storedSteps = new Set<string>();
   /** The end of each running step's latest call, by key. The next call with that key waits for it. */
   readonly stepEnds = new Map<string, Promise<void>>();
   /** For each effect, the fingerprint of the arguments that it was done with. */
@@ -121,7 +120,7 @@ export class RunState {
   }
 
   /**
-   * Reports a conflict if another function or `this` has made the same call in this attempt. If the call has a key, an
+   * Throws if another function or `this` has made the same call in this attempt. If the call has a key, an
    * equal copy of `this` is no conflict.
    */
   checkSameCallee(call: Call<unknown>, identity: string, hasKey = false): void {
@@ -130,20 +129,12 @@ export class RunState {
     this.#firstCallees.set(identity, first);
     if (fn !== first.fn) {
       const remedy = "Wrap a function once, outside of loops, and pass what differs as arguments";
-      this.conflict(call, "two functions", remedy);
-      return;
+      throw conflictError(call, "two functions", remedy);
     }
     if (self === first.self) return;
     const isExcusedCopy = hasKey && publicData(first.self) && isDeepStrictEqual(first.self, self);
     if (isExcusedCopy) return;
-    this.conflict(call, "two objects", "Pass what tells them apart as an argument, or return it from { key }");
-  }
-
-  /** Reports two different calls that share a key: throws for a decorated call, and warns for the older forms. */
-  conflict({ name, description, decorated }: Call<unknown>, what: string, remedy: string): void {
-    const problem = `${quoted(name)} (${quoted(description.detail)}) was called with ${what}, which would share one result`;
-    if (decorated) throw invalid("key", `${problem}. ${remedy}`);
-    warnOnce(this.context.log, `shared ${name}`, `${problem}. A function wrapped in effect() throws in that case`);
+    throw conflictError(call, "two objects", "Pass what tells them apart as an argument, or return it from { key }");
   }
 
   /**
@@ -157,7 +148,7 @@ export class RunState {
     journaled: OpenCall | undefined,
     work: (runUserCode: RunUserCode) => Promise<T>,
   ): Promise<T> {
-    const { decorated, description, shown } = call;
+    const { description, shown } = call;
     const ownErrors = journaled?.ownErrors ?? new Set<unknown>();
     const runUserCode = collectErrorsIn(ownErrors);
     const perform = async (): Promise<T> => {
@@ -171,7 +162,7 @@ export class RunState {
       if (!shown) return await start();
       return await this.context.callLog.record({ kind, key, ...description, ...shown }, start);
     } catch (error) {
-      this.#noteIfRejected(key, error, ownErrors, decorated);
+      this.#noteIfRejected(key, error, ownErrors);
       throw error;
     }
   }
@@ -191,10 +182,9 @@ export class RunState {
   }
 
   /** Records a call's error as a rejection, unless the handler may catch that error and still succeed. */
-  #noteIfRejected(key: string, error: unknown, ownErrors: Set<unknown>, isDecorated: boolean): void {
+  #noteIfRejected(key: string, error: unknown, ownErrors: Set<unknown>): void {
     const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
-    const isWrongUseOfOlderForm = !isDecorated && error instanceof InvalidArgument;
-    const mayBeCaught = ownErrors.has(error) || isStoredAnswer || isWrongUseOfOlderForm;
+    const mayBeCaught = ownErrors.has(error) || isStoredAnswer;
     // If the run has ended, any error may be due to the abort, so the end itself is recorded as the rejection.
     try {
       this.context.throwIfEnded();
@@ -236,11 +226,6 @@ export class RunState {
     return Boolean(this.facts.whyNoEffects);
   }
 
-  /** True if the attempt may have to find the `catch` block around a call, which can be many frames away. */
-  get seeksFallbacks(): boolean {
-    return this.facts.isStrict && this.context.message.mayHaveSteps;
-  }
-
   /** Throws after `stopEffects`. An effect that has begun may finish, with the calls inside it. */
   throwIfStopped(what: string): void {
     const isInEffect = this.approvals.hasBegun(this.scope.inside);
@@ -248,6 +233,12 @@ export class RunState {
     if (action === "run") return;
     throw new RecordUnknown(`${what} has not started, because ${why}`, { reason: "RECORD_UNKNOWN" });
   }
+}
+
+/** Returns the error for two different calls that share a key. */
+export function conflictError({ name, description }: Call<unknown>, what: string, remedy: string): InvalidArgument {
+  const problem = `${quoted(name)} (${quoted(description.detail)}) was called with ${what}, which would share one result`;
+  return invalid("key", `${problem}. ${remedy}`);
 }
 
 function collectErrorsIn(errors: Set<unknown>): RunUserCode {

@@ -5,19 +5,18 @@
  * A `JournaledCall` takes the call through the journal (journaled-calls.ts). Identical calls are numbered.
  */
 
-import { callId, numberedStepSuffix, runKey } from "../base/codec/keys.js";
+import { callId, runKey, stepSuffix } from "../base/codec/keys.js";
 import { readChanges, readResult, storeResult } from "../base/codec/results.js";
 import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
 import { NotFound, RecordUnknown, RunEnded } from "../base/errors.js";
 import { BeginOutcome, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
-import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
+import { CallKind, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { persistInRun, type RunContext } from "../jobs/context.js";
 import { awaitUserFunction } from "../jobs/races.js";
 import { isUnanswered } from "../session/connection/resending.js";
 import { supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
-import { type Call, type Callee, type RunUserCode, TakenNumbers } from "./calls.js";
-import { OMITTED, watchArguments } from "./changes/arguments.js";
+import { type Call, type RunUserCode, TakenNumbers } from "./calls.js";
 import { decideStep, decideStepResult } from "./decisions.js";
 import { show } from "./facts.js";
 import { JournaledCall } from "./journaled-calls.js";
@@ -36,7 +35,7 @@ export async function performNumberedStep<T>(
 ): Promise<T> {
   const { inside, taken } = state.scope;
   const keyOf = (number: number): string =>
-    runKey(state.context.message, numberedStepSuffix(call.name, identity, inside.at(-1) ?? "", number, state.hashes));
+    runKey(state.context.message, stepSuffix(call.name, identity, inside.at(-1) ?? "", number, state.hashes));
   // The key of the first call stands for all identical calls.
   const firstKey = keyOf(0);
   const numbers = taken.get(firstKey) ?? new TakenNumbers();
@@ -55,14 +54,11 @@ export async function performNumberedStep<T>(
   }
 }
 
-/** Gets the callee of the call that has stored or replayed a step earlier in the attempt, and may throw. */
-type Check = (firstCallee?: Callee) => void;
-
 /** Performs a step whose key is given. Tenure's own steps are not `shown`, and get no entry in the journal. */
-export async function performStep<T>(state: RunState, call: Call<T>, key: string, check?: Check): Promise<T> {
+export async function performStep<T>(state: RunState, call: Call<T>, key: string): Promise<T> {
   const journaled = call.shown && new JournaledCall(state, call, key);
   await journaled?.enter();
-  return performJournaled(state, call, key, journaled, check);
+  return performJournaled(state, call, key, journaled);
 }
 
 /** Returns the step's stored result, or calls its function and stores the result. `journaled` is already entered. */
@@ -71,7 +67,7 @@ export function performJournaled<T>(
   call: Call<T>,
   key: string,
   journaled?: JournaledCall,
-  check?: Check,
+  check?: () => void,
 ): Promise<T> {
   if (journaled) journaled.isStep = true;
   return state.watch(call, CallKind.STEP, key, journaled, (runUserCode) => {
@@ -101,16 +97,16 @@ class Step<T> {
     private readonly runUserCode: RunUserCode,
   ) {}
 
-  async replayOrPerform(check: Check | undefined): Promise<T> {
+  async replayOrPerform(check?: () => void): Promise<T> {
     const { state, call, key, journaled } = this;
-    check?.(state.storedSteps.get(key));
+    check?.();
     const { result, savedMs = 0n, position = 0n } = await this.#load();
     const decoded = result && this.#decode(result);
     const decision = decideStep({ wasSaved: savedMs > 0n, isUsable: decoded !== undefined });
     if (decision.action === "replay") {
       this.#noteReplay(savedMs, position, decoded?.value);
-      await journaled?.loadChanges(readChanges(result));
-      this.#noteStored();
+      journaled?.loadChanges(readChanges(result));
+      state.storedSteps.add(key);
       return decoded?.value as T;
     }
     if (decision.isLoss) state.facts.noteStepLost(savedMs);
@@ -159,23 +155,17 @@ class Step<T> {
     context.throwIfEnded();
 
     const started = performance.now();
-    // Under `strict`, `JournaledCall` watches the arguments.
-    const compareArguments = call.given && !state.facts.isStrict ? watchArguments(call.given) : undefined;
     const invoke = () => (journaled ? journaled.invoke(call.work) : state.enter(key, call.work));
     const requests = new RequestLog();
     if (call.shown) context.waits.requestsOf.set(context.callLog.current, requests.all);
     const value = await this.runUserCode(() => requests.observe(() => awaitUserFunction(invoke)));
-    const change = compareArguments?.(value, state.scope.loop?.roots);
-    if (change) handOver.hasUnstoredChanges = true;
-    if (change === "public") this.#reportNotRestored();
-    if (change === "omitted") journaled?.changes?.noteOmitted();
 
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
     if (state.facts.doubts.size) this.#stopForCaughtDoubt();
     if (call.keeps?.(value) === false) return value;
     if (state.facts.covered.has(callId(key))) await state.replay.saveBypassed(callId(key));
-    return this.#store(value, performance.now() - started, isNew, change === "omitted" ? OMITTED : "");
+    return this.#store(value, performance.now() - started, isNew);
   }
 
   #stopForCaughtDoubt(): void {
@@ -187,19 +177,15 @@ class Step<T> {
     throw new RecordUnknown(why, { reason: "RECORD_UNKNOWN" });
   }
 
-  #reportNotRestored(): void {
-    this.state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...this.call.description, key: this.key });
-  }
-
   /** Stores the result, or else the reason why it is not stored. Returns the value for the caller. */
-  async #store(value: T, durationMs: number, isNew: boolean, changes: string): Promise<T> {
+  async #store(value: T, durationMs: number, isNew: boolean): Promise<T> {
     const { call, key, journaled } = this;
     const { context, replay } = this.state;
-    const stored = storeResult(value, "step", call.decorated);
+    const stored = storeResult(value, "step", { instances: true });
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
     let whyNot: string;
     if (stored.bytes) {
-      const result = journaled?.attachChanges(stored.bytes, changes) ?? stored.bytes;
+      const result = journaled?.attachChanges(stored.bytes) ?? stored.bytes;
       whyNot = this.#explainLostChanges();
       if (this.#lacksPlace) whyNot = "a failed call has the same key, and the order of calls is not stored";
       if (!whyNot) whyNot = await save(context, { ...fields, result });
@@ -210,7 +196,7 @@ class Step<T> {
 
     if (stored.bytes && !whyNot) {
       replay.hasNewStep ||= isNew;
-      this.#noteStored();
+      this.state.storedSteps.add(key);
     } else {
       await this.#saveLoss(fields, whyNot);
     }
@@ -240,12 +226,6 @@ class Step<T> {
     replay.noteUnreplayable(`the result of ${show(this.call.description)} is not stored (${notStored})`);
     this.#warnAboutResult(`is not stored, so a later attempt repeats it: ${quoted(whyNot)}`);
     return save(context, { ...fields, notStored });
-  }
-
-  /** Notes that the step has a stored result, which identical calls of this attempt then load. */
-  #noteStored(): void {
-    const { storedSteps } = this.state;
-    if (!storedSteps.has(this.key)) storedSteps.set(this.key, this.call.callee);
   }
 
   #warnAboutResult(problem: string): void {

@@ -202,13 +202,13 @@ export class Attempt implements RunContext {
   /** Aborts the handler at the default deadline of a shutdown, but never inside an effect. */
   stopAfterEffects(): void {
     this.isOverdue = true;
-    if (!this.effects.hasProtected) this.abort("stopped");
+    if (!this.effects.size) this.abort("stopped");
     else this.log.info(`${this.label} delays the shutdown until its effects have ended`);
   }
 
-  /** Resumes a cancellation or a shutdown that has waited for the last protected effect. */
+  /** Resumes a cancellation or a shutdown that has waited for the last effect. */
   #onEffectEnd(): void {
-    if (this.effects.hasProtected) return;
+    if (this.effects.size) return;
     // Aborting again now reaches the handler's own signal.
     if (this.cause !== undefined) this.abort(this.cause);
     else if (this.isOverdue) setTimeout(() => this.stopAfterEffects(), AFTER_EFFECTS_MS).unref();

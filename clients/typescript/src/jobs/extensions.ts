@@ -22,7 +22,7 @@ export interface Durable {
   readonly oversizedRepeat: string;
   /** The explanation for a failed call that its fallback keeps from being tried again, or "". */
   readonly keptError: string;
-  /** Under `strict`, the error of a call that a doubt or a hold has stopped. */
+  /** The error of a call that a doubt or a hold has stopped. */
   readonly metDoubt: Error | undefined;
   /** True while a step, an effect or a recorded request runs, and does not wait for the others. */
   readonly isWorking: boolean;

@@ -2,15 +2,12 @@
 
 interface OpenEffect {
   readonly id: string;
-  /** False for `run.once` in a handler without a recorded path, which is cancelled like plain code. */
-  readonly isProtected: boolean;
   /** True if another replica may try it again as soon as this session is lost. */
   readonly mayRepeat: boolean;
 }
 
 export class OpenEffects {
   readonly #open = new Set<OpenEffect>();
-  #protectedCount = 0;
 
   constructor(private readonly onEnd: () => void) {}
 
@@ -18,16 +15,12 @@ export class OpenEffects {
     return this.#open.size;
   }
 
-  get hasProtected(): boolean {
-    return this.#protectedCount > 0;
-  }
-
   /**
    * True if the open effects may finish after the session is lost. A repeatable effect must stop then, because
    * another replica may start it again. All effects share one signal, so the others stop too.
    */
   get mayOutliveSession(): boolean {
-    return this.hasProtected && ![...this.#open].some((each) => each.mayRepeat);
+    return this.size > 0 && ![...this.#open].some((each) => each.mayRepeat);
   }
 
   /** Returns whether one of these call ids is that of an open effect. */
@@ -37,12 +30,10 @@ export class OpenEffects {
 
   async during<T>(effect: OpenEffect, work: () => Promise<T>): Promise<T> {
     this.#open.add(effect);
-    if (effect.isProtected) this.#protectedCount++;
     try {
       return await work();
     } finally {
       this.#open.delete(effect);
-      if (effect.isProtected) this.#protectedCount--;
       this.onEnd();
     }
   }

@@ -25,8 +25,8 @@ class Watched<T> extends Promise<T> {
 
 interface Started {
   readonly description: string;
-  /** "step" and "effect" stand for the wrapped functions. The loss of a checkpoint costs only progress. */
-  readonly kind: "step" | "effect" | "command" | "run.step" | "run.once" | "checkpoint";
+  /** The loss of a checkpoint costs only progress. */
+  readonly kind: "step" | "effect" | "command" | "checkpoint";
   /** The call from which it was started. */
   readonly parent: object;
   /** Only a step has these. */
@@ -52,12 +52,9 @@ export class Calls {
 
   constructor(private readonly attempt: CallingRun) {}
 
-  /** True while a success would drop work: a call that nothing has awaited, or one of a wrapped function. */
+  /** True while a success would drop work. */
   get hasUnfinished(): boolean {
-    return [...this.running].some((call) => {
-      if (call.kind === "run.step" || call.kind === "run.once") return this.unawaited.has(call);
-      return call.kind !== "checkpoint";
-    });
+    return [...this.running].some((call) => call.kind !== "checkpoint");
   }
 
   /** True if all that still runs after the handler's return are steps that have lost a race, and steps inside them. */
@@ -96,7 +93,7 @@ export class Calls {
       (error) => Object.assign(call, { state: "failed", error }),
     );
     this.running.add(call);
-    if (kind === "step" || kind === "run.step") watched.waiters = call.waiters;
+    if (kind === "step") watched.waiters = call.waiters;
     const forget = (): void => {
       watched.waiters = undefined;
       this.running.delete(call);

@@ -6,7 +6,6 @@ import { TenureError } from "../base/errors.js";
 const LEVELS = {
   detailedReports: 1,
   steps: 3,
-  effectNames: 3,
   /** No voter shortens a session for a resumed stream that the client has not used, whatever relay is in between. */
   harmlessAttaches: 3,
   paths: 4,

@@ -8,7 +8,7 @@ import { InvalidArgument } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
 import { memoize } from "../memoize.js";
 import { slashKey } from "../older-formats.js";
-import { hashText, RecentHashes } from "./hashes.js";
+import { hashText, type RecentHashes } from "./hashes.js";
 import { isPlainObject, typeName, writeJson } from "./json.js";
 
 const PLAIN = /^[a-z0-9]+([._-][a-z0-9]+)*$/;
@@ -72,43 +72,19 @@ function writeIdentity(value: unknown, remedy: string, what: string, dialect: ty
   }
 }
 
-/** Returns the end of the key of a `run.step`. */
-export function stepSuffix(name: string, input: unknown, key: unknown, recent = new RecentHashes()): string {
-  const hasKey = key !== undefined && key !== null;
-  const remedy = `pass { key } to identify the step ${JSON.stringify(name)}`;
-  const positional = input === undefined ? [] : [input];
-  // The empty object stands for Python's keyword arguments.
-  const identity = hasKey ? ["key", key] : ["arguments", [positional, {}]];
-  try {
-    return hashStep([name, identity], recent);
-  } catch (error) {
-    // This throws a clearer error, whose path starts at the user's own value.
-    identify(hasKey ? key : input, remedy);
-    throw error;
-  }
-}
-
-/** Returns the end of the key of a `run.once`. */
-export function effectSuffix(name: string, input: unknown, key: string | undefined): string {
-  const remedy = `pass { key } to identify the effect ${JSON.stringify(name)}`;
-  return `${name}/${key ?? identify(input, remedy).toString("hex", 0, 12)}`;
-}
-
-export function numberedStepSuffix(
+/** Returns the end of the key of a step. `number` tells identical calls apart. */
+export function stepSuffix(
   name: string,
   identity: unknown,
   enclosingId: string,
   number: number,
   recent: RecentHashes,
 ): string {
-  return hashStep([name, identity, enclosingId, number], recent);
+  const text = writeJson([name, identity, enclosingId, number], "input", CANONICAL);
+  return `step-${recent.hash(text).toString("hex", 0, 16)}`;
 }
 
-function hashStep(parts: unknown[], recent: RecentHashes): string {
-  return `step-${recent.hash(writeJson(parts, "input", CANONICAL)).toString("hex", 0, 16)}`;
-}
-
-export function decoratedEffectSuffix(name: string, args: unknown[], key: unknown): string {
+export function effectSuffix(name: string, args: unknown[], key: unknown): string {
   const isText = typeof key === "string" || typeof key === "bigint" || Number.isSafeInteger(key);
   if (isText) return `${name}/${key}`;
   return `${name}/${fingerprint(key ?? args).toString("hex", 0, 12)}`;

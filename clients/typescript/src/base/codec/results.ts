@@ -31,7 +31,7 @@ type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined
  * If it contains a result of node-postgres, the caller keeps the original.
  * With `instances`, an instance of a class without methods is stored as a plain object.
  */
-export function storeResult<T>(value: T, kind: "step" | "effect", instances = false): Stored<T> {
+export function storeResult<T>(value: T, kind: "step" | "effect", { instances = false } = {}): Stored<T> {
   try {
     if (kind === "effect" && isResponse(value)) {
       // Only the status is stored, in the form that the Python client uses for a response.
@@ -41,7 +41,7 @@ export function storeResult<T>(value: T, kind: "step" | "effect", instances = fa
     if (instances && isAxiosResponse(value)) {
       // A response of axios also holds its socket and its credentials.
       const { status, statusText, data } = value;
-      return { ...storeResult({ status, statusText, data }, kind, instances), value };
+      return { ...storeResult({ status, statusText, data }, kind, { instances }), value };
     }
     const text = value === undefined ? "" : writeResult(value, { ascii: kind === "effect", instances });
     const bytes = Buffer.from(text);

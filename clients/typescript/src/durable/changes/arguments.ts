@@ -1,6 +1,6 @@
 /** Finds a call that changes its arguments or `this`. A replay skips its function, and with it those changes. */
 
-import { isCollection, publicParts, readContent, sizeOf } from "./containers.js";
+import { isCollection, publicParts, readContent } from "./containers.js";
 import { digestField, fieldOf, followPath, listChangedFields } from "./fields.js";
 import type { Key, Omission } from "./patches.js";
 import { Snapshot, type Visit } from "./snapshots.js";
@@ -11,29 +11,9 @@ const VALUES_MAX = 2_000;
 /** Makes `publicParts` treat names that start with "_" as private, even in plain data. */
 const AS_ROOT = true;
 
-/** Stored as the changes of a step outside a loop, so that a replay names its private or secret change. */
-export const OMITTED = '{"occurrence":"","token":0}';
-
-type Change = "public" | "omitted" | undefined;
-
-/** Returns a function that tells how `given` has changed since, other than in what a replay brings back. */
-export function watchArguments(given: readonly unknown[]): (result: unknown, roots?: readonly object[]) => Change {
-  const before = new Snapshot([given], VALUES_MAX);
-  const unrestored = new Unrestored(before);
-  return (result, roots = []) => {
-    const { lost, omitted } = unrestored.compare();
-    const otherwise = omitted.length ? "omitted" : undefined;
-    const changed = [...lost.map(([holder]) => holder), ...before.listChanged().filter(hasPublicChange)];
-    if (!changed.length) return otherwise;
-    // A replay brings back the step's result, and the loop's state in `roots`.
-    const restored = new Snapshot([...roots, [result]]);
-    return changed.some((each) => !restored.visits.has(each.container)) ? "public" : otherwise;
-  };
-}
-
 /**
- * Like `watchArguments`, but lists the changed fields. Returning a changed argument excuses nothing here: a replay
- * returns a copy, and the caller may go on with its own object.
+ * Returns a function that lists the fields of `given` that have changed since. Returning a changed argument excuses
+ * nothing: a replay returns a copy, and the caller may go on with its own object.
  */
 export function watchFields(given: readonly unknown[]): (roots: readonly object[]) => Omission[] {
   const before = new Snapshot([given], VALUES_MAX);
@@ -70,16 +50,4 @@ export function watchEmptyFields(self: object): () => Omission[] {
 function listArgumentFields(visit: Visit): Key[][] {
   const fields = listChangedFields(visit);
   return fields.length && visit.parent?.parent && isCollection(visit.container) ? [fieldOf(visit)] : fields;
-}
-
-/** Returns whether a changed container differs in more than its private fields, credentials and clients. */
-function hasPublicChange({ container, content }: Visit): boolean {
-  if (!content) return true; // It was too large to copy, and its size has changed.
-  const before = publicParts(container, content, AS_ROOT);
-  const after = publicParts(container, readContent(container), AS_ROOT);
-  // A part that was replaced with a client is no longer public, but it was not deleted.
-  const hasShrunk = sizeOf(container) < content.size;
-  const hasFewerPublicParts = after.size < before.size;
-  if (hasShrunk && hasFewerPublicParts) return true;
-  return [...after].some(([key, value]) => !Object.is(before.get(key), value));
 }

@@ -41,7 +41,7 @@ export interface Changes {
   lost?: string;
   /** True if the call has also made a change that is left out: a private one, or in an object that other runs share. */
   shared?: boolean;
-  /** What is known to be left out. Without `strict`, this is stored only if it is empty. */
+  /** What is known to be left out. An older client may have stored none, or only an empty list. */
   omitted?: Omission[] | undefined;
   /** As from switched-fields.ts. */
   switched?: Record<string, string> | undefined;

@@ -38,9 +38,12 @@ export interface ChangingCall extends Owner {
   readonly lineage: readonly ChangingCall[];
   readonly hasReturned: boolean;
   readonly isSaved: boolean;
+  readonly omitted: {
+    add(omissions: Omission[]): void;
+    showNotice(): void;
+    holdIfIncomplete(): Promise<never> | undefined;
+  };
   noteSkipped(omissions: Omission[]): void;
-  holdIfIncomplete(): Promise<never> | undefined;
-  giveUp(token: number, cause: string, omissions: Omission[]): Promise<void>;
 }
 
 /** The patches of one call that are not applied yet. */
@@ -67,7 +70,7 @@ export class Restorer {
   /** The loop in which each call was first made, by the call's key. */
   readonly loops = new Map<string, string>();
   readonly omissions = new Omissions();
-  /** Under `strict`, the calls of which an edit was skipped after they had returned. */
+  /** The calls of which an edit was skipped after they had returned. */
   readonly incomplete = new Set<ChangingCall>();
   readonly #run = Symbol();
   readonly #backlogs = new Set<Backlog>();

@@ -2,7 +2,7 @@
  * Finds the changes that a replay never repeats, by one comparison around a call.
  *
  * A change inside a typed array cannot be restored. A change to a *hidden* part, which is private, a client or named
- * like a secret, is *omitted*: it may be a cache or an access token, so it causes a hold only under `strict`.
+ * like a secret, is *omitted*: it is not stored, because it may be an access token.
  */
 
 import { createHash } from "node:crypto";

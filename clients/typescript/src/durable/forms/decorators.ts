@@ -1,10 +1,10 @@
 /** `step` and `effect`, which wrap an ordinary function. See docs/guide/steps-and-effects.md. */
 
 import { checkChoice, checkOptions, invalid, wrongValue } from "../../base/arguments.js";
-import { checkFunction, checkInDoubt, checkName } from "../../base/checks.js";
+import { checkFunction, checkName } from "../../base/checks.js";
 import { digestArguments, isSubject } from "../../base/codec/instances.js";
 import { isPlainObject, typeName } from "../../base/codec/json.js";
-import { checkIdentity, decoratedEffectSuffix, fingerprint, looseFingerprint, runKey } from "../../base/codec/keys.js";
+import { checkIdentity, effectSuffix, fingerprint, looseFingerprint, runKey } from "../../base/codec/keys.js";
 import { findSecretParameters, MASK } from "../../base/codec/secrets.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
 import { TenureError } from "../../base/errors.js";
@@ -57,7 +57,7 @@ export interface EffectOptions<A extends unknown[] = never, T = unknown, This = 
   scope?: "occurrence" | "job";
   /**
    * States that the function makes only one write, counting SQL, files and commands. A clear rejection such as a 429
-   * then proves that nothing has happened. Without this option, a strict agent leaves a rejected effect in doubt.
+   * then proves that nothing has happened. Without this option, a rejected effect is in doubt.
    */
   oneWrite?: boolean;
 }
@@ -93,12 +93,12 @@ export function effect<A extends unknown[], T, This = unknown>(
   if (options.scope === "job" && options.key === undefined) {
     throw invalid("key", 'scope: "job" needs a key, which names the work across occurrences, such as key: "invoice"');
   }
-  const { approval = false } = options;
+  const { approval = false, inDoubt = "throw" } = options;
   if (typeof approval !== "boolean" && typeof approval !== "function") {
     throw wrongValue("approval", "true, false or a function of the effect's arguments", approval);
   }
-  const inDoubt = checkInDoubt(options.inDoubt);
-  const policy = { decorated: true, needsProof: true, oneWrite: options.oneWrite, repeat: inDoubt !== "throw" };
+  if (typeof inDoubt !== "function") checkChoice(inDoubt, "inDoubt", ["throw", "repeat"], " or a function");
+  const policy = { oneWrite: options.oneWrite, repeat: inDoubt !== "throw" };
 
   // Each record stores how its key was derived, so a later attempt notices if a deploy has changed that.
   const source = typeof options.key === "function" ? String(options.key) : [options.key].flat();
@@ -107,9 +107,9 @@ export function effect<A extends unknown[], T, This = unknown>(
     const isNeeded = () => (typeof approval === "boolean" ? approval : approval.apply(self, args));
     // An approver's rejection still counts after a deploy has removed the option `approval`.
     const checksApproval = approval !== false || state.context.message.decisions.length > 0;
-    const keyFor = (other: string) => runKey(state.context.message, decoratedEffectSuffix(other, values, key));
-    return performEffect(state, call, decoratedEffectSuffix(name, values, key), {
-      policy: { ...policy, isStrict: state.facts.isStrict },
+    const keyFor = (other: string) => runKey(state.context.message, effectSuffix(other, values, key));
+    return performEffect(state, call, effectSuffix(name, values, key), {
+      policy,
       lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
       approval: checksApproval ? { isNeeded, values, shown, self } : undefined,
       arguments: key === undefined ? "" : looseFingerprint(values),
@@ -242,9 +242,8 @@ function buildCall<A extends unknown[], T, This>(
   return {
     name,
     description,
-    shown: { input: masked, site: captureSite(state.seeksFallbacks) },
-    decorated: true,
-    isWrapped: true,
+    shown: { input: masked, site: captureSite(state.context.message.mayHaveSteps) },
+    keepsError: () => true,
     given: isSubject(self) ? [self, ...values] : values,
     // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.
     callee: kind === "step" && keyOf ? { fn: source } : { fn, self },

@@ -30,7 +30,7 @@ export interface Page {
   withheld?: string[];
   /** The calls of hand-overs that no attempt has reached since, by their groups. Only the last page counts. */
   stopped_before?: Record<string, Stop>;
-  /** Only a strict agent keeps these, and only the last page counts. */
+  /** Only the last page counts. */
   answers?: Answer[];
   bypassed?: Record<string, string[]>;
 }
@@ -99,7 +99,7 @@ export function newEntry(label: string, group: string) {
     /** True if replays throw its error again (`Journal.bind`). */
     bound: false,
     owed: Owed.NO,
-    /** True if its error has ended an attempt. Only a strict agent records this and the following fields. */
+    /** True if its error has ended an attempt. */
     uncaught: false,
     /** If so: the groups of the calls that had failed just before it, separated by "/". */
     after_errors: "",

@@ -461,7 +461,7 @@ export class Journal {
       } else if (withOtherArguments?.has(entry.call)) {
         nowOwed = Math.min(owed, Owed.CALL); // Its arguments differ already, so the retry is not the cause.
       }
-      // `Owed` is ordered by strictness, and an earlier release may have demanded more.
+      // A higher `Owed` demands more, and an earlier release may have set one.
       entry.owed = Math.max(entry.owed, nowOwed);
       this.#unsaved.add(entry);
     }

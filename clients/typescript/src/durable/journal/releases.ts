@@ -88,7 +88,7 @@ function decideFailure<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<
   else if (failure.likeRaised) released = among(caught, failure.likeRaised);
   // The suspects may fail forever without being the cause, so an operator's retry releases the others too.
   else if (suspects.length && !attempt.isRetriedByOperator) released = among(caught, failure.withoutFallback);
-  // Rule "Final fallback": under `strict`, an error that a fallback has replaced stays unless the handler throws it, or
+  // Rule "Final fallback": an error that a fallback has replaced stays unless the handler throws it, or
   // both calls would happen. If an operator's retry fails too, with nothing else to try, a person is asked.
   const kept = except(among(released, failure.replaced), failure.ending);
   released = except(released, new Set(kept));

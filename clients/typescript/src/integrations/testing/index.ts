@@ -144,7 +144,7 @@ async function runAttempts<Payload>(
   triggered?: Triggered,
 ): Promise<HandlerResult> {
   const { attempts = 1, approve = true, schema = registered.get(handler)?.schema } = options;
-  const cluster = new MemoryCluster(history, options, registered.get(handler)?.isStrict);
+  const cluster = new MemoryCluster(history, options);
   const approvalRequests: [string, unknown][] = [];
   // Attempts that ask for an approval or only replay errors do not count against `attempts`.
   let uncounted = 0;

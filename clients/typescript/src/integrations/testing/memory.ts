@@ -42,7 +42,6 @@ export class MemoryCluster {
   constructor(
     readonly history: History,
     private readonly crashes: Crashes = {},
-    private readonly isStrict = false,
   ) {}
 
   /** Returns a connection that assigns `run`. After a crash it never answers, so the handler gets no further. */
@@ -110,14 +109,7 @@ export class MemoryCluster {
       return { run: { ...run, remainingMs } }; // The only other call of a worker is GetRun.
     };
     const { tenant } = run;
-    return {
-      tenant,
-      isStrict: this.isStrict,
-      quietMs: QUIET_MS,
-      session: async () => session,
-      unary: unary as Connection["unary"],
-      close,
-    };
+    return { tenant, quietMs: QUIET_MS, session: async () => session, unary: unary as Connection["unary"], close };
   }
 
   /** Applies an operation to the store. Returns its response, or `CRASH` at the point that the test has chosen. */

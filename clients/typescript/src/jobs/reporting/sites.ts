@@ -8,7 +8,10 @@ import { Calls } from "../unawaited.js";
 const SITE_DIGEST_LENGTH = 6;
 const DEEP_FRAMES_MAX = 100;
 
-/** An error's own stack ends in the client, and does not reach the handler. Call this before the first `await`. */
+/**
+ * An error's own stack ends in the client, and does not reach the handler. Call this before the first `await`.
+ * A replay needs `isDeep` to find the `catch` block around a call, which can be many frames away.
+ */
 export function captureSite(isDeep: boolean): Site {
   const site: Site = {};
   Error.captureStackTrace(site, Calls.prototype.start);

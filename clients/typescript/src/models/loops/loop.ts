@@ -111,7 +111,7 @@ export class Loop {
         if (unstored) return unstored as RecordedTurn<T>;
         return [String(context.message.token), await ask()];
       };
-      const call = { name: this.agent, description, decorated: true, callee: { fn: Loop }, work } as const;
+      const call = { name: this.agent, description, callee: { fn: Loop }, work } as const;
 
       // The loop is running, so the failure that `fail` has noted for an earlier try no longer stands.
       state.forget(seat.key);

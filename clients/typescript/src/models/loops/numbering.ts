@@ -20,10 +20,10 @@ import { callId, digest, runKey } from "../../base/codec/keys.js";
 import { readResult } from "../../base/codec/results.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
 import { CallNotice } from "../../base/generated/tenure/v1/job_pb.js";
+import { holdUnlessAccepted } from "../../durable/omitted-changes.js";
 import { TOGETHER_MS } from "../../durable/path.js";
 import type { RunState } from "../../durable/state.js";
 import { loadStep, performStep } from "../../durable/steps.js";
-import { holdUnlessAccepted } from "../../durable/strict-changes.js";
 import { digestForKey, digestForOlderKey, digestParts, type Prompt, type PromptDigests } from "./prompts.js";
 
 interface Input extends PromptDigests {
@@ -234,13 +234,7 @@ export class Numbering {
 
   #saveStep(name: string | number, value: unknown): Promise<unknown> {
     const description = describeCall(this.agent, undefined, "start");
-    const call = {
-      name: this.agent,
-      description,
-      decorated: true,
-      callee: { fn: Numbering },
-      work: () => value,
-    } as const;
+    const call = { name: this.agent, description, callee: { fn: Numbering }, work: () => value };
     return performStep(this.state, call, this.#keyOf(name));
   }
 

@@ -72,11 +72,9 @@ export function performTool(
     name,
     description: describeCall(name, input, undefined),
     shown: { input },
-    decorated: true,
     callee: { fn: performTool },
   } as const;
-  const { isStrict } = state.facts;
-  const policy = { decorated: true, needsProof: true, tool: name, isStrict, oneWrite, repeat: false };
+  const policy = { tool: name, oneWrite, repeat: false };
   const rules = { policy, arguments: "", keyDefinition: "" };
 
   const tell = (error: unknown): Told => tellOrStop(state, key, name, error);
@@ -145,8 +143,7 @@ function isFinalRejection(error: unknown): boolean {
 /** Replaces a result that cannot be stored, such as the row of an ORM, with the JSON that the model would get. */
 function storable(value: unknown): unknown {
   try {
-    const isDecorated = true;
-    const { bytes } = storeResult(value, "effect", isDecorated);
+    const { bytes } = storeResult(value, "effect", { instances: true });
     // The model must get the same JSON in a replay, where a query's result has no private fields.
     return bytes && !hasQueryResult(bytes) ? value : JSON.parse(JSON.stringify(value));
   } catch {

@@ -4,7 +4,7 @@ import type { DescMessage, DescMethodUnary, MessageInitShape, MessageShape } fro
 import { now } from "../../base/clock.js";
 import { AgentClosed, Indefinite, Unavailable } from "../../base/errors.js";
 import { SessionService } from "../../base/generated/tenure/v1/session_pb.js";
-import { type Logger, warnOnce } from "../../base/log.js";
+import type { Logger } from "../../base/log.js";
 import { sendWithFallback } from "../older-sidecars.js";
 import { LateOutcomes } from "./late-outcomes.js";
 import { type ConnectionOptions, requireSupported, type Settings, toSettings } from "./options.js";
@@ -24,7 +24,6 @@ const closed = (): AgentClosed => new AgentClosed("the agent has been closed", {
 
 export class SidecarConnection implements Connection, SessionHost {
   readonly tenant: string;
-  readonly isStrict: boolean;
   readonly lateOutcomes: LateOutcomes;
   addressIndex: number | undefined;
   readonly work = new Map<object, Work>();
@@ -40,25 +39,12 @@ export class SidecarConnection implements Connection, SessionHost {
     readonly log: Logger,
   ) {
     this.tenant = settings.tenant;
-    this.isStrict = settings.strict ?? false;
     this.calls = new UnaryCalls(settings, () => (this.current?.takesBudgets ? this.current : undefined));
     this.lateOutcomes = new LateOutcomes(log);
   }
 
   get problem(): Connection["problem"] {
     return this.current?.problem;
-  }
-
-  adviseStrict(): void {
-    if (this.settings.strict !== undefined) return;
-    const agent = `agent ${JSON.stringify(this.settings.info.agent)}`;
-    warnOnce(
-      this.log,
-      `strict ${agent}`,
-      `${agent} does not set strict, so a crash or a retry can repeat or lose work, such as a payment, without an ` +
-        "error. Pass strict: true to Agent, after the steps in docs/guide/steps-and-effects.md#without-strict. To " +
-        "keep this behaviour without the warning, pass strict: false",
-    );
   }
 
   watch(owner: object, work: Work | undefined): void {

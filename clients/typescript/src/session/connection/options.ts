@@ -35,12 +35,6 @@ export interface ConnectionOptions {
   version?: string;
   /** Labels that a job's selector can match. The client adds `pid`. */
   labels?: Readonly<Record<string, string>>;
-  /**
-   * Holds a run for review if it has left an earlier attempt's path, or would continue on incomplete state. An effect
-   * is then repeated only on its author's word, such as `oneWrite`. Recommended; defaults to false.
-   * If you pass neither value, the first effect or unsafe `idempotent` call logs a warning.
-   */
-  strict?: boolean;
 }
 
 export const CONNECTION_OPTIONS = {
@@ -52,7 +46,6 @@ export const CONNECTION_OPTIONS = {
   timeout: "any",
   version: "string",
   labels: "object",
-  strict: "boolean",
 } as const;
 
 export type Address = { text: string } & ({ path: string } | { host: string; port: number });
@@ -174,5 +167,5 @@ export function toSettings(name: string, options: ConnectionOptions) {
   };
   const tenant = (options.tenant ?? (process.env.TENURE_TENANT || "default")).normalize("NFC");
   if (!tenant) throw wrong("tenant", "is empty; leave it out to use the default tenant");
-  return { addresses, tls, token, ttlMs, timeoutMs, tenant, info, strict: options.strict };
+  return { addresses, tls, token, ttlMs, timeoutMs, tenant, info };
 }

@@ -69,10 +69,6 @@ export interface Session {
 
 export interface Connection {
   readonly tenant: string;
-  /** The agent's option `strict`. */
-  readonly isStrict?: boolean;
-  /** Warns once if the agent does not pass `strict`. The test helper never warns. */
-  adviseStrict?(): void;
   /** Unset in the test helper, whose session never expires. */
   readonly settings?: { readonly ttlMs: number; readonly timeoutMs?: number };
   /** Shortens the waits for other calls: for their replays, and for hung ones. Only the test helper sets it. */

@@ -34,14 +34,11 @@ const MCP_UNKNOWN = /^(-3200[01]|-32603|CONNECTION_CLOSED|REQUEST_TIMEOUT)$/;
 const POSTGRES_UNKNOWN = /^(08|40003|57P|58|XX)/;
 const SLACK_UNKNOWN = /^(internal_error|fatal_error|request_timeout|service_unavailable|)$/;
 
-/**
- * Returns what an error means for the request that threw it, or undefined for an unknown kind of error.
- * If `strict`, a 503 is a rejection only with Retry-After.
- */
-export function classifyError(error: unknown, strict = false): ErrorOutcome | undefined {
+/** Returns what an error means for the request that threw it, or undefined for an unknown kind of error. */
+export function classifyError(error: unknown): ErrorOutcome | undefined {
   try {
     const all = relatedErrors(error);
-    if (all.length > ERRORS_MAX || all.some((each) => classifyOne(each, strict) === "inDoubt")) return "inDoubt";
+    if (all.length > ERRORS_MAX || all.some((each) => classifyOne(each) === "inDoubt")) return "inDoubt";
     return isNotDone(error, WRAPPERS_MAX) ? "notDone" : undefined;
   } catch {
     return "inDoubt"; // a malformed error must not replace the original one
@@ -128,7 +125,7 @@ function isNotDone(error: unknown, depth: number): boolean {
 }
 
 /** Classifies one error by the rules for its library. Returns undefined if no rule knows it. */
-function classifyOne(error: unknown, strict = false): ErrorOutcome | undefined {
+function classifyOne(error: unknown): ErrorOutcome | undefined {
   if (error instanceof TenureError) {
     return [Indefinite, RunEnded, LeaseLost].some((kind) => error instanceof kind) ? "inDoubt" : undefined;
   }
@@ -149,18 +146,18 @@ function classifyOne(error: unknown, strict = false): ErrorOutcome | undefined {
   if (hasName(error, /^(Mcp|Sdk|Protocol)Error$/) && MCP_UNKNOWN.test(String(get(error, "code")))) return "inDoubt";
   if (code === "slack_webapi_platform_error" && SLACK_UNKNOWN.test(text(get(error, "data"), "error"))) return "inDoubt";
 
-  const httpOutcome = classifyHttp(error, message, strict);
+  const httpOutcome = classifyHttp(error, message);
   if (httpOutcome) return httpOutcome;
   return isCutOff(error, code, message) ? "inDoubt" : undefined;
 }
 
 /** Classifies an error with an HTTP status, or one of an HTTP client. Returns undefined if that decides nothing. */
-function classifyHttp(error: unknown, message: string, strict: boolean): ErrorOutcome | undefined {
+function classifyHttp(error: unknown, message: string): ErrorOutcome | undefined {
   const status = httpStatus(error);
   const isFromClient = hasName(error, HTTP_CLIENT_NAME);
   if (status !== undefined && isFromClient) {
     const headers = get(error, "headers") ?? get(error, "responseHeaders") ?? get(error, "response", "headers") ?? {};
-    return outcomeOfStatus(status, strict ? headers : undefined);
+    return outcomeOfStatus(status, headers);
   }
   // The status of an unknown class may not come from a server. It can raise a doubt, but proves no rejection.
   if (status !== undefined && status >= 400 && outcomeOfStatus(status) === "inDoubt") return "inDoubt";

@@ -6,7 +6,7 @@ import { type Record, RecordState } from "../../base/generated/tenure/v1/dedup_p
 import { NotNow } from "../../base/outcomes.js";
 import { get } from "../../base/properties.js";
 import { isWaiting } from "../../base/suspensions.js";
-import { classifyError, comesFrom, type ErrorOutcome, errorResponse, mayHideRetries } from "./error-outcomes.js";
+import { classifyError, comesFrom, errorResponse, mayHideRetries } from "./error-outcomes.js";
 import { OPEN_WAIT_MS, type RequestLog } from "./observed-requests.js";
 import { isOpen } from "./request-states.js";
 import type { Evidence } from "./verdicts.js";
@@ -98,8 +98,7 @@ export function findEvidence(error: unknown, requests: RequestLog, isTool = fals
   }
 
   // The requests prove nothing, so the error alone must be the proof.
-  const needsRetryAfter = true;
-  const isRejection = classifyError(error, needsRetryAfter) === "notDone";
+  const isRejection = classifyError(error) === "notDone";
   return isRejection && !mayHaveUnseenTries(error, requests) ? "rejected" : "none";
 }
 
@@ -113,13 +112,11 @@ function isFailedRead(error: unknown, requests: RequestLog): boolean {
   return requests.all.some((each) => each.kind === "read") && !BUGS.includes(get(error, "name"));
 }
 
-/** Returns the verdict of `run.once` and `idempotent` on an error without proof, or undefined for an unknown error. */
-export function lenientOutcome(error: unknown, requests: RequestLog): ErrorOutcome | undefined {
-  if (hasOnlyWaited(error, requests)) return "notDone";
+/** Returns whether there is a sign that the function has acted, as opposed to only no proof that it has not. */
+export function raisesDoubt(error: unknown, requests: RequestLog): boolean {
   const outcome = classifyError(error);
-  if (outcome === "notDone" && mayHaveUnseenTries(error, requests)) return "inDoubt";
-  if (requests.hasDoubt || isUnreportedFailure(error)) return "inDoubt";
-  return outcome;
+  if (outcome === "notDone" && mayHaveUnseenTries(error, requests)) return true;
+  return outcome === "inDoubt" || requests.hasDoubt || isUnreportedFailure(error);
 }
 
 /**

@@ -60,7 +60,7 @@ export class RequestLog {
 
   constructor(private readonly caller?: Caller) {}
 
-  /** True if a request of this call or a nested one has an unclear outcome, by the lenient rules of `run.once`. */
+  /** True if a request of this call or a nested one has an unclear outcome. */
   get hasDoubt(): boolean {
     const requests = [...this.#deciding, ...this.#queued, ...this.#late];
     return requests.some(isUnclear) || this.#inner.some((log) => log.hasDoubt);

@@ -1,13 +1,11 @@
 /** One attempt at an idempotency key: doing its work, recording the outcome, or replaying an earlier outcome. */
 
-import { checkChoice, invalid } from "../../base/arguments.js";
 import { isResponse, readResult, storeResult } from "../../base/codec/results.js";
 import { ERROR_BYTES_MAX, errorText, quoted, shorten } from "../../base/descriptions.js";
 import {
   Indefinite,
   InvalidArgument,
   LimitReached,
-  NotDone,
   RecordFailed,
   RecordInProgress,
   RecordUnknown,
@@ -15,16 +13,16 @@ import {
   SessionLost,
 } from "../../base/errors.js";
 import { BeginOutcome, type BeginRecordResponse, RecordState } from "../../base/generated/tenure/v1/dedup_pb.js";
-import { type Logger, warnOnce } from "../../base/log.js";
+import type { Logger } from "../../base/log.js";
 import { isMarkedAsDoubt, markAsDoubt } from "../../base/older-formats.js";
 import { persist } from "../connection/resending.js";
 import type { Session } from "../connection/types.js";
 import { sendWithFallback } from "../older-sidecars.js";
 import type { ErrorOutcome } from "./error-outcomes.js";
-import { failureIn, findEvidence, isFromApproval, lenientOutcome, ResponseError } from "./evidence.js";
+import { failureIn, findEvidence, isFromApproval, ResponseError, raisesDoubt } from "./evidence.js";
 import { RequestLog } from "./observed-requests.js";
 import type { Caller } from "./queued-writes.js";
-import { decideVerdict, type VerdictOptions } from "./verdicts.js";
+import { decideVerdict, type Evidence, type Verdict, type VerdictOptions } from "./verdicts.js";
 
 /** The time that a waiting `beginRecord` gets for its answer, in addition to the wait. */
 export const ANSWER_MS = 10_000;
@@ -41,28 +39,20 @@ interface Ending {
   lacksWord?: boolean;
 }
 
-export interface ErrorRules {
-  /** Overrides the built-in rules for an error of the function, or returns undefined to apply them. */
-  classify?: (error: unknown) => ErrorOutcome | undefined;
-  /** The outcome of an error that no rule covers. Defaults to "notDone", or in a strict agent to "inDoubt". */
-  otherErrors?: ErrorOutcome;
-}
-
-export interface Policy extends ErrorRules, VerdictOptions {
-  /** True for `effect()` and tools, whose results are stored in another format. */
-  decorated?: boolean;
-  /** If true, an error without proof leaves the work in doubt, and an error response is thrown. */
-  needsProof?: boolean;
+export interface Policy extends VerdictOptions {
+  /** True for `agent.idempotent`, which may have no run, and stores no instances of classes. */
+  isIdempotent?: boolean;
+  /** True if its author allows another try without proof. The caller then gets an error response as a value. */
+  skipsProof?: boolean;
   /** The name of a tool of an agent loop that is not wrapped in `effect()`. */
   tool?: string;
   isFinal?: (error: unknown) => boolean;
+  classify?: (error: unknown) => ErrorOutcome | undefined;
 }
 
-export function checkPolicy(policy: Policy, remedy: string): void {
-  checkChoice(policy.otherErrors, "otherErrors", ["notDone", "inDoubt"]);
-  if (policy.repeat && (policy.classify || policy.otherErrors === "inDoubt")) {
-    throw invalid("classify", `classify and otherErrors have no effect when every error frees the key. ${remedy}`);
-  }
+/** Like `decideVerdict`. An author who needs no proof accepts a repeat. */
+function judge(evidence: Evidence, { oneWrite, repeat, skipsProof = false }: Policy): Verdict {
+  return decideVerdict(evidence, { oneWrite, repeat: repeat || skipsProof });
 }
 
 /** Returns the stored result of an earlier attempt, or throws the error that explains why there is none. */
@@ -98,8 +88,8 @@ export function replay(key: string, { outcome, record }: Begun): unknown {
 }
 
 /** Calls the user's `classify`, and checks what it returns. */
-function applyOwnRule(rules: ErrorRules, error: unknown): ErrorOutcome | undefined {
-  const chosen: unknown = rules.classify?.(error);
+function applyOwnRule(policy: Policy, error: unknown): ErrorOutcome | undefined {
+  const chosen: unknown = policy.classify?.(error);
   if (chosen === undefined || chosen === null) return undefined;
   if (chosen === "notDone" || chosen === "inDoubt") return chosen;
   if (chosen instanceof Promise) chosen.catch(() => {}); // An unhandled rejection would end the process.
@@ -118,8 +108,6 @@ export class Attempt {
   isUncertain = false;
   /** True if a person must also settle that. */
   isInDoubt = false;
-  /** Set if the work has returned a failed response, which its caller gets as a value. */
-  returnedFailure: unknown;
   /** Why the work is recorded as done without its result, or "". */
   whyNotKept = "";
   /** Adds what is stored together with the result. */
@@ -145,7 +133,7 @@ export class Attempt {
       value = await requests.observe(work);
       if (requests.open.length) await requests.waitForOpen();
       failure = failureIn(value, requests, policy.tool !== undefined);
-      if (failure && policy.needsProof) throw failure;
+      if (failure && !policy.skipsProof) throw failure;
     } catch (error) {
       await this.recordError(error, policy);
       requests.disown(error);
@@ -154,20 +142,18 @@ export class Attempt {
     if (requests.mayHaveRepeated) await this.reportRetry(policy);
     if (!failure) return this.keep(value, policy);
 
-    // `run.once` and `idempotent` return a failed response as a value. They store a rejection such as a 404 as the
-    // result, because another try would get the same answer. Any other failure is recorded as an error.
+    // A function that makes its own result of a rejection, such as a declined card, has done its work.
     const isLastingRejection = failure.status && failure.status < 500 && failure.status !== 429;
-    if (isLastingRejection) return this.keep(value, policy);
-    this.returnedFailure = failure;
+    if (isLastingRejection && !failure.reported) return this.keep(value, policy);
     await this.recordError(failure, policy);
     return value;
   }
 
-  /** Warns of a write that the function or its library has repeated. In a strict agent, throws and leaves a doubt. */
+  /** Throws and leaves a doubt after a write that was repeated. Only warns if the author allows that. */
   private async reportRetry(policy: Policy): Promise<void> {
     const problem = "repeated a request whose outcome is unknown, so it may have happened twice";
     const text = `${problem}. Turn off retries inside it, or send an Idempotency-Key header`;
-    if (decideVerdict("retried", policy) === "done") return this.log.warn(`${this} ${text}`);
+    if (judge("retried", policy) === "done") return this.log.warn(`${this} ${text}`);
     const error = new Indefinite(`the effect ${text}`);
     await this.fail(error.message, "inDoubt");
     throw error;
@@ -182,12 +168,12 @@ export class Attempt {
   }
 
   /** Returns sentences that name the changes of code which avoid a doubt. */
-  private advise({ outcome, lacksWord }: Ending, { tool, decorated }: Policy): string[] {
+  private advise({ outcome, lacksWord }: Ending, { tool, isIdempotent }: Policy): string[] {
     if (outcome !== "inDoubt") return [];
     const advice: string[] = [];
     if (lacksWord) {
       const option = tool === undefined ? "{ oneWrite: true }" : `{ oneWrite: [${quoted(tool)}] } to durable()`;
-      const split = decorated ? "an effect, and this function a step" : "an idempotent function";
+      const split = isIdempotent ? "an idempotent function" : "an effect, and this function a step";
       advice.push("It may have written before that", `If it makes only one write, pass ${option}`);
       advice.push(`Otherwise make each write ${split}`);
     }
@@ -201,7 +187,7 @@ export class Attempt {
 
   /** Records that the work is done, with its result if that can be stored. */
   async keep<T>(value: T, policy: Policy): Promise<T> {
-    const stored = storeResult(value, "effect", policy.decorated);
+    const stored = storeResult(value, "effect", { instances: !policy.isIdempotent });
     if (isResponse(value)) {
       this.log.warn(`${this} returned a Response, of which later calls get only the status. Return the data instead`);
     }
@@ -268,7 +254,7 @@ export class Attempt {
     try {
       const evidence = findEvidence(error, this.requests, policy.tool !== undefined);
       const isSettled = evidence === "stopped" && this.mayAwaitApproval && isFromApproval(error);
-      const proven = decideVerdict(isSettled ? "stated" : evidence, policy) === "notDone";
+      const proven = judge(isSettled ? "stated" : evidence, policy) === "notDone";
       if (evidence === "stopped" && proven) return { outcome: "notDone" };
       // A `ResponseError` stands for a returned value. The user's `isFinal` and `classify` get only thrown errors.
       const thrown = !(error instanceof ResponseError);
@@ -276,24 +262,12 @@ export class Attempt {
       if (policy.repeat) return { outcome: "notDone", certain: proven };
       const chosen = thrown ? applyOwnRule(policy, error) : undefined;
       if (chosen) return { outcome: chosen };
-      if (!policy.needsProof) return { outcome: this.classifyLeniently(error, policy, proven) };
-      return proven ? { outcome: "notDone" } : { outcome: "inDoubt", lacksWord: evidence !== "none" };
+      if (proven || (policy.skipsProof && !raisesDoubt(error, this.requests))) return { outcome: "notDone" };
+      return { outcome: "inDoubt", lacksWord: evidence !== "none" };
     } catch (failure) {
       this.log.error(`the error of ${this} could not be classified: ${quoted(errorText(failure))}`);
       return { outcome: policy.repeat ? "notDone" : "inDoubt", certain: false };
     }
-  }
-
-  /** Applies the rules of `run.once` and `idempotent`, which can free the key without proof. */
-  private classifyLeniently(error: unknown, policy: Policy, isProvenNotDone: boolean): ErrorOutcome {
-    const isStatedByFunction = error instanceof ResponseError || error instanceof NotDone;
-    if (isProvenNotDone && isStatedByFunction) return "notDone";
-    const outcome = lenientOutcome(error, this.requests) ?? policy.otherErrors ?? "notDone";
-    if (outcome === "notDone" && !isProvenNotDone) {
-      const risk = `${this} may be tried again, although its error does not prove that it has not happened`;
-      warnOnce(this.log, "no proof", `${risk}. A function wrapped in effect() is held in that case`);
-    }
-    return outcome;
   }
 
   toString(): string {

@@ -26,9 +26,7 @@ export interface Request {
 }
 
 export function isUnclear({ status, rejected, followsRedirect }: Request): boolean {
-  if (followsRedirect) return true;
-  if (rejected || status === 503) return false; // `run.once` takes any 503 for a rejection.
-  return status === NO_ANSWER || status >= 300;
+  return followsRedirect || (!rejected && (status === NO_ANSWER || status >= 300));
 }
 
 export const isOpen = ({ open }: Request): boolean => open !== undefined && !open.isDestroyed();

@@ -15,18 +15,16 @@ export type Evidence =
 export type Verdict = "done" | "notDone" | "repeatable" | "inDoubt";
 
 export interface VerdictOptions {
-  isStrict?: boolean | undefined;
   /** The author's word that the function makes only one write. */
   oneWrite?: boolean | undefined;
   /** Frees the key after every error, so that nothing is ever in doubt. */
   repeat: boolean;
 }
 
-export function decideVerdict(evidence: Evidence, { isStrict, oneWrite, repeat }: VerdictOptions): Verdict {
-  const needsWord = isStrict && !repeat;
-  if (evidence === "retried") return needsWord ? "inDoubt" : "done";
+export function decideVerdict(evidence: Evidence, { oneWrite, repeat }: VerdictOptions): Verdict {
+  if (evidence === "retried") return repeat ? "done" : "inDoubt";
   if (evidence === "stated") return "notDone";
   if (evidence === "none") return repeat ? "repeatable" : "inDoubt";
   // A rejection or a stop says nothing about a write that cannot be observed, such as an INSERT before the request.
-  return needsWord && !oneWrite ? "inDoubt" : "notDone";
+  return oneWrite || repeat ? "notDone" : "inDoubt";
 }

@@ -88,7 +88,7 @@ export class RequestStep {
       wasSent = true;
       return send();
     };
-    const call = { ...this.#describeCall(work), isWrapped: true, shown: { kind: CallKind.MODEL } };
+    const call = { ...this.#describeCall(work), keepsError: () => true, shown: { kind: CallKind.MODEL } };
     await this.#enter(call);
 
     // The reported call must stay open until a stream ends.
@@ -129,7 +129,7 @@ export class RequestStep {
     this.#isReached = true;
     this.run.state.facts.noteRequestReached(this.key);
     if (areEqual(recorded, this.times)) return;
-    // Only times differ, so this is no hold under `strict` either.
+    // Only times differ, so this is no hold.
     this.run.state.notices.add(CallNotice.OTHER_PROMPT, { key: `${NAME}-${recorded.dates}`, name: NAME, detail: "" });
   }
 
@@ -264,13 +264,6 @@ export class RequestStep {
 
   /** Returns a call that stores any result but an empty one. */
   #describeCall<T>(work: () => T | Promise<T>, detail = this.#detail): Call<T> {
-    return {
-      name: NAME,
-      description: { name: NAME, detail },
-      decorated: true,
-      callee: { fn: NAME },
-      work,
-      keeps: Boolean,
-    };
+    return { name: NAME, description: { name: NAME, detail }, callee: { fn: NAME }, work, keeps: Boolean };
   }
 }

@@ -1,5 +1,5 @@
 /**
- * Warns of one call's omitted changes when it ends, and holds its replay for them. Only `strict` uses this.
+ * Warns of one call's omitted changes when it ends, and holds its replay for them.
  *
  * changes/omissions.ts has the rules. A change that a call only may have made keeps its notice:
  *   * A context that is too large to compare is mostly a catalogue to read, and nothing can read `#private` fields.
@@ -10,10 +10,10 @@
 
 import { callId } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
-import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
+import { CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
 import type { Entry } from "../jobs/reporting/call-log.js";
-import { OMITTED, watchEmptyFields, watchFields } from "./changes/arguments.js";
+import { watchEmptyFields, watchFields } from "./changes/arguments.js";
 import { readPart } from "./changes/containers.js";
 import { digestField } from "./changes/fields.js";
 import { type Caller, explain, type Field, findField, nameFields } from "./changes/omissions.js";
@@ -28,6 +28,8 @@ import type { RunState } from "./state.js";
 
 /** Of the stored omissions of one call, as JSON. */
 const LENGTH_MAX = 20_000;
+/** An older client has stored this as the changes of a step that changed a private or secret part of an argument. */
+const UNNAMED = '{"occurrence":"","token":0}';
 
 /** Returns a promise that holds the occurrence and rejects, or nothing if the handler may continue. */
 export function holdUnlessAccepted(state: RunState, about: Named, why: string): Promise<never> | undefined {
@@ -46,7 +48,7 @@ interface Subject {
   isStep: boolean;
 }
 
-export class StrictChanges {
+export class OmittedChanges {
   /** True if the encoded changes hold no replay. */
   hasOnlyReports = false;
   readonly #entry: Entry;
@@ -100,7 +102,7 @@ export class StrictChanges {
     }
     const warning = quoted(`${about.name} ${explain(fields, "A replay that lacks the change is held for review")}`);
     warnOnce(context.log, warning, warning);
-    this.#showNotice();
+    this.showNotice();
     return omissions;
   }
 
@@ -114,7 +116,7 @@ export class StrictChanges {
     const warning = quoted(`${about.name} ${explain(fields, "A replay continues with the old value")}`);
     warnOnce(this.state.context.log, warning, warning);
     // An enclosing call's replay skips this one, so only a notice from now can make that success doubtful.
-    if (isNested) this.#showNotice();
+    if (isNested) this.showNotice();
     return switched;
   }
 
@@ -144,16 +146,16 @@ export class StrictChanges {
     omissions.callers.set(about.key, caller);
   }
 
-  /** Takes the stored changes of an outcome that is replayed. A replica without `strict` has named no fields. */
+  /** Takes the stored changes of an outcome that is replayed. An older client may have named no fields. */
   load(text: string): void {
     const { given, self, roots } = this.call;
     const { occurrence, patches = [], lost = "", shared, omitted, switched }: Changes = JSON.parse(text);
-    if (switched && self && new SwitchedFields(self).lacksAny(switched)) this.#showNotice();
-    if (text === OMITTED) {
+    if (switched && self && new SwitchedFields(self).lacksAny(switched)) this.showNotice();
+    if (text === UNNAMED) {
       const first = given.findIndex((each) => typeof each === "object");
       this.add([{ cause: "argument", path: [first] }]);
     } else if (occurrence !== callId(this.state.context.message.idempotencyKey)) {
-      this.#showNotice();
+      this.showNotice();
     } else {
       this.#whyLost = lost;
       this.add(omitted ?? (lost || shared ? [{ cause: lost ? "unstored" : "hidden", path: [0] }] : []));
@@ -172,7 +174,7 @@ export class StrictChanges {
     const lacking = this.#omissions.splice(0).filter((each) => !this.#isPresent(each));
     const fields = lacking.map((each) => this.#find(each)).filter((each) => !made.has(each, about.key));
     if (!fields.length) return undefined;
-    this.#showNotice();
+    this.showNotice();
     if (this.#isMerged || (isStep && fields.every((each) => accepted.has(each)))) return undefined;
 
     const consequence = "Accepting continues without that change: the old value stays, even if it is undefined";
@@ -195,7 +197,13 @@ export class StrictChanges {
     return findField(omission.cause === "argument" ? this.call.given : this.call.roots, omission);
   }
 
-  #showNotice(): void {
+  /** Reports that the result is from a person or a lookup, so that the call's changes are unknown. */
+  reportUnknown(): void {
+    this.#entry.state = CallState.REUSED;
+    this.showNotice();
+  }
+
+  showNotice(): void {
     this.state.notices.add(CallNotice.STATE_NOT_RESTORED, this.call.about, this.#entry);
   }
 }
