@@ -30,9 +30,9 @@ from tenure.version import __version__ as __version__
 
 # The public names by their modules. Type checkers and the reference read the imports below instead.
 _NAMES = {
-    "_api.agent": "Agent IdempotentOptions LeaseOptions",
-    "_api.client": "Client ConnectOptions connect",
-    "_api.effects": "effect once step",
+    "_api.agent": "Agent LeaseOptions",
+    "_api.client": "Client ConnectOptions IdempotentOptions connect",
+    "_api.effects": "effect step",
     "_api.jobs.approvals": "ApprovalRequest",
     "_api.jobs.budgets": "BudgetInfo",
     "_api.jobs.options": "ApprovalOptions CanaryOptions JobInfo JobOptions OccurrenceInfo",
@@ -66,13 +66,12 @@ _HOMES = {name: module for module, names in _NAMES.items() for name in names.spl
 if TYPE_CHECKING:  # Hide __getattr__ from type checkers, or they would accept any name.
     from tenure import providers as providers  # Programs write `@tenure.providers.patient` after `import tenure`.
     from tenure._api.agent import Agent as Agent
-    from tenure._api.agent import IdempotentOptions as IdempotentOptions
     from tenure._api.agent import LeaseOptions as LeaseOptions
     from tenure._api.client import Client as Client
     from tenure._api.client import ConnectOptions as ConnectOptions
+    from tenure._api.client import IdempotentOptions as IdempotentOptions
     from tenure._api.client import connect as connect
     from tenure._api.effects import effect as effect
-    from tenure._api.effects import once as once
     from tenure._api.effects import step as step
     from tenure._api.jobs.approvals import ApprovalRequest as ApprovalRequest
     from tenure._api.jobs.budgets import BudgetInfo as BudgetInfo

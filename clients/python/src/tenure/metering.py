@@ -171,7 +171,7 @@ def _meter(limit: object, price: object, options: Options) -> Meter:
     prices.library()  # a slow import, which would otherwise block the event loop during the first request
     watch_websockets(notice_websocket)
     models = _models(options.get("models", {}))
-    return Meter(_limit_use(limit), price, provider, models, assumptions, wait, strict=outside_run == "raise")
+    return Meter(_limit_use(limit), price, provider, models, assumptions, wait, needs_run=outside_run == "raise")
 
 
 def _read_assumptions(options: Options) -> Assumptions:

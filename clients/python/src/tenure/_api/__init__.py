@@ -1,1 +1,1 @@
-"""The API layer: checks arguments, wires the lower layers together, and keeps the older forms working."""
+"""The API layer: checks arguments, and wires the lower layers together."""

@@ -29,7 +29,7 @@ from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast
 
 from tenure._api import wiring
 from tenure._api.agent_calls import AgentCalls
-from tenure._api.client import Client, ConnectOptions, read_options, state_of
+from tenure._api.client import Client, ConnectOptions, IdempotentOptions, read_options, state_of
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
 from tenure._api.jobs.labels import election_spec
 from tenure._api.jobs.messages import ShortTraceback
@@ -48,16 +48,12 @@ from tenure._session.leases.lease import Lease, LeaseContext
 from tenure._session.leases.state import LeaseState
 from tenure._session.records.dedup import (
     BeginResult,
-    Classify,
-    ErrorOutcome,
-    OwnerLoss,
-    Serializer,
     SyncBeginResult,
 )
 from tenure._session.serving.handler_calls import Handler, returns_awaitable
 from tenure._session.switches import Guard
 
-__all__ = ["Agent", "IdempotentOptions", "LeaseOptions"]
+__all__ = ["Agent", "LeaseOptions"]
 
 log = logging.getLogger("tenure")
 
@@ -90,32 +86,6 @@ class LeaseOptions(TypedDict, total=False):
     """Text that operators see with the lease."""
     timeout: Seconds | None
     """Seconds that a connected sidecar has to respond, in addition to ``wait``."""
-
-
-class IdempotentOptions(TypedDict, total=False):
-    """The optional keyword arguments of `Agent.idempotent`, which are those of `Client.idempotent`."""
-
-    payload: Callable[..., object] | None
-    """Takes the call's arguments and returns the data that must be equal for one key. Defaults to all arguments."""
-    retention_ms: int | timedelta | None
-    """How long the result is kept, in milliseconds. Defaults to 30 days; at most 90 days."""
-    on_owner_loss: OwnerLoss
-    """The outcome of a crash during the call: "retry" frees the key, "unknown" leaves it in doubt.
-
-    Defaults to "unknown" in a strict agent, and otherwise to "retry".
-    """
-    wait: Seconds | None
-    """Seconds to wait for a running call with the same key before raising RecordInProgress. Defaults to 0."""
-    serializer: Serializer | None
-    final_errors: tuple[type[BaseException], ...]
-    """Exception types that are stored, so that later calls raise RecordFailed."""
-    classify: Classify | None
-    """Takes an exception and returns "in_doubt", "not_done", or None for the default."""
-    other_errors: ErrorOutcome
-    """The outcome of an unrecognized exception. Defaults to "in_doubt" in a strict agent, otherwise to "not_done"."""
-    one_write: bool
-    """States that the function makes only one write, so that a rejection frees the key. See `tenure.effect`."""
-    timeout: Seconds | None
 
 
 class _LazyClient:
@@ -413,7 +383,6 @@ class Agent(AgentCalls):
             self._handlers = self._handlers or wiring.handlers.Handlers()
             self._handlers.add(job, function)
             wiring.load_for(function)
-            wiring.handler_specs.remember_strict(function, is_strict=self._options.get("strict", False))
             if spec is not None:
                 wiring.handler_specs.remember_spec(function, job, spec)
             self._jobs[job] = register_with  # `_register_handlers` calls this for each client that opens later.
@@ -643,23 +612,18 @@ class Agent(AgentCalls):
         synchronous and runs in the caller's thread.
         """
 
+        idempotency = wiring.idempotent.Idempotency(key, **options)
+
+        async def begin(name: str, **begin_options: Any) -> BeginResult:
+            return await (await self._reach()).client.begin(name, **begin_options)
+
+        def begin_sync(name: str, **begin_options: Any) -> SyncBeginResult:
+            return self._reach_sync().begin(name, **begin_options)
+
         def apply(function: Callable[P, T]) -> Callable[P, T]:
-            is_strict = self._options.get("strict", False)
-            idempotency, begin_options = _split_idempotent_options(key, is_strict=is_strict, **options)
-
-            async def begin(name: str, fingerprint: bytes) -> BeginResult:
-                opened = await self._reach()
-                wiring.idempotent.warn_if_unsafe(idempotency, opened.connection)
-                return await opened.client.begin(name, fingerprint=fingerprint, **begin_options)
-
-            def begin_sync(name: str, fingerprint: bytes) -> SyncBeginResult:
-                client = self._reach_sync()
-                wiring.idempotent.warn_if_unsafe(idempotency, self._get_or_open(None).connection)
-                return client.begin(name, fingerprint=fingerprint, **begin_options)
-
             if returns_awaitable(function):
-                return cast(Callable[P, T], wiring.idempotent.decorate(idempotency, begin, function))
-            return wiring.idempotent.decorate_sync(idempotency, begin_sync, function)
+                return cast(Callable[P, T], idempotency.decorate(begin, function))
+            return idempotency.decorate_sync(begin_sync, function)
 
         return apply
 
@@ -674,20 +638,6 @@ async def borrow_client(agent: Agent, *, blocking: bool, wait: float = 0.0) -> C
         return agent._reach_sync(wait)
     opened = await agent._reach(wait)
     return opened.client
-
-
-def _split_idempotent_options(
-    key: Callable[..., str],
-    *,
-    retention_ms: int | timedelta | None = None,
-    wait: Seconds | None = 0.0,
-    timeout: Seconds | None = None,
-    **options: Any,
-) -> tuple[wiring.idempotent.Idempotency, dict[str, Any]]:
-    """Split the options of `Agent.idempotent` into those for the decorator and those for `Client.begin`."""
-    idempotency = wiring.idempotent.configure(key, **options)
-    on_owner_loss = idempotency.owner_loss
-    return idempotency, {"retention_ms": retention_ms, "on_owner_loss": on_owner_loss, "wait": wait, "timeout": timeout}
 
 
 def _reject_reentry(what: str, entered: object) -> None:

@@ -55,7 +55,7 @@ from tenure.v1 import (
     session_pb2,
 )
 
-__all__ = ["Client", "ConnectOptions", "Connecting", "connect"]
+__all__ = ["Client", "ConnectOptions", "Connecting", "IdempotentOptions", "connect"]
 
 
 P = ParamSpec("P")
@@ -114,12 +114,8 @@ class ConnectOptions(TypedDict, total=False):
     """
     fail_open: bool
     """Continue work when the kill switch state is unknown, and log a warning each minute. Defaults to False."""
-    strict: bool
-    """Hold a run for review if it has left an earlier attempt's path, or would continue on incomplete state.
-
-    An effect is then repeated only on its author's word, such as ``one_write=True``. Recommended; defaults to False.
-    If you pass neither value, the first effect or unsafe ``idempotent`` call logs a warning.
-    """
+    strict: Literal[True]
+    """Has no effect. Any value but True is rejected."""
     credentials: grpc.ChannelCredentials | None
     """TLS credentials for a sidecar on another machine."""
     token: str | None
@@ -128,6 +124,40 @@ class ConnectOptions(TypedDict, total=False):
     """Allow an unencrypted connection to another machine. Defaults to False."""
     session: bool
     """Pass False for a client without a session, which can read and watch but cannot hold leases or run jobs."""
+
+
+class IdempotentOptions(TypedDict, total=False):
+    """The optional keyword arguments of `Agent.idempotent` and `Client.idempotent`."""
+
+    payload: Callable[..., object] | None
+    """Takes the call's arguments and returns the data that must be equal for one key. Defaults to all arguments."""
+    retention_ms: int | timedelta | None
+    """How long the result is kept after the call, in milliseconds, at most 90 days.
+
+    Defaults to 30 days, or to one day while the cluster has very many records, so set it explicitly for payments.
+    """
+    on_owner_loss: OwnerLoss | None
+    """The outcome of a crash, a timeout or a broken connection. "unknown", the default, leaves the key in doubt.
+
+    Pass "retry" if the function may repeat. A crash, an exception or a returned HTTP error response then frees the key,
+    and the caller gets that response as a value.
+    """
+    wait: Seconds | None
+    """Seconds to wait for a running call with the same key before raising RecordInProgress. Defaults to 0."""
+    serializer: Serializer | None
+    """Stores the result. The default uses JSON, or pydantic for the function's return annotation."""
+    final_errors: tuple[type[BaseException], ...]
+    """Exception types that are stored, so that later calls raise RecordFailed. They come before all other rules."""
+    classify: Classify | None
+    """Takes an exception and returns "in_doubt", "not_done", or None for the default."""
+    other_errors: ErrorOutcome | None
+    """The outcome of an unrecognized exception. Defaults to "in_doubt".
+
+    "not_done" frees the key without proof, also after any rejection. A returned HTTP error response is then not raised.
+    """
+    one_write: bool
+    """States that the function makes only one write, so that a rejection frees the key. See `tenure.effect`."""
+    timeout: Seconds | None
 
 
 def connect(address: str | Sequence[str] | None = None, **options: Unpack[ConnectOptions]) -> Connecting:
@@ -151,9 +181,13 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions, *
     in_flight_max = options.get("in_flight_max", IN_FLIGHT_MAX)
     if not 0 < in_flight_max <= IN_FLIGHT_MAX:
         raise ValueError(f"in_flight_max must be 1 to {IN_FLIGHT_MAX}, not {in_flight_max}")
-    strict = options.get("strict", False)
-    if not isinstance(strict, bool):
-        raise errors.InvalidArgument(f"strict must be True or False, not {strict!r}", facts={"field": "strict"})
+    if options.get("strict", True) is not True:
+        message = (
+            f"strict={options['strict']!r} is no longer supported, because a run could then repeat or lose work and "
+            "still succeed. Let unfinished occurrences end on the old client, remove the option, and follow "
+            '"Action needed" for 0.10.0 in CHANGELOG.md'
+        )
+        raise errors.InvalidArgument(message, facts={"field": "strict"})
     token = _access_token(options.get("token"))
     where = tuple(replace(each, token=token) for each in addresses.parse_addresses(address))
     credentials = options.get("credentials")
@@ -171,8 +205,6 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions, *
         switch_staleness=_staleness(options.get("switch_staleness")),
         fail_open=options.get("fail_open", False),
         connect_timeout=connect_timeout,
-        strict=strict,
-        omits_strict="strict" not in options and addresses.override is None,
     )
 
 
@@ -497,7 +529,7 @@ class Client(JobCalls):
         fingerprint: bytes | None = None,
         exclude: Iterable[str] = (),
         retention_ms: int | timedelta | None = None,
-        on_owner_loss: OwnerLoss = "retry",
+        on_owner_loss: OwnerLoss = "unknown",
         wait: Seconds | None = 0.0,
         fence: Lease | None = None,
         timeout: Seconds | None = None,
@@ -505,15 +537,16 @@ class Client(JobCalls):
         """Begin an attempt at an idempotency key.
 
         Returns an `Attempt` if the caller should do the work and then complete or fail the attempt. Otherwise returns
-        the state of the key: `InProgress`, `Completed`, `Failed` or `UnknownOutcome`.
+        the state of the key: `InProgress`, `Completed`, `Failed` or `UnknownOutcome`. A key from `Run.key` counts as
+        an effect of that run, so the occurrence is held if a later attempt skips it.
 
         * ``payload``: the request that the key stands for, without the fields named in ``exclude``. Pass
           ``fingerprint`` instead if you compute the hash yourself. Reusing a key for another payload raises
           RecordMismatch.
         * ``retention_ms``: how long the outcome is kept, at most 90 days. Defaults to 30 days, or to one day while the
           cluster has very many records.
-        * ``on_owner_loss``: the outcome if the session ends during the attempt. "retry" allows another attempt, and
-          "unknown" leaves the effect in doubt until an operator records whether it happened.
+        * ``on_owner_loss``: the outcome if the session ends during the attempt. "unknown" leaves the effect in doubt
+          until `settle_effect` or an operator records whether it happened. Pass "retry" if the work may repeat.
         * ``wait``: seconds to wait for the outcome of an attempt that is already running.
         * ``fence``: a lease that must still be held when the attempt begins and when it completes.
         """
@@ -613,65 +646,19 @@ class Client(JobCalls):
         )
         await self._ask(approval_pb2_grpc.ApprovalServiceStub, decision, timeout, read_only=False)
 
-    def idempotent(
-        self,
-        *,
-        key: Callable[..., str],
-        payload: Callable[..., object] | None = None,
-        retention_ms: int | timedelta | None = None,
-        on_owner_loss: OwnerLoss | None = None,
-        wait: Seconds | None = 0.0,
-        serializer: Serializer | None = None,
-        final_errors: tuple[type[BaseException], ...] = (),
-        classify: Classify | None = None,
-        other_errors: ErrorOutcome | None = None,
-        one_write: bool = False,
-        timeout: Seconds | None = None,
-    ) -> _Decorator:
+    def idempotent(self, *, key: Callable[..., str], **options: Unpack[IdempotentOptions]) -> _Decorator:
         """Decorate a function so that it takes effect once per key. Later calls return the stored result.
 
-        The decorated function must be awaited. A plain function runs in a thread.
+        The decorated function must be awaited. A plain function runs in a thread. ``key`` takes the call's arguments
+        and returns the idempotency key. `IdempotentOptions` describes the other options.
 
-        * ``key``: a function that takes the call's arguments and returns the idempotency key.
-        * ``payload``: a function that takes the arguments and returns the data that must be equal in all calls with
-          that key. Defaults to the arguments themselves.
-        * ``retention_ms``: how long the result is kept after the call, at most 90 days. Defaults to 30 days, or to one
-          day while the cluster has very many records, so set it explicitly for payments.
-        * ``wait``: seconds to wait for a running call with the same key before raising RecordInProgress.
-        * ``serializer``: stores the result. The default uses JSON, or pydantic for the function's return annotation.
-        * ``final_errors``: exception types that are stored, so that later calls raise RecordFailed. Without ``strict``,
-          any other exception frees the key by default.
-        * ``on_owner_loss``: with "unknown", a crash, a timeout or a broken connection leaves the effect in doubt
-          instead of freeing the key. Later calls then raise RecordUnknown until `settle_effect` records the real
-          outcome. ``classify(error)`` can return "in_doubt" or "not_done", and ``other_errors`` judges unknown errors.
-
-        ``on_owner_loss`` defaults to "retry", and ``other_errors`` to "not_done". In a strict client they default to
-        "unknown" and "in_doubt". With these two values, ``strict`` or ``one_write`` selects the rules of
-        `tenure.effect` for errors and returned responses. ``final_errors`` and ``classify`` still come first.
+        Errors and returned responses are judged like those of `tenure.effect`. After a crash, or an error that does not
+        prove that nothing has happened, later calls raise RecordUnknown until `settle_effect` records the real outcome.
 
         If the result cannot be serialized or exceeds 900,000 bytes, the first caller still receives it, and later calls
         raise ResultNotKept.
         """
-        idempotency = wiring.idempotent.configure(
-            key,
-            is_strict=self._state.connection.options.strict,
-            payload=payload,
-            serializer=serializer,
-            on_owner_loss=on_owner_loss,
-            final_errors=final_errors,
-            classify=classify,
-            other_errors=other_errors,
-            one_write=one_write,
-        )
-        begin = functools.partial(
-            self.begin, retention_ms=retention_ms, on_owner_loss=idempotency.owner_loss, wait=wait, timeout=timeout
-        )
-
-        async def begin_call(name: str, fingerprint: bytes) -> BeginResult:
-            wiring.idempotent.warn_if_unsafe(idempotency, self._state.connection)
-            return await begin(name, fingerprint=fingerprint)
-
-        return _Decorator(idempotency, begin_call)
+        return _Decorator(wiring.idempotent.Idempotency(key, **options), self.begin)
 
 
 def state_of(client: Client) -> ClientState:
@@ -685,7 +672,7 @@ def abandon(client: Client) -> None:
 
 class _Decorator:
     def __init__(
-        self, idempotency: wiring.idempotent.Idempotency, begin: Callable[[str, bytes], Awaitable[BeginResult]]
+        self, idempotency: wiring.idempotent.Idempotency, begin: Callable[..., Awaitable[BeginResult]]
     ) -> None:
         self._idempotency = idempotency
         self._begin = begin
@@ -695,4 +682,4 @@ class _Decorator:
     @overload
     def __call__(self, function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]: ...
     def __call__(self, function: Callable[P, Any]) -> Callable[P, Coroutine[Any, Any, Any]]:
-        return wiring.idempotent.decorate(self._idempotency, self._begin, function)
+        return self._idempotency.decorate(self._begin, function)

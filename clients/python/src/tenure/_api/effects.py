@@ -8,34 +8,32 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Literal, TypeVar, overload
 
-from tenure._api.run import current
 from tenure._base import errors
 from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._durable.approvals import Approval
 from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, call_id, current_call
-from tenure._durable.definitions import Caller, Definition, Identity, Key
+from tenure._durable.definitions import Definition, Identity, Key
 from tenure._durable.effects import FINGERPRINT_DIGITS, Effect, bind
-from tenure._durable.error_policy import ProofPolicy
-from tenure._durable.forms.older_forms import once_effect, once_policy
-from tenure._durable.forms.older_messages import choose_effect, choose_step
-from tenure._durable.idempotency import EffectOptions, check_one_write, effect_options, owner_loss_of
+from tenure._durable.error_policy import ErrorPolicy
+from tenure._durable.idempotency import EffectOptions, check_one_write, owner_loss_of, reject_generator
 from tenure._durable.journal.locations import find_location
 from tenure._durable.journal.sites import Site, find_site
 from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.keyed_tries import KeyedTry
+from tenure._durable.older_messages import choose_effect, choose_step
 from tenure._durable.state import RunState
 from tenure._durable.steps import Step
+from tenure._inspection.codec.results import ResultSerializer
 from tenure._inspection.databases.lazy_values import NotLoadable
-from tenure._inspection.identity.arguments import captured_by
 from tenure._inspection.identity.message_ids import MessageIds
 from tenure._jobs.active_run import has_active_runs
 from tenure._jobs.unawaited import as_coroutine_function
 from tenure._session.older_sidecars import Feature, effects_not_enabled, scope_not_enabled
-from tenure._session.records.dedup import Classify, ErrorOutcome, InDoubt
+from tenure._session.records.dedup import InDoubt
 
-__all__ = ["InDoubt", "current", "effect", "once", "step"]
+__all__ = ["effect", "step"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 Needed = bool | Callable[..., object]
@@ -169,8 +167,8 @@ def effect(
     Results are stored like those of a `step`. If one cannot be stored, later calls raise `ResultNotKept`. An HTTP
     response comes back as an object with ``status_code``, ``text``, ``json()`` and ``raise_for_status()``.
 
-    A returned HTTP error response is raised. An effect that raises can be tried again only if the error is a clear
-    rejection or `NotDone`. Otherwise it is in doubt, and ``in_doubt`` decides what happens:
+    A returned HTTP error response is raised. An effect that raises can be tried again only after `NotDone`, or with
+    ``one_write`` after a clear rejection. Otherwise it is in doubt, and ``in_doubt`` decides what happens:
 
     * "raise": later calls raise RecordUnknown, and the occurrence is held until the real outcome is recorded.
     * "repeat": the effect is tried again.
@@ -179,8 +177,7 @@ def effect(
 
     ``one_write=True`` states that the function makes only one write, counting those to databases and files, and calls
     no service after it. A rejection then proves that nothing has happened, whichever exception a library raises for it.
-    A strict agent trusts a rejection only with this option. It also puts an effect in doubt that has itself repeated a
-    write after an unknown outcome, unless that request is idempotent.
+    An effect is also in doubt if it has itself repeated a write after an unknown outcome, unless that is idempotent.
 
     With ``approval``, a person must approve each call with its exact arguments. It is True, or a function that takes
     the arguments and returns whether this call needs that. The attempt then ends, and another one follows the decision.
@@ -205,15 +202,18 @@ def effect(
 
     # Read the function's annotations at its first call, because they may name classes that are defined later.
     @functools.cache
-    def load_options(is_strict: bool) -> EffectOptions:
-        return effect_options(function, owner_loss, ProofPolicy(is_strict=is_strict, has_one_write=one_write))
+    def load_options() -> EffectOptions:
+        reject_generator(function)
+        return EffectOptions(ResultSerializer(function, exact=True), owner_loss, ErrorPolicy(has_one_write=one_write))
 
     async def perform(
         run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], site: Site
     ) -> Any:
         """Make one call: identify it, and run or replay its effect, after an approval if it needs one."""
         if run is None:
-            raise _outside_a_run(declared.name, "tenure.effect")
+            message = f"{declared.name} uses tenure.effect, but was called outside a run, so it did nothing"
+            remedy = "In a test, use tenure.testing.run. Elsewhere, use agent.idempotent(key=...)"
+            raise RuntimeError(f"{message}. {_IN_THREADS}. {remedy}")
         if not Feature.PATHS.is_in(run.message):
             raise run.reject(effects_not_enabled(declared.name))
         if scope == "job" and not Feature.JOB_SCOPE.is_in(run.message):
@@ -226,7 +226,7 @@ def effect(
         # A simple key appears as it is in the record's key, where people can read it.
         is_readable = definition.has_key and type(identity.which) in (str, int)
         which = identity.which if is_readable else identity.digest[:FINGERPRINT_DIGITS]
-        call = Call(run.key(f"{definition.name}/{which}"), definition.name, identity.detail, decorated=True)
+        call = Call(run.key(f"{definition.name}/{which}"), definition.name, identity.detail, is_effect=True)
         call.key_definition = definition.key_definition(identity.which) if definition.has_key else ""
         call.key_for = (lambda other: run.key(f"{other}/{which}")) if definition.has_key else None
         call.arguments = definition.digest_arguments(args, kwargs)
@@ -244,7 +244,7 @@ def effect(
         request = Approval(run, call, needs_approval, functools.partial(definition.list_arguments, args, kwargs))
         # An approver's rejection still counts after a deploy has removed `approval=` from the decorator.
         may_have_decision = approval or run.decisions
-        options = load_options(run.facts.is_strict)
+        options = load_options()
         bound = bind(ids.marking(function), args, kwargs)
         this_effect = Effect(run, call, identity.caller, options, bound, lookup, request if may_have_decision else None)
         this_effect.arguments = functools.partial(function, *args, **kwargs)
@@ -260,43 +260,6 @@ def effect(
                     run.mutated.add((call.name, digest_after))
 
     return _wrap(function, declared.name, perform)
-
-
-def once(
-    function: F | None = None,
-    /,
-    *,
-    key: Callable[..., str] | None = None,
-    in_doubt: InDoubt = "raise",
-    classify: Classify | None = None,
-    other_errors: ErrorOutcome = "not_done",
-) -> Any:
-    """Decorate a function so that each distinct call takes effect once. Prefer `effect`, which has safer defaults.
-
-    Calls with equal arguments are the same effect, whatever their ``self``. To compare calls in another way, pass
-    ``key``, a function that takes the arguments and returns a string. `Run.once` describes the other options. Calling
-    the decorated function outside a run raises RuntimeError. A strict agent rejects a call that has no record yet.
-    """
-    if function is None:
-        return functools.partial(once, key=key, in_doubt=in_doubt, classify=classify, other_errors=other_errors)
-    signature = inspect.signature(function)
-    name = getattr(function, "__name__", "")
-
-    async def perform(
-        run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], _: Site
-    ) -> Any:
-        if run is None:
-            raise _outside_a_run(name, "tenure.once")
-        given = signature.bind(*args, **kwargs)
-        given.apply_defaults()
-        instance = given.arguments.pop("self", None)  # `self` is not part of the effect's identity.
-        caller = Caller(function, captured_by(function), instance)
-        which = None if key is None else key(*args, **kwargs)
-        policy = once_policy(in_doubt, classify, other_errors)
-        bound = bind(function, args, kwargs)
-        return await once_effect(run, name, dict(given.arguments), bound, caller, which, in_doubt, policy).run(driver)
-
-    return _wrap(function, name, perform)
 
 
 def _check_effect_options(key: Key, approval: Needed, scope: str) -> None:
@@ -376,9 +339,3 @@ def _digest_now(
 def _changed_arguments(run: RunState, call: Call, how: str) -> errors.TenureError:
     message = f"effect {call} was not called, because its arguments identify it and {how}"
     return run.reject(errors.InvalidArgument(f"{message}. Pass a copy, or a key= that does not change"))
-
-
-def _outside_a_run(name: str, decorator: str) -> RuntimeError:
-    message = f"{name} uses {decorator}, but was called outside a run, so it did nothing. {_IN_THREADS}"
-    elsewhere = 'agent.idempotent(key=..., on_owner_loss="unknown", other_errors="in_doubt")'
-    return RuntimeError(f"{message}. In a test, use tenure.testing.run. Elsewhere, use {elsewhere}")

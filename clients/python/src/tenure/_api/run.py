@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from subprocess import CompletedProcess
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar
 
 from tenure._api import wiring
 from tenure._base import durations, errors
@@ -32,12 +32,11 @@ from tenure._jobs import views
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.commands.command import Command, StrPath
 from tenure._jobs.handler_errors import NotNow, Permanent, Retry
-from tenure._jobs.unawaited import CHECKPOINT_CALL, as_coroutine_function
+from tenure._jobs.unawaited import as_coroutine_function
 from tenure._jobs.views import state_of as state_of
 from tenure._jobs.waits import check_not_closing
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import CHECKPOINT, Session
-from tenure._session.records.dedup import Classify, ErrorOutcome, InDoubt
 from tenure._session.switches import enum_name
 from tenure.v1 import job_pb2
 
@@ -45,7 +44,6 @@ __all__ = ["NotNow", "Permanent", "Retry", "Run", "SyncRun"]
 
 CHECKPOINT_BYTES_MAX = 900_000
 
-T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 # The default of `Run.spend`. It differs from None, which an SDK returns for a call whose usage it does not know.
 _NO_USAGE = object()
@@ -56,13 +54,8 @@ def _must_be_awaited(method: F) -> F:
 
     @functools.wraps(method)
     def call(run: Run, /, *args: Any, **kwargs: Any) -> Any:
-        if method.__name__ == "checkpoint":
-            description = CHECKPOINT_CALL
-        elif method.__name__ == "command":
-            description = "run.command(...)"  # Its arguments may be secret.
-        else:
-            name = repr(args[0]) if args else "..."  # the name of the step or effect
-            description = f"run.{method.__name__}({name})"
+        # The arguments may be large or secret.
+        description = f"run.{method.__name__}(...)"
         return run._state.unawaited.track(method(run, *args, **kwargs), description)
 
     return as_coroutine_function(call)  # type: ignore[return-value]
@@ -436,68 +429,6 @@ class Run:
         """The cost of this attempt so far, excluding open reservations."""
         return self._account.spent
 
-    @overload
-    async def step(
-        self, name: str, function: Callable[..., Awaitable[T]], /, *args: Any, key: object = None, **kwargs: Any
-    ) -> T: ...
-
-    @overload
-    async def step(
-        self, name: str, function: Callable[..., T], /, *args: Any, key: object = None, **kwargs: Any
-    ) -> T: ...
-
-    @_must_be_awaited
-    async def step(
-        self, name: str, function: Callable[..., Any], /, *args: Any, key: object = None, **kwargs: Any
-    ) -> Any:
-        """Call ``function(*args, **kwargs)`` and store its result. Later attempts get the result without the call.
-
-        Prefer `tenure.step`, with which every call counts. Here, identical calls are one step. The result is durable
-        when this returns. The name and the arguments identify the step. If you pass ``key``, it is used instead of the
-        arguments. A plain function runs in a thread.
-
-        An exception is not stored. If a result exceeds 900,000 bytes or cannot be stored, it is still returned and a
-        warning is logged. A later attempt then repeats the step.
-        """
-        return await wiring.older_forms.run_step(self._state, IN_LOOP, name, function, args, kwargs, key)
-
-    @_must_be_awaited
-    async def once(
-        self,
-        name: str,
-        arguments: object,
-        function: Callable[..., Any],
-        *,
-        key: str | None = None,
-        in_doubt: InDoubt = "raise",
-        classify: Classify | None = None,
-        other_errors: ErrorOutcome = "not_done",
-    ) -> Any:
-        """Call ``function`` with ``arguments`` once across all attempts at this occurrence. Later calls get its result.
-
-        Prefer `tenure.effect`, which needs proof before it repeats an effect, and notices a changed handler.
-        In a strict agent, a call that has no record yet raises InvalidArgument.
-
-        The name and the arguments identify the effect. Pass ``key`` if the arguments may differ in the next attempt.
-
-        The function's exception always propagates. After a clear rejection, the effect can be tried again. After a
-        timeout, a broken connection, a server error, a cancellation or a crash, the effect is in doubt. For any other
-        exception, ``other_errors`` decides. ``classify(error)`` overrides these rules by returning "in_doubt" or
-        "not_done", or returns None to keep them. A returned response is judged likewise if its status is 429 or 5xx.
-
-        ``in_doubt`` decides what happens to an effect in doubt:
-
-        * "raise": later calls raise RecordUnknown, and the occurrence is held until the real outcome is recorded
-          with `Client.settle_effect`.
-        * "repeat": the effect is tried again.
-        * A function: it is called with the arguments before each further try. It returns the effect's result, or None
-          if the effect has not happened.
-        """
-        effect = wiring.older_forms.build_once(
-            self._state, name, arguments, function, key, in_doubt, classify, other_errors
-        )
-        return await effect.run(IN_LOOP)
-
 
 class SyncRun(Run):
     """A `Run` for a handler that is a plain function. Such a handler runs in a thread and must check ``cancelled``."""
@@ -512,28 +443,6 @@ class SyncRun(Run):
     def checkpoint(self, state: object, *, timeout: Seconds | None = None) -> None:  # type: ignore[override]
         """Store a state for the next attempt, and block until it is stored. See `Run.checkpoint`."""
         run_blocking(self._save_checkpoint(IN_THREAD, state, timeout))
-
-    def step(self, name: str, function: Callable[..., T], /, *args: Any, key: object = None, **kwargs: Any) -> T:  # type: ignore[override]
-        """Call a function in this thread, and store its result for later attempts. See `Run.step`."""
-        value: T = run_blocking(wiring.older_forms.run_step(self._state, IN_THREAD, name, function, args, kwargs, key))
-        return value
-
-    def once(
-        self,
-        name: str,
-        arguments: object,
-        function: Callable[..., Any],
-        *,
-        key: str | None = None,
-        in_doubt: InDoubt = "raise",
-        classify: Classify | None = None,
-        other_errors: ErrorOutcome = "not_done",
-    ) -> Any:
-        """Call a function in this thread, once across all attempts at this occurrence. See `Run.once`."""
-        effect = wiring.older_forms.build_once(
-            self._state, name, arguments, function, key, in_doubt, classify, other_errors
-        )
-        return run_blocking(effect.run(IN_THREAD))
 
     def command(  # type: ignore[override]
         self,

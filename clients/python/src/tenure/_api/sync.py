@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
 from tenure._api import wiring
-from tenure._api.client import Client, ConnectOptions, abandon, connect
+from tenure._api.client import Client, ConnectOptions, IdempotentOptions, abandon, connect
 from tenure._api.client import state_of as client_state_of
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator
 from tenure._api.jobs.messages import ShortTraceback
@@ -36,15 +36,11 @@ from tenure._session.connection.session import LeaseEvent
 from tenure._session.leases.lease import Lease, state_of
 from tenure._session.leases.state import LeaseState
 from tenure._session.records.dedup import (
-    Classify,
     Completed,
-    ErrorOutcome,
     Failed,
     InProgress,
     OwnerLoss,
-    Serializer,
     SyncAttempt,
-    SyncBeginResult,
     UnknownOutcome,
 )
 from tenure._session.records.records import begin_in_thread
@@ -436,7 +432,7 @@ class SyncClient:
         fingerprint: bytes | None = None,
         exclude: Iterable[str] = (),
         retention_ms: int | timedelta | None = None,
-        on_owner_loss: OwnerLoss = "retry",
+        on_owner_loss: OwnerLoss = "unknown",
         wait: Seconds | None = 0.0,
         fence: SyncLease | None = None,
         timeout: Seconds | None = None,
@@ -464,44 +460,14 @@ class SyncClient:
     decide_approval = _blocking(Client.decide_approval)
 
     def idempotent(
-        self,
-        *,
-        key: Callable[..., str],
-        payload: Callable[..., object] | None = None,
-        retention_ms: int | timedelta | None = None,
-        on_owner_loss: OwnerLoss | None = None,
-        wait: Seconds | None = 0.0,
-        serializer: Serializer | None = None,
-        final_errors: tuple[type[BaseException], ...] = (),
-        classify: Classify | None = None,
-        other_errors: ErrorOutcome | None = None,
-        one_write: bool = False,
-        timeout: Seconds | None = None,
+        self, *, key: Callable[..., str], **options: Unpack[IdempotentOptions]
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """Decorate a function so that it takes effect once per key, in the caller's thread. See `Client.idempotent`."""
-
-        idempotency = wiring.idempotent.configure(
-            key,
-            is_strict=self._state.connection.options.strict,
-            payload=payload,
-            serializer=serializer,
-            on_owner_loss=on_owner_loss,
-            final_errors=final_errors,
-            classify=classify,
-            other_errors=other_errors,
-            one_write=one_write,
-        )
-        begin = functools.partial(
-            self.begin, retention_ms=retention_ms, on_owner_loss=idempotency.owner_loss, wait=wait, timeout=timeout
-        )
-
-        def begin_call(name: str, fingerprint: bytes) -> SyncBeginResult:
-            wiring.idempotent.warn_if_unsafe(idempotency, self._state.connection)
-            return begin(name, fingerprint=fingerprint)
+        idempotency = wiring.idempotent.Idempotency(key, **options)
 
         def decorate(function: Callable[P, T]) -> Callable[P, T]:
             _reject_async(function)
-            return wiring.idempotent.decorate_sync(idempotency, begin_call, function)
+            return idempotency.decorate_sync(self.begin, function)
 
         return decorate
 

@@ -34,14 +34,12 @@ _MODULES = {
     "worker": "tenure._jobs.worker",
     "attachment": "tenure._durable.attachment",
     "codec": "tenure._inspection.codec.codec",
-    "idempotent": "tenure._durable.forms.idempotent",
-    "older_forms": "tenure._durable.forms.older_forms",
+    "idempotent": "tenure._durable.idempotent",
     "sharing": "tenure._models.loops.sharing",
     "budgets": "tenure._models.metering.budgets",
     "limits": "tenure._models.metering.limits",
     "usage": "tenure._models.metering.usage",
 }
-_RUN_METHODS = {"step": "older_forms", "once": "older_forms", "reserve": "budgets", "spend": "budgets"}
 
 # True in a blocking call from a handler. Such a call runs on the I/O thread, without the handler's context.
 called_in_run = ContextVar("tenure_called_in_run", default=False)
@@ -63,8 +61,7 @@ def _load(name: str) -> ModuleType:
 
 if TYPE_CHECKING:
     from tenure._durable import attachment as attachment
-    from tenure._durable.forms import idempotent as idempotent
-    from tenure._durable.forms import older_forms as older_forms
+    from tenure._durable import idempotent as idempotent
     from tenure._election import declarations as declarations
     from tenure._election import leaders as leaders
     from tenure._inspection.codec import codec as codec
@@ -96,8 +93,8 @@ async def load_in_thread(name: str) -> None:
 def load_for(handler: Callable[..., object]) -> None:
     # A handler may have no code of its own, and a name may be another object's.
     with suppress(AttributeError, ImportError, ValueError):
-        for method in _RUN_METHODS.keys() & set(list_names(inspect.unwrap(handler).__code__)):
-            _load(_RUN_METHODS[method])
+        if {"reserve", "spend"} & set(list_names(inspect.unwrap(handler).__code__)):
+            _load("budgets")
 
 
 def is_ready(message: job_pb2.Run) -> bool:

@@ -67,10 +67,6 @@ class _Attached(DurableCalls):
     def __init__(self, state: RunState) -> None:
         self._state = state
 
-    @property
-    def has_path(self) -> bool:
-        return self._state.facts.has_path
-
     def list_enclosing_calls(self) -> list[object]:
         call = current_call.get()
         open_calls = self._state.active.activity.calls

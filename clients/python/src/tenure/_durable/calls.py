@@ -81,13 +81,13 @@ class LoopScope(NamedTuple):
 
 
 class Call:
-    def __init__(self, key: str, name: str = "", detail: str = "", *, decorated: bool = False) -> None:
+    def __init__(self, key: str, name: str = "", detail: str = "", *, is_effect: bool = False) -> None:
         self.key = key
         self.name = name
         self.detail = detail
-        self.decorated = decorated
+        self.is_effect = is_effect
         self.parent = current_call.get()
-        # Identifies how the key is derived from the arguments. Empty unless this is a decorated effect with a key.
+        # Identifies how the key is derived from the arguments. Empty unless this is an effect with a key.
         self.key_definition = ""
         # With a key: returns the key that the effect of this name would have for the same value.
         self.key_for: Callable[[str], str] | None = None

@@ -140,9 +140,9 @@ def decide_step(*, was_saved: bool, is_usable: bool) -> Decision:
 
 def decide_step_result(facts: Facts, step_id: str, *, is_in_effect: bool) -> Decision:
     """Decide whether a step whose function has returned may store its result and return it."""
-    # Rule "Hidden doubt": under `strict`, a step that has caught the error of an effect in doubt stops the attempt. Its
+    # Rule "Hidden doubt": a step that has caught the error of an effect in doubt stops the attempt. Its
     # stored result would hide the person's answer, and a model that reads it would ask for the effect again.
-    if not facts.is_strict or is_in_effect:  # An enclosing effect may finish, or it would be left in doubt too.
+    if is_in_effect:  # An enclosing effect may finish, or it would be left in doubt too.
         return _RUN
     for doubt in list(facts.doubts.values()):
         if step_id in doubt.inside and doubt.key not in facts.finished_effects:
@@ -160,7 +160,7 @@ def has_other_arguments(facts: Facts, call: EffectCall) -> bool:
         return False
     recorded = record.placement.arguments
     if not recorded or not call.arguments:
-        return False  # Older records and the older forms have no digests.
+        return False  # Older records and plain tools have no digests.
     return recorded != call.arguments
 
 
@@ -179,7 +179,7 @@ def decide_other_arguments(facts: Facts, call: EffectCall, *, has_swapped_steps:
         cause = AFTER_RETRY
     # Rule "Key in a step": a replayed step has used this key, and without the replay other arguments would be an error.
     # An identical step is exempt, because the handler's own retry loop repeats it for the same work.
-    elif facts.is_strict and _is_inside_replayed_call(facts, record) and not _repeats_step(facts, record, call):
+    elif _is_inside_replayed_call(facts, record) and not _repeats_step(facts, record, call):
         cause = AFTER_USE
     else:
         return _REPLAY
@@ -202,7 +202,7 @@ def may_repeat_doubt(facts: Facts, call: EffectCall) -> bool:
     if call.key_definition:
         return False  # With ``key=``, a retry would have the same key, so a new effect is other work.
     if not call.arguments:
-        return False  # The older forms have no digests of their arguments to compare.
+        return False  # A plain tool has no digests of its arguments to compare.
     own_arguments = set(call.arguments.split(".")[:-1])  # The last digest is that of ``self``.
     for doubt in list(facts.doubts.values()):
         shares_argument = not own_arguments.isdisjoint(doubt.arguments.split("."))
@@ -255,8 +255,8 @@ def decide_effect(facts: Facts, call: EffectCall, *, may_wait: bool) -> Decision
     if facts.has_answer(call.key):
         return _REPLAY
     # Rule "Recorded path": a new effect starts only once the attempt has reached every earlier one that may have
-    # happened, because it could be one of them in another form. Handlers with only `run.once` have no path.
-    if not facts.has_path or not facts.effects:
+    # happened, because it could be one of them in another form.
+    if not facts.effects:
         return _RUN
     unreached = _iterate_unreached(facts, call)
     first = next(unreached, None)
@@ -275,8 +275,6 @@ def is_earlier_doubt(facts: Facts, call: EffectCall) -> bool:
     """Return whether a record that answers "in doubt" stops the attempt."""
     if facts.run.restored:
         return False  # Each new effect is put in doubt anyway, and a person can settle them together.
-    if not call.decorated:
-        return False
     is_doubt_of_this_attempt = call.key in facts.doubts
     return not is_doubt_of_this_attempt
 
@@ -297,9 +295,9 @@ def decide_lookup(facts: Facts, call: EffectCall, answer: Lookup, try_number: in
 
 def decide_merge(facts: Facts, call: EffectCall, *, was_called: bool) -> Decision:
     """Decide whether an effect that has happened answers this call. ``was_called`` is True for a repeat."""
-    # Rule "Merge": under `strict`, a second identical call is held. Accepting that excuses only this effect.
-    # A key is its author's word that the calls are one. So is the name of an older form, which has no arguments.
-    if not facts.is_strict or call.key_definition or not call.arguments:
+    # Rule "Merge": a second identical call is held. Accepting that excuses only this effect.
+    # A key is its author's word that the calls are one. A plain tool is identified by its place in the loop.
+    if call.key_definition or not call.arguments:
         return _REPLAY
     record = facts.effects.get(call.key)
     is_inside_replayed_call = record is not None and _is_inside_replayed_call(facts, record)
@@ -310,8 +308,8 @@ def decide_merge(facts: Facts, call: EffectCall, *, was_called: bool) -> Decisio
 
 def decide_unrestored(facts: Facts, key: str) -> Decision:
     """Decide whether a replayed call continues although one of its recorded changes is missing."""
-    # Rule "Unrestored state": under `strict`, it is held. Accepting that excuses only this call.
-    if not facts.is_strict or (Question.STATE, key) in facts.accepted:
+    # Rule "Unrestored state": it is held. Accepting that excuses only this call.
+    if (Question.STATE, key) in facts.accepted:
         return _REPLAY
     return Decision(Action.HOLD)
 
@@ -365,11 +363,11 @@ def decide_return(facts: Facts, hand_overs: Iterable[StoppedCall]) -> list[Decis
     abandoned = [each for each in unreached if each.state == RECORD_STATE_RETRYABLE and not each.fingerprint]
     holds = [Decision(Action.HOLD, explain_abandoned(each), each) for each in abandoned]
     # Both questions are asked together. Otherwise the answer about an abandoned try would only lead to the next hold.
-    return holds + _list_strict_holds(facts, skipped)[:1] if facts.is_strict else holds
+    return holds + _list_path_holds(facts, skipped)[:1]
 
 
-def _list_strict_holds(facts: Facts, skipped: list[Record]) -> list[Decision]:
-    """Return a hold for each effect that a strict agent's return lacks."""
+def _list_path_holds(facts: Facts, skipped: list[Record]) -> list[Decision]:
+    """Return a hold for each effect that the handler has returned without."""
     # Rule "Same path": the handler may have taken another branch, so not even a key excuses an unreached effect.
     missing = [each for each in skipped if not facts.is_accepted(each.run_token)]
     holds = [_hold_path(each, explain_other_path(each)) for each in missing]
@@ -383,7 +381,7 @@ def _is_replaced(facts: Facts, record: Record) -> bool:
 
 def list_dropped(facts: Facts) -> list[Record]:
     """Return the effects that an earlier attempt meant to make, and that this one has not called."""
-    # Rule "Dropped effect": under `strict`, a success needs each approved effect, and each undone one whose error is
+    # Rule "Dropped effect": a success needs each approved effect, and each undone one whose error is
     # not known to be caught. endings.py exempts needless fallbacks, and effects that another occurrence took over.
     not_done = [
         each for each in facts.effects.values() if _is_left_undone(facts, each) and not _is_replaced(facts, each)
@@ -409,7 +407,8 @@ def _is_left_undone(facts: Facts, record: Record) -> bool:
 
 
 def list_skipped(facts: Facts) -> list[Record]:
-    """Return the decorated effects that may have happened, and that the attempt has not reached."""
+    """Return the effects that may have happened, and that the attempt has not reached."""
+    # Clients before 0.10.0 did not put every record on the path.
     return [each for each in facts.list_possible() if each.placement.decorated and not _is_reached(facts, each)]
 
 
@@ -449,7 +448,7 @@ def _list_blockers(facts: Facts, call: EffectCall) -> deque[Record]:
 
 def _list_same_key_value(facts: Facts, call: EffectCall) -> list[Record]:
     """Return the effects that only their keys excuse, although those have the same value as the call's (Same path)."""
-    if not facts.is_strict or call.key_for is None:
+    if call.key_for is None:
         return []
     same_value = filter(None, (facts.effects.get(call.key_for(name)) for name in facts.keyed_names))
     possible = [each for each in same_value if may_have_happened(each) and not _is_answered(facts, each)]
@@ -491,7 +490,7 @@ def _is_owed(facts: Facts, record: Record, call: EffectCall) -> bool:
 def _trusts_key(facts: Facts, record: Record) -> bool:
     """Return whether a key can excuse the record before a new effect at all (Same path, One answer)."""
     # After calls have overlapped or were cancelled, items may come in any order. The return still checks them all.
-    return not facts.is_strict or facts.may_change_order or _is_answered(facts, record)
+    return facts.may_change_order or _is_answered(facts, record)
 
 
 def _is_answered(facts: Facts, record: Record) -> bool:
@@ -502,8 +501,6 @@ def _is_answered(facts: Facts, record: Record) -> bool:
 def _is_known_by_key(facts: Facts, record: Record, call: EffectCall) -> bool:
     """Return whether the present code would give the record's work the same key, so that it cannot be repeated."""
     # Rule "Keys": such an effect need not be reached, so a work list can shrink. Its arguments may change too.
-    if not facts.has_decorated_call:
-        return False
     # After a loss, the same work may get another key (Loss). A record with ``after_loss`` needs no check here, because
     # it has no key definition, and so fails the last test.
     if record.begun_ms >= facts.lost_step_ms or facts.follows_unreached_request(record):

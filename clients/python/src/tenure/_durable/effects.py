@@ -27,7 +27,6 @@ from dataclasses import replace
 from typing import Any
 
 from tenure._base import errors
-from tenure._base.notices import warn_once
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._base.text import shorten
@@ -46,13 +45,12 @@ from tenure._durable.records import hold_path, report_never_started
 from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.restoring.transaction_check import TransactionCheck
 from tenure._durable.state import RunState
-from tenure._durable.strict_advice import advise_strict
 from tenure._inspection.changes.stored import detach
 from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._jobs.waits import check_not_closing
 from tenure._session.older_sidecars import Feature
 from tenure._session.records import records
-from tenure._session.records.attempts import AttemptState, Failure, current_owner
+from tenure._session.records.attempts import AttemptState, current_owner
 from tenure._session.records.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
 from tenure._session.records.records import Admission
 from tenure.v1 import dedup_pb2, job_pb2
@@ -97,7 +95,6 @@ class Effect:
         if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
             message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
             raise state.reject(errors.InvalidArgument(message))
-        advise_strict(state.connection.options)
         await check_not_closing(state.active, driver)
         is_done = False
         try:
@@ -153,7 +150,7 @@ class Effect:
 
         self._check_not_stopped()
         await self._check_may_start(driver)
-        if state.facts.is_strict and await state.path.is_new(driver, call):
+        if await state.path.is_new(driver, call):
             self._transactions.reject_if_open()  # before a person is asked, or a record is begun
         # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
         may_wait = self._approval is not None or bool(state.requests)
@@ -225,8 +222,7 @@ class Effect:
         state = self._state
         call = self._call
         changes = self._journaled.changes
-        may_attach = call.watch is not None or call.decorated
-        options = replace(self._options, attach_changes=changes.attach_to) if may_attach else self._options
+        options = replace(self._options, attach_changes=changes.attach_to)
         if call_id(call.key) in state.facts.covered:
             options = replace(options, before_keep=lambda: state.replay.save_bypassed(IN_LOOP, call_id(call.key)))
 
@@ -246,28 +242,17 @@ class Effect:
             state.connection.io_thread.post(attempt.give_up)
             raise
 
-        if state.message.attempt > 1:
-            self._warn_if_unchecked(attempt)
         call.has_begun = True
         # Take a snapshot of the arguments, because a replay would lack any change that the function makes to them.
-        given = CallArguments(state, call, self.arguments) if isinstance(self.arguments, functools.partial) else None
-        changes.arguments = given
-
-        def find_doubt(failure: Failure | None) -> str:
-            # The notices precede the record, so that a crash cannot keep the result and lose them.
-            if failure is None and given is not None:
-                with suppress(Exception):  # The effect has happened, and must be recorded.
-                    given.warn_if_changed()
-            return self._transactions.find_doubt(failure)
-
-        return await perform(driver, options, attempt, changes.watch(self._function), call, find_doubt)
+        if isinstance(self.arguments, functools.partial):
+            changes.arguments = CallArguments(state, call, self.arguments)
+        function = changes.watch(self._function)
+        return await perform(driver, options, attempt, function, call, self._transactions.find_doubt)
 
     @functools.cached_property
     def _transactions(self) -> TransactionCheck:
         is_repeatable = self._options.owner_loss == "retry"
-        functions = (
-            [self.arguments, self._lookup, self.tool_function] if self._state.facts.is_strict else [self.arguments]
-        )
+        functions = [self.arguments, self._lookup, self.tool_function]
         return TransactionCheck(self._state, self._call, functions, is_repeatable=is_repeatable)
 
     def _note_found_by_lookup(self) -> None:
@@ -277,15 +262,6 @@ class Effect:
             changes.note_unknown()
         self._state.facts.note_replay(self._call.key)
         self._state.replay.has_new_effect = True
-
-    def _warn_if_unchecked(self, attempt: AttemptState) -> None:
-        """Warn if a later attempt starts a new effect that no recorded path protects."""
-        is_first_try = attempt.number == 1
-        if is_first_try and not self._state.facts.has_path:
-            warn_once(
-                "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
-                "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
-            )
 
     def _check_tools_are_running(self) -> None:
         """Raise if the model was told that an enclosing tool has failed. The model may repeat that tool's work."""
@@ -302,7 +278,7 @@ class Effect:
         # An operator has supplied the result, so nobody has recorded what the function changed.
         if stored is None and self._was_settled:
             self._journaled.changes.note_unknown()
-        await self._journaled.changes.load_or_hold(driver, stored)
+        await self._journaled.changes.load(driver, stored)
         return replace(begun, result=result)
 
     async def _compare_arguments(self, driver: Driver) -> None:
@@ -454,7 +430,7 @@ class Effect:
 
         if why := self._transactions.find_doubt(None):
             raise await self._hold_lookup(driver, attempt, why)
-        answer = _classify_lookup(found, self._call)
+        answer = _classify_lookup(found)
         action = decisions.decide_lookup(self._state.facts, self._call, answer, attempt.number).action
         if action is Action.HOLD:
             why = (
@@ -503,14 +479,8 @@ class Effect:
         first_caller = state.callers.setdefault(call.key, self._caller)
         difference = first_caller.difference(self._caller)
         if difference:
-            if call.decorated:
-                message = f"effect {call} was not called, because {difference}"
-                raise state.reject(errors.InvalidArgument(message, facts={"field": "key"}))
-            warn_once(
-                "different calls of the effect %r share one record, so only the first one was made. @tenure.effect "
-                "distinguishes them, or raises an error",
-                call.name,
-            )
+            message = f"effect {call} was not called, because {difference}"
+            raise state.reject(errors.InvalidArgument(message, facts={"field": "key"}))
 
         # With job scope, the record may come from another occurrence, which `_compare_arguments` does not see.
         if call.has_job_scope and not self._has_arguments(self._recorded_arguments):
@@ -543,11 +513,9 @@ class Effect:
         return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)
 
 
-def _classify_lookup(found: object, call: Call) -> Lookup:
+def _classify_lookup(found: object) -> Lookup:
     if found is None:
         return Lookup.NOT_FOUND
-    if not call.decorated:
-        return Lookup.FOUND  # The older forms take any value for the result.
     # False or an empty list may be the effect's result, or may be meant as "not found".
     is_empty_collection = isinstance(found, Sized) and not isinstance(found, str | bytes) and len(found) == 0
     return Lookup.UNCLEAR if found is False or is_empty_collection else Lookup.FOUND

@@ -33,17 +33,15 @@ FALLBACKS_MAX = 10  # in a row
 
 async def check_success(run: RunState) -> BaseException | None:
     """Return the error that keeps a handler's return from being a success, or None."""
-    # No earlier attempt has come to a decorated effect, so this one cannot have skipped any.
+    # No earlier attempt has come to an effect, so this one cannot have skipped any.
     if not run.message.has_path:
         return None
     try:
         await run.replay.load(IN_LOOP)
-        if run.facts.is_strict:
-            with run.replay.lock:
-                run.facts.caught |= _find_needless_fallbacks(run.replay.journal)
-            await _reach_taken_over(run)
-        if run.replay.is_on or run.facts.is_strict:
-            await _hold_unfinished(run)
+        with run.replay.lock:
+            run.facts.caught |= _find_needless_fallbacks(run.replay.journal)
+        await _reach_taken_over(run)
+        await _hold_unfinished(run)
     except errors.TenureError as error:
         return error
     for record in decisions.list_skipped(run.facts):
@@ -110,9 +108,8 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
     with replay.lock:
         failure = None if error is None else _describe_failure(run, error)
         ending = decide_ending(_describe_attempt(run), failure)
-        if run.facts.is_strict:
-            asked = {call_id(each.effect): each.job_scope for each in list(run.requests.values())}
-            _note_unfinished(replay.journal, () if failure is None else failure.ending | failure.uncaught, asked)
+        asked = {call_id(each.effect): each.job_scope for each in list(run.requests.values())}
+        _note_unfinished(replay.journal, () if failure is None else failure.ending | failure.uncaught, asked)
         for owed, released in ending.releases.items():
             if released:
                 replay.journal.release(released, owed, run.path.with_other_arguments)
@@ -207,7 +204,7 @@ def _describe_failure(run: RunState, error: BaseException) -> FailureFacts[Entry
         ending=frozenset(ending),
         uncaught=frozenset(uncaught),
         batches=frozenset(each for each in raised if each.call in enclosing),
-        recovered=frozenset(journal.find_recovered(needs_equal_arguments=run.facts.is_strict)),
+        recovered=frozenset(journal.find_recovered(needs_equal_arguments=True)),
         bare=frozenset(each for each in functions if each.bare),
         without_fallback=failed.difference(replaced, journal.find_fallbacks(journal.list_own()).values()),
         replaced=replaced,

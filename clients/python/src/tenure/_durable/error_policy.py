@@ -10,69 +10,40 @@ written* if it has made a request or started a command that may have changed som
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
-from typing import Protocol
 
 from tenure._base import errors
 from tenure._base.marks import Mark
-from tenure._base.stored_response import error_for, status_of
+from tenure._base.stored_response import ErrorResponse, error_for, status_of
 from tenure._base.text import shorten
 from tenure._durable.calls import Call
 from tenure._inspection.library_errors.error_outcomes import WRAPPERS_MAX, Outcome, outcome_of
 from tenure._inspection.library_errors.verdicts import Evidence, Verdict, decide_verdict
 from tenure._session.records.attempts import Failure
+from tenure._session.records.dedup import Classify
 from tenure._session.records.older_formats import mark_interrupted
 from tenure.v1 import dedup_pb2
 
-__all__ = [
-    "ErrorPolicy",
-    "ProofPolicy",
-    "find_unconfirmed_write",
-    "is_proof",
-    "judge_declined",
-    "may_await_approval",
-    "repeatable_failure",
-]
+__all__ = ["ErrorPolicy", "may_await_approval"]
+
+log = logging.getLogger("tenure")
 
 # An error's text is cut to this size before a remedy, so that the limit of a record does not cut the remedy off.
 CAUSE_BYTES_MAX = 500
 NO_RETRIES = "Turn off the retries inside it, or send an Idempotency-Key header"
 
 
-class ErrorPolicy(Protocol):
-    """Judges the function of one attempt. ``call`` is None for an idempotent function that is not observed."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ErrorPolicy:
+    """Judges the function of one attempt. ``call`` is None for an idempotent function that needs no proof."""
 
-    # If true, the caller gets the result of `error_in` as an exception. Otherwise it gets the function's value.
-    raises_returned_errors: bool
-
-    def prepare(self, call: Call) -> None:
-        """Start to collect evidence, just before the function is called."""
-
-    def error_in(self, value: object, call: Call | None, *, may_repeat: bool) -> BaseException | None:
-        """Return the error that a function has returned, or has ignored, instead of raising it."""
-
-    def failure(
-        self, error: BaseException, handled: BaseException | None, call: Call | None, *, may_repeat: bool
-    ) -> Failure:
-        """Decide how an error ends the attempt. With ``may_repeat``, a doubt does not block the next try.
-
-        ``handled`` is the exception that the caller was already handling when the call started. It is ignored, because
-        it is unrelated to this call.
-        """
-
-
-@dataclass(kw_only=True)
-class ProofPolicy:
-    """The policy of `tenure.effect`. With ``is_tool``, a function that has not written may report errors, or defer."""
-
-    is_tool: bool = False
-    is_strict: bool = False
+    is_tool: bool = False  # True if a function that has not written may report errors, or defer
     has_one_write: bool = False
-
-    raises_returned_errors = True
-
-    def prepare(self, call: Call) -> None:
-        call.observe_requests()
+    # The options of an idempotent function.
+    final_errors: tuple[type[BaseException], ...] = ()
+    classify: Classify | None = None
+    trusts_other_errors: bool = False
 
     def error_in(self, value: object, call: Call | None, *, may_repeat: bool) -> BaseException | None:
         """Return the failure behind a normal return: a rejected inner call, an error response or a failed request."""
@@ -81,7 +52,7 @@ class ProofPolicy:
             return call.rejection
         # 307 and 308 ask for the same request at another address, so it has not been processed.
         if status >= 400 or status in (307, 308):
-            return error_for(value)
+            return ErrorResponse(value) if call is None else error_for(value)
         if call is None:
             return None
         # A tool that has only read may describe the failure to the model, as its ordinary result.
@@ -95,12 +66,22 @@ class ProofPolicy:
         if self._doubts_retry(call, may_repeat):
             message = f"{call.name} has repeated a write whose outcome was unknown, so it may have happened twice"
             return errors.Indefinite(f"{message}. {NO_RETRIES}")
-        return find_unconfirmed_write(call)
+        return _find_unconfirmed_write(call)
 
     def failure(
         self, error: BaseException, handled: BaseException | None, call: Call | None, *, may_repeat: bool
     ) -> Failure:
+        """Decide how an error ends the attempt. With ``may_repeat``, a doubt does not block the next try.
+
+        ``handled`` is the exception that the caller was already handling when the call started. It is ignored, because
+        it is unrelated to this call.
+        """
         text = errors.format_error(error)
+        members = (error, *errors.flatten_group(error))
+        if isinstance(error, Exception) and any(isinstance(each, self.final_errors) for each in members):
+            return Failure(text)
+        if chosen := self._ask_classify(error):
+            return Failure(text, retryable=True, rejected=True) if chosen == "not_done" else _doubt(text, "")
         # This recognizes `NotNow`, which belongs to a higher layer and cannot be imported here.
         defers = self.is_tool and getattr(error, "not_now", None) is True
         defers &= call is None or not call.has_pending_work
@@ -113,13 +94,26 @@ class ProofPolicy:
         if verdict is Verdict.IN_DOUBT:
             return _doubt(text, "" if call is None else self._find_remedy(evidence, call))
         if may_repeat and declined is None:
-            return repeatable_failure(error, is_not_done=verdict is Verdict.NOT_DONE)
+            if not isinstance(error, Exception):  # a cancellation, KeyboardInterrupt or SystemExit
+                text = mark_interrupted(text)
+            return Failure(text, retryable=True, rejected=verdict is Verdict.NOT_DONE)
         return Failure(text, retryable=True, rejected=True)
 
+    def _ask_classify(self, error: BaseException) -> Outcome | None:
+        """Call the user's ``classify`` function. If that function fails, the effect is in doubt."""
+        try:
+            outcome: object = None if self.classify is None else self.classify(error)
+        except Exception:
+            log.exception("classify failed for %r, so the effect counts as in doubt", error)
+            return "in_doubt"
+        if outcome is None:
+            return None
+        if outcome not in ("in_doubt", "not_done"):
+            log.error("classify returned %r, not 'in_doubt', 'not_done' or None; the effect is in doubt", outcome)
+        return "not_done" if outcome == "not_done" else "in_doubt"
+
     def _decide(self, evidence: Evidence, may_repeat: bool) -> Verdict:
-        return decide_verdict(
-            evidence, is_strict=self.is_strict, has_one_write=self.has_one_write, may_repeat=may_repeat
-        )
+        return decide_verdict(evidence, has_one_write=self.has_one_write, may_repeat=may_repeat)
 
     def _doubts_retry(self, call: Call | None, may_repeat: bool) -> bool:
         has_retried = call is not None and call.requests.may_have_written_twice
@@ -130,11 +124,14 @@ class ProofPolicy:
             return Evidence.STATED
         if not isinstance(error, Exception) and not self.has_one_write:
             return Evidence.NONE  # A cancellation in a queue may also have cut short a write in another task.
-        outcome = _find_outcome(error, handled, call)
+        if call is not None and call.may_have_acted:
+            return Evidence.NONE
+        outcome = outcome_of(error, handled=handled, retries_known=call is not None and call.requests.shows_tries)
         if outcome == "not_done":
-            # Without ``strict``, a wrapped NotDone is a rejection like any other, also for the enclosing effects.
-            is_stated = self.is_strict and any(map(_use_not_done, _list_causes(error, handled)))
+            is_stated = any(map(_use_not_done, _list_causes(error, handled)))
             return Evidence.STATED if is_stated else Evidence.REJECTED
+        if outcome is None and self.trusts_other_errors:
+            return Evidence.STATED
         has_only_rejected_writes = call is not None and call.requests.has_only_rejected_writes
         return Evidence.WRITES_REJECTED if outcome is None and has_only_rejected_writes else Evidence.NONE
 
@@ -147,7 +144,7 @@ class ProofPolicy:
             return ""
         option = f"one_write=[{call.name!r}] to its adapter" if self.is_tool else "one_write=True to its decorator"
         remedy = f"{call.name} may have written before that. If it makes only one write, pass {option}"
-        if call.decorated:  # An idempotent function may have no run for a step.
+        if call.is_effect:  # An idempotent function may have no run for a step.
             remedy += ". If it only reads or calls other effects, make it a @tenure.step"
         return f"{remedy}. Otherwise split it into one function for each write"
 
@@ -156,13 +153,6 @@ def _doubt(text: str, remedy: str) -> Failure:
     if remedy:
         text = f"{shorten(text, CAUSE_BYTES_MAX).removesuffix('.')}. {remedy}"
     return Failure(text, in_doubt=True, remedy=remedy)
-
-
-def judge_declined(error: BaseException, call: Call | None) -> Failure | None:
-    """Return the outcome of a function that was ended by an approval, or has itself declined the call, or else None."""
-    if _find_decline(error, call, defers=False) is not None:
-        return Failure(errors.format_error(error), retryable=True, rejected=True)
-    return Failure(errors.format_error(error)) if _is_result(error, call) else None
 
 
 def _find_decline(error: BaseException, call: Call | None, *, defers: bool) -> Evidence | None:
@@ -196,27 +186,14 @@ def _is_result(error: BaseException, call: Call | None) -> bool:
     return call is not None and isinstance(error, call.loop.answers) and not call.requests.has_unconfirmed_write
 
 
-def repeatable_failure(error: BaseException, *, is_not_done: bool) -> Failure:
-    """Return the outcome of a function that may be tried again even if it has acted."""
-    text = errors.format_error(error)
-    if not isinstance(error, Exception):  # a cancellation, KeyboardInterrupt or SystemExit
-        text = mark_interrupted(text)
-    return Failure(text, retryable=True, rejected=is_not_done)
-
-
-def find_unconfirmed_write(call: Call | None) -> errors.Indefinite | None:
+def _find_unconfirmed_write(call: Call) -> errors.Indefinite | None:
     """Return the error for a function that has returned without knowing the outcome of one of its requests."""
-    if call is None or not call.requests.has_unconfirmed_write:
+    if not call.requests.has_unconfirmed_write:
         return None
     if why := call.requests.explain_doubt():
         return errors.Indefinite(f"{call.name} returned, but {why}")
     message = f"{call.name} returned although one of its requests or emails has an unknown outcome"
     return errors.Indefinite(f"{message}, so it is in doubt. Make each write an effect of its own")
-
-
-def is_proof(error: BaseException, handled: BaseException | None, call: Call | None) -> bool:
-    """Return whether ``error`` proves that an effect did not happen. ``call`` has the effect's observed requests."""
-    return isinstance(error, Exception) and (_use_not_done(error) or _find_outcome(error, handled, call) == "not_done")
 
 
 def _use_not_done(error: BaseException) -> bool:
@@ -225,13 +202,6 @@ def _use_not_done(error: BaseException) -> bool:
         Mark.USED.put_on(error)
         return True
     return False
-
-
-def _find_outcome(error: BaseException, handled: BaseException | None, call: Call | None) -> Outcome | None:
-    if call is not None and call.may_have_acted:
-        return "in_doubt"
-    retries_known = call is not None and call.requests.shows_tries
-    return outcome_of(error, handled=handled, retries_known=retries_known, strict=True)
 
 
 def _list_causes(error: BaseException, handled: BaseException | None) -> list[BaseException]:

@@ -30,7 +30,7 @@ def explain_new_effect(facts: Facts, call: Named, closest: Record, unreached: in
     advice = _explain_replaced_loop(facts, closest)
     if facts.oversized_repeat and closest.placement.after_loss and not advice:
         advice = f": {facts.oversized_repeat}"
-    if facts.is_strict and not advice:
+    if not advice:
         advice = f", or the handler has taken another path. {advise(closest)}"
     return (
         f"this attempt has not reached {missing} {show(closest)}, so {show(call)} did not start. "

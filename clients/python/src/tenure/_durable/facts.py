@@ -47,7 +47,6 @@ class Named(Protocol):
 
 
 class EffectCall(Named, Protocol):
-    decorated: bool  # False for the older forms
     key_definition: str  # how ``key=`` derives the key, or "" without that option
     key_for: Callable[[str], str] | None  # with ``key=``: the key that a named effect would have for the same value
     arguments: str  # a digest of each argument, separated by "."
@@ -126,7 +125,6 @@ class Facts:
         self.run = run
         self.id_of = id_of
         self.is_defined = is_defined
-        self.is_strict = False
 
         # The record of the earlier attempts.
         self.effects: dict[str, Record] = {}  # by key, oldest first
@@ -153,7 +151,7 @@ class Facts:
         self.groups: dict[str, str] = {}  # the `Entry.group` of each later one of several identical steps, by id
         self.tried_again: set[str] = set()  # the ids of the open effects that have had an earlier try
         self.unreached_requests = UnreachedRequests()
-        self.has_decorated_call = False
+        self.has_path = run.has_path  # True once any attempt has come to an effect
         self.has_loaded_checkpoint = False
         self.lost_step_ms = math.inf  # when the earliest step whose result it has missed was saved
         self.oversized_repeat = ""  # names the first lost step whose result was too large again, and the remedy
@@ -183,7 +181,7 @@ class Facts:
             self.why_no_effects = "an earlier attempt has left its recorded path, and nobody has accepted the new one"
 
     def load_answers(self, kept: Iterable[Answer]) -> None:
-        """Gather the answers for a strict agent. ``kept`` has those that earlier attempts have put in the journal."""
+        """Gather the answers to holds. ``kept`` has those that earlier attempts have put in the journal."""
         answers = dict.fromkeys(kept)
         for record in self.effects.values():
             stands_for = record.placement.stands_for
@@ -228,10 +226,7 @@ class Facts:
         """Record that this attempt has called an effect, and so has reached it."""
         self.reached.add(call.key)
         self._admitted.add(call.key)
-        if call.decorated and not self.has_decorated_call:
-            self.has_decorated_call = True
-            # From now on, earlier effects with a key need not be reached, so the cached lists are outdated.
-            self.blockers.clear()
+        self.has_path = True
 
     def note_record(self, key: str) -> None:
         """Note what follows from the earlier record of an effect that the attempt calls."""
@@ -285,11 +280,6 @@ class Facts:
         return not any(map(_is_open_path_hold, self.effects.values()))
 
     # ---- queries -------------------------------------------------------------------------------------------------
-
-    @property
-    def has_path(self) -> bool:
-        """True once any attempt has come to a decorated effect."""
-        return self.run.has_path or self.has_decorated_call
 
     def has_answer(self, key: str) -> bool:
         """Return whether an earlier attempt has left the effect done, failed, running or in doubt."""

@@ -36,7 +36,7 @@ class _Seen:
 
 
 class Fallbacks:
-    """The calls of a strict attempt that has errors to replay."""
+    """The calls of an attempt that has errors to replay."""
 
     def __init__(self, facts: Facts, raised: Mapping[object, list[Entry]]) -> None:
         self._facts = facts

@@ -6,7 +6,7 @@ After the shutdown's deadline, only a run's begun effects delay its cancellation
 Rules
   * A run on a stopping replica is *handed over* before its next new step or effect. Replays continue, and so do the
     calls inside a begun effect.
-  * That needs a handler that is written for replays, which a decorated effect or an agent loop shows, and an attempt
+  * That needs a handler that is written for replays, which an effect or an agent loop shows, and an attempt
     that a replay can follow. Any other run continues until it ends or is cancelled.
   * A call raises only once the run's other calls have finished, because the exception may cancel them. After that, no
     call starts and no checkpoint is saved.
@@ -145,7 +145,7 @@ def _can_continue_elsewhere(run: RunState, call: Call) -> bool:
     """Return whether another replica could replay this attempt up to ``call``, with nothing left in doubt."""
     if not Feature.HAND_OVERS.is_in(run.message) or run.message.at_most_once:
         return False
-    is_written_for_replays = call.decorated or run.facts.has_path or run.stopping.has_loop
+    is_written_for_replays = call.is_effect or run.facts.has_path or run.stopping.has_loop
     if not is_written_for_replays:
         return False
     if run.replay.why_unreplayable or run.replay.has_omitted_change:

@@ -20,8 +20,6 @@ from tenure._base.stored_modules import register_stored_modules
 from tenure._durable.calls import Call
 from tenure._durable.error_policy import ErrorPolicy
 from tenure._inspection.codec.codec import is_tagged
-from tenure._inspection.codec.results import ResultSerializer
-from tenure._jobs.call_log import current_entry
 from tenure._session.records.attempts import RESULT_BYTES_MAX, AttemptState, Failure, unstorable
 from tenure._session.records.dedup import (
     Completed,
@@ -34,7 +32,7 @@ from tenure._session.records.dedup import (
 )
 from tenure._session.records.older_formats import cancelled_error, is_interrupted
 
-__all__ = ["EffectOptions", "check_one_write", "effect_options", "keep", "owner_loss_of", "perform", "reject_generator"]
+__all__ = ["EffectOptions", "check_one_write", "keep", "owner_loss_of", "perform", "reject_generator"]
 
 log = logging.getLogger("tenure")
 
@@ -128,11 +126,6 @@ def reject_generator(function: Callable[..., Any]) -> None:
         raise TypeError(f"{function.__qualname__} yields, and a generator cannot be stored: return a list")
 
 
-def effect_options(function: Callable[..., Any], owner_loss: OwnerLoss, policy: ErrorPolicy) -> EffectOptions:
-    reject_generator(function)
-    return EffectOptions(ResultSerializer(function, exact=True), owner_loss, policy)
-
-
 async def perform(
     driver: Driver,
     options: EffectOptions,
@@ -150,7 +143,7 @@ async def perform(
     handled = sys.exception()
     leave = tracker.enter()
     if call is not None:
-        options.policy.prepare(call)
+        call.observe_requests()
     value, error, cancelled = await driver.call(function)
     leave()
     if call is not None:
@@ -184,13 +177,8 @@ async def perform(
             cancelled = cancelled or cancelled_later
         return await keep(driver, options, attempt, value, cancelled)
 
-    if options.policy.raises_returned_errors:
-        error = judged_error
     if call is not None:
-        call.own_error = error
-        entry = current_entry.get()
-        if error is None and entry is not None:  # The caller gets the failed response as a value.
-            entry.fail(judged_error)
+        call.own_error = error = judged_error
         _note_failure(call, failure, judged_error)
 
     # This raises ``error``. Without one, the caller gets the failed response as a value.

@@ -43,10 +43,7 @@ REACTION_S = 0.05
 
 
 class JournaledCall:
-    """One call's way through the journal. ``identity`` is equal for identical calls.
-
-    The older forms have no errors recorded.
-    """
+    """One call's way through the journal. ``identity`` is equal for identical calls."""
 
     def __init__(self, run: RunState, identity: str, *, is_decorated: bool = False, site: str = "") -> None:
         self._site = site
@@ -68,7 +65,6 @@ class JournaledCall:
         self._replays_error = False
         self._stored_error = ""
         self._rebuilt_error: Exception | None = None
-        self._why_not_restored = ""  # why the call's changes to its loop's state could not be restored
         self.arguments: object = None  # the function, bound to its arguments, if a replay can compare those
         self.is_step = False
         self.has_number = False
@@ -318,7 +314,7 @@ class JournaledCall:
         position = min(self._position, latest)
         with self._run.path.blocked(call):
             await order.deliver(driver, position, act=lambda: None, remaining=self._patience_s)
-        if self._run.facts.is_strict and not self.is_step:  # One of those calls may have been held for its changes.
+        if not self.is_step:  # One of those calls may have been held for its changes.
             self._run.check_not_stopped(call)
 
     def note_stored(self, saved_ms: int, sequence: int) -> None:
@@ -371,7 +367,7 @@ class JournaledCall:
 
     async def _load_changes(self, driver: Driver) -> None:
         if self.entry.changes:
-            await self.changes.load_or_hold(driver, Stored.decode(self.entry.changes), is_error=True)
+            await self.changes.load(driver, Stored.decode(self.entry.changes), is_error=True)
 
     async def _await_cancellation(self, driver: Driver, call: Call) -> None:
         """Wait for the handler to cancel the call, as it did in an earlier attempt. If it does not, try the call."""
@@ -421,7 +417,7 @@ class JournaledCall:
                     driver, self._position, record, self._patience_s, self._location.submitters, self._delivered_before
                 )
         # `_record` has restored the call's changes, but cannot await a hold.
-        await self.changes.hold_if_incomplete(driver, self._why_not_restored)
+        await self.changes.hold_if_incomplete(driver)
 
     def _patience_s(self) -> float:
         """Return the seconds for which the call may still wait."""
@@ -442,7 +438,7 @@ class JournaledCall:
         if self._is_recorded and was_cut_short:
             return  # The recorded outcome stays for the next attempt.
 
-        self._why_not_restored = self.changes.restore()
+        self.changes.restore()
         with self._replay.lock:
             if not self._replays_error:
                 self._write_outcome(call, outcome, error)

@@ -56,9 +56,8 @@ async def give_up(run: RunState, error: BaseException) -> bool:
 def _is_unavoidable(run: RunState, error: BaseException) -> bool:
     if not isinstance(error, errors.ResultNotKept) or "size" not in error.facts:
         return False
-    # A work list may lose an item whose effect belongs to another occurrence, or has a key (decisions.py, Keys).
-    record = run.facts.effects.get(error.facts["key"])
-    return record is not None and (run.facts.is_strict or not record.placement.key_definition)
+    # A work list may lose an item whose effect belongs to another occurrence.
+    return error.facts["key"] in run.facts.effects
 
 
 def _may_end_otherwise(run: RunState, members: list[BaseException]) -> bool:

@@ -88,9 +88,9 @@ class Path:
                 self.facts.tried_again.discard(call_id(call.key))
 
     def find_open_effect(self, inside: Call, besides: Call | None) -> Call | None:
-        """Return a decorated effect that is still working within the call ``inside``, other than ``besides``."""
+        """Return an effect that is still working within the call ``inside``, other than ``besides``."""
         for call in list(self._working):
-            if call.decorated and call is not besides and inside in call.with_parents():
+            if call.is_effect and call is not besides and inside in call.with_parents():
                 return call
         return None
 
@@ -154,9 +154,6 @@ class Path:
         if not Feature.PATHS.is_in(self._message):
             return Admission(call.key)
         placement = self.place(call)
-        # An occurrence with only the older forms of effects is not checked against its path.
-        if not self.facts.has_path:
-            return Admission(call.key, placement)
         await self._load_effects(driver)
         self.facts.note_record(call.key)
         if self._choose_action(call) in (Action.REPLAY, Action.RUN):
@@ -195,13 +192,9 @@ class Path:
 
     def place(self, call: Call) -> dedup_pb2.Placement:
         """Return the effect's place on the path, for later attempts."""
-        placement = dedup_pb2.Placement(inside=call.inside)
-        if self._has_unstored_step:
-            # Later attempts repeat that step and may get another result, so they must reach this effect. Recording it
-            # as decorated and without a key definition enforces that.
-            placement.decorated = True
-        else:
-            placement.decorated = call.decorated
+        placement = dedup_pb2.Placement(inside=call.inside, decorated=True)
+        # Later attempts repeat an unstored step and may get another result, so no key excuses them from this effect.
+        if not self._has_unstored_step:
             placement.key_definition = call.key_definition
         if Feature.JOURNAL.is_in(self._message):
             placement.arguments = call.arguments

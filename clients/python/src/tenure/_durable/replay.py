@@ -101,14 +101,13 @@ class Replay:
         journal = self.journal
         facts = self._path.facts
         facts.load_calls(journal.positions, is_concurrent=journal.is_concurrent)
-        if facts.is_strict:
-            facts.load_answers(journal.last_page.answers)
-            journal.bypassed = dict(journal.last_page.bypassed)
-            facts.load_covers(journal.bypassed)
-            journal.answers = facts.answers
-            journal.needs_saving |= bool(facts.answers)
-            if any(each.has_failed for each in journal.positions):
-                self.fallbacks = Fallbacks(facts, self.raised)
+        facts.load_answers(journal.last_page.answers)
+        journal.bypassed = dict(journal.last_page.bypassed)
+        facts.load_covers(journal.bypassed)
+        journal.answers = facts.answers
+        journal.needs_saving |= bool(facts.answers)
+        if any(each.has_failed for each in journal.positions):
+            self.fallbacks = Fallbacks(facts, self.raised)
         facts.left_out = {each.call for each in journal.left_out}
         facts.unreached_requests.expect(journal.start_positions, journal.positions, journal.last_page.token)
 
@@ -125,12 +124,11 @@ class Replay:
 
         ``cover`` is the id of the call that encloses them, or `CHECKPOINT`.
         """
-        facts = self._path.facts
-        if not (facts.is_strict and self._has_path):
+        if not self._has_path:
             return
         await self.load(driver)
         with self.lock:
-            ids = list_bypassed(facts, cover)
+            ids = list_bypassed(self._path.facts, cover)
             if ids == self.journal.bypassed.get(cover, []):
                 return
             self.journal.bypassed[cover] = ids

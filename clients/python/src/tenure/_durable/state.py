@@ -72,7 +72,6 @@ class RunState:
         list_effects = functools.partial(_list_effects, connection, session, message, self.effect_scan)
         self.path = Path(message, list_effects, connection.replay_quiet_s)
         self.facts = self.path.facts
-        self.facts.is_strict = connection.options.strict
         self._replay: Replay | None = None
         self._creating_replay = threading.RLock()
         self.changes = Tracker(message.token)
@@ -222,8 +221,8 @@ class RunState:
             return  # The error comes from the user's code, or is the call's own outcome.
         if isinstance(error, errors.RecordFailed | errors.ApprovalRejected):
             return  # A stored failure or a rejection is the call's answer.
-        if isinstance(error, errors.InvalidArgument):
-            return  # The older forms have always let a handler catch this error and still succeed.
+        if isinstance(error, errors.InvalidArgument) and any(each.is_abandoned for each in call.with_parents()):
+            return  # The model was told that the enclosing tool has failed.
         for each in self._enclosing(call.parent):
             each.rejections[call.key] = error
 

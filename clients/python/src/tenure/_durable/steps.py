@@ -35,7 +35,6 @@ from tenure._durable.state import RunState
 from tenure._inspection.changes.stored import detach
 from tenure._inspection.codec import codec
 from tenure._jobs.call_log import NAME_BYTES_MAX
-from tenure._jobs.waits import check_not_closing
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED, persist
 from tenure._session.connection.session import GET_RECORD, GET_STEP, SAVE_STEP, Kind
 from tenure._session.older_sidecars import Feature
@@ -77,26 +76,19 @@ class Step:
         self.arguments: object = function
         self.journaled: JournaledCall | None = None
 
-    async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
-        """Return the stored result, or call the function and store its result.
-
-        ``check`` is called once the earlier calls with this key have ended.
-        """
-        if self.kind and self.journaled is None:  # Otherwise `JournaledCall.enter` has checked.
-            await check_not_closing(self._state.active, driver)
+    async def run(self, driver: Driver) -> Any:
+        """Return the stored result, or call the function and store its result."""
         try:
             with self._state.calling(self._call, self.kind, self.arguments):
-                if self.kind is None:  # Tenure's own steps bypass the journal.
-                    return await self._load_or_perform(driver, check)
-                if self.journaled is None:
-                    self.journaled = await JournaledCall(self._state, self._key).enter(driver)
+                if self.journaled is None:  # Tenure's own steps bypass the journal.
+                    return await self._load_or_perform(driver)
                 self.journaled.arguments = self._function
                 self.journaled.is_step = True
-                return await self.journaled.run(driver, self._call, lambda: self._load_or_perform(driver, check))
+                return await self.journaled.run(driver, self._call, lambda: self._load_or_perform(driver))
         finally:
             await wait_for_cancellation(self._state, driver, self._call)
 
-    async def _load_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
+    async def _load_or_perform(self, driver: Driver) -> Any:
         """Wait until no other call with this key is running. Then return the stored result, or call the function."""
         running = self._state.running_steps
         ended = Future[None]()
@@ -108,7 +100,6 @@ class Step:
             await driver.wait(first, RETRY_DELAY_S)
             self._state.raise_if_cancelled()
         try:
-            check()
             value = await self.load(driver)
             if value is MISSING:
                 return await self._perform(driver)
@@ -215,10 +206,9 @@ class Step:
         await self._prepare(driver)
         self._state.account.note_performed()
         started_at = time.monotonic()
-        arguments = CallArguments(self._state, self._call, self._function)
         function: Callable[[], Any] = self._function
         if self.journaled is not None:
-            self.journaled.changes.arguments = arguments
+            self.journaled.changes.arguments = CallArguments(self._state, self._call, self._function)
             function = self.journaled.changes.watch(function)
         value, self._call.own_error, cancelled = await driver.call(function)
         # If Tenure has rejected an inner call, the step fails even if it caught that. Its replay would skip that call.
@@ -235,8 +225,6 @@ class Step:
         if self.journaled is not None and self.journaled.changes.is_lost:
             # A repeat whose changes are lost again is useless. Under the original key, it takes no further space.
             request.key = self._key
-        if not self.is_dropped:
-            arguments.warn_if_changed()
         # Finish saving even if the caller is cancelled, because the result was expensive to compute.
         _, error, cancelled_later = await driver.finish(self._state.connection.io_thread, lambda: self._save(request))
         raised = first_error(cancelled_later, cancelled, error)

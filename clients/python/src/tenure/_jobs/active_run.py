@@ -52,10 +52,6 @@ def owner_of(connection: Connection, key: str) -> ActiveRun | None:
 class DurableCalls:
     """The interface from a run to its steps and effects. These defaults apply to a run that has none."""
 
-    @property
-    def has_path(self) -> bool:
-        return False
-
     def list_enclosing_calls(self) -> list[object]:
         """Return the open steps and effects around the calling context, innermost first."""
         return []

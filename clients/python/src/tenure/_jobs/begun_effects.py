@@ -8,7 +8,6 @@ Rules
   * An effect that another attempt may try without a person is not spared then, because the two tries would overlap.
   * A cancelled occurrence has no next attempt, so effects of every kind may finish within the interrupt's grace.
   * A kill, another interrupt, the run's timeout, a second signal and an explicit ``finish_timeout`` spare nothing.
-  * Otherwise, handlers that have only the older forms of effects are cancelled at once.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ def is_spared(run: ActiveRun) -> bool:
     if not stopping.spares_effects or not stopping.effects:
         return False
     may_be_retried_elsewhere = run.cancelled and stopping.effects.issubset(stopping.repeatable.copy())
-    if run.interrupt_cause != causes.CANCELLED and (may_be_retried_elsewhere or not run.durable.has_path):
+    if run.interrupt_cause != causes.CANCELLED and may_be_retried_elsewhere:
         return False
     # A lost run gets no interrupt, but the next session knows the switches.
     is_killed = isinstance(run.connection.switches.forbids_continuing(run.job), errors.SwitchedOff)

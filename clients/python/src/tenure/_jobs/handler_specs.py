@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -12,7 +11,6 @@ from tenure.v1 import job_pb2
 
 # Keyed by function. A bound method is keyed by its ``__func__``, because each access creates a new method object.
 _specs: WeakKeyDictionary[Callable[..., Any], dict[str, job_pb2.JobSpec]] = WeakKeyDictionary()
-_is_strict: WeakKeyDictionary[Callable[..., Any], bool] = WeakKeyDictionary()
 
 
 def remember_spec(handler: Callable[..., Any], job: str, spec: job_pb2.JobSpec) -> None:
@@ -25,16 +23,3 @@ def specs_of(handler: Callable[..., Any]) -> dict[str, job_pb2.JobSpec]:
     with suppress(TypeError):
         return dict(_specs.get(getattr(handler, "__func__", handler), {}))
     return {}
-
-
-def remember_strict(handler: Callable[..., Any], *, is_strict: bool) -> None:
-    with suppress(TypeError):
-        _is_strict[getattr(handler, "__func__", handler)] = is_strict
-
-
-def is_strict(handler: Callable[..., Any]) -> bool:
-    """Return whether a handler, or the function that it wraps, was last registered on a strict agent."""
-    with suppress(TypeError, KeyError):
-        return _is_strict[getattr(handler, "__func__", handler)]
-    inner = handler.func if isinstance(handler, functools.partial) else getattr(handler, "__wrapped__", None)
-    return inner is not None and is_strict(inner)

@@ -346,7 +346,7 @@ class Reports:
 async def _find_error(run: ActiveRun, outcome: asyncio.Future[Any]) -> BaseException | None:
     """Return the handler's error, or the error for a rejected, unawaited or skipped call. None means success."""
     error = first_error(outcome.exception(), run.rejection)
-    has_met_doubt = run.connection.options.strict and isinstance(run.rejection, errors.RecordUnknown)
+    has_met_doubt = isinstance(run.rejection, errors.RecordUnknown)
     if has_met_doubt and error is not None and run.is_deferred(error):
         return run.rejection  # Every further attempt would stop at that doubt, and a deferral asks nobody.
     if error is None:

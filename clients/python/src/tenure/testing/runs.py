@@ -26,7 +26,7 @@ from tenure._base.raised import result_of
 from tenure._base.runtime.django_connections import share_transactions
 from tenure._base.serialization import encode_value
 from tenure._election.declarations import declaration_of
-from tenure._jobs.handler_specs import is_strict, specs_of
+from tenure._jobs.handler_specs import specs_of
 from tenure._jobs.handlers import check_handler
 from tenure._models.metering.usage import micros, validate_tokens
 from tenure._models.providers.outages import forget_models
@@ -218,7 +218,7 @@ class _Case:
         """Serve the handler with a real client, while the fake sidecar assigns it one attempt after another."""
         async with AsyncExitStack() as stack:
             cluster = present() or stack.enter_context(new_cluster())
-            client = await stack.enter_async_context(connect(agent="test", strict=is_strict(self.handler)))
+            client = await stack.enter_async_context(connect(agent="test"))
             sidecar = cluster.sidecar
             connection = state_of(client).connection
             _, concurrent_quiet_s = connection.replay_quiet_s

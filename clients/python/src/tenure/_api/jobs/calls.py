@@ -120,7 +120,6 @@ class JobCalls:
         def serve(function: Callable[..., Any], apply: Callable[[], Any] | None = None) -> None:
             wiring.load_for(function)
             self._state.worker.register(own, function, apply)
-            wiring.handler_specs.remember_strict(function, is_strict=self._state.connection.options.strict)
 
         if not define:
             return JobDecorator(serve)

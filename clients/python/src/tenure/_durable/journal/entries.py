@@ -64,7 +64,7 @@ class Entry:
     doubt: bool = False  # True if the failure left the effect in doubt
     bound: bool = False  # True if replays raise its error again (`Journal.bind`)
     owed: Owed = Owed.NO
-    # Only a strict agent records these, at the end of an attempt.
+    # These are recorded at the end of an attempt.
     uncaught: bool = False  # True if its error has ended that attempt
     after_errors: str = ""  # if so: the groups of the calls that had failed just before it, separated by "/"
     asked_token: int = 0  # the last run in which it has asked for an approval
@@ -122,6 +122,6 @@ class Page:
     withheld: list[str] = field(default_factory=list)
     # By `Entry.group`: all such calls that no later attempt has reached. Only the last page counts.
     stopped_before: dict[str, StoppedCall] = field(default_factory=dict)
-    # Only a strict agent keeps these, and only the last page counts.
+    # Only the last page counts.
     answers: list[Answer] = field(default_factory=list)
     bypassed: dict[str, list[str]] = field(default_factory=dict)  # as in `Facts`

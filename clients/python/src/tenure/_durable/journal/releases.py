@@ -101,7 +101,7 @@ def _decide_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) ->
         released = caught & failure.without_fallback
     else:
         released = caught
-    # Rule "Final fallback": under `strict`, an error that a fallback has replaced stays unless the handler raises it,
+    # Rule "Final fallback": an error that a fallback has replaced stays unless the handler raises it,
     # or both calls would happen. If an operator's retry fails too, with nothing else to try, a person is asked.
     kept = (released & failure.replaced) - failure.ending
     released -= kept

@@ -34,7 +34,6 @@ from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.codec.object_state import declares_fields, has
 from tenure._inspection.identity.graph_arguments import is_injected
 from tenure._inspection.identity.tool_contexts import data_of, is_context
-from tenure.v1 import job_pb2
 
 __all__ = ["ARGUMENTS", "UNNAMED", "CallArguments", "find_self", "list_omitted_arguments"]
 
@@ -47,7 +46,7 @@ UNNAMED = Edit((), "omit", None)
 
 
 class _Field(NamedTuple):
-    """A changed part of an argument. Under ``strict``, this is stored as the key of an "omit" edit."""
+    """A changed part of an argument. It is stored as the key of an "omit" edit."""
 
     argument: str
     place: Path
@@ -63,8 +62,7 @@ class CallArguments:
         self._function = function
         self._given = _list_watched_arguments(function, is_effect=call.has_begun)
         given = [each for _, each in self._given]
-        is_strict_effect = run.facts.is_strict and call.has_begun
-        self._self = find_self(function) if is_strict_effect else None
+        self._self = find_self(function) if call.has_begun else None
         self._self_before = None if self._self is None else self._read(self._self)
         self.own = None if self._self is None else SwitchedFields(run, self._self, function.func)
         self._before = walk(given, OBJECTS_MAX, self._read).found if given else {}
@@ -95,17 +93,9 @@ class CallArguments:
                 edits += (Edit(path, operation, key) for operation, key, _ in compare(value, before, now, ()))
         return edits
 
-    def list_stored_edits(self, *, has_failed: bool) -> list[Edit]:
-        """Return the edits that tell a replay of the changes.
-
-        Without ``strict``, that is at most a mark for a change that `warn_if_changed` does not report.
-        """
-        if self._run.facts.is_strict:
-            return self._named_edits
-        return [UNNAMED] if any(has_failed or self._is_omitted(each) for each in self._edits) else []
-
     @functools.cached_property
-    def _named_edits(self) -> list[Edit]:
+    def stored_edits(self) -> list[Edit]:
+        """The edits that tell a replay of the changes."""
         fields: dict[Path, _Field] = {}
         for edit in self._edits:
             if len(fields) == FIELDS_MAX:
@@ -151,30 +141,6 @@ class CallArguments:
             before = digest_data(parts.get(edit.key)) if is_column and after else ""
             fields[index, *place] = _Field(_name_argument(self._function, label), place, after, before)
 
-    def _is_omitted(self, edit: Edit) -> bool:
-        """Return whether an edit may only be the loading of a private collection, or of Django's deferred field."""
-        if edit.operation != "put":
-            return edit.operation == "omit"
-        cls = self._class_at(edit.path)
-        is_private = str(edit.key).startswith("_") and not issubclass(cls, dict)
-        return is_private or _is_model(cls)
-
-    def _class_at(self, path: Path) -> type:
-        return next(type(value) for value, at, _ in self._before.values() if at == path)
-
-    def _describe(self, edit: Edit) -> str:
-        name = ".".join(each for each in edit.place if type(each) is str) or f"a {self._class_at(edit.path).__name__}"
-        return f"{name} ({edit.key})" if edit.operation == "lost" else name
-
-    def warn_if_changed(self) -> None:
-        call = self._call
-        place = next((self._describe(each) for each in self._edits if not self._is_omitted(each)), "")
-        if place:
-            what = f"has changed {place} in its arguments or self"
-            text = f"{what}, which a replay does not restore. Return that data, and assign it outside the call"
-            self._run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, call.name, "", call.key, text)
-            self._run.replay.note_unreplayable(f"{call.name} {what}")
-
 
 def list_omitted_arguments(
     function: object, edits: list[Edit], *, is_effect: bool, skips_present: bool
@@ -186,7 +152,7 @@ def list_omitted_arguments(
         given = {_name_argument(function, label): each for label, each in watched}
     omissions: list[Omission] = []
     for edit in edits:
-        if edit.key is None:  # A replica without ``strict`` has stored it.
+        if edit.key is None:  # The change was too large to name, or an older client has stored it.
             unnamed = given.items() or [("its arguments", None)]
             omissions += (Omission(f"data in {name}", each, (), ARGUMENT) for name, each in unnamed)
             continue

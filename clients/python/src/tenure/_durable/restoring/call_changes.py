@@ -5,11 +5,10 @@ changes/tracker.py defines most terms. A *route* is the list of objects along an
 Rules
   * Changes are committed with the result, and restored when the caller gets that. No object gets a change twice.
   * An object that other runs may use is never overwritten. If it lacks a change, the call gets a notice.
-  * If changes cannot be restored, the first attempt continues. A replay runs a step again, and holds the
-    occurrence for an effect. It also holds if a change does not fit the state. An accepted path continues without them.
-  * An omitted change (changes/unrestored.py) prevents a hand-over. A replay continues with a notice.
-  * Under ``strict``, a replay is held for each recorded change that it lacks (strict_changes.py), and an accepted path
-    excuses none. A change that a call only may have made keeps its notice.
+  * If changes cannot be restored, the first attempt continues, and a replay runs a step again.
+  * An omitted change (changes/unrestored.py) prevents a hand-over.
+  * A replay is held for each recorded change that it lacks (omitted_changes.py), and an accepted path excuses none. A
+    change that a call only may have made gets a notice.
 """
 
 from __future__ import annotations
@@ -20,14 +19,12 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from tenure._base import errors
 from tenure._base.credentials import has_secret
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import Call
-from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_arguments import ARGUMENTS, UNNAMED, CallArguments, find_self
+from tenure._durable.restoring.omitted_changes import OmittedChanges
 from tenure._durable.restoring.overlaps import Overlaps, describe_place
-from tenure._durable.restoring.strict_changes import StrictChanges
 from tenure._durable.restoring.switched_fields import SwitchedFields, warn_of_switched
 from tenure._durable.state import RunState
 from tenure._inspection.changes import omissions
@@ -59,7 +56,7 @@ class CallChanges:
     """Outside a loop with state, this only stores that a change to the arguments was omitted."""
 
     def __init__(self, run: RunState, call: Call, arguments: object, *, is_step: bool) -> None:
-        self._strict = StrictChanges(run, call, arguments, is_step=is_step) if run.facts.is_strict else None
+        self._omitted = OmittedChanges(run, call, arguments, is_step=is_step)
         self._run = run
         self._call = call
         self._function = arguments
@@ -69,7 +66,6 @@ class CallChanges:
         self._roots: dict[str, Root] = {each.name: each for each in call.loop.roots}
         self._watch: Watch | None = None
         self._restorable: list[StoredChange] = []
-        self._token = 0  # of the run that has stored them
         self._is_unknown = False  # True after `note_unknown`
         self._has_failed = False
         self.is_lost = False  # True if this call's new changes cannot be stored
@@ -135,7 +131,7 @@ class CallChanges:
     def note_unknown(self) -> None:
         """Report that the changes are unknown: the result is from a person, a lookup or another occurrence.
 
-        That is no hold under ``strict`` either. Most tools change nothing, the person has already answered, and a
+        That is no reason for a hold. Most tools change nothing, the person has already answered, and a
         lookup or job scope is the author's word that this result is enough.
         """
         if self.has_state:
@@ -181,7 +177,7 @@ class CallChanges:
     def _list_argument_edits(self) -> list[Edit]:
         if self._call.is_wrapper:
             return self._run.omissions.of_told_errors.get(self._call.key, [])
-        return [] if self.arguments is None else self.arguments.list_stored_edits(has_failed=self._has_failed)
+        return [] if self.arguments is None else self.arguments.stored_edits
 
     def _encode(self, limit: int) -> str:
         """Return the changes in their stored form. If they exceed ``limit`` bytes, only their places are kept."""
@@ -192,7 +188,7 @@ class CallChanges:
             self._run.replay.has_omitted_change = True
         if self._omits_arguments():
             changes.append(StoredChange(self._call.key, 0, ARGUMENTS, self._list_argument_edits(), is_needed=False))
-        if self._strict and (warning := self._strict.note_stored(changes, has_failed=self._has_failed)):
+        if warning := self._omitted.note_stored(changes, has_failed=self._has_failed):
             self._show_not_restored(warning)
         if self._is_unknown:
             # This placeholder makes every replay show a notice too.
@@ -211,13 +207,12 @@ class CallChanges:
         if has_secret(" ".join({key for place in places for key in place if type(key) is str})):
             why_lost = HAS_SECRET
         if why_lost:
-            if self._strict and (names := self._strict.name_changed(changes)):
+            if names := self._omitted.name_changed(changes):
                 why_lost = f"in {names}, {why_lost}"
             stored.changes = _as_lost(changes, why_lost)
-            if self._strict:
-                if self._omits_arguments():
-                    stored.changes.append(StoredChange(self._call.key, 0, ARGUMENTS, [UNNAMED], is_needed=False))
-                self._strict.note_stored(stored.changes, has_failed=self._has_failed)
+            if self._omits_arguments():
+                stored.changes.append(StoredChange(self._call.key, 0, ARGUMENTS, [UNNAMED], is_needed=False))
+            self._omitted.note_stored(stored.changes, has_failed=self._has_failed)
             text = stored.encode()
         self._warn_if_lost(stored)
         return text
@@ -247,14 +242,13 @@ class CallChanges:
     def forget(self) -> None:
         """Drop the loaded changes, because the call's function makes them again."""
         self._restorable = []
-        if self._strict:
-            self._strict.forget()
+        self._omitted.forget()
 
     async def load(self, driver: Driver, stored: Stored | None, *, is_error: bool = False) -> str:
         """Prepare to restore a stored outcome's changes. If they are lost, return where and why."""
         self.forget()
         if self.has_state and not all(each.is_complete for each in self._roots.values()):
-            # This is no hold under ``strict``, because no change is known. Large state is mostly a catalog to read.
+            # This is no reason for a hold, because no change is known. Large state is mostly a catalog to read.
             self._show_not_restored(
                 "may have changed data that a replay does not restore, because the state is too large"
             )
@@ -264,8 +258,8 @@ class CallChanges:
             own = SwitchedFields(self._run, find_self(self._function), self._function.func)
             own.report_lost(self._call, stored.switched)
         is_from_other_occurrence = stored.occurrence != self._run.message.idempotency_key
-        if self._strict and not is_from_other_occurrence:
-            self._strict.load([each for each in stored.changes if not self._is_placeholder(each)], is_error=is_error)
+        if not is_from_other_occurrence:
+            self._omitted.load([each for each in stored.changes if not self._is_placeholder(each)], is_error=is_error)
         elif stored.token != self._run.token and any(each.root == ARGUMENTS for each in stored.changes):
             self._show_not_restored(OMITTED)
         is_in_loop = self._call.loop.stand_in is not None
@@ -277,12 +271,9 @@ class CallChanges:
 
         overlaps = Overlaps(self._run, stored, self._matters)
         await overlaps.load(driver)
-        self._token = stored.token
-        self._restorable = overlaps.list_restorable()
-        if self._strict:
-            self._restorable = [each for each in self._restorable if each.root != ARGUMENTS]
-            for change, edit, why in overlaps.list_losses(stored):
-                self._note_omitted(change, edit, omissions.UNSTORED, why)
+        self._restorable = [each for each in overlaps.list_restorable() if each.root != ARGUMENTS]
+        for change, edit, why in overlaps.list_losses(stored):
+            self._note_omitted(change, edit, omissions.UNSTORED, why)
         return overlaps.why_lost
 
     def _is_placeholder(self, change: StoredChange) -> bool:
@@ -291,36 +282,15 @@ class CallChanges:
 
     def _note_omitted(self, change: StoredChange, edit: Edit, remedy: str, why: str = "") -> None:
         root = self._roots.get(change.root)
-        if self._strict and root and not root.is_counter and not self._has_been_made(self._call.key, root):
+        if root and not root.is_counter and not self._has_been_made(self._call.key, root):
             is_shared = self._tracker.is_shared(follow(root.value, edit.path))
-            self._strict.add(change, edit, omissions.SHARED if is_shared else remedy, why)
+            self._omitted.add(change, edit, omissions.SHARED if is_shared else remedy, why)
 
-    async def load_or_hold(self, driver: Driver, stored: Stored | None, *, is_error: bool = False) -> None:
-        why = await self.load(driver, stored, is_error=is_error)
-        if why and not self._strict:  # Otherwise `hold_if_incomplete` names this with the call's other omissions.
-            await self._hold_path(driver, why)
-
-    async def hold_if_incomplete(self, driver: Driver, misfit: str = "") -> None:
-        """Hold the occurrence for changes that are not restored. ``misfit`` is the result of `restore`."""
-        if not self._strict:
-            if misfit:
-                await self._hold_path(driver, misfit)
-        elif omitted := self._strict.take_omitted():
+    async def hold_if_incomplete(self, driver: Driver) -> None:
+        """Hold the occurrence for changes that are not restored."""
+        if omitted := self._omitted.take_omitted():
             self._show_not_restored(omissions.explain(omitted, "This attempt lacks that change"))
-            await self._strict.hold(driver, omitted)
-
-    async def _hold_path(self, driver: Driver, why: str) -> None:
-        """Hold the occurrence for changes that are not restored. Return if the run may continue without them."""
-        run = self._run
-        self._show_not_restored()
-        # This attempt has made the changes itself, or an operator has accepted a new path.
-        if self._token == run.token or run.facts.is_cleared(self._token):
-            return
-        self._restorable = []
-        why = f"{self._call} is not run again, and a replay cannot restore what it has changed in {why}"
-        if not run.replay.is_on:
-            raise run.reject(errors.ResultNotKept(why, reason="RESULT_NOT_KEPT"))
-        raise await hold_path(run, driver, self._call, f"{why}. Accept the new path to continue without that")
+            await self._omitted.hold(driver, omitted)
 
     def _matters(self, change: StoredChange, edit: Edit) -> bool:
         """Return whether this attempt would repeat an edit. For a shared object, show a notice and return False."""
@@ -339,14 +309,14 @@ class CallChanges:
         """Return whether a root already has the change with this label, or all changes of the call with this key."""
         return any(each.get() is root.value for mark in self._tracker.list_marks(label, root) for each in mark.roots)
 
-    def restore(self) -> str:
-        """Repeat the loaded changes. If one does not fit, return where and why."""
+    def restore(self) -> None:
+        """Repeat the loaded changes, and note those that do not fit."""
         changes = self._restorable
         self._restorable = []
         if any(each.root not in self._roots for each in changes):
             self._show_not_restored()
         if not changes or self._watch is None:
-            return ""
+            return
         with self._tracker.lock:
             self._tracker.collect(self._watch)
             for watch in self._watch.with_parents():
@@ -355,14 +325,14 @@ class CallChanges:
             rooted = [(each, self._roots[each.root]) for each in changes if each.root in self._roots]
             due = [(each, root) for each, root in rooted if not self._is_done(each, root)]
             # A change that does not fit does not stop the others.
-            misfits = [self._restore(self._watch, change, root) for change, root in due]
-        return next(filter(None, misfits), "")
+            for change, root in due:
+                self._restore(self._watch, change, root)
 
     def _is_done(self, change: StoredChange, root: Root) -> bool:
         return self._has_been_made(change.label, root) or self._has_been_made(self._call.key, root)
 
-    def _restore(self, watch: Watch, change: StoredChange, root: Root) -> str:
-        """Repeat one change in the objects that lack it. Return where and why it does not fit, or ""."""
+    def _restore(self, watch: Watch, change: StoredChange, root: Root) -> None:
+        """Repeat one change in the objects that lack it."""
         # All paths refer to the state before the change.
         routes = [follow(root.value, each.path) for each in change.edits]
         done = {id(each.get()) for mark in self._tracker.list_marks(change.label, root) for each in mark.targets}
@@ -377,14 +347,11 @@ class CallChanges:
         except Exception as error:  # noqa: BLE001  the code or the state may have changed in any way
             for each in change.edits[change.edits.index(edit) :]:
                 self._note_omitted(change, each, omissions.MISFIT, str(error))
-            if any(self._matters(change, each) for each in change.edits):
-                return f"{describe_place(change, edit)} ({error})"
         finally:
             self._tracker.note_restored(watch, change.label, root, [each[-1] for each in routes])
-        return ""
 
     def _report_skipped(self, change: StoredChange, edit: Edit, remedy: str) -> None:
-        if not self._strict or self._is_placeholder(change):
+        if self._is_placeholder(change):
             self._show_not_restored(OMITTED if remedy == omissions.HIDDEN else "")
         elif edit.operation not in ("omit", "lost"):  # `load` has noted those, for the call that has made them.
             self._note_omitted(change, edit, remedy)

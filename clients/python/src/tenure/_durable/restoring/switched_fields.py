@@ -1,4 +1,4 @@
-"""Reports the public plain data that a strict effect has changed in its ``self``, and that a replay lacks.
+"""Reports the public plain data that an effect has changed in its ``self``, and that a replay lacks.
 
 That is no hold, because a lost ``self.paid`` looks the same as a harmless ``self.connected``.
 

@@ -1,8 +1,7 @@
 """Checks that an effect commits its own writes. A replay skips it even if its transaction was rolled back.
 
 Rules
-  * Without ``strict``, an effect that returns inside an open transaction only causes a notice.
-  * Under ``strict``, neither an effect nor its lookup starts in one, and the run then cannot succeed.
+  * Neither an effect nor its lookup starts in an open transaction, and the run then cannot succeed.
   * An effect that leaves one open is in doubt. Repeating it would leave another one open, so a person has to settle it.
   * A connection that a concurrent effect can reach does not count. The last of those effects is checked.
   * An enclosing effect answers for the transactions inside it, and is in doubt unless it succeeds. One that may be
@@ -45,8 +44,6 @@ class TransactionCheck:
         self._connections = find_connections(self._given)
         for each in self._connections.values():
             is_open(each)  # This starts to count the writes of a session.
-        if not self._run.facts.is_strict:
-            return
         found = self._find_open()
         if found and not self._list_responsible():
             message = (
@@ -68,10 +65,6 @@ class TransactionCheck:
     def find_doubt(self, failure: Failure | None) -> str:
         """Return why the function that has just ended is in doubt, or "". ``failure`` is None if it has succeeded."""
         self.stop()
-        if not self._run.facts.is_strict:
-            if failure is None and self._call.has_begun and has_open_transaction(self._given):
-                self._warn()
-            return ""
         if failure is not None and self._inner_name:
             return f"The writes of {self._inner_name} inside {self._call.name} may be rolled back. {COMMIT_INSIDE}"
         if failure is not None and failure.retryable and self._is_repeatable and not self._is_shared:

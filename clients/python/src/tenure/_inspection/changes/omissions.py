@@ -1,4 +1,4 @@
-"""The recorded changes that a replay leaves out, and which of them need a person under ``strict``.
+"""The recorded changes that a replay leaves out, and which of them need a person.
 
 Rules
   * A call is held once, for all of its omissions. Accepting that excuses no other call, with one exception: a field

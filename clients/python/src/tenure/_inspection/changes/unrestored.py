@@ -3,7 +3,7 @@
 Rules
   * A change to a frame, array or in-memory file, or an uncommitted change to a row, cannot be restored.
   * A change to a *hidden* part, which is private or named like a secret, is *omitted*. It may be a cache or an access
-    token, whose loss is harmless, so it causes a hold only under ``strict``.
+    token, whose loss is harmless, so a person decides whether a replay continues without it.
   * Filling or clearing a library's cache, such as a queryset's rows, is no change. Changing what it has held is one.
 """
 

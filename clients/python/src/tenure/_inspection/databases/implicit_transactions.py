@@ -1,4 +1,4 @@
-"""Finds the uncommitted writes that a library does not track, by asking its driver. Only a strict agent needs that.
+"""Finds the uncommitted writes that a library does not track, by asking its driver.
 
 psycopg begins a transaction with any query, and only the server knows whether it has written. So this sends one query,
 but only on a connection that is idle inside such a transaction.

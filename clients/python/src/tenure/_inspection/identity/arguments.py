@@ -17,7 +17,6 @@ from itertools import islice
 from types import MemberDescriptorType, NoneType
 from typing import Any
 
-from tenure._base import errors
 from tenure._base.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._base.fingerprint import OWN_FORM, canonical_data, dump_canonical, fingerprint, hash_text
 from tenure._base.stored_modules import stored_module
@@ -276,15 +275,6 @@ def _is_plain(value: Any) -> bool:
     if kind is list or kind is tuple:
         return all(map(_is_plain, value))
     return kind in OWN_FORM
-
-
-def step_identity(name: str, arguments: object, key: object) -> str:
-    """Return an ID that is equal for calls of the same step in every process. Raises UnsupportedType."""
-    try:
-        return digest([name, ["arguments", arguments] if key is None else ["key", key]])[:32]
-    except (TypeError, RecursionError) as error:
-        message = f"the arguments of step {name!r} cannot identify it ({error}). Pass key=... to identify the step"
-        raise errors.UnsupportedType(message, facts={"field": "key"}) from None
 
 
 def _comparable(value: Any, *, may_load: bool = True) -> object:

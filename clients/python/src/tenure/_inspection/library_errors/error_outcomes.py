@@ -5,7 +5,7 @@ show whether the request was sent, the frames of its traceback are examined. doc
 summary. If a library's attribute or local variable is not where this module expects it, the effect is in doubt.
 
 A *rejection* proves that a request was not processed. A *restored* error was rebuilt for a replay. It has no traceback,
-so it carries the outcomes of its original. `outcome_of` explains ``handled``, ``retries_known`` and ``strict``.
+so it carries the outcomes of its original. `outcome_of` explains ``handled``, ``retries_known`` and ``trusts_503``.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ NOT_DONE: Final = "not_done"
 # At most this many errors of an exception chain or group are examined. If there are more, the effect is in doubt.
 ERRORS_MAX = 1000
 WRAPPERS_MAX = 20
-# The attribute of a replayed error that has the original's outcome for each pair of ``retries_known`` and ``strict``.
+# The attribute of a replayed error with the original's outcome for each pair of ``retries_known`` and ``trusts_503``.
 _RESTORED = "_tenure_outcomes"
-_MODES = ((False, False), (False, True), (True, False), (True, True))
+_MODES = ((False, True), (False, False), (True, True), (True, False))
 
 # The SDKs of OpenAI and Anthropic count the earlier tries of a request in this header.
 RETRY_HEADER = "x-stainless-retry-count"
@@ -220,25 +220,27 @@ SQLSTATES_IN_DOUBT = ("08", "40003", "57P", "58", "XX")
 
 
 def outcome_of(
-    error: BaseException, *, handled: BaseException | None = None, retries_known: bool = False, strict: bool = False
+    error: BaseException, *, handled: BaseException | None = None, retries_known: bool = False, trusts_503: bool = False
 ) -> Outcome | None:
     """Return what ``error`` means for the effect that raised it, or None for an unknown kind of error.
 
     ``handled`` is the exception that the caller was already handling when the effect started. It is not examined.
     With ``retries_known``, the caller has seen a library's earlier tries itself, so they cause no doubt here.
-    With ``strict``, a 503 needs a Retry-After header to be a rejection, and a request that Tenure stopped is one.
+    With ``trusts_503``, that status is a rejection even without a Retry-After header, as it is for a model's bill.
     """
     try:
-        if _has_doubt(error, handled, retries_known, strict):
+        if _has_doubt(error, handled, retries_known, trusts_503):
             return IN_DOUBT
-        return NOT_DONE if _is_not_done(error, handled, strict, WRAPPERS_MAX) else None
+        return NOT_DONE if _is_not_done(error, handled, trusts_503, WRAPPERS_MAX) else None
     except Exception:  # noqa: BLE001 - a malformed error must not replace the original one
         return IN_DOUBT
 
 
 def list_outcomes(error: BaseException) -> list[Outcome | None]:
     """Return every answer that `outcome_of` can give for ``error``."""
-    return [outcome_of(error, retries_known=retries_known, strict=strict) for retries_known, strict in _MODES]
+    return [
+        outcome_of(error, retries_known=retries_known, trusts_503=trusts_503) for retries_known, trusts_503 in _MODES
+    ]
 
 
 def restore_outcomes(error: BaseException, outcomes: list[Outcome | None]) -> None:
@@ -247,12 +249,12 @@ def restore_outcomes(error: BaseException, outcomes: list[Outcome | None]) -> No
         vars(error)[_RESTORED] = outcomes
 
 
-def _restored_outcome(error: BaseException, retries_known: bool, strict: bool) -> Outcome | None:
+def _restored_outcome(error: BaseException, retries_known: bool, trusts_503: bool) -> Outcome | None:
     outcomes: list[Outcome | None] = vars(error)[_RESTORED]  # in the order of _MODES
-    return outcomes[_MODES.index((retries_known, strict))]
+    return outcomes[_MODES.index((retries_known, trusts_503))]
 
 
-def _has_doubt(first: BaseException, handled: BaseException | None, retries_known: bool, strict: bool) -> bool:
+def _has_doubt(first: BaseException, handled: BaseException | None, retries_known: bool, trusts_503: bool) -> bool:
     """Return whether ``first``, or any error linked to it, suggests that the effect may have happened."""
     # Each item is an error, and whether it was reached through a failure to connect.
     pending = [(first, False)]
@@ -272,16 +274,16 @@ def _has_doubt(first: BaseException, handled: BaseException | None, retries_know
 
         # A restored outcome already covers the linked errors.
         if _RESTORED in vars(error):
-            if _restored_outcome(error, retries_known, strict) == IN_DOUBT:
+            if _restored_outcome(error, retries_known, trusts_503) == IN_DOUBT:
                 return True
             continue
         if not connecting:
-            outcome = _classify(error, handled, strict)
+            outcome = _classify(error, handled, trusts_503)
             if outcome == IN_DOUBT:
                 return True
             # A rejection, by the server or by a budget or a limit, says nothing about earlier tries of the request.
             rejected = outcome == NOT_DONE or Mark.STOPPED_A_REQUEST.is_on(error)
-            if rejected and not retries_known and _may_hide_earlier_request(error, strict):
+            if rejected and not retries_known and _may_hide_earlier_request(error, trusts_503):
                 return True
             if _states_not_done(error):  # The function's statement overrides the errors behind it.
                 continue
@@ -293,12 +295,12 @@ def _has_doubt(first: BaseException, handled: BaseException | None, retries_know
     return False
 
 
-def _is_not_done(error: BaseException, handled: BaseException | None, strict: bool, depth: int) -> bool:
+def _is_not_done(error: BaseException, handled: BaseException | None, trusts_503: bool, depth: int) -> bool:
     """Return whether ``error`` or its ``__cause__`` is a known rejection.
 
     ``__context__`` is ignored, because other code ran after that error was caught and may have had an effect.
     """
-    if _classify(error, handled, strict) == NOT_DONE:
+    if _classify(error, handled, trusts_503) == NOT_DONE:
         return True
     causes = error.exceptions if isinstance(error, BaseExceptionGroup) else (error.__cause__,)
     if depth <= 0:
@@ -307,22 +309,22 @@ def _is_not_done(error: BaseException, handled: BaseException | None, strict: bo
     for cause in causes:
         if cause is None or cause is handled:
             return False
-        if not _is_not_done(cause, handled, strict, depth - 1):
+        if not _is_not_done(cause, handled, trusts_503, depth - 1):
             return False
     return True
 
 
 def _classify(
-    error: BaseException, handled: BaseException | None, strict: bool, depth: int = WRAPPERS_MAX
+    error: BaseException, handled: BaseException | None, trusts_503: bool, depth: int = WRAPPERS_MAX
 ) -> Outcome | None:
     """Classify one error, without regard to earlier tries."""
     if _RESTORED in vars(error):
-        return _restored_outcome(error, retries_known=True, strict=strict)
+        return _restored_outcome(error, retries_known=True, trusts_503=trusts_503)
     # The callers examine a group's members.
     if isinstance(error, BaseExceptionGroup):
         return None
     is_claimed_by_other_occurrence = isinstance(error, RecordInProgress) and error.reason == "EFFECT_CLAIMED"
-    if is_claimed_by_other_occurrence or (strict and Mark.ENDED_A_WAIT.is_on(error)):
+    if is_claimed_by_other_occurrence or Mark.ENDED_A_WAIT.is_on(error):
         return NOT_DONE
     if not isinstance(error, Exception):  # cancellation, KeyboardInterrupt, SystemExit
         return IN_DOUBT
@@ -332,16 +334,14 @@ def _classify(
     # How far the request has come counts first. Even a failure to connect is a doubt if it follows a redirect.
     if functions & AFTER_RESPONSE_FUNCTIONS:
         return IN_DOUBT
-    if _failed_to_connect(error) or _states_not_done(error):
-        return NOT_DONE
-    if strict and Mark.STOPPED_A_REQUEST.is_on(error):
+    if _failed_to_connect(error) or _states_not_done(error) or Mark.STOPPED_A_REQUEST.is_on(error):
         return NOT_DONE
 
-    return _classify_by_protocol(error, classes, handled, strict, depth)
+    return _classify_by_protocol(error, classes, handled, trusts_503, depth)
 
 
 def _classify_by_protocol(
-    error: Exception, classes: set[str], handled: BaseException | None, strict: bool, depth: int
+    error: Exception, classes: set[str], handled: BaseException | None, trusts_503: bool, depth: int
 ) -> Outcome | None:
     """Classify an error by the codes of its protocol or SDK. HTTP is the default."""
     if "grpc.RpcError" in classes:
@@ -356,14 +356,14 @@ def _classify_by_protocol(
     if "resend.ResendError" in classes and _get(error, "error_type") == "HttpClientError":
         # The SDK makes up status 500 for any error of its HTTP client.
         inner = error.__context__
-        if inner is not None and depth > 0 and _is_not_done(inner, handled, strict, depth - 1):
+        if inner is not None and depth > 0 and _is_not_done(inner, handled, trusts_503, depth - 1):
             return NOT_DONE
         return IN_DOUBT
-    return _classify_http(error, classes, handled, strict, depth)
+    return _classify_http(error, classes, handled, trusts_503, depth)
 
 
 def _classify_http(
-    error: Exception, classes: set[str], handled: BaseException | None, strict: bool, depth: int
+    error: Exception, classes: set[str], handled: BaseException | None, trusts_503: bool, depth: int
 ) -> Outcome | None:
     """Classify an error by its HTTP status. If no status decides, classify it as an error of the transport."""
     status = _http_status(error, classes)
@@ -371,7 +371,7 @@ def _classify_http(
     if status == 200 and "slack_sdk.SlackApiError" in classes:
         return _classify_slack(error)
     if status is not None:
-        outcome = _outcome_of_answer(status, error, strict)
+        outcome = _outcome_of_answer(status, error, trusts_503)
         packages = {name.partition(".")[0] for name in classes}
         if packages & HTTP_CLIENTS or isinstance(error, ErrorResponse):
             return outcome
@@ -380,18 +380,18 @@ def _classify_http(
             return IN_DOUBT
     elif isinstance(error, ErrorResponse) or _has_unreadable_status(error, classes):
         return IN_DOUBT
-    return _classify_transport(error, classes, handled, strict, depth)
+    return _classify_transport(error, classes, handled, trusts_503, depth)
 
 
 def _classify_transport(
-    error: Exception, classes: set[str], handled: BaseException | None, strict: bool, depth: int
+    error: Exception, classes: set[str], handled: BaseException | None, trusts_503: bool, depth: int
 ) -> Outcome | None:
     """Classify a wrapper of another error, a timeout or a broken connection. Return None for any other error."""
     if classes & WRAPPERS:
         inner = next(_linked_errors(error), None)
         if inner is None or inner is handled or depth == 0:
             return IN_DOUBT
-        return _classify(inner, handled, strict, depth - 1) or IN_DOUBT
+        return _classify(inner, handled, trusts_503, depth - 1) or IN_DOUBT
     if classes & INTERRUPTIONS or any("Timeout" in name for name in classes):
         return IN_DOUBT
     return IN_DOUBT if isinstance(error, OSError) and error.errno in NETWORK_ERRNOS else None
@@ -460,15 +460,15 @@ def outcome_of_status(status: int) -> Outcome:
     return NOT_DONE if rejected else IN_DOUBT
 
 
-def outcome_of_response(response: object, *, strict: bool) -> Outcome:
+def outcome_of_response(response: object, *, trusts_503: bool = False) -> Outcome:
     """Return what the response of any HTTP library means for its request. Anything but a rejection is in doubt."""
-    return outcome_of(ErrorResponse(response), strict=strict) or IN_DOUBT
+    return outcome_of(ErrorResponse(response), trusts_503=trusts_503) or IN_DOUBT
 
 
-def _outcome_of_answer(status: int, error: BaseException | None, strict: bool) -> Outcome:
+def _outcome_of_answer(status: int, error: BaseException | None, trusts_503: bool) -> Outcome:
     """Return the outcome for an HTTP status. ``error`` has the headers of the response, if they are known."""
     # A proxy can answer 503 after it has forwarded the request, so a 503 alone proves no rejection.
-    if strict and status == 503 and not _has_retry_after(error):
+    if status == 503 and not trusts_503 and not _has_retry_after(error):
         return IN_DOUBT
     return outcome_of_status(status)
 
@@ -522,7 +522,7 @@ def _classify_smtp(error: Any) -> Outcome:
 # Retries and redirects
 
 
-def _may_hide_earlier_request(error: BaseException, strict: bool) -> bool:
+def _may_hide_earlier_request(error: BaseException, trusts_503: bool) -> bool:
     """Return whether a library may have sent an earlier request that was processed."""
     # The SDKs of OpenAI and Anthropic count their retries in this header.
     if _get(error, "request", "headers", RETRY_HEADER) not in (None, "0") or Mark.STOPPED_A_RETRY.is_on(error):
@@ -531,7 +531,7 @@ def _may_hide_earlier_request(error: BaseException, strict: bool) -> bool:
     if _get(error, "response", "history") or _get(error, "response", "ResponseMetadata", "RetryAttempts"):
         return True
     for earlier in _urllib3_history(error):
-        if earlier.status and _outcome_of_answer(earlier.status, error=None, strict=strict) == IN_DOUBT:
+        if earlier.status and _outcome_of_answer(earlier.status, error=None, trusts_503=trusts_503) == IN_DOUBT:
             return True
     return _may_library_have_retried(error)
 

@@ -90,10 +90,10 @@ class Request:
 
     def _read_result(self, result: object) -> None:
         if isinstance(result, BaseException):
-            self.is_rejected = outcome_of(result, retries_known=True, strict=True) == NOT_DONE
+            self.is_rejected = outcome_of(result, retries_known=True) == NOT_DONE
             return
         self._status = status_of(result) or 0
-        self.is_rejected = outcome_of_response(result, strict=True) == NOT_DONE
+        self.is_rejected = outcome_of_response(result) == NOT_DONE
 
     @property
     def is_unknown(self) -> bool:

@@ -5,11 +5,11 @@ It has no I/O. error_policy.py gathers the evidence, and clients/conformance/err
 Rules
   * word: `NotDone` and a tool's answer are the author's own word, and always count.
   * rejection: A rejection or a stop says nothing about a write that Tenure cannot see, such as an INSERT before the
-    request. A strict agent therefore relies on it only with ``one_write``.
+    request. It therefore counts only with ``one_write``.
   * unrecognized: With ``one_write``, rejected writes are proof even if the exception is of an unknown kind.
   * unknown: Nothing else is proof, whatever the options say.
-  * retried: Under ``strict``, a write that was repeated after an unknown outcome is in doubt despite its success.
-  * repeats: ``in_doubt="repeat"`` and a lookup allow another try, so ``strict`` changes nothing for them.
+  * retried: A write that was repeated after an unknown outcome is in doubt despite its success.
+  * repeats: ``in_doubt="repeat"`` and a lookup allow another try, so any rejection counts, and a retry is no doubt.
 """
 
 from __future__ import annotations
@@ -36,14 +36,13 @@ class Verdict(Enum):
     IN_DOUBT = "inDoubt"
 
 
-def decide_verdict(evidence: Evidence, *, is_strict: bool, has_one_write: bool, may_repeat: bool) -> Verdict:
-    needs_word = is_strict and not may_repeat
+def decide_verdict(evidence: Evidence, *, has_one_write: bool, may_repeat: bool) -> Verdict:
     match evidence:
         case Evidence.RETRIED:
-            return Verdict.IN_DOUBT if needs_word else Verdict.DONE
+            return Verdict.DONE if may_repeat else Verdict.IN_DOUBT
         case Evidence.STATED | Evidence.ANSWERED:
             return Verdict.NOT_DONE
-        case Evidence.STOPPED | Evidence.REJECTED if has_one_write or not needs_word:
+        case Evidence.STOPPED | Evidence.REJECTED if has_one_write or may_repeat:
             return Verdict.NOT_DONE
         case Evidence.WRITES_REJECTED if has_one_write:
             return Verdict.NOT_DONE

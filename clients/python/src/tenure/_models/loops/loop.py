@@ -35,7 +35,7 @@ from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, LoopScope, call_id, current_call
 from tenure._durable.effects import FINGERPRINT_DIGITS
 from tenure._durable.journaled_calls import JournaledCall
-from tenure._durable.restoring.strict_changes import hold_if_skipped, hold_unless_accepted
+from tenure._durable.restoring.omitted_changes import hold_if_skipped, hold_unless_accepted
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
 from tenure._inspection.changes.tracker import Root, Watch
@@ -520,8 +520,8 @@ class Loop:
     async def _skip_tool(self, driver: Driver, name: str, key: str) -> None:
         """Count a tool call from the framework's checkpoint as replayed.
 
-        The checkpoint lacks the call's changes to the loop's state, so a loop with state shows a notice. Under
-        ``strict``, it is held if the call has stored such a change.
+        The checkpoint lacks the call's changes to the loop's state, so a loop with state shows a notice. It is
+        held if the call has stored such a change.
         """
         run = self._run
         run.facts.note_replay(key)
@@ -529,9 +529,8 @@ class Loop:
             with run.calls.recording(job_pb2.CALL_KIND_STEP, name, "", key, None) as entry:
                 entry.mark_reused()
                 run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, name, "", key)
-            if run.facts.is_strict:
-                with self._inside(self._call):
-                    await hold_if_skipped(run, driver, Call(key, name))
+            with self._inside(self._call):
+                await hold_if_skipped(run, driver, Call(key, name))
 
     def _adopt_seat(self, seat: Seat) -> None:
         """Give the loop's call the key and the scope that follow from a seat."""

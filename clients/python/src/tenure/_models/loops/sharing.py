@@ -36,7 +36,7 @@ def note_older_objects(run: RunState, handler: object) -> None:
     starts = [handler, *contextvars.copy_context().values()]
     if is_replay:
         run.changes.older.update(_find_reachable(starts))
-    elif run.facts.is_strict:
+    else:
         # A first attempt only warns of a shared object, so it pays for the search only once a tool has changed state.
         run.changes.find_reachable = functools.cache(lambda: _find_reachable(starts))
 

@@ -23,11 +23,10 @@ from tenure._base.marks import Suspension
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import IN_LOOP, Driver, bind_work, call_either
 from tenure._base.text import format_value
-from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, current_call
 from tenure._durable.definitions import Caller
 from tenure._durable.effects import FINGERPRINT_DIGITS, Effect
-from tenure._durable.error_policy import ProofPolicy
+from tenure._durable.error_policy import ErrorPolicy
 from tenure._durable.idempotency import EffectOptions
 from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.state import RunState
@@ -111,12 +110,11 @@ def find_stop(error: BaseException) -> BaseException | None:
 
 def may_repeat(error: BaseException, kind: Kind) -> bool:
     """Return whether a framework may run the present effect's tool again, because ``error`` shows it has not acted."""
-    return _choose_options(find_run(), kind).failure(error, handled=None, call=current_call.get()).retryable
+    return _choose_options(kind).failure(error, handled=None, call=current_call.get()).retryable
 
 
-def _choose_options(run: RunState | None, kind: Kind) -> EffectOptions:
-    is_strict = run is not None and run.facts.is_strict
-    policy = ProofPolicy(is_tool=True, is_strict=is_strict, has_one_write=kind is Kind.ONE_WRITE)
+def _choose_options(kind: Kind) -> EffectOptions:
+    policy = ErrorPolicy(is_tool=True, has_one_write=kind is Kind.ONE_WRITE)
     return EffectOptions(RESULTS, "retry" if kind is Kind.REPEATABLE else "unknown", policy)
 
 
@@ -227,7 +225,7 @@ class ToolCall:
         name = self._call.name
         if not Feature.PATHS.is_in(run.message):
             raise run.reject(effects_not_enabled(name))
-        effect = Call(run.key(f"{name}/{self._which}"), name, self._call.detail, decorated=True)
+        effect = Call(run.key(f"{name}/{self._which}"), name, self._call.detail, is_effect=True)
 
         async def act() -> Any:
             try:
@@ -242,7 +240,7 @@ class ToolCall:
                     raise
                 return await self._explain(error)
 
-        options = _choose_options(run, kind)
+        options = _choose_options(kind)
         this_effect = Effect(run, effect, Caller(None), options, bind_work(driver, act), lookup=None)
         this_effect.tool_function = self.function
         return await this_effect.run(driver)

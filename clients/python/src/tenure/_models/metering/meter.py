@@ -64,13 +64,13 @@ class Meter:
         models: Mapping[str, str],
         assumed: Assumptions,
         wait: float,
-        strict: bool,
+        needs_run: bool,
     ) -> None:
         self.limit = limit
         self.price = price
         self._provider = provider
         self._assumed = assumed
-        self._strict = strict
+        self._needs_run = needs_run
         self.wait = wait
         self._models = models
         self._lock = threading.Lock()
@@ -94,7 +94,7 @@ class Meter:
                 )
             request = read_request(path, content, self._assumed, self._sizes.get, self._models)
             return MeteredCall(self, run, request, url)
-        if self._strict:
+        if self._needs_run:
             raise errors.InvalidArgument(
                 f"a metered client was asked to call {path} outside a run, so no budget could be charged and the "
                 "request was not sent. In a handler's own thread, make the call through contextvars.copy_context().run."

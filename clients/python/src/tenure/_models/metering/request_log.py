@@ -70,11 +70,11 @@ def _record_request(sent: SentRequest) -> OnRequestEnd | None:
 def _is_rejection(sent: SentRequest, result: object) -> bool:
     """Return whether a request's response or exception shows that the request was not billed."""
     if isinstance(result, BaseException):
-        return outcome_of(result, retries_known=True) == NOT_DONE or bool(rejection_in(result))
+        return outcome_of(result, retries_known=True, trusts_503=True) == NOT_DONE or bool(rejection_in(result))
     # A model provider does not bill its own 500. Behind a gateway's 500, the model may have worked.
     if status_of(result) == 500 and is_model_request(sent.url.partition("?")[0]):
         return is_own_error(500, headers_of(result) or {})
-    return outcome_of_response(result, strict=False) == NOT_DONE
+    return outcome_of_response(result, trusts_503=True) == NOT_DONE
 
 
 def cause_of(error: BaseException | str | None) -> str:
@@ -91,7 +91,7 @@ def cause_of(error: BaseException | str | None) -> str:
         return f"http_{status}"
     if any("Timeout" in kind.__name__ for kind in type(error).__mro__):
         return "timeout"
-    return "connection" if outcome_of(error) == IN_DOUBT else "error"
+    return "connection" if outcome_of(error, trusts_503=True) == IN_DOUBT else "error"
 
 
 def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:
@@ -106,7 +106,7 @@ def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:
         is_providers_own_500 = verdict is not None and verdict.failed
         if is_providers_own_500:  # Providers do not bill these.
             return True
-    outcome = outcome_of(error, retries_known=retries_known)
+    outcome = outcome_of(error, retries_known=retries_known, trusts_503=True)
     if outcome is not None:
         return outcome != IN_DOUBT
 

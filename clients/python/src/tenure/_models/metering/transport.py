@@ -114,7 +114,7 @@ class Exchange:
     def fail(self, call: MeteredCall, error: BaseException) -> None:
         """End the call after the transport has raised ``error``."""
         call.report(error)
-        outcome = outcome_of(error, handled=self._handled)
+        outcome = outcome_of(error, handled=self._handled, trusts_503=True)
         _end(call, outcome)
         self._note_error(error, is_free=outcome == NOT_DONE)
 

@@ -104,9 +104,7 @@ class MemoryConnection:
         self.io_thread = InlineIOThread()
         self.owner = forks.Owner()
         self.attempts: set[object] = set()
-        self.options = SimpleNamespace(
-            timeout=CALL_TIMEOUT_S, tenant="default", info=SimpleNamespace(agent="explore"), omits_strict=False
-        )
+        self.options = SimpleNamespace(timeout=CALL_TIMEOUT_S, tenant="default", info=SimpleNamespace(agent="explore"))
         self.switches = SimpleNamespace(none_in_force=lambda now: True, stops=lambda: False)
         validity = SimpleNamespace(safe_until=math.inf)
         self.session: Any = SimpleNamespace(id="explore", clock=clock.now, validity=validity, ended=None)
@@ -291,7 +289,7 @@ class MemoryConnection:
     def _report_path_hold(self, request: dedup_pb2.BeginRecordRequest, label: str) -> None:
         earlier = self._scenario.latest_calls[request.placement.stands_for]
         summary = f"{label} is held, because the attempt has not reached the earlier {earlier.label}."
-        hint = f"{advise(self._store.records[earlier.key])}." if self.options.strict else ""
+        hint = f"{advise(self._store.records[earlier.key])}."
         self._scenario.report(Finding("held", request.name, summary, earlier.events, hint))
         self._scenario.path_hold = PathHold(request.name, in_thread=self.io_thread.blocking)
 
@@ -342,9 +340,9 @@ class MemoryConnection:
         if is_in_doubt and any(each in request.error for each in avoidable):
             summary = f"{effect.label} is in doubt, because its writes to the database are not committed."
             self._scenario.report(Finding("held", effect.name, summary, hint=f"{COMMIT_INSIDE}. {ROLL_BACK_INSIDE}."))
-        elif was_clearly_rejected and is_in_doubt and record.placement.decorated:
+        elif was_clearly_rejected and is_in_doubt:
             summary = f"{effect.label} is in doubt, although the service has clearly rejected it."
-            hint = f"{SAY_ONE_WRITE} {LET_REJECTIONS_PASS}" if self.options.strict else LET_REJECTIONS_PASS
+            hint = f"{SAY_ONE_WRITE} {LET_REJECTIONS_PASS}"
             self._scenario.report(Finding("held", effect.name, summary, hint=hint))
         # A mock without a return_value returns another mock, which cannot be stored. Ignore that error, so that it does
         # not fail the next attempt.

@@ -26,7 +26,6 @@ from tenure._base.runtime.spawned import SpawnTracker
 from tenure._durable.attachment import attach
 from tenure._durable.definitions import Caller
 from tenure._jobs.active_run import ActiveRun
-from tenure._jobs.handler_specs import is_strict
 from tenure._jobs.leftovers import may_be_replayed
 from tenure._jobs.reports import TRIAL_REPLAY, Reports
 from tenure._jobs.views import enter, make_asynchronous
@@ -277,7 +276,6 @@ class Occurrence:
         scenario = self._scenario
         message = self._history.start_attempt(token)
         connection = MemoryConnection(self._store, scenario, message, self._quiet_s)
-        connection.options.strict = is_strict(self._job.handler)
         connection.cap = self._history.cap
         view = Run(cast("Any", connection), connection.session, copy.deepcopy(message))
         run = state_of(view)

@@ -141,7 +141,7 @@ class RequestStep:
         """Note that the caller gets an earlier attempt's answer. Show a notice unless that was for the same times."""
         self._is_reached = True
         self.run.path.note_request_reached(self.key)
-        if not are_equal(recorded, self.times):  # Only times differ, so this is no hold under ``strict`` either.
+        if not are_equal(recorded, self.times):  # Only times differ, which is no reason for a hold.
             self.run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, NAME, "", f"{NAME}-{recorded['dates']}", OTHER_TIME)
 
     def _notice_changed_request(self) -> None:

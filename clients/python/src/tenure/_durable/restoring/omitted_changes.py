@@ -1,4 +1,4 @@
-"""Warns of one call's omitted changes when it ends, and holds its replay for them. Only ``strict`` uses this.
+"""Warns of one call's omitted changes when it ends, and holds its replay for them.
 
 changes/omissions.py has the rules.
 """
@@ -31,7 +31,7 @@ from tenure._inspection.changes.omissions import (
 )
 from tenure._inspection.changes.stored import StoredChange
 
-__all__ = ["StrictChanges", "hold_if_skipped", "hold_unless_accepted"]
+__all__ = ["OmittedChanges", "hold_if_skipped", "hold_unless_accepted"]
 
 
 async def hold_unless_accepted(run: RunState, driver: Driver, call: Call, why: str) -> None:
@@ -46,16 +46,16 @@ async def hold_if_skipped(run: RunState, driver: Driver, tool: Call) -> None:
     """
     effects = [each.key for each in run.facts.effects.values() if call_id(tool.key) in enclosing_ids(each)]
     roots = {each.name for each in tool.loop.roots}  # The checkpoint itself has the further roots of a tool.
-    strict = StrictChanges(run, tool, is_step=not effects)
+    changes = OmittedChanges(run, tool, is_step=not effects)
     for key in [tool.key, *effects]:
         stored = await load_changes(run, driver, key)
         if stored is not None and stored.token != run.token:
-            strict.add_all([each for each in stored.changes if each.root in roots and each.label != key], SKIPPED)
-    if omitted := strict.take_omitted():
-        await strict.hold(driver, omitted)
+            changes.add_all([each for each in stored.changes if each.root in roots and each.label != key], SKIPPED)
+    if omitted := changes.take_omitted():
+        await changes.hold(driver, omitted)
 
 
-class StrictChanges:
+class OmittedChanges:
     def __init__(self, run: RunState, call: Call, arguments: object = None, *, is_step: bool = False) -> None:
         self._run = run
         self._call = call

@@ -1,1 +1,0 @@
-"""The forms of durable calls that predate the decorators, and the records of older releases."""
