@@ -4,7 +4,6 @@ import contextlib
 import inspect
 
 import requests
-import tenure
 from tenure import testing
 
 from tests.client.failing_servers import PATIENCE
@@ -38,11 +37,9 @@ def post_with_retry(server, method="POST", headers=None):
     request(server, method, headers).raise_for_status()
 
 
-async def run(style, work, *, strict=True, **given):
+async def run(style, work, **given):
     async def body(run):
         return await work()
 
-    handler = style.handler(body)
-    tenure.Agent("shop", strict=strict).job("test")(handler)
-    ended = testing.run(handler, **{"attempts": 3} | given)
+    ended = testing.run(style.handler(body), **{"attempts": 3} | given)
     return await ended if inspect.isawaitable(ended) else ended

@@ -134,8 +134,8 @@ class Job:
 
 
 @contextlib.asynccontextmanager
-async def serving(address, name, handler=None, quiet_s=(0.05, 15.0), strict=False):
-    async with tenure.connect(address, strict=strict) as client, grpc.aio.insecure_channel(address) as channel:
+async def serving(address, name, handler=None, quiet_s=(0.05, 15.0)):
+    async with tenure.connect(address) as client, grpc.aio.insecure_channel(address) as channel:
         client._connection.replay_quiet_s = quiet_s
         async with contextlib.AsyncExitStack() as stack:
             if handler is not None:
@@ -145,8 +145,8 @@ async def serving(address, name, handler=None, quiet_s=(0.05, 15.0), strict=Fals
 
 
 @contextlib.asynccontextmanager
-async def triggered(address, handler, quiet_s=(0.05, 15.0), strict=False, **options):
-    async with serving(address, f"job-{uuid.uuid4().hex}", handler, quiet_s, strict) as job:
+async def triggered(address, handler, quiet_s=(0.05, 15.0), **options):
+    async with serving(address, f"job-{uuid.uuid4().hex}", handler, quiet_s) as job:
         await job.client.apply_job(job.name, **OPTIONS | options)
         await job.client.trigger_job(job.name)
         yield job
@@ -239,7 +239,3 @@ async def wait_for_successes(job, count):
         return sum(each.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED for each in found.occurrences) == count
 
     await eventually(have_succeeded, 60)
-
-
-def strict(handler):
-    return tenure.Agent("shop", strict=True).job("book")(handler)
