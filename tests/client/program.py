@@ -95,6 +95,7 @@ async def mail(address: str, job: str) -> None:
     """Sends two mails in each run, and hangs in the middle of the second one."""
     async with tenure.connect(address) as client:
 
+        @tenure.effect(name="mail")
         async def send(to: str) -> str:
             say("sent", to)
             if to == "bob":
@@ -104,7 +105,7 @@ async def mail(address: str, job: str) -> None:
         @client.job(job)
         async def handler(run: tenure.Run) -> None:
             for to in ("ann", "bob"):
-                await run.once("mail", {"to": to}, send)
+                await send(to)
 
         await client.work()
 
