@@ -1,4 +1,4 @@
-"""A strict replay that lacks a recorded change is held, once."""
+"""A replay that lacks a recorded change is held, once."""
 
 import asyncio
 import contextlib
@@ -34,11 +34,6 @@ from tests.client.models.loops.test_unrestored import OMITTED, SCOPE, Basket, ru
 (book,) = running("s.booking_token = 'hunter2'")
 
 
-def strict(handler):
-    tenure.Agent("shop", strict=True).job("shop")(handler)
-    return handler
-
-
 def twice(work):
     async def handler(run):
         await work(run)
@@ -48,8 +43,8 @@ def twice(work):
 
 
 async def play(handler):
-    """Return the explanation of a strict handler's hold, or "" if it succeeds."""
-    run = functools.partial(tenure.testing.run, strict(handler), attempts=2)
+    """Return the explanation of a handler's hold, or "" if it succeeds."""
+    run = functools.partial(tenure.testing.run, handler, attempts=2)
     ended = await (run() if asyncio.iscoroutinefunction(handler) else asyncio.to_thread(run))
     assert ended.state in ("held", "succeeded"), ended.error
     return ended.error if ended.state == "held" else ""
@@ -268,7 +263,6 @@ async def test_keyed_merge_and_job_scope_are_not_held():
     async def add(items):
         items.append(1)
 
-    @strict
     async def handler(_):
         await run_agent(Cart(), reserve, reserve)
         for _ in range(2):
@@ -284,7 +278,6 @@ async def test_lookup_and_large_state_keep_their_notice(caplog, monkeypatch):
     async def order(_):
         raise TimeoutError
 
-    @strict
     async def handler(run):
         await run_agent(Cart(), order)
         if run.attempt == 2:
@@ -325,20 +318,6 @@ async def test_other_prompt_holds_but_another_date_does_not():
     assert not await play(prompting("It is 2026-01-01.", "It is 2026-01-02."))
 
 
-@pytest.mark.parametrize("work", [lambda: run_agent(Cart(), book), lambda: fill_cache(Basket())], ids=["tool", "step"])
-async def test_change_from_a_lenient_replica_holds(work):
-    async def switch(run):
-        find_run().facts.is_strict = run.attempt > 1
-        await work()
-
-    assert NOTICE in await play(twice(switch))
-
-
-@tenure.step(key=lambda _: 1)
-async def fill_cache(basket):
-    basket._ready = True
-
-
 SHARED = Cart()
 
 
@@ -349,7 +328,6 @@ SHARED = Cart()
 def test_explore_names_the_field(build, tool, field):
     mails = []
 
-    @strict
     async def handler(_):
         await run_agent(build(), tool, lambda _: mails.append("sent"), key=1, kind=Kind.EFFECT)
 
@@ -379,7 +357,7 @@ async def test_cache_asks_once_and_repeats_nothing(address):
     async def handler(_):
         await run_agent(Basket(), *[fill] * 50, pay, kind=Kind.STEP, ask=lambda: turns.append(1))
 
-    async with triggered(address, handler, strict=True) as job:
+    async with triggered(address, handler) as job:
         await accept(job, "deps._lines")
         (request,) = await asked(job)
         await job.client.decide_approval(request, approve=True)
@@ -394,7 +372,7 @@ async def test_each_approval_gets_its_own_trial_replay(address):
     async def handler(_):
         await run_agent(Basket(), *(tool for pay in payments for tool in (fill, pay)), kind=Kind.STEP)
 
-    async with triggered(address, handler, strict=True, attempts_max=1) as job:
+    async with triggered(address, handler, attempts_max=1) as job:
         await accept(job, "deps._lines")
         for _ in payments:
             (request,) = await asked(job)
@@ -412,7 +390,7 @@ async def test_answer_excuses_no_other_field_object_or_effect(address):
         await run_agent(Basket(), fill, fill, book, pay, kind=Kind.STEP)
         await run_agent(Basket(), fill, kind=Kind.STEP, message="another")
 
-    async with triggered(address, twice(work), strict=True) as job:
+    async with triggered(address, twice(work)) as job:
         await accept(job, "fill has changed", "booking_token", "pay has changed", "fill has changed")
         await job.reaches("SUCCEEDED")
 
@@ -428,7 +406,7 @@ async def test_state_and_path_need_an_answer_each(start, style, is_state_first):
         for call in reversed(calls) if is_state_first else calls:
             await call()
 
-    async with start(twice(work), strict=True) as job:
+    async with start(twice(work)) as job:
         await accept(job, *(["items", "send"] if is_state_first else ["send", "items"]))
         await job.reaches("SUCCEEDED")
 
@@ -449,7 +427,7 @@ async def test_accepted_error_keeps_its_fallback(start, style):
         except KeyError:
             await style.effect(lambda: calls.append("fallback"), name="fallback")()
 
-    async with start(twice(work), strict=True) as job:
+    async with start(twice(work)) as job:
         await accept(job, "items")
         await job.reaches("SUCCEEDED")
     assert calls == ["change", "fallback"]
@@ -461,10 +439,10 @@ async def test_prompt_and_doubt_need_one_answer(address):
         raise TimeoutError
 
     turns = []
-    async with triggered(address, prompting("Help Ann.", "Help Bob.", ask=lambda: turns.append(1)), strict=True) as job:
+    async with triggered(address, prompting("Help Ann.", "Help Bob.", ask=lambda: turns.append(1))) as job:
         await accept(job, "prompt")
         await job.reaches("SUCCEEDED")
     assert turns == [1]
-    async with triggered(address, twice(lambda _: run_agent(Cart(), order)), strict=True) as job:
+    async with triggered(address, twice(lambda _: run_agent(Cart(), order))) as job:
         await job.settle(happened=True, result="ordered")
         await job.reaches("SUCCEEDED")
