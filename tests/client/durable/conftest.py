@@ -1,6 +1,7 @@
 import contextlib
 
 import pytest
+import tenure
 from tenure._base.notices import warn_once
 
 from tests.client.durable import support
@@ -28,3 +29,11 @@ def start(address, style):
             yield job
 
     return start
+
+
+@pytest.fixture
+async def agent(address):
+    """Yield an agent without any option."""
+    agent = tenure.Agent("shop", address)
+    yield agent
+    await agent.close()

@@ -152,6 +152,15 @@ async def triggered(address, handler, quiet_s=(0.05, 15.0), **options):
         yield job
 
 
+@contextlib.asynccontextmanager
+async def triggered_by_agent(agent, address, handler):
+    """Like `triggered`, but ``agent`` serves the job."""
+    async with triggered(address, None) as job:
+        agent.job(job.name)(handler)
+        async with agent.lifespan():
+            yield job
+
+
 class Async:
     """Tests write plain functions and an async handler. This style makes the functions async too."""
 
