@@ -127,9 +127,7 @@ def build_parser(description: str | None) -> argparse.ArgumentParser:
 
 def build_agent(options: argparse.Namespace) -> tenure.Agent:
     """Return an agent with the options of `build_parser`."""
-    return tenure.Agent(
-        options.name, strict=True, slots=options.slots, ttl_ms=options.ttl_ms, disconnect_grace_ms=options.grace_ms
-    )
+    return tenure.Agent(options.name, slots=options.slots, ttl_ms=options.ttl_ms, disconnect_grace_ms=options.grace_ms)
 
 
 def main() -> None:

@@ -29,9 +29,7 @@ class InboxAgent:
         self.options = options
         self.history = history
         self.name = f"{options.name}/{os.getpid()}"
-        self.agent = tenure.Agent(
-            options.name, strict=True, ttl_ms=options.ttl_ms, disconnect_grace_ms=options.grace_ms
-        )
+        self.agent = tenure.Agent(options.name, ttl_ms=options.ttl_ms, disconnect_grace_ms=options.grace_ms)
         self.ledger = Ledger(options.ledger)
         self.documents = sorted(options.inbox.glob("*.txt"))
         self.stopping = asyncio.Event()

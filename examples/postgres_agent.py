@@ -12,7 +12,7 @@ import tenure
 from tenure import postgres, testing
 
 DATABASE = os.environ["DATABASE_URL"]
-agent = tenure.Agent("reporter", strict=True, slots=2)
+agent = tenure.Agent("reporter", slots=2)
 
 
 @agent.job("example-report", owner="team-a", runbook_url="https://wiki.example/report", schedule="every 2s")

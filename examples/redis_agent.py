@@ -12,7 +12,7 @@ from tenure import testing
 from tenure.redis import Lock, once_sync, write_sync
 
 redis = Redis.from_url(os.environ["REDIS_URL"], socket_timeout=10)
-agent = tenure.Agent("reporter", strict=True)
+agent = tenure.Agent("reporter")
 # The example starts a new cluster each time, so fencing tokens restart at 1 and need a new fence.
 FENCE = f"example-{secrets.token_hex(4)}"
 

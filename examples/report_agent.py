@@ -9,7 +9,7 @@ import time
 
 import tenure
 
-agent = tenure.Agent("reporter", strict=True, ttl_ms=3_000)
+agent = tenure.Agent("reporter", ttl_ms=3_000)
 
 
 @agent.job("report")

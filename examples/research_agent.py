@@ -82,7 +82,7 @@ async def main() -> None:
     parser.add_argument("--outbox", type=Path, default=Path("outbox.jsonl"))
     options = parser.parse_args()
     headers = {"Authorization": f"Bearer {key}"} if (key := os.environ.get("OPENAI_API_KEY")) else {}
-    agent = tenure.Agent("researcher", strict=True, slots=2)
+    agent = tenure.Agent("researcher", slots=2)
     async with aiohttp.ClientSession(headers=headers) as http:
         researcher = Researcher(agent, http, options.url, options.model, options.outbox)
         agent.job("research")(researcher.research)

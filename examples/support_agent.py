@@ -62,7 +62,7 @@ support = Agent(
     tools=[look_up, refund, reply],
     capabilities=[TenureDurability(one_write=["reply"])],  # the one line
 )
-agent = tenure.Agent("support", strict=True, slots=8)
+agent = tenure.Agent("support", slots=8)
 
 
 @agent.job(

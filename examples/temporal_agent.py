@@ -24,7 +24,7 @@ class Report:
 
 
 async def main(address: str) -> None:
-    agent = tenure.Agent("reporter", address, strict=True)
+    agent = tenure.Agent("reporter", address)
     client = await Client.connect(os.environ["TEMPORAL_ADDRESS"])
 
     @activity.defn

@@ -67,7 +67,8 @@ func work(ctx context.Context, records pb.DedupServiceClient, run *pb.Run) error
 	if err := exec.CommandContext(ctx, "sleep", "0"+string(run.Payload)).Run(); err != nil {
 		return err
 	}
-	begun, err := records.BeginRecord(ctx, &pb.BeginRecordRequest{Key: run.IdempotencyKey, WaitMs: &ttlMs})
+	inDoubt := pb.OwnerLossPolicy_OWNER_LOSS_POLICY_UNKNOWN // without it, a crash would repeat the effect
+	begun, err := records.BeginRecord(ctx, &pb.BeginRecordRequest{Key: run.IdempotencyKey, OwnerLoss: inDoubt, WaitMs: &ttlMs})
 	if begun.GetOutcome() == pb.BeginOutcome_BEGIN_OUTCOME_NEW {
 		log.Println("effect", run.Token, run.IdempotencyKey) // 6: a store that checks fencing tokens would reject a stale one
 		_, err = records.CompleteRecord(always, &pb.CompleteRecordRequest{Key: run.IdempotencyKey, Attempt: begun.Record.Attempt})

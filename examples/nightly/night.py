@@ -27,7 +27,7 @@ UNFINISHED = ("pending", "running", "retrying")
 JOB: dict[str, Any] = {"owner": "search", "runbook_url": "https://wiki.example/night", "attempts_max": 15}
 PART: dict[str, Any] = {**JOB, "overlap_policy": "allow", "concurrent_max": 1_000, "history_count": 10_000}
 
-agent = tenure.Agent("embedder", strict=True, slots=8)
+agent = tenure.Agent("embedder", slots=8)
 openai = AsyncOpenAI(
     base_url=os.environ["PROVIDER_URL"],
     api_key=os.environ["PROVIDER_KEY"],

@@ -5,7 +5,7 @@ import asyncio
 import tenure
 
 # Many tasks are due together. With the default of one slot, they would wait for each other.
-agent = tenure.Agent("task-worker", strict=True, slots=32)
+agent = tenure.Agent("task-worker", slots=32)
 THINKING_S = 1.5
 
 

@@ -26,10 +26,13 @@ An uppercase name that a ``do`` has assigned (``TOKEN=$(...)``) stands for its v
 
 The pages in ``SCRIPTS`` have no such comments. Their scripts list the same directives, one per line, and
 ``block: HEADING`` stands for the page's next block, which must be under that heading.
+
+The variable ``MANUAL`` can name a directory with a release's pages and scripts, which then replace today's.
 """
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -62,7 +65,12 @@ class Part:
 
 
 def parts(page: Path) -> Iterator[Part]:
-    return _scripted(page, SCRIPTS[page]) if page in SCRIPTS else _written(page)
+    return _scripted(_locate(page), _locate(SCRIPTS[page])) if page in SCRIPTS else _written(_locate(page))
+
+
+def _locate(file: Path) -> Path:
+    manual = os.environ.get("MANUAL")
+    return Path(manual, file.relative_to(HERE.parents[1])) if manual else file
 
 
 def block(page: str, containing: str) -> str:

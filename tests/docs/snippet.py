@@ -11,14 +11,6 @@ import inspect
 import sys
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
-
-import tenure
-
-
-def as_strict_job(handler: Any) -> Any:
-    """Register a fragment's handler on a strict agent, which the manual assumes."""
-    return tenure.Agent("reader", strict=True).job("test")(handler)
 
 
 async def execute(source: str, **names: object) -> SimpleNamespace:

@@ -9,7 +9,7 @@ from tenure import testing
 
 from tests.client.durable.support import triggered
 from tests.docs.page import block
-from tests.docs.snippet import as_strict_job, execute
+from tests.docs.snippet import execute
 
 DECLINED = {"status": "declined", "reason": "no funds"}
 PAID = {"status": "paid", "id": "receipt"}
@@ -29,7 +29,7 @@ async def test_retry_keeps_the_second_models_draft():
     small = Mock(**{"draft.return_value": "short"})
     source = block("guide/steps-and-effects.md", "small_model")
     program = await execute(source, tenure=tenure, large_model=large, small_model=small)
-    ended = await asyncio.to_thread(testing.run, as_strict_job(lambda run: program.draft(7)), crash_after=1, attempts=2)
+    ended = await asyncio.to_thread(testing.run, lambda run: program.draft(7), crash_after=1, attempts=2)
     assert (ended.result, large.draft.call_count, small.draft.call_count) == (b"short", 1, 1)
 
 
@@ -39,7 +39,10 @@ async def test_no_charge_follows_bill_after_crash(rejection, removed):
     """Without the step, the replay raises the caught error again."""
     charge_or_bill, charge, send_bill = await load_billing([rejection, PAID, PAID], removed=removed)
     note = tenure.step(name="note")(lambda outcome: outcome)
-    handler = as_strict_job(lambda run: [note(charge_or_bill(7)), charge_or_bill(8)])
+
+    def handler(run):
+        return [note(charge_or_bill(7)), charge_or_bill(8)]
+
     ended = await asyncio.to_thread(testing.run, handler, crash_after=1, attempts=2)
     assert (ended.json(), send_bill.call_count) == (["bill", "receipt"], 1)
     assert [call.args for call in charge.call_args_list] == [(7,), (8,)]
@@ -47,13 +50,13 @@ async def test_no_charge_follows_bill_after_crash(rejection, removed):
 
 async def test_timeout_holds_without_a_bill():
     charge_or_bill, charge, send_bill = await load_billing([TimeoutError, PAID])
-    ended = await asyncio.to_thread(testing.run, as_strict_job(lambda run: charge_or_bill(7)), attempts=2)
+    ended = await asyncio.to_thread(testing.run, lambda run: charge_or_bill(7), attempts=2)
     assert (ended.state, ended.in_doubt, charge.call_count, send_bill.call_count) == ("held", ("charge",), 1, 0)
 
 
 async def test_rejected_bill_lets_the_charge_retry():
     charge_or_bill, _, send_bill = await load_billing([DECLINED, PAID], [ConnectionRefusedError])
-    ended = await asyncio.to_thread(testing.run, as_strict_job(lambda run: charge_or_bill(7)), attempts=2)
+    ended = await asyncio.to_thread(testing.run, lambda run: charge_or_bill(7), attempts=2)
     assert (ended.result, ended.attempts, send_bill.call_count) == (b"receipt", 2, 1)
 
 
@@ -62,7 +65,10 @@ async def test_rejected_bill_lets_the_charge_retry():
 )
 async def test_not_done_object_is_proof_only_once(rejection, state, in_doubt):
     charge_or_bill, _, send_bill = await load_billing(rejection)
-    handler = as_strict_job(lambda run: [charge_or_bill(7), charge_or_bill(8)])
+
+    def handler(run):
+        return [charge_or_bill(7), charge_or_bill(8)]
+
     ended = await asyncio.to_thread(testing.run, handler, attempts=2)
     assert (ended.state, ended.in_doubt, send_bill.call_count) == (state, in_doubt, 2)
 
@@ -70,7 +76,10 @@ async def test_not_done_object_is_proof_only_once(rejection, state, in_doubt):
 @pytest.mark.gate
 async def test_no_interruption_breaks_the_fallback():
     charge_or_bill, _, send_bill = await load_billing(lambda invoice: DECLINED)
-    handler = as_strict_job(lambda run: charge_or_bill(7))
+
+    def handler(run):
+        return charge_or_bill(7)
+
     (await asyncio.to_thread(testing.explore, handler, effects={"bill": send_bill})).assert_ok()
 
 
@@ -78,7 +87,7 @@ async def test_no_interruption_breaks_the_fallback():
 async def test_retried_success_keeps_the_fallback():
     charge_or_bill, charge, send_bill = await load_billing([DECLINED, PAID])
     with testing.sidecar() as sidecar:
-        async with triggered(sidecar.address, lambda run: charge_or_bill(7), strict=True) as job:
+        async with triggered(sidecar.address, lambda run: charge_or_bill(7)) as job:
             assert "effects_not_done" in (await job.reaches("SUCCEEDED")).reason
             (occurrence,) = await job.client.occurrences(job.name)
             assert await job.client.wait_for_result(await job.client.retry_job(occurrence)) == "bill"

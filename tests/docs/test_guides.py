@@ -12,7 +12,7 @@ from tenure import testing
 
 from sidecar.files import job_files
 from tests.docs.page import block
-from tests.docs.snippet import as_strict_job, execute
+from tests.docs.snippet import execute
 
 
 def test_fenced_update_rejects_lower_token():
@@ -28,7 +28,7 @@ async def test_each_invoice_is_paid_once_after_retry():
     books = Mock(**{"mark_paid.side_effect": [None, tenure.NotDone("the books are closed"), None]})
     source = block("guide/steps-and-effects.md", "def collect")
     program = await execute(source, tenure=tenure, bank=bank, books=books, overdue=lambda: [1, 2])
-    ended = await asyncio.to_thread(testing.run, as_strict_job(program.collect), attempts=2)
+    ended = await asyncio.to_thread(testing.run, program.collect, attempts=2)
     assert (ended.state, bank.charge.call_count, books.mark_paid.call_count) == ("succeeded", 2, 3)
 
 
@@ -36,7 +36,7 @@ async def test_each_invoice_is_paid_once_after_retry():
 async def test_lookup_settles_charge_in_doubt(found, calls):
     bank = Mock(**{"charge.side_effect": [TimeoutError(), "charged"], "find_charge.return_value": found})
     program = await execute(block("guide/steps-and-effects.md", "def find_charge"), tenure=tenure, bank=bank)
-    ended = await asyncio.to_thread(testing.run, as_strict_job(lambda run: program.charge(7)), attempts=3)
+    ended = await asyncio.to_thread(testing.run, lambda run: program.charge(7), attempts=3)
     assert (ended.result, bank.charge.call_count) == (b"charged", calls)
 
 

@@ -40,7 +40,7 @@ async def ask(results):
     left = plan["wanted"][sum(not each.startswith("Error") for each in results if each) :]
     return ["notify", {"to": left[0]}, uuid.uuid4().hex] if left and len(results) < 6 else None
 
-agent = tenure.Agent("loop", strict=True)
+agent = tenure.Agent("loop")
 
 @agent.job(plan["job"])
 async def handler(run):

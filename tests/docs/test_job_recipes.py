@@ -34,7 +34,7 @@ def address():
 
 
 async def test_debouncing_merges_edits_and_loses_none(address):
-    agent = tenure.Agent("indexer", address, slots=2, strict=True)
+    agent = tenure.Agent("indexer", address, slots=2)
     saved = {"version": 0}
     indexed = []
     may_finish = asyncio.Event()
@@ -83,7 +83,7 @@ async def test_staged_command_outlasts_twelve_deploys(address, tmp_path, monkeyp
         await client.apply_job("research", owner="a", runbook_url="https://wiki.example")
         occurrence = await client.trigger_job("research", key="1")
         for stage in range(13):
-            agent = tenure.Agent("researcher", address, strict=True)
+            agent = tenure.Agent("researcher", address)
             await execute(source, tenure=tenure, agent=agent, STAGES=range(13))
             async with agent.lifespan(finish_timeout=0):
                 await eventually(lambda stage=stage: started.read_text().count("\n") == 2 * stage + 1, TIMEOUT_S)

@@ -28,7 +28,7 @@ async def test_image_is_generated_once(program):
         program.send("ann", image)
 
     with testing.sidecar() as sidecar:
-        async with triggered(sidecar.address, handler, strict=True) as job:
+        async with triggered(sidecar.address, handler) as job:
             await approve_all(job)
             await job.reaches("SUCCEEDED")
     program.generate_image.assert_called_once()

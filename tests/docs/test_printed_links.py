@@ -21,6 +21,8 @@ PAGE_LINK = r"docs/[A-Za-z0-9_/-]+\.md(#[A-Za-z0-9_-]+)?"
 DASHBOARD_LINK = r"#/(oncall|runbook|cluster)/[A-Za-z0-9_-]+"
 VERSIONS = [*RELEASES, "today"]
 MOVES = read_moves(ROOT / "docs")
+# Releases 0.8.0 and 0.9.0 print this in a warning that belongs to a deleted mode, so the manual has no section for it.
+RETIRED = "docs/guide/steps-and-effects.md#without-strict"
 
 
 def find(pattern: str, version: str) -> set[str]:
@@ -47,6 +49,8 @@ def follow_move(link: str) -> str:
 def test_links_to_pages_resolve(version: str) -> None:
     links = find(PAGE_LINK, version)
     assert links
+    if version in RELEASES:
+        links.discard(RETIRED)
     assert [link for link in sorted(links) if not resolves(follow_move(link) if version in RELEASES else link)] == []
 
 

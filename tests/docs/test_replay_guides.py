@@ -10,7 +10,7 @@ from tenure import testing
 
 from tests.client.durable.support import triggered
 from tests.docs.page import block
-from tests.docs.snippet import as_strict_job, execute
+from tests.docs.snippet import execute
 
 
 async def test_second_attempt_prints_the_shown_lines(capsys):
@@ -23,16 +23,15 @@ async def test_declined_charge_is_tried_again():
     answers = [{"status": "declined", "reason": "no funds"}, {"status": "paid", "id": "receipt"}]
     bank = Mock(**{"charge.side_effect": answers})
     program = await execute(block("guide/steps-and-effects.md", "declined"), tenure=tenure, bank=bank)
-    ended = await asyncio.to_thread(testing.run, as_strict_job(lambda run: program.charge(7)), attempts=2)
+    ended = await asyncio.to_thread(testing.run, lambda run: program.charge(7), attempts=2)
     assert (ended.result, ended.attempts) == (b"receipt", 2)
 
 
-@pytest.mark.parametrize("strict", [True, False])
-async def test_idempotent_charge_is_never_repeated(strict):
+async def test_idempotent_charge_is_never_repeated():
     bank = Mock(charge=AsyncMock(side_effect=["receipt", KeyError("id")]))
     with testing.cluster():
         source = block("guide/python.md", "bank.charge")
-        program = await execute(source, agent=tenure.Agent("billing", strict=strict), bank=bank)
+        program = await execute(source, agent=tenure.Agent("billing"), bank=bank)
         for error in (KeyError, tenure.RecordUnknown):
             with pytest.raises(error):
                 await program.charge(8)
@@ -71,7 +70,7 @@ async def load_fulfil():
 
 async def test_design_handler_is_held_after_crash():
     program, called = await load_fulfil()
-    ended = await asyncio.to_thread(testing.run, as_strict_job(program.fulfil), crash_after=1, attempts=3)
+    ended = await asyncio.to_thread(testing.run, program.fulfil, crash_after=1, attempts=3)
     assert (ended.state, ended.attempts, ended.in_doubt) == ("held", 2, ("send",))
     assert called == ["ship", "refund", "draft", "send"]
 
@@ -80,7 +79,7 @@ async def test_design_handler_is_held_after_crash():
 async def test_settled_design_handler_only_replays():
     program, called = await load_fulfil()
     with testing.sidecar() as sidecar:
-        async with triggered(sidecar.address, program.fulfil, strict=True) as job:
+        async with triggered(sidecar.address, program.fulfil) as job:
             await job.settle(happened=True)
             assert (await job.reaches("SUCCEEDED")).attempt == 2
     assert called == ["ship", "refund", "draft", "send"]
@@ -94,5 +93,5 @@ async def test_design_handler_holds_a_replaced_refund():
             program.fulfil.__globals__["refund"] = tenure.effect(lambda order: called.append("voucher"), name="voucher")
         program.fulfil(run)
 
-    ended = await asyncio.to_thread(testing.run, as_strict_job(deploy), crash_after=1, attempts=2)
+    ended = await asyncio.to_thread(testing.run, deploy, crash_after=1, attempts=2)
     assert (ended.state, called) == ("held", ["ship", "refund", "draft"])
