@@ -19,7 +19,7 @@ const tracer = trace.getTracer("billing");
 
 const Invoice = z.object({ invoice: z.string().min(1), cents: z.int().positive() });
 
-const agent = new Agent("billing", { strict: true, slots: 4 });
+const agent = new Agent("billing", { slots: 4 });
 
 // The scope is the job, not the occurrence, so a second trigger for the same invoice gets the stored receipt.
 const charge = effect(

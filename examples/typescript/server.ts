@@ -10,7 +10,7 @@ import express from "express";
 import { Agent, effect, step, TenureError } from "tenure";
 import { z } from "zod";
 
-const agent = new Agent("shop", { strict: true, slots: 4 });
+const agent = new Agent("shop", { slots: 4 });
 
 const schema = z.object({ customer: z.string() });
 

@@ -51,7 +51,7 @@ async function answer(run: Run<Ticket>): Promise<string> {
   return text;
 }
 
-const agent = new Agent("support", { strict: true, slots: 8 });
+const agent = new Agent("support", { slots: 8 });
 
 // `patient` defers the run while the provider throttles, which uses up no attempt.
 agent.job("support", { owner: "support", runbookUrl: "https://wiki.example/support", schema: Ticket }, patient(answer));
