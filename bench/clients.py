@@ -196,7 +196,7 @@ class Stream(Client):
         await self._held.release(timeout=self.timeout_s)
 
     async def _begin_record(self) -> tenure.Attempt:
-        attempt = await self._agent.begin(self.name, timeout=self.timeout_s)
+        attempt = await self._agent.begin(self.name, on_owner_loss="retry", timeout=self.timeout_s)
         assert isinstance(attempt, tenure.Attempt)
         return attempt
 

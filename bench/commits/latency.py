@@ -123,7 +123,7 @@ class Latency:
             self._record(START, triggered_s)
 
         await define_jobs(address, "calls", "empty")
-        agent = tenure.Agent("bench", address, strict=False)
+        agent = tenure.Agent("bench", address)
         agent.job("calls")(self._time_durable_calls)
         agent.job("empty")(start)
         async with agent.lifespan():

@@ -16,7 +16,8 @@ def list_capabilities() -> list[object]:
     return [TenureDurability()]
 
 
-agent = tenure.Agent(os.environ[work.WORKER], os.environ[work.ADDRESS], slots=loops.Plan.read().per_worker)
+options = work.match_client(tenure.__version__)
+agent = tenure.Agent(os.environ[work.WORKER], os.environ[work.ADDRESS], slots=loops.Plan.read().per_worker, **options)
 converse = loops.build(tenure.step, list_capabilities)
 
 

@@ -9,13 +9,19 @@ import tenure
 
 from bench.programs import work
 
-agent = tenure.Agent(os.environ[work.WORKER], os.environ[work.ADDRESS], strict=True, slots=int(os.environ[work.OPTION]))
+options = work.match_client(tenure.__version__)
+agent = tenure.Agent(os.environ[work.WORKER], os.environ[work.ADDRESS], slots=int(os.environ[work.OPTION]), **options)
 
 
 async def write(run: tenure.Run) -> str:
     async with run.reserve(usd=0.02) as call:
         call.settle(usd=0.01)
     return f"News for {run.job}"
+
+
+@tenure.step(name="write")
+async def draft(run: tenure.Run) -> str:
+    return await write(run)
 
 
 @tenure.effect(one_write=True, approval=True)
@@ -26,7 +32,7 @@ async def send(job: str, text: str) -> None:
 @agent.job("task:*")
 async def task(run: tenure.Run) -> None:
     if run.json()["asks"]:
-        await send(run.job, await run.step("write", lambda: write(run)))
+        await send(run.job, await draft(run))
     else:
         await write(run)
         work.do(run.job)

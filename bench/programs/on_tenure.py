@@ -9,7 +9,8 @@ import tenure
 
 from bench.programs import work
 
-agent = tenure.Agent(os.environ[work.WORKER], os.environ[work.ADDRESS], slots=int(os.environ[work.OPTION]))
+options = work.match_client(tenure.__version__)
+agent = tenure.Agent(os.environ[work.WORKER], os.environ[work.ADDRESS], slots=int(os.environ[work.OPTION]), **options)
 # A checkout from before the decorators can still run the other cases.
 DECORATORS = {name: getattr(tenure, name) for name in ("step", "effect") if hasattr(tenure, name)}
 

@@ -107,7 +107,9 @@ def main() -> None:
     logging.basicConfig(level=logging.ERROR)  # Importing a framework blocks the event loop, which would be logged.
     read_cost = start_counting() if sys.argv[1] == "calls" else lambda: time.thread_time() * 1_000
     job = f"overhead-{os.getpid()}"
-    agent = tenure.Agent(job, ttl_ms=120_000, switch_staleness=120)
+    # As in work.py: these clients, from --beside, make today's checks only with this option.
+    options: dict[str, Any] = {"strict": True} if tenure.__version__.startswith(("0.7.", "0.8.", "0.9.")) else {}
+    agent = tenure.Agent(job, ttl_ms=120_000, switch_staleness=120, **options)
 
     @agent.job(job)
     async def serve(run: tenure.Run) -> None:

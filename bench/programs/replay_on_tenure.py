@@ -9,7 +9,8 @@ import tenure
 
 from bench.programs import replay, work
 
-agent = tenure.Agent(os.environ[work.WORKER], os.environ[work.ADDRESS])
+options = work.match_client(tenure.__version__)
+agent = tenure.Agent(os.environ[work.WORKER], os.environ[work.ADDRESS], **options)
 workflow = replay.Workflow(tenure.step, tenure.effect)
 
 

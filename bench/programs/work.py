@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 # Environment variables: the shared directory, the name of this process, the server's address, and one product option.
 FOLDER = "BENCH_FOLDER"
@@ -54,6 +55,11 @@ def note(kind: str, name: str, value: object) -> None:
 
 def report_ready(version: str) -> None:
     note("ready", os.environ[WORKER], version)
+
+
+def match_client(version: str) -> dict[str, Any]:
+    """Return the options with which an older Tenure client, from ``--beside``, makes the same checks as today's."""
+    return {"strict": True} if version.startswith(("0.7.", "0.8.", "0.9.")) else {}
 
 
 def do(job: str) -> None:
