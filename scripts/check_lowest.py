@@ -43,7 +43,7 @@ def main() -> None:
 
 
 async def exercise_client(address: str) -> None:
-    async with tenure.connect(address, strict=False) as client:
+    async with tenure.connect(address) as client:
         events = client.watch(1)
         assert (await anext(events)).revision == 1
         await events.aclose()

@@ -75,7 +75,7 @@ class Newsletter:
         self._editor = options.editor
         self._announce = mailer.announce
         self._draft = _undecorated(mailer.draft) if options.without == "step" else mailer.draft
-        self._send = _undecorated(mailer.send) if options.without == "once" else mailer.send
+        self._send = _undecorated(mailer.send) if options.without == "effect" else mailer.send
         self._reworded = os.environ.get("EMAILS_RELEASE") == "2"
 
     def handle(self, run: tenure.SyncRun) -> None:
@@ -111,7 +111,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--name", required=True)
     parser.add_argument("--editor", help="address that is notified before the first newsletter")
-    parser.add_argument("--without", choices=("once", "step"))
+    parser.add_argument("--without", choices=("effect", "step"))
     for server in ("model", "smtp", "api"):
         parser.add_argument(f"--{server}-port", type=int, required=True)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
@@ -120,7 +120,7 @@ def parse_options() -> argparse.Namespace:
 
 def main() -> None:
     options = parse_options()
-    agent = tenure.Agent(options.name, strict=False, ttl_ms=TTL_MS)
+    agent = tenure.Agent(options.name, ttl_ms=TTL_MS)
     agent.job(JOB)(Newsletter(options).handle)
     agent.run(finish_timeout=0.1)
 

@@ -43,7 +43,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         "--agents", choices=languages.FLEETS, default="python", help="language of the agents (default: python)"
     )
     parser.add_argument(
-        "--without", choices=("once", "step"), help="omit the effect's or the step's decorator, so the check fails"
+        "--without", choices=("effect", "step"), help="omit the effect's or the step's decorator, so the check fails"
     )
     parser.add_argument("--eager", action="store_true", help="resolve unknown outcomes while the agent still runs")
     parser.add_argument(

@@ -153,7 +153,8 @@ class LibraryRequester:
         return max((holder.token for holder in (await self._client.get_lease(name)).holders), default=0)
 
     async def begin(self, key: str) -> KeyState:
-        match await self._client.begin(key, retention_ms=RETENTION_MS):
+        # The unary client gets this policy from the sidecar, and both compete for the same keys.
+        match await self._client.begin(key, retention_ms=RETENTION_MS, on_owner_loss="retry"):
             case tenure.Attempt() as attempt:
                 return KeyState("new", attempt.number, handle=attempt)
             case tenure.Completed(attempt=number, result=result):

@@ -23,7 +23,7 @@ def main() -> None:
     import httpx2  # Only this agent needs it, not the scenario that imports the constants.
 
     options = parse_options()
-    agent = tenure.Agent("support", slots=SLOTS, strict=True)
+    agent = tenure.Agent("support", slots=SLOTS)
     price = tenure.Price(input=INPUT_PRICE, output=OUTPUT_PRICE)
     model = httpx2.AsyncClient(transport=tenure.metering.async_transport(price=price), timeout=TIMEOUT_S)
     mail = httpx2.AsyncClient(headers={"User-Agent": options.name}, timeout=TIMEOUT_S, trust_env=False)

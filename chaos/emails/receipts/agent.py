@@ -15,7 +15,7 @@ TIMEOUT_S = 600.0
 def main() -> None:
     options = parse_options()
     mailer = Mailer(options, TIMEOUT_S)
-    agent = tenure.Agent(options.name, strict=True)
+    agent = tenure.Agent(options.name)
 
     def send_receipt(run: tenure.SyncRun) -> None:
         customer = run.json()["to"]

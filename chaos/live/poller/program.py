@@ -5,7 +5,7 @@ from typing import Any
 
 import tenure
 
-agent = tenure.Agent("shop", strict=True)
+agent = tenure.Agent("shop")
 
 
 async def fetch_messages(after: int) -> list[dict[str, Any]]:  # your inbox, oldest first

@@ -34,7 +34,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 class RecordingAgent(tenure.Agent):
     def __init__(self, settings: Settings) -> None:
-        super().__init__(settings.name, ttl_ms=settings.ttl_ms, strict=True)
+        super().__init__(settings.name, ttl_ms=settings.ttl_ms)
         self._inbox = Path(settings.inbox)
         self._history = Writer(Path(settings.history), settings.started_us)
         self._token = 0
@@ -108,7 +108,7 @@ def main(settings: Settings) -> None:
         source = source.replace(old, new)
     agent = RecordingAgent(settings)
     program: dict[str, Any] = {"__name__": "poller"}
-    with mock.patch.object(tenure, "Agent", lambda name, strict: agent):
+    with mock.patch.object(tenure, "Agent", lambda name: agent):
         exec(compile(source, PROGRAM, "exec"), program)
     program.update(fetch_messages=agent.fetch_messages, answer=_answer)
     agent.run()

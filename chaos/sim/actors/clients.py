@@ -180,7 +180,7 @@ class Client:
     async def _record(self, client: tenure.Client, held: tenure.Lease) -> None:
         key = f"{held.name}/{held.token}"
         result = self.name.encode()
-        begun = await client.begin(key, fence=held)
+        begun = await client.begin(key, fence=held, on_owner_loss="retry")
         if isinstance(begun, tenure.Attempt):
             await begun.complete(result)
             self._checker.on_record_completed(self.name, key, result)

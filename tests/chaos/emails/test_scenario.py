@@ -26,8 +26,8 @@ def test_every_customer_gets_exactly_one_email(tmp_path: Path, capsys: pytest.Ca
     assert "6 accepted between backup and restore: 3 sent, 3 lost" in printed
 
 
-def test_the_same_agent_without_once_sends_duplicates(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    status = main([*SHORT, "--without", "once", "--report", str(tmp_path)])
+def test_the_same_agent_without_effect_sends_duplicates(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    status = main([*SHORT, "--without", "effect", "--report", str(tmp_path)])
     printed = capsys.readouterr().out
     assert status == 1, printed
     assert re.search(r" [1-9]\d* more than one, 0 none", printed), printed

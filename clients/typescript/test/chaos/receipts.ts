@@ -3,7 +3,7 @@
 import { Agent, effect, type Run, step } from "../../src/index.js";
 import { Mailer, options } from "./mailer.js";
 
-const agent = new Agent(options.name, { strict: true });
+const agent = new Agent(options.name);
 // The timeout is long because the scenario blocks some model calls, so that other occurrences queue up behind the run.
 const mailer = new Mailer(600_000);
 const draft = step("draft", mailer.draft);

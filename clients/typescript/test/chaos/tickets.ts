@@ -1,4 +1,4 @@
-/** The counterpart of chaos/emails/night/agent.py, on the AI SDK. It sets only `slots` and `strict`. */
+/** The counterpart of chaos/emails/night/agent.py, on the AI SDK. It sets only `slots`. */
 
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText, stepCountIs, tool } from "ai";
@@ -7,7 +7,7 @@ import { Agent, meteredFetch, patient, type Run } from "../../src/index.js";
 import { durable } from "../../src/integrations/ai/index.js";
 import { options } from "./mailer.js";
 
-const agent = new Agent("support", { slots: 4, strict: true });
+const agent = new Agent("support", { slots: 4 });
 const generate = durable(generateText, { oneWrite: ["email"] });
 const model = createOpenAI({
   apiKey: "unused",
