@@ -118,15 +118,15 @@ async def time_out():
     raise TimeoutError
 
 
+query_step = tenure.step(query)
+
+
 async def step_and_lookup(run):
-    await run.step("query", query)
+    await asyncio.to_thread(query_step)
     await time_out()
 
 
 agent.job(f"{PREFIX}-step_and_lookup", owner="a", runbook_url="https://example.org", retry_initial=0.1)(step_and_lookup)
-
-
-query_step = tenure.step(query)
 
 
 @job

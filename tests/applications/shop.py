@@ -257,16 +257,13 @@ def save_and_reload(order, status):
     order.refresh_from_db()
 
 
+@case
 def django_saved(shop):
     order = OrderModel.objects.defer("email").get(id=shop.id)
     for status in ("paid", "shipped"):
         shop.effect(name=status, key=lambda order, _: order.id)(save_and_reload)(order, status)
     shop.pause()
     shop.mail(order.status)
-
-
-if "STRICT" in os.environ:  # Only a strict replay checks whether its arguments have a change.
-    case(django_saved)
 
 
 class Desk:
@@ -357,7 +354,7 @@ def compare():
 
 async def serve(prefix):
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * len(CASES)))
-    async with tenure.connect(strict="STRICT" in os.environ) as client:
+    async with tenure.connect() as client:
         for name in CASES:
             client.job(f"{prefix}-{name}")(build_handler(name))
         await client.work(slots=len(CASES), finish_timeout=10)

@@ -6,7 +6,7 @@ import tenure
 from tests.docs.page import block
 
 AGENT = """
-agent = tenure.Agent("hooks", strict=True)
+agent = tenure.Agent("hooks")
 agent.job({name!r}, owner="a", runbook_url="https://wiki.example/a")(notify_all)
 agent.run()
 """

@@ -9,15 +9,11 @@ import tenure
 
 APPLICATION = """
 import asyncio, json, logging, os, pathlib, sys, urllib.request
-import psycopg, sqlalchemy, tenure
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session
+import psycopg, tenure
 
 logging.basicConfig(level=logging.INFO)
 job, handler, url, options = sys.argv[1:]
 INVOICES = (1, 2, 3)
-BOOK = sqlalchemy.text("insert into bookings values (:invoice)")
-ENGINE = url.replace("postgresql:", "postgresql+psycopg:")
 
 def post(path, body):
     urllib.request.urlopen(os.environ["RECEIVER"] + path, str(body).encode()).close()
@@ -29,14 +25,6 @@ def mail(invoice):
 @tenure.effect
 async def mail_async(invoice):
     await asyncio.to_thread(post, "/mail", invoice)
-
-@tenure.effect(key="invoice")
-def book(session, invoice):
-    session.execute(BOOK, {"invoice": invoice})
-
-@tenure.effect(key="invoice")
-async def book_async(session, invoice):
-    await session.execute(BOOK, {"invoice": invoice})
 
 @tenure.effect
 def book_and_commit(invoice):
@@ -51,18 +39,6 @@ def render(invoice):
 @tenure.effect
 def upload(name):
     book_and_commit(int(pathlib.Path(name).read_text()))
-
-def transaction(run):
-    with Session(sqlalchemy.create_engine(ENGINE)) as session, session.begin():
-        for invoice in INVOICES:
-            book(session, invoice)
-            mail(invoice)
-
-async def async_transaction(run):
-    async with AsyncSession(create_async_engine(ENGINE)) as session, session.begin():
-        for invoice in INVOICES:
-            await book_async(session, invoice)
-            await mail_async(invoice)
 
 async def gathering(run):
     lock = asyncio.Lock()
@@ -98,8 +74,7 @@ agent.run(**json.loads(options))
 
 @pytest.mark.parametrize(
     ("handler", "is_handed_over"),
-    [(each, False) for each in ("transaction", "async_transaction", "gathering", "temporary_file")]
-    + [("gathering", True), ("committing", True)],
+    [("gathering", False), ("temporary_file", False), ("gathering", True), ("committing", True)],
 )
 def test_deploy_books_and_mails_each_invoice_once(address, database, replicas, receiver, handler, is_handed_over):
     job = uuid.uuid4().hex
@@ -122,6 +97,6 @@ def test_deploy_books_and_mails_each_invoice_once(address, database, replicas, r
         client.wait_for_result(occurrence, timeout=60)
         assert sorted(connection.execute("select * from bookings")) == [(1,), (2,), (3,)]
     assert receiver.requests == [("/mail", invoice) for invoice in "123"]
-    assert old.output.count("open database transaction") == handler.count("transaction")
+    assert "database transaction" not in old.output
     explanation = subprocess.check_output(["tenure", "explain", job, "--address", address], text=True, timeout=60)
-    assert ("does not restore" in explanation) == ("transaction" in handler)
+    assert "does not restore" not in explanation

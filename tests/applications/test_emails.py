@@ -57,7 +57,7 @@ def notify():
 
 def state_of(function):
     async def handler(run):
-        await tenure.effect(function)()
+        await tenure.effect(function, one_write=True)()
 
     return asyncio.run(testing.run(handler, attempts=3)).state
 
@@ -151,7 +151,7 @@ def test_lmtp_rejection_covers_one_recipient(names, state):
         ("message close", ["ann"], "held"),
         ("message garbage", ["ann"], "held"),
         ("message close", ["ann", "bob"], "held"),
-        ("message close", ["ann", "ann"], "succeeded"),
+        ("message close", ["ann", "ann"], "held"),
         ("message 550", ["ann"], "succeeded"),
         ("quit 421", ["ann"], "succeeded"),
     ],
@@ -180,7 +180,7 @@ def test_deferral_after_an_email_is_held(notify):
 def test_rejection_before_a_pools_email_is_held(notify):
     has_failed = threading.Event()
 
-    @tenure.effect
+    @tenure.effect(one_write=True)
     def welcome():
         has_failed.clear()
         pool.submit(lambda: has_failed.wait(PATIENCE) and sendmail(mail.port))
@@ -215,7 +215,7 @@ PROGRAM = """
 import sys, tenure
 from tenure import testing
 
-@tenure.effect
+@tenure.effect(one_write=True)
 def welcome():
     from django.conf import settings
     from django.core import mail

@@ -26,6 +26,7 @@ MAILS = {
     "expired_arguments": ["ann 0", "ann 0", "ann 0", "reminded"],
     "django_row": ["refunded"],
     "django_arguments": ["used"],
+    "django_saved": ["shipped for ann"],
     "read_frame": ["a0"],
     "edited_frame": ["edited"],
     "cached_frame": ["2"],
@@ -33,13 +34,20 @@ MAILS = {
     "lazy_token": ["15"],
     "cart": ["tea"],
 }
+# These are held at their first tool, which leaves a transaction open.
 UNCOMMITTED = {"uncommitted", "assigned_while_expired"}
-IN_TRANSACTION = (
-    "1 effect ended inside an open database transaction, whose writes a replay does not restore",
-    "prepare",
-)
-LOST = {*UNCOMMITTED, "edited_frame"}
-OMITTED = {"cached_frame", "private_connection", "lazy_token"}
+LEFT_OPEN = "prepare has left a database transaction (sqlalchemy) open"
+# These are held by a replay, which lacks a tool's change to this field.
+OMITTED = {
+    "edited_frame": "deps.frame",
+    "cached_frame": "deps._frames",
+    "private_connection": "deps._ready",
+    "lazy_token": "deps.access_token",
+}
+NOT_RESTORED = "1 call changed data that a replay does not restore"
+# The effects of django_saved change their argument, and a replay finds that change in the database.
+SAVED = ("2 calls changed data that a replay does not restore", "paid", "shipped")
+RELOADED = ("2 effects had already happened with other arguments", "paid", "shipped")
 OPTIONS = {"owner": "a", "runbook_url": "https://wiki.example/a", "retry_initial": 0.01}
 TABLES = """
     create table orders (id int primary key, email text, status text);
@@ -60,11 +68,16 @@ def test_undisturbed_run_has_the_same_queries_requests_and_results(shop, receive
     process = shop("compare")
     assert process.wait() == 0
     seen = json.loads(re.search("SEEN (.*)", process.output)[1])
-    assert {name: receiver.bodies(f"/{name}") for name in seen} == {name: 2 * each for name, each in MAILS.items()}
+    for name, mails in MAILS.items():
+        plain, durable = seen[name]
+        if name in UNCOMMITTED:
+            assert LEFT_OPEN in durable[-1]
+            assert receiver.bodies(f"/{name}") == mails
+        else:
+            assert (durable, receiver.bodies(f"/{name}")) == (plain, 2 * mails), name
+    assert seen.keys() == MAILS.keys()
     assert all("SELECT" in seen[name][0][0] for name in ("commit", "tasks", "django_row"))
-    for name, (plain, durable) in seen.items():
-        assert durable == plain, name
-    assert process.output.count("a replay does not restore") == len(LOST)
+    assert process.output.count("a replay does not restore") == len(OMITTED) + len(SAVED[1:])
 
 
 class Job:
@@ -75,6 +88,9 @@ class Job:
     async def occurrence(self):
         request = job_pb2.ExplainOccurrenceRequest(tenant="default", job=self.name)
         return (await job_pb2_grpc.JobServiceStub(self.channel).ExplainOccurrence(request, timeout=10)).occurrences[0]
+
+    async def has_ended(self):
+        return (await self.occurrence()).state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED
 
 
 async def read_notices(job):
@@ -98,7 +114,9 @@ async def test_disturbed_run_is_right_or_held(event, shop, receiver, address):
         else:
             receiver.block("/pause")
             first = shop(event)
-            receiver.wait_for("/pause", len(jobs))
+            receiver.wait_for("/pause", len(jobs) - len(UNCOMMITTED))
+            for name in UNCOMMITTED:
+                await eventually(jobs[name].has_ended, 60, poll_s=0.1)
             if event == "deploy":
                 first.terminate()
                 first.wait_for("handing over")
@@ -107,7 +125,8 @@ async def test_disturbed_run_is_right_or_held(event, shop, receiver, address):
             receiver.release("/pause")
             first.wait()
             sent = {name for name in jobs if receiver.bodies(f"/{name}") == MAILS[name]}
-            assert sent == (LOST | OMITTED if event == "deploy" else set())  # Only these are not handed over.
+            # Only a run with a change that a replay lacks is not handed over.
+            assert sent == ({*OMITTED, "django_saved"} if event == "deploy" else set())
             shop(event)
 
         for name, job in jobs.items():
@@ -115,17 +134,20 @@ async def test_disturbed_run_is_right_or_held(event, shop, receiver, address):
             async def approve_until_ended(job=job):
                 for request in await client.list_approvals(job.name):
                     await client.decide_approval(request, approve=True)
-                return (await job.occurrence()).state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED
+                return await job.has_ended()
 
             await eventually(approve_until_ended, 60, poll_s=0.1)
             ended = await job.occurrence()
-            is_held = name in LOST and event != "deploy"
+            is_held = name in UNCOMMITTED or (name in OMITTED and event != "deploy")
             outcome = (ended.held, ended.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED, receiver.bodies(f"/{name}"))
             assert outcome == (is_held, not is_held, [] if is_held else MAILS[name]), (name, ended.error)
-            is_named = name in LOST or (name in OMITTED and event != "deploy")
-            notice = ("1 call changed data that a replay does not restore", "prepare")
-            assert await read_notices(job) == [notice] * is_named + [IN_TRANSACTION] * (name in UNCOMMITTED), name
+            if is_held:
+                assert OMITTED.get(name, LEFT_OPEN) in ended.error
+            if name == "django_saved":
+                assert await read_notices(job) == [RELOADED] * (event != "deploy") + [SAVED]
+            else:
+                assert await read_notices(job) == [(NOT_RESTORED, "prepare")] * (name in OMITTED), name
 
     if event == "approval":
         command = ["tenure", "explain", "approval-lazy_token", "--address", address]
-        assert notice[0] in await asyncio.to_thread(subprocess.check_output, command, text=True, timeout=60)
+        assert NOT_RESTORED in await asyncio.to_thread(subprocess.check_output, command, text=True, timeout=60)

@@ -1,4 +1,4 @@
-"""A strict agent's effects commit their own writes, with the real libraries."""
+"""Effects commit their own writes, with the real libraries."""
 
 import uuid
 from contextlib import nullcontext
@@ -37,7 +37,7 @@ def insert(invoice):
 book = tenure.effect(transaction.atomic(insert))
 
 def run(handler):
-    return tenure.testing.run(tenure.Agent("shop", strict=True).job("book")(handler), attempts=2)
+    return tenure.testing.run(handler, attempts=2)
 
 class Cases:
     def test_inside(self):
@@ -79,7 +79,7 @@ def book(session, invoice):
     if version == "fixed":
         session.commit()
 
-agent = tenure.Agent("billing", strict=True)
+agent = tenure.Agent("billing")
 
 @agent.job(job)
 def bill(run):
@@ -92,10 +92,6 @@ def bill(run):
 
 agent.run(finish_timeout=15)
 """
-
-
-def strict(handler):
-    return tenure.Agent("shop", strict=True).job("book")(handler)
 
 
 @pytest.fixture
@@ -124,7 +120,6 @@ def test_only_uncommitted_writes_stop_a_plain_effect(database, url, count_rows, 
             db.commit()
             db.execute(sql(READ))
 
-    @strict
     def handler(run):
         with connect[library]() as db, getattr(db, begin)() if case == "enclosed" else nullcontext():
             db.execute(sql(READ))
@@ -147,7 +142,6 @@ async def test_only_uncommitted_writes_stop_an_async_effect(database, url, count
             await db.commit()
             await db.execute(sql(READ))
 
-    @strict
     async def handler(run):
         db = await psycopg.AsyncConnection.connect(database) if library == "psycopg" else AsyncSession(engine)
         async with db, getattr(db, begin)() if case == "enclosed" else nullcontext():
@@ -166,7 +160,7 @@ def test_session_created_inside_the_effect_counts(url, count_rows, statement, st
     def book():
         session.execute(sqlalchemy.text(statement))
 
-    assert testing.run(strict(lambda run: book()), attempts=2).state == state
+    assert testing.run(lambda run: book(), attempts=2).state == state
     session.remove()
 
 
@@ -185,7 +179,6 @@ async def test_undecorated_tool_commits_its_session(url, count_rows, is_in_deps,
 
     clerk = Agent(TestModel(), name="clerk", tools=[book], capabilities=[TenureDurability()])
 
-    @strict
     async def handler(run):
         with session:
             await clerk.run("book", deps=session if is_in_deps else None)
@@ -204,7 +197,6 @@ def test_postgres_once_works_except_around_an_effect(database, count_rows, is_ar
     def book():
         tenure.postgres.once_sync(db, runs[0], write, key="inner")
 
-    @strict
     def handler(run):
         runs.append(run)
         tenure.postgres.once_sync(db, run, book if is_around else write)

@@ -1,4 +1,4 @@
-"""The check behind the warning for an effect inside a transaction, with the real libraries."""
+"""The detection of an open transaction, with the real libraries."""
 
 import asyncio
 import gc
@@ -12,7 +12,6 @@ import tenure.testing
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session
-from tenure._base.notices import warn_once
 from tenure._inspection.databases.transactions import has_open_transaction
 
 QUERY = sqlalchemy.text("select 1")
@@ -105,7 +104,7 @@ def engine(database):
 
 @pytest.mark.parametrize("connect", [Session, sqlalchemy.Engine.connect])
 @pytest.mark.parametrize("case", ["write", "read", "commit", "autocommit"])
-def test_effect_warns_of_a_write_without_begin(engine, connect, case, caplog):
+def test_uncommitted_write_without_begin_is_held(engine, connect, case):
     @tenure.effect(key="invoice")
     def book(db, invoice):
         db.execute(sqlalchemy.text("select * from bookings for update") if case == "read" else WRITE)
@@ -117,9 +116,9 @@ def test_effect_warns_of_a_write_without_begin(engine, connect, case, caplog):
         with connect(engine.execution_options(isolation_level="AUTOCOMMIT") if case == "autocommit" else engine) as db:
             book(db, 1)
 
-    warn_once.cache_clear()
-    assert tenure.testing.run(handler).state == "succeeded"
-    assert ("open database transaction" in caplog.text) == (case == "write")
+    ended = tenure.testing.run(handler)
+    assert ended.state == ("held" if case == "write" else "succeeded")
+    assert ("has left a database transaction" in ended.error) == (case == "write")
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])

@@ -22,8 +22,8 @@ const publicFields = (result) =>
   result.rows ? Object.fromEntries(Object.entries(result).filter(([name]) => !/^(_|parseRow)/.test(name))) : result;
 
 const agent = new Agent("library");
-agent.job(process.env.JOB, { owner: "a", runbookUrl: "https://example.org", retryInitial: "100ms" }, async (run) => {
-  const inline = await run.step("inline", 1, () => pool.query(TYPES));
+agent.job(process.env.JOB, { owner: "a", runbookUrl: "https://example.org", retryInitial: "100ms" }, async () => {
+  const inline = await step("inline", () => pool.query(TYPES))();
   await notify(inline);
   await post("/seen", [...(await create()), ...(await load()), inline].map(publicFields));
 });
