@@ -1,4 +1,4 @@
-"""Runs an effect with each HTTP library whose requests are observed."""
+"""Runs an effect that claims to make one write, with each HTTP library whose requests are observed."""
 
 import aiohttp
 import httpx2
@@ -31,6 +31,6 @@ every_library = pytest.mark.parametrize("send", [with_requests, with_httpx, with
 
 async def run_effect(function):
     async def handler(run):
-        await tenure.effect(function)()
+        await tenure.effect(function, one_write=True)()
 
     return (await testing.run(handler, attempts=2)).state

@@ -164,7 +164,7 @@ async def test_enclosing_effect_is_not_in_doubt(start, style, mail, approve, swa
     refund = style.effect(mail.send, name="refund", approval=True)
     note = style.effect(mail.send, name="note")
 
-    @style.effect
+    @style.effect(one_write=True)
     async def resolve(to):
         with requests.Session() as session:
             session.trust_env = False
@@ -381,6 +381,8 @@ async def test_skipped_approved_call_is_no_plain_success(start, style):
 
     async with start(handler) as job:
         await approve_all(job)
+        assert "which a person has approved" in (await job.doubt()).error
+        await job.accept_new_path()
         assert (await job.reaches("SUCCEEDED")).reason == "effects_not_done: 1"
 
 

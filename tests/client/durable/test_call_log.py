@@ -65,15 +65,13 @@ async def test_retry_shows_reused_calls_without_cost(start, style, mail):
     async def handler(run):
         await research()
         await style.effect(mail.send, name="send")("ann")
-        await style.done(run.step("old", str, 1))
-        await style.done(run.once("older", {"to": "bob"}, mail.send))
         fail_first(run)
 
     async with start(handler) as job:
         await job.reaches("SUCCEEDED")
         first = await read_calls(job)
         second = await read_calls(job, 2)
-    names = ["step research", "  step draft", "effect send", "step old", "effect older"]
+    names = ["step research", "  step draft", "effect send"]
     assert sorted(outline(first)) == sorted([*(f"{name} done" for name in names), "handler handler failed!"])
     assert outline(second) == [f"{name} reused" for name in names if "draft" not in name]
     costs = {each.name: (each.cost.usd_micros, each.cost.tokens) for each in first if each.HasField("cost")}

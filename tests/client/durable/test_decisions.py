@@ -53,7 +53,7 @@ def build_record(key: str, fields: Fields, begun: int) -> dedup_pb2.Record:
 
 def build_call(fields: Fields) -> Call:
     name, _, detail = fields["key"].partition(" ")
-    call = Call(fields["key"], name, detail, decorated=fields.get("decorated", True))
+    call = Call(fields["key"], name, detail, is_effect=True)
     call.key_definition = fields.get("keyDefinition", "")
     call.key_for = (lambda other: f"{other} {detail}") if call.key_definition else None
     call.arguments = fields.get("arguments", "")
@@ -73,10 +73,8 @@ def build_facts(record: Fields, known: Fields) -> Facts:
         decisions=[job_pb2.ActionDecision(effect=key, approved=approved) for key, approved in known.get("decided", ())],
     )
     facts = Facts(run, str, lambda name, definition: bool(definition) and name not in known.get("deleted", ()))
-    facts.is_strict = known.get("strict", False)
     facts.load_effects(records)
-    if facts.is_strict:
-        facts.load_answers(Answer(**each) for each in known.get("answers", ()))
+    facts.load_answers(Answer(**each) for each in known.get("answers", ()))
     facts.load_covers(known.get("bypassed", {}))
     entries = [Entry(key, key, call=key, **fields) for key, fields in known.get("journal", {}).items()]
     facts.load_calls(entries, is_concurrent=known.get("concurrent", False))
@@ -241,7 +239,7 @@ def test_new_effects_check_each_earlier_one_once() -> None:
 
 
 def test_lost_step_withdraws_a_cached_excuse() -> None:
-    facts = build_facts({"send ann": {"keyDefinition": "to"}}, {})
+    facts = build_facts({"send ann": {"keyDefinition": "to"}}, {"concurrent": True})
     assert ask_effect(facts, build_call({"key": "bill bob"}), []).action is Action.RUN
     facts.note_step_lost(5)
     assert ask_effect(facts, build_call({"key": "bill cy"}), []).action is Action.WAIT

@@ -33,6 +33,11 @@ async def notify(to: str) -> None:
     """Notify someone."""
 
 
+@tenure.step
+async def draft(to: str) -> None:
+    pass
+
+
 def test_decorated_functions_look_like_the_originals():
     assert (double.__name__, double.__doc__) == ("double", "Double a number.")
     assert list(inspect.signature(double).parameters) == ["number", "label"]
@@ -173,14 +178,12 @@ async def test_method_effects_are_deduplicated_per_class_and_instance(address, m
             mail.send(str(self.number))
 
     def handler(run):
-        for _ in range(2):
-            for channel in (Channel(), Email(), Sms()):
-                channel.send("the shop is down")
-            Sms().ping(run)
-            for number in (1, 2):
-                Invoice(number).charge()
-                Refund(number=-number).pay()
-                Refund(number=-number).pay(note="")
+        for channel in (Channel(), Email(), Sms()):
+            channel.send("the shop is down")
+        Sms().ping(run)
+        for number in (1, 2):
+            Invoice(number).charge()
+            Refund(number=-number).pay(**{} if run.attempt == 1 else {"note": ""})
         fail_first(run)
 
     async with triggered(address, handler) as job:
@@ -268,6 +271,8 @@ def two_classes():
         (two_classes, "key= that distinguishes"),
         (lambda: Account("a").charge(object()), "Pass key="),
         (lambda: Account("a").refund(None), "is None in this call"),
+        (lambda: tenure.step(lambda value: None)(object()), "Pass key="),
+        (lambda: draft("ann"), "draft(...) was never awaited"),
         (lambda: notify("ann"), "notify(...) was never awaited"),
         (lambda: double(f"Dear {notify('ann')}"), "notify(...) was never awaited"),
     ],
@@ -314,7 +319,13 @@ async def test_effect_works_when_inner_decorator_injects_an_argument(address, ma
         server.send(to)
 
     supplied = tenure.effect(functools.wraps(send)(lambda *args: send(mail, *args)))
-    async with triggered(address, lambda run: [supplied(to) for to in ("ann", "bob", "ann")]) as job:
+
+    def handler(run):
+        for to in ("ann", "bob"):
+            supplied(to)
+            fail_first(run)
+
+    async with triggered(address, handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["ann", "bob"]
 
@@ -346,12 +357,7 @@ async def test_async_forms_are_real_coroutine_functions(address):
     kinds = []
 
     async def handler(run):
-        for function, *arguments in [
-            (run.once, "a", None, lambda: 1),
-            (run.step, "b", list),
-            (run.checkpoint, "c"),
-            (notify, "d"),
-        ]:
+        for function, *arguments in [(draft, "b"), (run.checkpoint, "c"), (notify, "d")]:
             call = function(*arguments)
             kinds.append(inspect.iscoroutinefunction(function) and inspect.iscoroutine(call))
             await asyncio.create_task(call)
@@ -360,4 +366,62 @@ async def test_async_forms_are_real_coroutine_functions(address):
 
     async with triggered(address, handler) as job:
         await job.reaches("SUCCEEDED")
-    assert kinds == [True] * 4
+    assert kinds == [True] * 3
+
+
+@process
+@pytest.mark.parametrize("use", [lambda text: {"parts": [text]}, lambda text: f"Dear {text}"])
+@pytest.mark.parametrize("decorator", [tenure.step, tenure.effect])
+async def test_unawaited_step_fails_run_before_any_effect(address, use, decorator):
+    sent = []
+
+    @decorator(key="to")
+    async def send(to, text):
+        sent.append(text)
+
+    async def handler(run):
+        await send("ann", use(draft("ann")))
+
+    async with triggered(address, handler) as job:
+        failed = await job.reaches("FAILED")
+    assert "draft(...) was never awaited" in failed.error and failed.attempt == 1
+    assert not sent
+
+
+@process
+async def test_forgotten_await_fails_an_async_handler(address, caplog):
+    async def handler(run):
+        notify("ann")
+
+    async with triggered(address, handler) as job:
+        failed = await job.reaches("FAILED")
+    assert "notify(...) was never awaited" in failed.error and failed.attempt == 1
+    assert "notify(...) was never awaited" in caplog.text
+
+
+@process
+async def test_call_can_be_printed_before_it_is_awaited(address):
+    async def handler(run):
+        calls = [notify(to) for to in ("ann", "bob")]
+        await asyncio.gather(*(asyncio.create_task(call, name=str(call)) for call in calls))
+
+    async with triggered(address, handler) as job:
+        assert len((await job.reaches("SUCCEEDED")).progress.entries) == 2
+
+
+@process
+async def test_checkpoint_without_await_is_logged(address, caplog):
+    async def handler(run):
+        run.checkpoint("page 1")
+
+    async with triggered(address, handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert "run.checkpoint(...) was never awaited" in caplog.text
+
+
+@process
+async def test_effect_detail_omits_secrets_and_long_text(address):
+    send = tenure.effect(lambda to, api_key, text: None)
+    async with triggered(address, lambda run: send("ann", "sk-123", "word " * 100)) as job:
+        (entry,) = (await job.reaches("SUCCEEDED")).progress.entries
+    assert '"to": "ann"' in entry.detail and "sk-123" not in entry.detail and len(entry.detail) < 150

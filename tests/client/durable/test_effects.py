@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import http.client
 import subprocess
 import sys
 import threading
@@ -9,9 +10,12 @@ import threading
 import pytest
 import requests
 import tenure
+from tenure import testing
 from tenure._api.run import state_of
+from tenure._session.records import records
+from tenure.v1 import job_pb2
 
-from tests.client.durable.support import fail_first
+from tests.client.durable.support import fail_first, triggered, wait_for_successes
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
@@ -50,9 +54,10 @@ def ignores_the_response(mail, to):
         (ignores_the_response, {"ann": [500]}),
     ],
 )
-async def test_error_without_proof_of_rejection_holds_occurrence(start, style, mail, act, faults):
+@pytest.mark.parametrize("one_write", [False, True])
+async def test_error_without_proof_of_rejection_holds_occurrence(start, style, mail, act, faults, one_write):
     mail.faults = {to: list(answers) for to, answers in faults.items()}
-    send = style.effect(lambda to: act(mail, to))
+    send = style.effect(lambda to: act(mail, to), one_write=one_write)
 
     async def handler(run):
         await send("ann")
@@ -81,7 +86,7 @@ def states_it(mail, to):
 )
 async def test_provably_rejected_effect_is_retried(start, style, mail, act, fault):
     mail.faults = {"bob": [fault]}
-    send = style.effect(lambda to: act(mail, to))
+    send = style.effect(lambda to: act(mail, to), one_write=act is not states_it)
 
     async def handler(run):
         for to in ("ann", "bob", "eve"):
@@ -108,7 +113,7 @@ async def test_swallowed_http_rejection_puts_effect_in_doubt(start, style, mail)
 async def test_returned_error_response_raises_and_success_replays(start, style, mail):
     mail.faults = {"bob": [429]}
     seen = []
-    send = style.effect(mail.post)
+    send = style.effect(mail.post, one_write=True)
 
     async def handler(run):
         response = await send("ann")
@@ -146,7 +151,7 @@ async def test_requests_of_an_inner_step_cause_no_doubt(start, style, mail):
     mail.faults = {"ann": [429]}
     draft = style.step(lambda: mail.send("model"))
 
-    @style.effect
+    @style.effect(one_write=True)
     async def send(to):
         await draft()
         mail.send(to)
@@ -185,8 +190,7 @@ async def test_in_doubt_lookup_step_is_not_replayed(start, style, mail):
     assert mail.received == ["ann"]
 
 
-@pytest.mark.parametrize("decorated", [True, False])
-async def test_no_effect_starts_after_a_kill(start, style, mail, decorated):
+async def test_no_effect_starts_after_a_kill(start, style, mail):
     mail.faults = {"ann": ["reset"]}
     looking = threading.Event()
     runs = []
@@ -199,7 +203,7 @@ async def test_no_effect_starts_after_a_kill(start, style, mail, decorated):
 
     async def handler(run):
         runs.append(run)
-        await (send("ann") if decorated else style.done(run.once("mail", "ann", mail.send, in_doubt=find)))
+        await send("ann")
 
     async with start(handler) as job:
         await eventually(looking.is_set)
@@ -208,11 +212,10 @@ async def test_no_effect_starts_after_a_kill(start, style, mail, decorated):
     assert mail.received == ["ann"]
 
 
-@pytest.mark.parametrize("decorated", [True, False])
-async def test_effect_is_not_executed_if_run_is_lost_while_it_begins(start, style, mail, monkeypatch, decorated):
+async def test_effect_is_not_executed_if_run_is_lost_while_it_begins(start, style, mail, monkeypatch):
     send = style.effect(mail.send)
     runs = []
-    begin = tenure._session.records.dedup.begin_record
+    begin = records.begin_record
 
     async def begin_and_freeze(*args, **options):
         begun = await begin(*args, **options)
@@ -224,22 +227,19 @@ async def test_effect_is_not_executed_if_run_is_lost_while_it_begins(start, styl
 
     async def handler(run):
         runs.append(run)
-        to = f"attempt-{run.attempt}"
-        await (send(to) if decorated else style.done(run.once("mail", to, mail.send)))
+        await send(f"attempt-{run.attempt}")
 
-    monkeypatch.setattr(tenure.dedup, "begin_record", begin_and_freeze)
+    monkeypatch.setattr(records, "begin_record", begin_and_freeze)
     async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["attempt-2"]
 
 
-@pytest.mark.parametrize("form", ["step", "effect", "run.step", "run.once"])
+@pytest.mark.parametrize("form", ["step", "effect"])
 async def test_loop_that_catches_shutdown_resumes_in_next_attempt(start, style, mail, form):
     calls = {"step": style.step(mail.send), "effect": style.effect(mail.send)}
 
     async def handler(run):
-        calls["run.step"] = lambda to: style.done(run.step("send", mail.send, to))
-        calls["run.once"] = lambda to: style.done(run.once("send", to, mail.send))
         for to in ("ann", "bob", "eve"):
             if (to, run.attempt) == ("bob", 1):
                 state_of(run).cancel("stopped")  # as a shutdown does when its time is over
@@ -304,36 +304,156 @@ async def test_loop_continues_past_effect_in_doubt(start, style, mail):
     assert mail.received == ["ann", "bob", "ann"]
 
 
-@pytest.mark.parametrize(
-    ("status", "state", "sent"), [(429, "SUCCEEDED", 1), (500, "UNKNOWN", 1), (404, "SUCCEEDED", 0)]
-)
-async def test_run_once_returns_response_and_checks_its_status(start, style, mail, status, state, sent):
-    mail.faults = {"ann": [status]}
-    statuses = []
+async def test_lost_response_is_held_until_its_result_is_given(start, style, mail):
+    mail.faults = {"ann": ["reset"]}
+    send = style.effect(mail.send, name="mail")
 
     async def handler(run):
-        statuses.append((await style.done(run.once("mail", "ann", mail.post))).status_code)
-        fail_first(run)
+        return await send("ann")
+
+    async with start(handler, attempts_max=1) as job:
+        held = await job.reaches("UNKNOWN")
+        assert (held.held, held.reason, held.progress.effects_in_doubt) == (True, "effect_in_doubt", 1)
+        doubt = await job.doubt()
+        assert (doubt.name, doubt.detail) == ("mail", '{"to": "ann"}')
+        with pytest.raises(tenure.InvalidArgument):
+            await job.client.settle_effect(doubt, happened=None, reason="the provider does not know")
+        await job.settle(happened=True, result="found")
+        assert (await job.reaches("SUCCEEDED")).result == b"found"
+    assert mail.received == ["ann"]
+
+
+async def test_progress_lists_each_step_and_effect_once(start, style, mail):
+    mail.faults = {"ann": ["reset"]}
+    drafts = []
+    draft = style.step(lambda to: drafts.append(to) or f"text {len(drafts)}", name="draft")
+    send = style.effect(lambda to, text: mail.send(to), name="mail")
+
+    async def handler(run):
+        for to in ("ann", "bob"):
+            with contextlib.suppress(OSError):
+                await send(to, await draft(to))
 
     async with start(handler) as job:
-        await job.reaches(state)
-    assert (statuses[0], len(mail.received)) == (status, sent)
+        held = await job.reaches("UNKNOWN")
+        listed = [(each.name, job_pb2.ProgressState.Name(each.state)[15:]) for each in held.progress.entries]
+        assert sorted(listed) == [("draft", "DONE"), ("draft", "DONE"), ("mail", "DONE"), ("mail", "IN_DOUBT")]
+        await job.settle(happened=False)
+        await job.reaches("SUCCEEDED")
+    assert (mail.received, drafts) == (["ann", "bob", "ann"], ["ann", "bob"])
 
 
-async def test_older_call_forms_warn_once_about_decorators(start, style, caplog):
-    def fail():
-        raise KeyError
+async def test_exception_being_handled_causes_no_doubt(start, style):
+    @style.effect(one_write=True)
+    def alert():
+        raise ConnectionRefusedError
 
     async def handler(run):
-        for to in ("ann", "bob", "eve"):
-            await style.done(run.step("sample", str, 1))
-            await style.done(run.once("email", {}, lambda: to))  # noqa: B023
-            with contextlib.suppress(KeyError):
-                await style.done(run.once("pay", to, fail))
-        fail_first(run)
-        await style.done(run.once("new", None, lambda: None))
+        try:
+            raise TimeoutError
+        except TimeoutError:
+            with contextlib.suppress(ConnectionRefusedError):
+                await alert()
 
     async with start(handler) as job:
         await job.reaches("SUCCEEDED")
-    for risk in ("returns the first result", "share one record", "raised KeyError", "started a new effect"):
-        assert sum(risk in each and "@tenure." in each for each in caplog.messages) == 1
+
+
+async def test_effect_may_return_a_closed_response(address, mail):
+    statuses = []
+
+    @tenure.effect
+    def post(to):
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", mail.server.server_port, timeout=30)) as server:
+            server.request("POST", f"/{to}")
+            with server.getresponse() as response:
+                return response
+
+    def handler(run):
+        statuses.append(post("ann").status)
+        fail_first(run)
+
+    async with triggered(address, handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert (statuses, mail.received) == ([200, 200], ["ann"])
+
+
+async def test_another_name_or_occurrence_is_another_effect(start, style, mail):
+    async def handler(run):
+        for name in ("mail", "page"):
+            await style.effect(mail.send, name=name)("ann")
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+        await job.client.trigger_job(job.name)
+        await wait_for_successes(job, 2)
+    assert mail.received == ["ann"] * 4
+
+
+async def test_keyed_effect_is_retried_with_new_arguments(start, style):
+    tried = []
+
+    @style.effect(key="to")
+    def send(to, text):
+        tried.append(text)
+        if len(tried) == 1:
+            raise tenure.NotDone
+        return text
+
+    async def handler(run):
+        text = await send("ann", f"draft {run.attempt}")
+        if run.attempt == 2:
+            raise ValueError("a later failure")
+        return text
+
+    async with start(handler) as job:
+        assert (await job.reaches("SUCCEEDED")).result == b"draft 2"
+    assert tried == ["draft 1", "draft 2"]
+
+
+@pytest.mark.parametrize(
+    ("in_doubt", "state", "result", "sent"),
+    [
+        ("raise", "held", None, 1),
+        ("repeat", "succeeded", 2, 2),
+        (lambda: 7, "succeeded", 7, 1),
+        (lambda: None, "succeeded", 2, 2),
+    ],
+)
+async def test_interrupted_effect_is_in_doubt(in_doubt, state, result, sent):
+    attempts = []
+
+    async def handler(run):
+        @tenure.effect(in_doubt=in_doubt)
+        async def send():
+            attempts.append(run.attempt)
+            if run.attempt == 1:
+                await run.checkpoint("sent")  # The process dies here.
+                await asyncio.Event().wait()
+            return run.attempt
+
+        return await send()
+
+    ended = await testing.run(handler, crash_after=1, attempts=2)
+    assert (ended.state, len(attempts)) == (state, sent), ended
+    if result is None:
+        assert isinstance(ended.exception, tenure.RecordUnknown)
+        assert "is in doubt" in ended.error and "tenure dedup resolve " in ended.error
+    else:
+        assert ended.json() == result
+
+
+async def test_caught_error_of_an_overlong_key_fails_the_run(start, style, mail):
+    send = style.effect(lambda order: mail.send("bank"), name="send", key="order")
+    caught = []
+
+    async def handler(run):
+        state_of(run).message.slash_keys = True  # Only the keys of release 0.1.0 are not shortened.
+        try:
+            await send("x" * 5_000)
+        except tenure.InvalidArgument as error:
+            caught.append(error)
+
+    async with start(handler) as job:
+        assert "512" in (await job.reaches("FAILED")).error
+    assert caught and mail.received == []

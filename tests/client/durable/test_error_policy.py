@@ -1,4 +1,4 @@
-"""Under ``strict``, an effect is repeated only on its author's word. ``one_write`` is such a word."""
+"""An effect is repeated only on its author's word. ``one_write`` is such a word."""
 
 import contextlib
 import dataclasses
@@ -7,14 +7,15 @@ import sys
 import pytest
 import requests
 import tenure
-from tenure._api.effects import current
+from tenure._jobs.views import current
 
 from tests.client.durable.failing_effects import REMEDY, ChatError, chat, post, post_with_retry, request, run
+from tests.client.durable.support import asked
 from tests.client.failing_servers import Http, serving
 from tests.client.models.loops.framework import Agent, TryAgain, as_tool
 
 
-async def run_effect(style, send, script, *, strict=True, **options):
+async def run_effect(style, send, script, **options):
     """Return how the job ends, and the number of requests."""
 
     @style.effect(**options)
@@ -25,25 +26,23 @@ async def run_effect(style, send, script, *, strict=True, **options):
         await act()
 
     with serving(Http, *script) as server:
-        return (await run(style, work, strict=strict)).state, server.requests
+        return (await run(style, work)).state, server.requests
 
 
 @pytest.mark.gate
 @pytest.mark.parametrize("send", [post, request, chat])
-@pytest.mark.parametrize("strict", [False, True])
-async def test_rejection_of_the_only_write_is_retried(style, send, strict):
-    assert await run_effect(style, send, ["429", "200"], strict=strict, one_write=True) == ("succeeded", 2)
+async def test_rejection_of_the_only_write_is_retried(style, send):
+    assert await run_effect(style, send, ["429", "200"], one_write=True) == ("succeeded", 2)
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(("send", "strict"), [(post, True), (request, True), (chat, True), (chat, False)])
-async def test_rejection_without_one_write_names_the_remedy(style, send, strict, caplog):
-    assert await run_effect(style, send, ["429", "200"], strict=strict) == ("held", 1)
+@pytest.mark.parametrize("send", [post, request, chat])
+async def test_rejection_without_one_write_names_the_remedy(style, send, caplog):
+    assert await run_effect(style, send, ["429", "200"]) == ("held", 1)
     assert f"{REMEDY}True" in caplog.text
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize(
     ("send", "script"),
     [
@@ -57,8 +56,8 @@ async def test_rejection_without_one_write_names_the_remedy(style, send, strict,
     ],
     ids=["502", "lost reply", "only a read", "no request", "untrue", "ignored", "rejected retry"],
 )
-async def test_one_write_proves_nothing_else(style, send, script, strict):
-    assert await run_effect(style, send, script, strict=strict, one_write=True) == ("held", len(script))
+async def test_one_write_proves_nothing_else(style, send, script):
+    assert await run_effect(style, send, script, one_write=True) == ("held", len(script))
 
 
 async def test_timeout_after_a_rejection_stays_in_doubt(style):
@@ -90,21 +89,20 @@ async def test_repeat_and_lookup_keep_their_meaning(style, in_doubt, send, fault
 
 @pytest.mark.gate
 @pytest.mark.parametrize(
-    ("fault", "options", "strict", "state"),
+    ("fault", "options", "state"),
     [
-        ("reset", {}, True, "held"),
-        ("502", {}, True, "held"),
-        ("reset", {}, False, "succeeded"),
-        ("429", {}, True, "succeeded"),
-        ("reset", {"headers": {"Idempotency-Key": "7"}}, True, "succeeded"),
-        ("reset", {"method": "PUT"}, True, "succeeded"),
+        ("reset", {}, "held"),
+        ("502", {}, "held"),
+        ("429", {}, "succeeded"),
+        ("reset", {"headers": {"Idempotency-Key": "7"}}, "succeeded"),
+        ("reset", {"method": "PUT"}, "succeeded"),
     ],
 )
-async def test_retry_that_may_duplicate_is_held(style, fault, options, strict, state):
+async def test_retry_that_may_duplicate_is_held(style, fault, options, state):
     def send(server):
         post_with_retry(server, **options)
 
-    assert await run_effect(style, send, [fault, "200"], strict=strict, one_write=True) == (state, 2)
+    assert await run_effect(style, send, [fault, "200"], one_write=True) == (state, 2)
 
 
 @pytest.mark.gate
@@ -195,7 +193,7 @@ async def test_answer_counts_unless_it_hides_a_duplicate(style, is_decorated, sc
 
 
 @pytest.mark.process
-async def test_commands_work_under_strict(style):
+async def test_commands_work_inside_and_outside_effects(style):
     async def command():
         return (await style.done(current.get().command([sys.executable, "-c", ""]))).returncode
 
@@ -211,3 +209,48 @@ def test_one_write_must_be_a_flag(value):
         tenure.effect(one_write=value)
     with pytest.raises(tenure.InvalidArgument, match="one_write must be True or False"):
         tenure.Agent("shop").idempotent(key=str, one_write=value)(post)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("defers", [False, True])
+async def test_operator_reads_the_remedy_and_settles_once(start, style, defers):
+    @style.effect
+    def greet():
+        chat(server)
+
+    async def handler(run):
+        try:
+            await greet()
+        except ChatError as error:
+            raise (tenure.NotNow if defers else tenure.Retry)(after=0.01) from error
+
+    with serving(Http, "429", "200") as server:
+        async with start(handler) as job:
+            assert REMEDY in (await job.doubt()).error
+            assert server.requests == 1
+            await job.settle(happened=False)
+            await job.reaches("SUCCEEDED")
+    assert server.requests == 2
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("approves_last", [False, True])
+async def test_effect_around_approvals_is_held_only_once(start, style, mail, approves_last):
+    pay = style.effect(mail.send, approval=True, one_write=True)
+
+    @style.effect
+    async def pay_both():
+        await pay("ann")
+        await pay("bob")
+
+    async def handler(run):
+        with contextlib.suppress(tenure.ApprovalRejected):
+            await pay_both()
+
+    async with start(handler) as job:
+        assert REMEDY in (await job.settle(happened=False)).error
+        for approve in (True, approves_last):
+            (waiting,) = await asked(job)
+            await job.client.decide_approval(waiting, approve=approve, reason="checked")
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", "bob"][: 1 + approves_last]

@@ -21,7 +21,7 @@ class Tool:
 
 @pytest.mark.process
 async def test_hold_shows_arguments_before_fields(address):
-    async with triggered(address, lambda run: Tool().execute("ann"), strict=True) as job:
+    async with triggered(address, lambda run: Tool().execute("ann")) as job:
         assert (await job.doubt()).detail.startswith('{"to": "ann", "schema": ["a long')
 
 
@@ -40,7 +40,7 @@ async def test_repeated_tool_names_the_working_forms(start, style, mail, key, se
         await refund("7", "late")
         await refund("7", second_reason)
 
-    async with start(handler, strict=True) as job:
+    async with start(handler) as job:
         ended = await (job.reaches("FAILED") if key else job.doubt())
     assert "tool call's ID" in ended.error and "one_write=[...]" in ended.error
     assert (mail.received, ended.attempt) == (["7"], 1)

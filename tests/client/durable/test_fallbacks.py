@@ -1,4 +1,4 @@
-"""Under strict, a call never follows its fallback, and batches still recover."""
+"""A call never follows its fallback, and batches still recover."""
 
 import asyncio
 import contextlib
@@ -51,7 +51,7 @@ async def test_fallback_is_the_only_payment(start, style, send, mail, shape, err
         disturb(run, error)
 
     mail.faults = {"card": [404] * (2 if shape == "retries" else 1), "cheque": [404]}
-    async with start(handler, strict=True) as job:
+    async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["bank"]
 
@@ -86,7 +86,7 @@ async def test_fallback_may_run_in_another_task(address, mail, how):
         disturb(run)
 
     mail.faults = {"card": [404]}
-    async with triggered(address, pooled if how == "pool" else handler, strict=True) as job:
+    async with triggered(address, pooled if how == "pool" else handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["bank"]
 
@@ -106,7 +106,7 @@ async def test_fallback_without_effects_needs_a_step(start, style, mail, is_encl
         disturb(run, tenure.NotNow)
 
     mail.faults = {"first": [404]}
-    async with start(handler, strict=True) as job:
+    async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == paid
 
@@ -126,7 +126,7 @@ async def test_second_model_keeps_its_answer(start, style, send, mail, items):
         disturb(run)
 
     mail.faults = {"ask-a": [404]}
-    async with start(handler, strict=True) as job:
+    async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert [each for each in mail.received if "a" in each.split("-")] == ["a-second"]
 
@@ -168,7 +168,7 @@ async def test_batch_still_recovers(start, style, send, mail, shape, failing):
             await batch(run)
 
     mail.faults = {failing: [404]}
-    async with start(inside_except if shape == "inside except" else batch, strict=True, attempts_max=5) as job:
+    async with start(inside_except if shape == "inside except" else batch, attempts_max=5) as job:
         await job.reaches("SUCCEEDED")
     assert len(set(mail.received)) == len(mail.received) and {"a", "b", "c"} <= set(mail.received)
 
@@ -189,7 +189,7 @@ async def test_collecting_batch_recovers_before_keyed_effects(start, style, mail
         assert not problems
 
     mail.faults = {"a": [404]}
-    async with start(handler, strict=True) as job:
+    async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["b", "c", "progress", "a"]
 
@@ -211,7 +211,7 @@ def alerting_batch(send, error):
 
 async def test_deferred_batch_with_alert_is_reported(start, send, mail, caplog):
     mail.faults = {"a": [404]}
-    async with start(alerting_batch(send, tenure.NotNow), strict=True, starting_deadline=5) as job:
+    async with start(alerting_batch(send, tenure.NotNow), starting_deadline=5) as job:
 
         async def is_explained():
             stub = overview_pb2_grpc.OverviewServiceStub(job.channel)
@@ -225,7 +225,7 @@ async def test_deferred_batch_with_alert_is_reported(start, send, mail, caplog):
 
 async def test_failed_retry_asks_before_any_repeat(start, send, mail):
     mail.faults = {"a": [404]}
-    async with start(alerting_batch(send, ValueError), strict=True) as job:
+    async with start(alerting_batch(send, ValueError)) as job:
         assert "is not tried again" in (await job.reaches("FAILED")).error
         await retry(job)
         assert "in addition to their fallbacks" in (await job.doubt()).error
@@ -259,7 +259,7 @@ async def test_step_cannot_hide_the_answer(start, style, mail, happened, is_nest
                 return
 
     mail.faults = {"write": ["reset" if happened else 404]}
-    async with start(handler, strict=True) as job:
+    async with start(handler) as job:
         await job.settle(happened=happened)
         await job.reaches("SUCCEEDED")
     assert mail.received == ["write"]
@@ -273,7 +273,7 @@ async def test_deferral_cannot_hide_a_doubt(start, send, mail):
             raise tenure.NotNow from None
 
     mail.faults = {"a": ["reset"]}
-    async with start(handler, strict=True) as job:
+    async with start(handler) as job:
         await job.settle(happened=True)
         await job.reaches("SUCCEEDED")
     assert mail.received == ["a"]
@@ -292,7 +292,7 @@ async def test_step_may_catch_a_best_effort_error(start, style, mail):
         disturb(run)
 
     mail.faults = {"note": ["reset"]}
-    async with start(handler, strict=True) as job:
+    async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["note"]
 
@@ -310,7 +310,7 @@ async def test_key_in_two_steps_needs_equal_arguments(start, style, mail, second
         disturb(run)
         await handle(2, second)
 
-    async with start(handler, strict=True) as job:
+    async with start(handler) as job:
         if second == 10:
             await job.reaches("SUCCEEDED")
         else:
@@ -333,6 +333,6 @@ async def test_identical_step_may_reword_its_effect(start, style, mail):
         disturb(run)
         await handle()
 
-    async with start(handler, strict=True) as job:
+    async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["ann"]

@@ -55,10 +55,10 @@ async def test_swallowed_hand_over_starts_and_saves_nothing(start, style, act, a
 @pytest.mark.parametrize("fails_between", [False, True])
 async def test_dropped_half_done_item_is_held(start, act, acts, fails_between):
     async def handler(run):
-        for item in [each for each in "ab" if all(what != f"mark {each}" for _, what in acts)]:
-            await act(f"mark {item}")
+        if not acts:
+            await act("mark a")
             stop_replica(run)
-            await act(f"mail {item}")
+            await act("mail a")
         if fails_between and run.attempt == 2:
             raise ValueError("a later failure")
 
@@ -67,23 +67,23 @@ async def test_dropped_half_done_item_is_held(start, act, acts, fails_between):
         assert "handed over before" in error and "mail a" in error and "mark a" in error
         await job.accept_new_path()
         await job.reaches("SUCCEEDED")
-    assert acts == [(1, "mark a"), (2, "mark b"), (2, "mail b")]
+    assert acts == [(1, "mark a")]
 
 
-async def test_finished_item_may_leave_the_list(start, act, acts):
+async def test_hand_over_excuses_no_item_that_left_the_list(start, act, acts):
     async def handler(run):
         for item in [each for each in "ab" if all(what != each for _, what in acts)]:
             await act(item)
             stop_replica(run)
-        if run.attempt == 2:
-            raise ValueError("a later failure")
 
     async with start(handler) as job:
+        assert "Make the work list a step" in (await job.doubt()).error
+        await job.accept_new_path()
         await job.reaches("SUCCEEDED")
-    assert acts == [(1, "a"), (2, "b")]
+    assert acts == [(1, "a"), (3, "b")]
 
 
-@pytest.mark.parametrize("why", ["unstored", "older error", "full store", "level 4", "inside an effect"])
+@pytest.mark.parametrize("why", ["unstored", "lost error", "full store", "level 4", "inside an effect"])
 async def test_run_that_cannot_move_finishes(start, style, act, acts, why, monkeypatch):
     @style.effect
     async def outer():
@@ -98,9 +98,10 @@ async def test_run_that_cannot_move_finishes(start, style, act, acts, why, monke
             return await outer()
         if why == "unstored":
             await style.step(lambda: lambda: 1, name="connect")()
-        elif why == "older error":
+        elif why == "lost error":
+            monkeypatch.setattr("tenure._durable.hand_overs.decode_error", lambda _: None)
             with contextlib.suppress(ValueError):
-                await style.done(run.step("parse", int, "x"))
+                await style.step(lambda: int("x"), name="parse")()
         elif why == "full store":
             monkeypatch.setattr(JournalPages, "send", reject)
         else:
@@ -113,11 +114,11 @@ async def test_run_that_cannot_move_finishes(start, style, act, acts, why, monke
     assert acts == [(1, "a")]
 
 
-async def test_handler_without_decorated_effects_finishes(start, style):
+async def test_handler_without_effects_finishes(start, style):
     async def handler(run):
         stop_replica(run)
         await style.step(lambda: 1, name="ask")()
-        await style.done(run.once("send", {}, lambda: None))
+        await style.step(lambda: 2, name="ask_again")()
 
     async with start(handler) as job:
         assert (await job.reaches("SUCCEEDED")).attempt == 1

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tenure._durable.forms.idempotent import Idempotency
+from tenure._durable.error_policy import ErrorPolicy
+from tenure._durable.idempotency import EffectOptions
 from tenure._session.records.attempts import AttemptState
 from tenure._session.records.dedup import Attempt, Completed, JsonSerializer
 
@@ -17,13 +18,5 @@ async def test_unstorable_or_unreadable_result_error_explains_why() -> None:
         await Attempt(AttemptState(unused, unused, "k", 1, unused)).complete(result)
     by_hand = Completed("k", 1, b"by hand", 0)
     with pytest.raises(ValueError, match="Expecting value") as caught:
-        Idempotency(str, None, JsonSerializer(), "retry", ()).replay(by_hand)
+        EffectOptions(JsonSerializer(), "retry", ErrorPolicy()).replay(by_hand)
     assert "stored result of attempt 1 at 'k'" in caught.value.__notes__[0]
-
-
-@pytest.mark.parametrize("strict", [False, True])
-def test_released_members_of_the_options_still_work(strict) -> None:
-    options = Idempotency(str, None, JsonSerializer(), "unknown", (), strict=strict, is_tool=False)
-    assert options.store((1,)) == ([1], b"[1]", "")
-    assert options.error_in("sent", None) is None
-    assert options.failure(ValueError("no"), None).in_doubt is strict

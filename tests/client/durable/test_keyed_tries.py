@@ -26,9 +26,8 @@ def fetch(style, mail):
     return style.step(lambda api, path: mail.send(api._customer), name="fetch", key="path")
 
 
-@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("shape", ["argument", "opaque", "self", "closure", "changed", "full store"])
-async def test_next_customer_is_no_retry(start, style, fetch, mail, monkeypatch, strict, shape):
+async def test_next_customer_is_no_retry(start, style, fetch, mail, monkeypatch, shape):
     texts = {}
 
     def get(self, path):
@@ -59,15 +58,14 @@ async def test_next_customer_is_no_retry(start, style, fetch, mail, monkeypatch,
     if shape == "full store":
         monkeypatch.setattr(JournalPages, "send", reject)
     mail.faults = {"ann": [404]}
-    async with start(handler, strict=strict) as job:
+    async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert texts == {each: f"to {each}" for each in CUSTOMERS}
     assert shape == "full store" or sorted(mail.received) == CUSTOMERS
 
 
-@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("is_new_client", [False, True])
-async def test_own_retry_is_paid_once(start, style, fetch, mail, strict, is_new_client):
+async def test_own_retry_is_paid_once(start, style, fetch, mail, is_new_client):
     send = style.effect(lambda text: mail.send("mail"), name="send")
 
     async def handler(run):
@@ -82,7 +80,7 @@ async def test_own_retry_is_paid_once(start, style, fetch, mail, strict, is_new_
             raise ValueError("a later failure")
 
     mail.faults = {"ann": [404, 404]}
-    async with start(handler, strict=strict, attempts_max=5) as job:
+    async with start(handler, attempts_max=5) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["ann", "mail"]
 
@@ -102,7 +100,7 @@ async def test_effect_keeps_the_results_of_own_retries(start, style, mail, fault
         assert run.attempt > 4
 
     mail.faults = {name: list(each) for name, each in faults.items()}
-    async with start(handler, strict=True, attempts_max=6) as job:
+    async with start(handler, attempts_max=6) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["ann", "bob", "mail"]
 
@@ -162,6 +160,6 @@ async def test_no_customer_gets_anothers_result(start, style, fetch, mail, seed)
         for customer, text in texts.items():
             await send(customer, text)
 
-    async with start(handler, strict=seed % 2 == 0, attempts_max=30, retry_max=0.01) as job:
+    async with start(handler, attempts_max=30, retry_max=0.01) as job:
         await job.reaches("SUCCEEDED")
     assert sorted(sent) == [(each, f"to {each}") for each in CUSTOMERS]

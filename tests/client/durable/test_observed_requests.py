@@ -80,22 +80,22 @@ async def test_success_before_a_rejection_is_never_repeated(method, path):
 @pytest.mark.gate
 @every_library
 @pytest.mark.parametrize(
-    ("path", "body", "status", "state"),
+    ("path", "body", "status", "is_repeat"),
     [
-        ("/refunds", b"ann", "200", "succeeded"),
-        ("/refunds", b"bob", "200", "held"),
-        ("/notes", b"ann", "200", "held"),
-        ("/refunds", b"ann", "409", "held"),
+        ("/refunds", b"ann", "200", True),
+        ("/refunds", b"bob", "200", False),
+        ("/notes", b"ann", "200", False),
+        ("/refunds", b"ann", "409", False),
     ],
 )
-async def test_only_its_own_repeat_confirms_a_write(send, path, body, status, state, caplog):
+async def test_only_its_own_repeat_counts_as_a_duplicate(send, path, body, status, is_repeat, caplog):
     async def refund():
         await send("POST", f"{bank.url}/refunds", b"ann")
         await send("POST", bank.url + path, body)
 
     with serving(Http, "504", status) as bank:
-        assert await run_effect(refund) == state
-    assert ("may have happened twice" in caplog.text) == (state == "succeeded")
+        assert await run_effect(refund) == "held"
+    assert ("may have happened twice" in caplog.text) == is_repeat
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ async def test_model_is_told_of_rejections_but_not_of_doubts(form, status, state
 
 
 @pytest.mark.parametrize("has_status", [True, False])
-async def test_failed_lookup_is_rejected_or_names_the_remedy(has_status):
+async def test_failed_lookup_is_held_and_names_the_remedy(has_status):
     async def find(context, words):
         response = await with_requests("GET", shop.url)
         if has_status:
@@ -145,8 +145,8 @@ async def test_failed_lookup_is_rejected_or_names_the_remedy(has_status):
 
     with serving(Http, "404", "200") as shop:
         result = await testing.run(handler, attempts=2)
-    assert result.state == ("succeeded" if has_status else "held")
-    assert has_status or "@tenure.step" in str(result.error)
+    assert result.state == "held"
+    assert "@tenure.step" in str(result.error)
 
 
 @pytest.mark.process

@@ -27,7 +27,7 @@ async def test_in_doubt_lookup_is_called_after_restore(folder, style, mail):
     plain = style.effect(mail.send, name="plain")
 
     async def handler(run):
-        await style.done(run.once("mail", "ann", mail.send, in_doubt=find))
+        await send("ann")
         await send("bob")
         await plain("eve")
 

@@ -36,9 +36,9 @@ def render(mail):
 
 
 @pytest.mark.parametrize("then", ["failure", "deferral", "approval"])
-@pytest.mark.parametrize("strict", [False, True])
-async def test_replay_without_effects_result_is_final(start, style, mail, render, then, strict):
-    large = style.effect(render, key="item") if strict else style.effect(render)
+@pytest.mark.parametrize("key", [None, "item"])
+async def test_replay_without_effects_result_is_final(start, style, mail, render, then, key):
+    large = style.effect(render, key=key)
     send = style.effect(mail.send, approval=True)
 
     async def handler(run):
@@ -47,7 +47,7 @@ async def test_replay_without_effects_result_is_final(start, style, mail, render
             await send("ann")
         raise tenure.NotNow(after=0.01) if then == "deferral" else ValueError()
 
-    async with start(handler, strict=strict) as job:
+    async with start(handler) as job:
         failed = await job.reaches("FAILED")
     assert (failed.attempt, failed.reason, mail.received) == (2, "not retryable", ["render"])
     assert_explains(failed.error, "render")
@@ -102,6 +102,8 @@ async def test_handler_that_can_recover_is_retried(start, style, mail, render, w
         fail_first(run)
 
     async with start(handler) as job:
+        if way in ("effect", "work list"):  # The handler returns without the large effect.
+            await job.accept_new_path()
         await job.reaches("SUCCEEDED")
     assert mail.received.count("render") == 1
 
@@ -153,7 +155,7 @@ def send_first_letter(style, mail, render, **options):
 @pytest.mark.parametrize("versions", ["a", "ab", "abc"])
 async def test_step_that_settles_is_approved(start, style, mail, render, versions):
     render.versions = versions
-    async with start(send_first_letter(style, mail, render, approval=True), strict=True) as job:
+    async with start(send_first_letter(style, mail, render, approval=True)) as job:
         await approve_all(job)
         await job.reaches("SUCCEEDED")
     assert mail.received == ["render"] * (len(versions) + 2) + [versions[-1]]

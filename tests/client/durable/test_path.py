@@ -39,7 +39,7 @@ class LargerOrder:
     currency: str = "eur"
 
 
-def deploys(style, mail, run):
+def deploys(style, mail):
     """Return pairs of functions that make the code before and after a change. The code sends one email."""
 
     def send(to, text="Hello"):
@@ -52,9 +52,6 @@ def deploys(style, mail, run):
 
         return define
 
-    def once(**options):
-        return lambda: lambda to: style.done(run.once("email", to, send, **options))
-
     return {
         "reworded": (effect("Hello"), effect("Hi")),
         "reworded with a lookup": (effect("a", in_doubt=lambda *_: None), effect("b", in_doubt=lambda *_: None)),
@@ -65,21 +62,17 @@ def deploys(style, mail, run):
         "key changed": (effect(key="to"), effect(key=("to", "text"))),
         "key function changed": (effect(key=lambda to: to), effect(key=lambda to: to.upper())),
         "field added to the key": (effect(key="to", form=Order), effect(key="to", form=LargerOrder)),
-        "to the decorator": (once(), effect()),
-        "from the decorator": (effect(), once()),
-        "from the decorator with a key": (effect(key="to"), once()),
     }
 
 
 @pytest.mark.parametrize("same", [True, False])
-@pytest.mark.parametrize("change", deploys(None, None, None))
+@pytest.mark.parametrize("change", deploys(None, None))
 async def test_code_change_between_attempts_holds_occurrence_until_resolved(start, style, mail, change, same):
     results = []
 
     async def handler(run):
-        if change != "from the decorator with a key":  # There, the old function stays in the code.
-            definitions._keyed.clear()
-        send = deploys(style, mail, run)[change][run.attempt > 1]()
+        definitions._keyed.clear()
+        send = deploys(style, mail)[change][run.attempt > 1]()
         for to in CUSTOMERS:
             results.append(await send(to))
             fail_first(run)
@@ -153,7 +146,7 @@ async def test_resolving_effect_as_not_done_does_not_unblock_other_effects(start
 @pytest.mark.parametrize("rejected", CUSTOMERS)
 async def test_correct_resolutions_repeat_no_effect(start, style, mail, rejected):
     mail.faults = {rejected: [429]}
-    send = style.effect(lambda to, cents, at: mail.send(to))
+    send = style.effect(lambda to, cents, at: mail.send(to), one_write=True)
 
     async def handler(run):
         for to in CUSTOMERS:
@@ -184,11 +177,11 @@ async def test_changed_effect_is_in_doubt_once_even_if_error_is_caught(start, st
     assert mail.received == ["ann"]
 
 
-async def test_older_form_after_an_unstored_step_is_held(start, style, mail):
+async def test_new_effect_after_an_unstored_step_is_held(start, style, mail):
     draft = style.step(lambda: uuid.uuid4().hex * 30_000, name="draft")  # too large to store
 
     async def handler(run):
-        await style.done(run.once("mail", (await draft())[:32], mail.send))
+        await style.effect(mail.send)((await draft())[:32])
         fail_first(run)
 
     async with start(handler) as job:
@@ -232,7 +225,7 @@ async def test_timed_out_effect_with_changed_arguments_is_held(start, style, mai
 @pytest.mark.parametrize("in_doubt", ["raise", "repeat", lambda to: None])
 async def test_rejected_effect_stays_rejected_after_its_fallback(start, style, mail, in_doubt):
     mail.faults = {"email": [429]}
-    send = style.effect(mail.send, in_doubt=in_doubt)
+    send = style.effect(mail.send, in_doubt=in_doubt, one_write=True)
 
     async def handler(run):
         try:
@@ -246,34 +239,44 @@ async def test_rejected_effect_stays_rejected_after_its_fallback(start, style, m
     assert mail.received == ["sms"]
 
 
-async def test_rejected_effect_may_change_its_arguments(start, style, mail):
+@pytest.mark.parametrize("key", [None, "to"])
+async def test_rejected_effect_needs_a_key_to_change_its_arguments(start, style, mail, key):
     mail.faults = {"bob": [429]}
-    send = style.effect(lambda to, text: mail.send(to))
+    send = style.effect(lambda to, text: mail.send(to), key=key, one_write=True)
 
     async def handler(run):
         await send("ann", "Hello")
-        await send("bob", run.attempt)
+        await send("bob", min(run.attempt, 2))
 
     async with start(handler) as job:
+        if key is None:
+            assert "give the effect key=" in (await job.doubt()).error
+            await job.accept_new_path()
         await job.reaches("SUCCEEDED")
     assert mail.received == ["ann", "bob"]
 
 
 @pytest.mark.parametrize("key", ["to", lambda to, text: {"to": to}])
-async def test_effects_with_keys_may_be_skipped_by_later_attempts(start, style, mail, key):
+@pytest.mark.parametrize("is_step", [False, True])
+async def test_shrinking_list_needs_a_step_despite_keys(start, style, mail, key, is_step):
     draft = style.step(lambda to: uuid.uuid4().hex)
     send = style.effect(lambda to, text: mail.send(to), key=key)
     report = style.effect(lambda: mail.send("boss"), name="report")
 
+    async def list_unsent():
+        return [each for each in CUSTOMERS if each not in mail.received]
+
     async def handler(run):
-        for to in [each for each in CUSTOMERS if each not in mail.received]:
+        for to in await (style.step(list_unsent) if is_step else list_unsent)():
+            is_new = to not in mail.received
             await send(to, await draft(to))
-            raise tenure.NotNow(after=0.01)
+            if is_new:
+                raise tenure.NotNow(after=0.01)
         await report()
 
     async with start(handler) as job:
-        await job.reaches("SUCCEEDED")
-    assert mail.received == [*CUSTOMERS, "boss"]
+        await (job.reaches("SUCCEEDED") if is_step else job.doubt())
+    assert mail.received == ([*CUSTOMERS, "boss"] if is_step else ["ann"])
 
 
 @pytest.mark.parametrize("loss", ["too large", "unreadable"])
@@ -292,7 +295,7 @@ async def test_lost_step_result_holds_occurrence_instead_of_repeating_effect(sta
     assert mail.received == ["bank"]
 
 
-@pytest.mark.parametrize("kind", ["step", "effect", "run.step"])
+@pytest.mark.parametrize("kind", ["step", "effect"])
 async def test_effects_inside_replayed_step_do_not_count_as_skipped(start, style, mail, kind):
     send = style.effect(mail.send)
 
@@ -307,8 +310,7 @@ async def test_effects_inside_replayed_step_do_not_count_as_skipped(start, style
 
     async def handler(run):
         for to in CUSTOMERS:
-            function = serve if not isinstance(run, tenure.SyncRun) else style.handler(serve)
-            await (style.done(run.step("serve", function, to)) if kind == "run.step" else outer(to))
+            await outer(to)
             fail_first(run)
 
     async with start(handler) as job:
@@ -318,9 +320,9 @@ async def test_effects_inside_replayed_step_do_not_count_as_skipped(start, style
 
 async def test_retried_effect_skips_completed_nested_effects(start, style, mail):
     mail.faults = {"bob": [429]}
-    send = style.effect(mail.send)
+    send = style.effect(mail.send, one_write=True)
 
-    @style.effect
+    @style.effect(one_write=True)
     async def send_all():
         for to in CUSTOMERS:
             await send(to)
@@ -352,18 +354,6 @@ async def test_effects_before_loaded_checkpoint_do_not_count_as_skipped(start, s
         else:
             assert ("bob" if reworded else "ann") in (await job.doubt()).error
             assert mail.received == ["ann", "bob"]
-
-
-async def test_run_once_with_changed_arguments_repeats_without_hold(start, style, mail):
-    style.effect(mail.send)
-
-    async def handler(run):
-        await style.done(run.once("mail", ["ann", run.attempt], lambda to, text: mail.send(to)))
-        fail_first(run)
-
-    async with start(handler) as job:
-        await job.reaches("SUCCEEDED")
-    assert mail.received == ["ann", "ann"]
 
 
 @pytest.mark.parametrize("changes", [False, True])
@@ -458,7 +448,7 @@ async def test_thread_pool_inherits_the_run_context(address, mail):
     names = [f"c{number}" for number in range(40)]
     mail.faults = {"c39": [429]}
     draft = tenure.step(lambda to: uuid.uuid4().hex)
-    send = tenure.effect(lambda to, text: mail.send(to))
+    send = tenure.effect(lambda to, text: mail.send(to), one_write=True)
 
     def handler(run):
         with ThreadPoolExecutor(8) as pool:

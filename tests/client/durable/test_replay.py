@@ -10,6 +10,7 @@ import uuid
 import pytest
 import requests
 import tenure
+from tenure._api.run import state_of
 
 from tests.client.durable.support import fail_first, retry, triggered
 
@@ -40,7 +41,7 @@ async def charge_either(charge):
 @with_and_without_key
 async def test_fallback_outlasts_errors_of_a_later_call(start, style, mail, key):
     mail.faults = {"visa": [429], "receipt": [429, 429]}
-    send = style.effect(mail.send, key=key)
+    send = style.effect(mail.send, key=key, one_write=True)
 
     async def handler(run):
         try:
@@ -160,7 +161,7 @@ async def test_result_that_came_during_the_fallback_stays_too_late(address, mail
 
 async def test_error_that_is_raised_again_releases_no_other(start, style, mail):
     mail.faults = {"visa": [429], "receipt": [429, 429]}
-    send = style.effect(mail.send, key="to")
+    send = style.effect(mail.send, key="to", one_write=True)
 
     async def handler(run):
         await charge_either(send)
@@ -179,7 +180,7 @@ async def test_error_that_is_raised_again_releases_no_other(start, style, mail):
 @pytest.mark.parametrize(("key", "shrinks"), [(None, False), ("to", False), ("to", True)])
 async def test_batch_recovers_in_its_second_counted_attempt(start, style, mail, key, shrinks, ending):
     mail.faults = {"ann": [429], "eve": [429]}
-    send = style.effect(mail.send, key=key)
+    send = style.effect(mail.send, key=key, one_write=True)
 
     async def handler(run):
         failures = []
@@ -193,13 +194,16 @@ async def test_batch_recovers_in_its_second_counted_attempt(start, style, mail, 
             raise {"own": ValueError("some failed"), "first": failures[0], "last": failures[-1], "group": group}[ending]
 
     async with start(handler, attempts_max=2) as job:
+        if shrinks:
+            assert "Make the work list a step" in (await job.doubt()).error
+            await job.accept_new_path()
         assert (await job.reaches("SUCCEEDED")).reason == ""
     assert sorted(mail.received) == list(USERS)
 
 
 async def test_failing_batch_leaves_an_earlier_fallback_alone(start, style, mail):
     mail.faults = {"visa": [429], "bob": [429, 429]}
-    send = style.effect(mail.send, key="to")
+    send = style.effect(mail.send, key="to", one_write=True)
 
     async def handler(run):
         await charge_either(send)
@@ -216,7 +220,7 @@ async def test_failing_batch_leaves_an_earlier_fallback_alone(start, style, mail
 
 async def test_batch_that_keeps_failing_uses_up_its_attempts(start, style, mail):
     mail.faults = {"ann": [429] * 10}
-    send = style.effect(mail.send)
+    send = style.effect(mail.send, one_write=True)
 
     async def handler(run):
         for to in USERS:
@@ -231,9 +235,9 @@ async def test_batch_that_keeps_failing_uses_up_its_attempts(start, style, mail)
 
 
 @with_and_without_key
-async def test_repeated_fallback_is_held(start, style, mail, key):
+async def test_fallback_outlasts_the_handlers_own_errors(start, style, mail, key):
     mail.faults = {"visa": [429]}
-    charge = style.effect(mail.send, key=key)
+    charge = style.effect(mail.send, key=key, one_write=True)
 
     async def handler(run):
         await charge_either(charge)
@@ -241,16 +245,14 @@ async def test_repeated_fallback_is_held(start, style, mail, key):
             raise ValueError("not yet")
 
     async with start(handler) as job:
-        assert "amex" in (await job.doubt()).error
-        await job.accept_new_path()
-        await job.reaches("SUCCEEDED")
-    assert mail.received == ["amex", "visa"]
+        assert (await job.reaches("SUCCEEDED")).reason == "effects_not_done: 1"
+    assert mail.received == ["amex"]
 
 
 @with_and_without_key
 async def test_retry_of_a_success_does_what_was_not_done(start, style, mail, key):
     mail.faults = {"ann": [429]}
-    send = style.effect(mail.send, key=key)
+    send = style.effect(mail.send, key=key, one_write=True)
 
     async def handler(run):
         for to in USERS:
@@ -264,7 +266,8 @@ async def test_retry_of_a_success_does_what_was_not_done(start, style, mail, key
     assert mail.received == ["bob", "eve", "ann"]
 
 
-async def test_other_answer_after_a_release_is_held(start, style, mail):
+@pytest.mark.parametrize("has_fallback", [False, True])
+async def test_other_answer_is_held_unless_a_fallback_stays(start, style, mail, has_fallback):
     ask = style.step(lambda model: model if mail.received or model == "small" else 1 / 0, name="ask")
     send = style.effect(lambda to, code: mail.send(to), name="send", key="to")
 
@@ -272,15 +275,18 @@ async def test_other_answer_after_a_release_is_held(start, style, mail):
         try:
             code = await ask("large")
         except ZeroDivisionError:
-            code = await ask("small")
+            code = await ask("small") if has_fallback else None
         await send("create", code)
         if run.attempt < 3:
             raise ValueError("not yet")
         await send("mail", code)
 
     async with start(handler) as job:
-        assert "other arguments" in (await job.doubt()).error
-    assert mail.received == ["create"]
+        if has_fallback:
+            await job.reaches("SUCCEEDED")
+        else:
+            assert "other arguments" in (await job.doubt()).error
+    assert mail.received == (["create", "mail"] if has_fallback else ["create"])
 
 
 # ---- doubts ------------------------------------------------------------------------------------------------------
@@ -370,7 +376,7 @@ async def test_lookup_without_an_answer_holds(start, style, mail, found):
 
 
 async def test_unknown_outcome_that_leaves_the_list_is_a_doubt(start, style, mail):
-    mail.faults = {"ann": ["reset"]}
+    mail.faults = {"eve": ["reset"]}
     pay = style.effect(mail.send, key="to", in_doubt=lambda to: None)
 
     async def handler(run):
@@ -378,7 +384,12 @@ async def test_unknown_outcome_that_leaves_the_list_is_a_doubt(start, style, mai
             await pay(to)
 
     async with start(handler) as job:
-        assert (await job.settle(happened=True)).detail == "ann"
+        await job.reaches("UNKNOWN")
+        doubts = await job.client.effects_in_doubt(job.name)
+        (abandoned,) = (each for each in doubts if not each.stands_for)
+        assert (abandoned.detail, len(doubts)) == ("eve", 2)  # The other one asks about the path.
+        await job.client.settle_effect(abandoned, happened=True, reason="checked")
+        await job.accept_new_path()
         assert (await job.reaches("SUCCEEDED")).reason == ""
     assert mail.received == list(USERS)
 
@@ -445,14 +456,14 @@ async def test_order_does_not_wait_for_an_item_that_left_the_list(address, mail)
         fail_first(run)
 
     async with triggered(address, handler, **NEVER_QUIET) as job:
-        await job.reaches("SUCCEEDED")
+        assert "returned without reaching the earlier effect send (ann)" in (await job.doubt()).error
     assert sorted(mail.received) == list(USERS)
 
 
 async def test_retried_item_takes_no_later_items_password(start, style, mail):
     mail.faults = {"ann": [429]}
     accounts = []
-    reserve = style.effect(mail.send, key="to")
+    reserve = style.effect(mail.send, key="to", one_write=True)
     new_password = style.step(lambda: uuid.uuid4().hex, name="new_password")
     create = style.effect(lambda user, password: accounts.append(password), name="create", key="user")
 
@@ -475,17 +486,20 @@ async def test_shared_line_needs_steps_with_different_arguments(start, style, ma
     mail.faults = {"email": [429]}
     numbers = itertools.count(1)
     new_number = style.step(lambda purpose: next(numbers), name="new_number")
-    send = style.effect(mail.send)
+    send = style.effect(mail.send, one_write=True)
 
     async def draw(purpose):
         return await new_number(purpose)
 
+    async def deliver(to):
+        await send(to)  # Calls from one line look like a batch, whose failed items are tried again.
+
     async def handler(run):
         try:
-            await send("email")
+            await deliver("email")
         except requests.HTTPError:
             await draw("letter")
-        await send(f"receipt-{await draw(later_purpose)}")
+        await deliver(f"receipt-{await draw(later_purpose)}")
         if run.attempt < 3:  # The second attempt finishes nothing new, so the third tries the email again.
             raise tenure.NotNow(after=0.01)
 
@@ -498,7 +512,7 @@ async def test_password_of_an_item_that_left_the_list_is_not_mailed(start, style
     mail.faults = {"bob": [429]}
     new_password = style.step(lambda: uuid.uuid4().hex, name="new_password")
     create = style.effect(lambda user, password: None, name="create", key="user")
-    send = style.effect(lambda user, password: mail.send(user), name="send", key="user")
+    send = style.effect(lambda user, password: mail.send(user), name="send", key="user", one_write=True)
 
     async def handler(run):
         for user in [each for each in USERS if each not in mail.received]:
@@ -540,21 +554,30 @@ async def test_merged_changed_and_skipped_effects_are_named(start, style, mail, 
     async def handler(run):
         for usd in (10, 25, 10):
             await charge(usd)
-        for to in USERS[run.attempt - 1 : 2]:
-            await send(to, run.attempt)
-        fail_first(run)
+        if mail.received:
+            await send("bob", "Hi")
+            return
+        await send("ann", "Hello")
+        await send("bob", "Hello")
+        raise ValueError("a later failure")
 
     async with start(handler) as job:
+        assert "10}) was called again with identical arguments" in (await job.doubt()).error
+        await job.accept_new_path()
+        assert "without reaching the earlier effect send (ann)" in (await job.doubt()).error
+        await job.accept_new_path()
         await job.reaches("SUCCEEDED")
-    assert "10}) was called again with identical arguments" in caplog.text
     assert "25})" not in caplog.text
     assert "send (bob) has already happened with other arguments" in caplog.text
-    assert "send (ann) happened in an earlier attempt" in caplog.text
+    assert mail.received == ["ann", "bob"]
 
 
-async def test_open_hold_of_the_path_stops_the_attempt_after_a_deferral(start, style, mail, monkeypatch):
+@pytest.mark.parametrize(("is_stopped", "held_attempt"), [(False, 2), (True, 3)])
+async def test_open_hold_of_the_path_outlasts_a_deferral_or_stop(
+    start, style, mail, monkeypatch, is_stopped, held_attempt
+):
     mail.faults = {"visa": [429]}
-    send = style.effect(mail.send, key="to")
+    send = style.effect(mail.send, key="to", one_write=True)
 
     async def handler(run):
         with monkeypatch.context() as patch:
@@ -565,12 +588,15 @@ async def test_open_hold_of_the_path_stops_the_attempt_after_a_deferral(start, s
             except requests.HTTPError:
                 await send("amex")
             except tenure.RecordUnknown:
+                if is_stopped:
+                    state_of(run).cancel("stopped")  # as a shutdown does when its time is over
+                    raise
                 raise tenure.NotNow(after=0.01) from None
         fail_first(run)
         await send("receipt")
 
     async with start(handler) as job:
-        assert (await job.reaches("UNKNOWN")).attempt == 3
+        assert (await job.reaches("UNKNOWN")).attempt == held_attempt
         assert mail.received == ["amex"]
         await job.accept_new_path()
         await job.reaches("SUCCEEDED")

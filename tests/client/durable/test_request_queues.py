@@ -119,7 +119,7 @@ async def run_all(function, count, **options):
             if isinstance(result, BaseException):
                 raise result
 
-    return await testing.run(tenure.Agent("bot", strict=bool(options)).job("send")(handler), attempts=2)
+    return await testing.run(handler, attempts=2)
 
 
 @pytest.mark.gate
@@ -129,7 +129,6 @@ async def run_all(function, count, **options):
     [
         (Worker, {}, "succeeded"),
         (Chain, {}, "succeeded"),
-        (Worker, {1: 429, 3: 429}, "succeeded"),
         (Chain, {3: 429}, "held"),  # The effect before it has seen only that rejection.
         (Worker, {3: "lost"}, "held"),
         (Chain, {3: "lost"}, "held"),
@@ -140,6 +139,14 @@ async def test_queue_delivers_each_message_at_most_once(kind, script, state, opt
     assert (await run_all(kind(chat, 6).send, 6, **options)).state == state
     assert max(chat.delivered.values()) == 1
     assert state == "held" or chat.delivered.total() == 6
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(("one_write", "state"), [(False, "held"), (True, "succeeded")])
+async def test_rejection_behind_a_queue_needs_one_write(one_write, state):
+    chat = Chat({1: 429, 3: 429})
+    assert (await run_all(Worker(chat, 6).send, 6, one_write=one_write)).state == state
+    assert (max(chat.delivered.values()), chat.delivered.total()) == (1, 6 if one_write else 4)
 
 
 async def test_swallowed_loss_behind_a_queue_is_one_doubt():
@@ -237,7 +244,7 @@ async def test_cancellation_during_the_wait_keeps_the_success():
     chat = Chat()
     chat.gates[0] = asyncio.Event()
 
-    @tenure.effect
+    @tenure.effect(key=lambda: "greeting")
     async def send():
         chat.spawn(chat.post(0))
         await chat.started[0].wait()
@@ -273,7 +280,7 @@ def test_pool_started_by_a_plain_effect_sends_once(status, state, monkeypatch):
     def post(number):
         httpx2.Client(transport=httpx2.MockTransport(handle)).post(URL, content=str(number)).raise_for_status()
 
-    @tenure.effect
+    @tenure.effect(one_write=True)
     def send(number):
         if has_returned.is_set():
             post(number)

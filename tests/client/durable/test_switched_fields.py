@@ -30,7 +30,7 @@ from tenure.v1 import overview_pb2, overview_pb2_grpc
 
 from tests.client.durable.support import Async, fail_first
 from tests.client.models.loops.test_state import Kind, run_agent
-from tests.client.models.loops.test_strict_state import play, twice
+from tests.client.models.loops.test_state_holds import play, twice
 from tests.support.waiting import eventually
 
 Status = enum.Enum("Status", "OPEN PAID")
@@ -66,7 +66,7 @@ async def test_only_a_lost_field_is_doubtful(start, style, caplog, old, new):
 
     cases = {}
     for how in ("undisturbed", "reloaded", "lost", "lost in a step"):
-        async with start(handler, strict=True) as job:
+        async with start(handler) as job:
             await job.reaches("SUCCEEDED")
             cases[job.name] = how
             assert "has changed self.paid" in caplog.text and "assign it outside the call" in caplog.text
@@ -89,7 +89,6 @@ def test_explore_names_the_field_and_the_remedy():
     def finish(how):
         done.append(how)
 
-    @tenure.Agent("shop", strict=True).job("order")
     def handler(run):
         order = Payable(False)
         order.pay()

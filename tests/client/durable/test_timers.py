@@ -71,7 +71,10 @@ async def test_timeout_around_several_steps(address, mail, loser, is_removed):
         fail_first(run)
 
     async with triggered(address, handler, quiet_s=QUIET_S) as job:
-        await job.reaches("SUCCEEDED")
+        if is_removed:
+            assert "without reaching the earlier effect send (apology)" in (await job.doubt()).error
+        else:
+            await job.reaches("SUCCEEDED")
     assert mail.received == (["apology", "answer"] if is_removed else ["apology"])
 
 

@@ -1,4 +1,4 @@
-"""A strict agent's effect commits its own writes. tests/applications has the libraries beyond SQLite."""
+"""An effect commits its own writes. tests/applications has the libraries beyond SQLite."""
 
 import asyncio
 import sqlite3
@@ -10,8 +10,6 @@ from types import SimpleNamespace
 import pytest
 import tenure
 from tenure import testing
-
-from tests.client.durable.support import strict
 
 INSERT = "insert into bookings values (?)"
 every_policy = pytest.mark.parametrize("in_doubt", ["raise", "repeat", lambda *_: None])
@@ -44,7 +42,6 @@ def test_caught_rejection_still_fails_the_run(db, options):
         with db:
             db.execute(INSERT, [invoice])
 
-    @strict
     def handler(run):
         with suppress(tenure.InvalidArgument), db:
             db.execute("begin")
@@ -54,7 +51,7 @@ def test_caught_rejection_still_fails_the_run(db, options):
     assert result.state == "failed"
     assert "Commit before the call" in result.error
     assert (result.approval_requests, list_committed(db)) == ((), [])
-    assert testing.run(strict(lambda run: book(1))).state == "succeeded"
+    assert testing.run(lambda run: book(1)).state == "succeeded"
     assert list_committed(db) == [1]
 
 
@@ -64,7 +61,6 @@ def test_effect_without_a_commit_is_held_although_caught(db, in_doubt):
     def book():
         db.execute(INSERT, [1])
 
-    @strict
     def handler(run):
         with db, suppress(Exception):
             book()
@@ -82,7 +78,7 @@ def test_failure_is_not_done_only_after_a_rollback(db, rolls_back, state):
             db.rollback()
         raise tenure.NotDone("sold out")
 
-    assert testing.run(strict(lambda run: book()), attempts=2).state == state
+    assert testing.run(lambda run: book(), attempts=2).state == state
 
 
 @pytest.mark.parametrize(("writer", "state"), [("handler", "failed"), ("lookup", "held"), (None, "succeeded")])
@@ -96,7 +92,6 @@ def test_lookup_cannot_confirm_an_uncommitted_row(db, writer, state):
     def book():
         raise TimeoutError
 
-    @strict
     def handler(run):
         if run.attempt == 2 and writer == "handler":
             db.execute(INSERT, [1])
@@ -111,7 +106,7 @@ def test_replay_inside_a_transaction_is_harmless(db):
         with db:
             db.execute(INSERT, [invoice])
 
-    assert testing.run(strict(lambda run: [book(1), db.execute("begin").close(), book(1)])).state == "succeeded"
+    assert testing.run(lambda run: [book(1), db.execute("begin").close(), book(1)]).state == "succeeded"
 
 
 @pytest.mark.parametrize(("commits", "state"), [(True, "succeeded"), (False, "held")])
@@ -134,7 +129,6 @@ async def test_concurrent_effect_answers_for_its_transaction(db, commits, state,
     async def mail():
         db.execute("select 1")
 
-    @strict
     async def handler(run):
         booking = asyncio.create_task(book())
         await has_begun.wait()
@@ -160,7 +154,7 @@ def test_threads_share_a_connection_under_a_lock(db):
             db.execute(INSERT, [invoice])
 
     with ThreadPoolExecutor(8) as pool:
-        assert testing.run(strict(lambda run: list(pool.map(book, range(60))))).state == "succeeded"
+        assert testing.run(lambda run: list(pool.map(book, range(60)))).state == "succeeded"
     assert list_committed(db) == list(range(60))
 
 
@@ -181,7 +175,7 @@ def test_enclosing_effect_answers_for_inner_writes(db, in_doubt, fails, state, r
             if fails:
                 raise tenure.NotDone("sold out")
 
-    assert (testing.run(strict(lambda run: order()), attempts=2).state, list_committed(db)) == (state, rows)
+    assert (testing.run(lambda run: order(), attempts=2).state, list_committed(db)) == (state, rows)
 
 
 def test_enclosing_effect_does_not_hide_the_handlers_transaction(db):
@@ -193,7 +187,7 @@ def test_enclosing_effect_does_not_hide_the_handlers_transaction(db):
     def order():
         book()
 
-    assert testing.run(strict(lambda run: [db.execute("begin").close(), order()]), attempts=2).state == "held"
+    assert testing.run(lambda run: [db.execute("begin").close(), order()], attempts=2).state == "held"
 
 
 @pytest.mark.gate
@@ -206,6 +200,4 @@ def test_explore_finds_a_missing_commit(db):
         outbox.append("booked")
 
     with pytest.raises(AssertionError, match="inside one effect"):
-        testing.explore(
-            strict(lambda run: book()), effects={"email": outbox}, setup=db.rollback, faults=["crash"]
-        ).assert_ok()
+        testing.explore(lambda run: book(), effects={"email": outbox}, setup=db.rollback, faults=["crash"]).assert_ok()

@@ -1,4 +1,4 @@
-"""An effect that ends inside a transaction warns once. tests/applications has the libraries beyond SQLite."""
+"""Finding an open transaction. tests/applications has the libraries beyond SQLite."""
 
 import functools
 import sqlite3
@@ -58,13 +58,19 @@ def test_check_runs_no_code_of_an_argument():
 
 
 @pytest.mark.parametrize("commits", [False, True])
-def test_effect_without_a_commit_warns_once(db, caplog, commits):
+def test_inner_effect_without_a_commit_warns_once(db, caplog, commits):
     @tenure.effect
     def book(invoice):
         db.execute("insert into bookings values (?)", [invoice])
         if commits:
             db.commit()
 
+    @tenure.effect
+    def order():
+        with db:
+            book(1)
+            book(2)
+
     warn_once.cache_clear()
-    tenure.testing.run(lambda run: [book(1), book(2)])
+    assert tenure.testing.run(lambda run: order()).state == "succeeded"
     assert caplog.text.count("open database transaction") == (not commits)

@@ -155,7 +155,7 @@ def test_claimed_effect_is_proof_that_nothing_happened():
     detail = error_pb2.ErrorDetail(reason="EFFECT_CLAIMED", outcome=error_pb2.OUTCOME_DEFINITE)
     error = replayed(errors.from_detail(grpc.StatusCode.FAILED_PRECONDITION.value[0], "claimed", detail))
     assert type(error) is tenure.RecordInProgress
-    assert outcome_of(error, strict=True) == "not_done"
+    assert outcome_of(error) == "not_done"
 
 
 def test_response_is_kept_without_credentials():

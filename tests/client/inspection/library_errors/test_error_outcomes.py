@@ -73,11 +73,11 @@ def test_errors_are_classified_through_their_cause_chains(error: BaseException, 
     assert outcome_of(error) == expected
 
 
-def test_request_stopped_by_budget_is_not_done_in_strict_mode() -> None:
+def test_request_stopped_by_budget_is_not_done() -> None:
     stopped = errors.Definite("over budget")
     Mark.STOPPED_A_REQUEST.put_on(stopped)
     for error in (stopped, linked(ValueError(), cause=stopped)):
-        assert (outcome_of(error), outcome_of(error, strict=True)) == (None, "not_done")
+        assert outcome_of(error) == "not_done"
 
 
 def test_the_error_that_the_caller_was_handling_is_ignored() -> None:
@@ -120,8 +120,8 @@ print(*sorted({"aiohttp", "httpx", "requests", "smtplib", "urllib3"} & set(sys.m
     ("script", "expected"),
     [
         *[([each], "in_doubt") for each in ("hang", "reset", "close", "garbage", "body hang", "body close")],
-        *[([each], "in_doubt") for each in ("408", "500", "502", "504")],
-        *[([each], "not_done") for each in ("400", "404", "429", "503", "529")],
+        *[([each], "in_doubt") for each in ("408", "500", "502", "503", "504")],
+        *[([each], "not_done") for each in ("400", "404", "429", "later", "529")],
         (["303", "404"], "in_doubt"),
     ],
     ids=str,
@@ -132,11 +132,11 @@ def test_urllib_errors_are_classified(script: list[str], expected: str) -> None:
 
 
 @pytest.mark.parametrize(("action", "expected"), [("503", "in_doubt"), ("later", "not_done")])
-def test_strict_mode_treats_503_as_not_done_only_with_retry_after(action: str, expected: str) -> None:
+def test_503_is_not_done_only_with_retry_after(action: str, expected: str) -> None:
     with serving(Http, action) as server:
         error: Any = error_of(lambda: post(server.url))
-    assert outcome_of(error, strict=True) == outcome_of_response(error.fp, strict=True) == expected
-    assert outcome_of(error) == outcome_of_response(error.fp, strict=False) == "not_done"
+    assert outcome_of(error) == outcome_of_response(error.fp) == expected
+    assert outcome_of(error, trusts_503=True) == outcome_of_response(error.fp, trusts_503=True) == "not_done"
 
 
 def test_urllib_connect_failure_is_not_done(monkeypatch: pytest.MonkeyPatch) -> None:

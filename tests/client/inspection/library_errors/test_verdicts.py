@@ -13,7 +13,7 @@ CASES = [case for cases in TABLE["rules"].values() for case in cases if case.get
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
 def test_verdict_follows_the_shared_table(case):
     given = case["given"]
-    options = {"is_strict": "strict" in given, "has_one_write": "oneWrite" in given, "may_repeat": "repeats" in given}
+    options = {"has_one_write": "oneWrite" in given, "may_repeat": "repeats" in given}
     assert decide_verdict(Evidence(case["evidence"]), **options) is Verdict(case["then"])
 
 

@@ -1,8 +1,7 @@
-"""A strict run that has left an earlier attempt's path, or has merged two effects, needs one answer."""
+"""A run that has left an earlier attempt's path, or has merged two effects, needs one answer."""
 
 import asyncio
 import contextlib
-import functools
 
 import pytest
 import tenure
@@ -13,11 +12,6 @@ from tenure._jobs import views
 from tests.client.durable.support import asked, fail_first, triggered, wait_for_successes
 
 pytestmark = pytest.mark.process
-
-
-@pytest.fixture
-def strict(start):
-    return functools.partial(start, strict=True)
 
 
 @pytest.fixture
@@ -45,7 +39,7 @@ async def accept(job, text):
 
 @pytest.mark.parametrize("scope", ["occurrence", "job"])
 @pytest.mark.parametrize("how", ["error", "deferral", "hand-over", "approval"])
-async def test_other_branch_is_held_before_it_acts(strict, effect, mail, how, scope):
+async def test_other_branch_is_held_before_it_acts(start, effect, mail, how, scope):
     ship = effect("ship", scope=scope)
     refund = effect("refund", scope=scope)
     close = effect("close", approval=how == "approval")
@@ -57,7 +51,7 @@ async def test_other_branch_is_held_before_it_acts(strict, effect, mail, how, sc
         state_of(run).stopping.wants_hand_over = run.attempt == 1 and how == "hand-over"
         await close(7)
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         if how == "approval":
             await approve(job)
         await job.doubt()
@@ -67,7 +61,7 @@ async def test_other_branch_is_held_before_it_acts(strict, effect, mail, how, sc
 
 
 @pytest.mark.parametrize("is_same_work", [False, True])
-async def test_answer_about_one_effect_is_not_asked_again(strict, effect, mail, is_same_work):
+async def test_answer_about_one_effect_is_not_asked_again(start, effect, mail, is_same_work):
     ship = effect("ship")
     refund = effect("refund")
 
@@ -77,14 +71,14 @@ async def test_answer_about_one_effect_is_not_asked_again(strict, effect, mail, 
             raise ValueError("a later failure")
 
     mail.faults = {"refund7": [429]}
-    async with strict(handler, attempts_max=10) as job:
+    async with start(handler, attempts_max=10) as job:
         await job.settle(happened=is_same_work)
         await job.reaches("SUCCEEDED")
     assert mail.received == (["ship7"] if is_same_work else ["ship7", "refund7"])
 
 
 @pytest.mark.parametrize("key", [None, "order"])
-async def test_early_return_is_held(strict, effect, mail, key):
+async def test_early_return_is_held(start, effect, mail, key):
     charge = effect("charge", key)
 
     async def handler(run):
@@ -92,12 +86,12 @@ async def test_early_return_is_held(strict, effect, mail, key):
             await charge(7)
         fail_first(run)
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         await accept(job, "returned without reaching the earlier effect charge")
     assert mail.received == ["charge7"]
 
 
-async def test_accepted_list_is_held_if_it_shrinks_again(strict, effect, mail):
+async def test_accepted_list_is_held_if_it_shrinks_again(start, effect, mail):
     charge = effect("charge")
 
     async def handler(run):
@@ -105,7 +99,7 @@ async def test_accepted_list_is_held_if_it_shrinks_again(strict, effect, mail):
             await charge(order)
             raise ValueError("a later failure")
 
-    async with strict(handler, attempts_max=10) as job:
+    async with start(handler, attempts_max=10) as job:
         assert "Make the work list a step" in (await job.doubt()).error
         await job.accept_new_path()
         await accept(job, "returned without reaching the earlier effect charge")
@@ -126,7 +120,7 @@ async def test_concurrent_list_may_change_only_its_order(address, mail, second, 
         await asyncio.create_task(work())
         fail_first(run)
 
-    async with triggered(address, handler, (0, 0), strict=True) as job:
+    async with triggered(address, handler, (0, 0)) as job:
         await (accept(job, "Make the work list a step") if is_held else job.reaches("SUCCEEDED"))
     assert sorted(mail.received) == ["a", "b", "c"]
 
@@ -144,33 +138,33 @@ async def test_concurrency_does_not_excuse_the_same_value(address, mail):
         await asyncio.gather(refund(7) if mail.received else ship(7))
         fail_first(run)
 
-    async with triggered(address, handler, (0.05, 0.05), strict=True) as job:
+    async with triggered(address, handler, (0.05, 0.05)) as job:
         assert "refund" in (await job.doubt()).error
     assert mail.received == ["ship"]
 
 
 @pytest.mark.parametrize("is_approved", [False, True])
-async def test_return_needs_the_approved_effect(strict, effect, mail, is_approved):
+async def test_return_needs_the_approved_effect(start, effect, mail, is_approved):
     refund = effect("refund", approval=True)
 
     async def handler(run):
         if run.attempt == 1:
             await refund(7)
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         await approve(job, is_approved)
         await (accept(job, "refund-7, which a person has approved") if is_approved else job.reaches("SUCCEEDED"))
     assert mail.received == []
 
 
-async def test_accepted_path_excuses_no_later_approval(strict, effect):
+async def test_accepted_path_excuses_no_later_approval(start, effect):
     refund = effect("refund", approval=True)
 
     async def handler(run):
         if run.attempt in (1, 3):
             await refund(run.attempt)
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         await approve(job)
         await job.accept_new_path()
         await approve(job)
@@ -178,7 +172,7 @@ async def test_accepted_path_excuses_no_later_approval(strict, effect):
 
 
 @pytest.mark.parametrize("how", ["raised", "in a step", "deferred", "raised later", "full store"])
-async def test_return_needs_the_effect_that_ended_an_attempt(strict, style, effect, mail, how, monkeypatch):
+async def test_return_needs_the_effect_that_ended_an_attempt(start, style, effect, mail, how, monkeypatch):
     mail.faults = {"ship7": [429]}
     ship = effect("ship")
     report = effect("report")
@@ -207,14 +201,14 @@ async def test_return_needs_the_effect_that_ended_an_attempt(strict, style, effe
         if run.attempt == 2:
             raise ValueError("a later failure")
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         await accept(job, "which an earlier attempt has left undone")
     assert "ship7" not in mail.received
 
 
 @pytest.mark.parametrize("is_called_again", [False, True])
 @pytest.mark.parametrize("has_fallback", [False, True])
-async def test_caught_rejection_succeeds(strict, effect, mail, has_fallback, is_called_again):
+async def test_caught_rejection_succeeds(start, effect, mail, has_fallback, is_called_again):
     mail.faults = {"text7": [404] * 5}
     text = effect("text")
     write = effect("write")
@@ -228,14 +222,14 @@ async def test_caught_rejection_succeeds(strict, effect, mail, has_fallback, is_
         if run.attempt < 3:
             raise ValueError("a later failure")
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["write7"] * has_fallback
 
 
 @pytest.mark.parametrize("is_called_again", [False, True])
 @pytest.mark.parametrize("how", ["rejected", "approved", "abandoned"])
-async def test_another_occurrence_may_take_over(strict, effect, mail, how, is_called_again):
+async def test_another_occurrence_may_take_over(start, effect, mail, how, is_called_again):
     mail.faults = {"pay7": {"rejected": [429], "approved": [], "abandoned": ["reset"]}[how]}
     pay = effect("pay", scope="job", approval=how == "approved", in_doubt="repeat")
     is_broken = how == "approved"
@@ -247,7 +241,7 @@ async def test_another_occurrence_may_take_over(strict, effect, mail, how, is_ca
         if is_listed:
             await pay(7)
 
-    async with strict(handler, attempts_max=1) as job:
+    async with start(handler, attempts_max=1) as job:
         if how == "approved":
             await approve(job)
         await job.reaches("FAILED")
@@ -264,14 +258,14 @@ async def test_another_occurrence_may_take_over(strict, effect, mail, how, is_ca
     assert mail.received == received
 
 
-async def test_effect_without_job_scope_is_never_taken_over(strict, effect, mail):
+async def test_effect_without_job_scope_is_never_taken_over(start, effect, mail):
     refund = effect("refund", approval=True)
 
     async def handler(run):
         if run.attempt == 1 or not mail.received:
             await refund(7)
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         await approve(job)
         await wait_for_successes(job, 1)
         await job.client.trigger_job(job.name)
@@ -279,7 +273,24 @@ async def test_effect_without_job_scope_is_never_taken_over(strict, effect, mail
         assert "a person has approved" in (await job.doubt()).error
 
 
-async def test_each_merge_needs_its_own_answer(strict, effect, mail):
+async def test_accepted_path_excuses_no_effect_of_the_held_attempt(start, effect, mail):
+    mail.faults = {"ship7": [429]}
+    ship = effect("ship")
+    charge = effect("charge", None)
+
+    async def handler(run):
+        if run.attempt == 1:
+            await ship(7)
+        await charge(5 if run.attempt == 2 else 6)
+
+    async with start(handler) as job:
+        assert "which an earlier attempt has left undone" in (await job.doubt()).error
+        await job.accept_new_path()
+        assert "has not reached the earlier effect charge" in (await job.doubt()).error
+    assert mail.received == ["charge5"]
+
+
+async def test_each_merge_needs_its_own_answer(start, effect, mail):
     charge = effect("charge", None)
 
     async def handler(run):
@@ -287,7 +298,7 @@ async def test_each_merge_needs_its_own_answer(strict, effect, mail):
             with contextlib.suppress(Exception):
                 await charge(amount)
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         assert "give it key=" in (await job.doubt()).error
         assert mail.received == ["charge5"]
         await job.accept_new_path()
@@ -295,7 +306,7 @@ async def test_each_merge_needs_its_own_answer(strict, effect, mail):
     assert mail.received == ["charge5", "charge6"]
 
 
-async def test_accepted_merge_excuses_no_other_path(strict, effect, mail):
+async def test_accepted_merge_excuses_no_other_path(start, effect, mail):
     ship = effect("ship")
     charge = effect("charge", None)
 
@@ -306,13 +317,13 @@ async def test_accepted_merge_excuses_no_other_path(strict, effect, mail):
         await charge(5)
         await charge(5)
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         await job.accept_new_path()
         await accept(job, "without reaching the earlier effect ship")
     assert mail.received == ["ship7", "charge5"]
 
 
-async def test_merge_with_a_replayed_step_is_held(strict, style, effect, mail):
+async def test_merge_with_a_replayed_step_is_held(start, style, effect, mail):
     charge = effect("charge", None)
 
     @style.step
@@ -324,12 +335,12 @@ async def test_merge_with_a_replayed_step_is_held(strict, style, effect, mail):
         fail_first(run)
         await charge(5)
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         await accept(job, "was called again")
     assert mail.received == ["charge5"]
 
 
-async def test_keyed_repeat_and_retry_loop_succeed(strict, effect, mail):
+async def test_keyed_repeat_and_retry_loop_succeed(start, effect, mail):
     mail.faults = {"charge5": [429, 429]}
     ship = effect("ship")
     charge = effect("charge", None)
@@ -343,14 +354,14 @@ async def test_keyed_repeat_and_retry_loop_succeed(strict, effect, mail):
         await ship(7)
         fail_first(run)
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["charge5", "ship7"]
 
 
 @pytest.mark.parametrize("returns_early", [False, True])
 @pytest.mark.parametrize("cover", ["step", "effect", "checkpoint"])
-async def test_stored_result_hides_no_skipped_effect(strict, style, effect, mail, cover, returns_early):
+async def test_stored_result_hides_no_skipped_effect(start, style, effect, mail, cover, returns_early):
     charge = effect("charge")
     ship = effect("ship")
 
@@ -372,12 +383,12 @@ async def test_stored_result_hides_no_skipped_effect(strict, style, effect, mail
         if run.attempt == 2:
             raise ValueError("a later failure")
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         await (accept(job, "the earlier effect charge") if returns_early else job.reaches("SUCCEEDED"))
     assert mail.received == (["charge7"] if returns_early else ["charge7", "ship7"])
 
 
-async def test_rejected_fallback_is_not_due_after_recovery(strict, effect, mail):
+async def test_rejected_fallback_is_not_due_after_recovery(start, effect, mail):
     mail.faults = {"text7": [429], "write7": [429]}
     text = effect("text")
     write = effect("write")
@@ -390,6 +401,6 @@ async def test_rejected_fallback_is_not_due_after_recovery(strict, effect, mail)
         if run.attempt == 2:
             raise ValueError("a later failure")
 
-    async with strict(handler) as job:
+    async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["text7"]

@@ -1,0 +1,248 @@
+"""``idempotent`` and ``begin`` repeat work only on their author's word, and a run's keys are on its path."""
+
+import asyncio
+import contextlib
+import subprocess
+import sys
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import requests
+import tenure
+from tenure._base.runtime.drivers import run_blocking
+
+from tests.client.durable import support
+from tests.client.durable.failing_effects import ChatError, chat, post, post_with_retry, request, run
+from tests.client.durable.support import fail_first, triggered_by_agent
+from tests.client.failing_servers import Http, serving
+
+pytestmark = pytest.mark.process
+
+
+def decline(server):
+    if not request(server).ok:
+        raise tenure.NotDone
+
+
+@contextlib.asynccontextmanager
+async def decorated(form, address, function, **options):
+    """Yield an async function that calls the idempotent ``function``."""
+    key = uuid.uuid4().hex
+    options["key"] = lambda: key
+
+    async def asynchronous():
+        return function()
+
+    if form == "client":
+        async with tenure.connect(address) as client:
+            yield client.idempotent(**options)(function)
+    elif form == "sync client":
+        with await asyncio.to_thread(tenure.connect_sync, address) as client:
+            yield lambda: asyncio.to_thread(client.idempotent(**options)(function))
+    else:
+        agent = tenure.Agent("shop", address)
+        once = agent.idempotent(**options)
+        try:
+            yield once(asynchronous) if form == "agent" else lambda: asyncio.to_thread(once(function))
+        finally:
+            await agent.close()
+
+
+UNKNOWN = tenure.RecordUnknown
+every_form = pytest.mark.parametrize("form", ["client", "sync client", "agent", "sync agent"])
+
+
+@every_form
+@pytest.mark.parametrize(
+    ("send", "fault", "options", "then"),
+    [
+        (post, "reset", {}, UNKNOWN),
+        (post, "429", {}, UNKNOWN),
+        (post, "503", {}, UNKNOWN),
+        (chat, "403", {}, UNKNOWN),
+        (request, "403", {}, UNKNOWN),
+        (post_with_retry, "reset", {}, UNKNOWN),
+        (decline, "429", {}, None),
+        (post, "429", {"one_write": True}, None),
+        (chat, "403", {"one_write": True}, None),
+        (chat, "502", {"one_write": True}, UNKNOWN),
+        (post, "reset", {"on_owner_loss": "retry"}, None),
+        (post, "429", {"other_errors": "in_doubt"}, UNKNOWN),
+        (chat, "403", {"other_errors": "not_done"}, None),
+        (post, "reset", {"other_errors": "not_done"}, UNKNOWN),
+        (post, "reset", {"classify": lambda _: "not_done"}, None),
+        (post, "429", {"classify": lambda _: None}, UNKNOWN),
+        (post, "429", {"classify": lambda _: "in_doubt", "one_write": True}, UNKNOWN),
+        (chat, "403", {"final_errors": (ChatError,)}, tenure.RecordFailed),
+        (chat, "403", {"final_errors": (ChatError,), "on_owner_loss": "retry"}, tenure.RecordFailed),
+        (post, "429", {"classify": lambda _: 1 / 0, "one_write": True}, UNKNOWN),
+        (post, "429", {"classify": lambda _: False, "one_write": True}, UNKNOWN),
+        (post, "503", {"one_write": True}, UNKNOWN),
+        (post, "503", {"other_errors": "not_done"}, UNKNOWN),
+        (post, "later", {"one_write": True}, None),
+    ],
+)
+async def test_idempotent_repeats_only_on_its_authors_word(address, form, send, fault, options, then):
+    with serving(Http, fault, "200") as server:
+        async with decorated(form, address, lambda: send(server), **options) as call:
+            with pytest.raises((requests.RequestException, ChatError, tenure.NotDone, tenure.Indefinite)):
+                await call()
+            sent = server.requests
+            for _ in range(2):
+                with pytest.raises(then) if then else contextlib.nullcontext():
+                    await call()
+    assert server.requests == sent + (then is None)
+
+
+@every_form
+async def test_any_exception_leaves_the_key_in_doubt(address, form, mail):
+    def send():
+        mail.received.append("ann")  # Tenure cannot observe this write.
+        raise ValueError("a bug")
+
+    async with decorated(form, address, send) as call:
+        with pytest.raises(ValueError, match="a bug"):
+            await call()
+        with pytest.raises(UNKNOWN):
+            await call()
+    assert mail.received == ["ann"]
+
+
+@every_form
+@pytest.mark.parametrize(
+    ("options", "answer", "status", "repeats"),
+    [
+        *[({"on_owner_loss": "retry"}, str(each), each, True) for each in (404, 429, 500, 503)],
+        ({"other_errors": "not_done"}, "404", 404, True),
+        ({"other_errors": "not_done"}, "later", 503, True),
+        ({"other_errors": "not_done"}, "503", 503, False),
+        ({"other_errors": "not_done"}, "500", 500, False),
+    ],
+)
+async def test_error_response_is_returned_but_not_stored(address, form, options, answer, status, repeats):
+    with serving(Http, answer, "200") as server:
+        async with decorated(form, address, lambda: request(server), **options) as call:
+            assert (await call()).status_code == status
+            for _ in range(2):
+                with contextlib.nullcontext() if repeats else pytest.raises(UNKNOWN):
+                    assert (await call()).status_code == 200
+    assert server.requests == 1 + repeats
+
+
+@pytest.mark.parametrize("options", [{"classify": lambda _: None}, {"other_errors": "in_doubt"}])
+def test_options_that_retry_ignores_are_rejected(options):
+    with pytest.raises(tenure.InvalidArgument, match="have no effect with on_owner_loss='retry'"):
+        tenure.Agent("shop").idempotent(key=str, on_owner_loss="retry", **options)
+
+
+SYNC_CRASH = """
+import os, sys, tenure
+address, prefix = sys.argv[1:]
+agent = tenure.Agent("shop", address, ttl_ms=2_000)
+
+@agent.idempotent(key=lambda: f"{prefix}/idempotent")
+@agent.idempotent(key=lambda: f"{prefix}/idempotent-retry", on_owner_loss="retry")
+def crash():
+    client = agent.connect_sync()
+    begun = [client.begin(f"{prefix}/begin"), client.begin(f"{prefix}/begin-retry", on_owner_loss="retry")]
+    os._exit(7)
+
+crash()
+"""
+ASYNC_CRASH = """
+import asyncio, os, sys, tenure
+address, prefix = sys.argv[1:]
+agent = tenure.Agent("shop", address, ttl_ms=2_000)
+
+@agent.idempotent(key=lambda: f"{prefix}/idempotent")
+@agent.idempotent(key=lambda: f"{prefix}/idempotent-retry", on_owner_loss="retry")
+async def crash():
+    client = await agent.connect()
+    begun = [await client.begin(f"{prefix}/begin"), await client.begin(f"{prefix}/begin-retry", on_owner_loss="retry")]
+    os._exit(7)
+
+asyncio.run(crash())
+"""
+
+
+@pytest.mark.parametrize("program", [SYNC_CRASH, ASYNC_CRASH], ids=["sync", "async"])
+def test_crash_frees_only_keys_that_may_repeat(address, program):
+    prefix = uuid.uuid4().hex
+    assert subprocess.run([sys.executable, "-c", program, address, prefix], check=False, timeout=60).returncode == 7
+    with tenure.connect_sync(address) as client:
+        assert isinstance(client.begin(f"{prefix}/begin", wait=60), tenure.UnknownOutcome)
+        second = client.begin(f"{prefix}/begin-retry", on_owner_loss="retry", wait=60)
+        second.complete()
+        assert second.number == 2
+
+        with pytest.raises(UNKNOWN):
+            client.idempotent(key=lambda: f"{prefix}/idempotent", wait=60)(lambda: "sent")()
+        may_repeat = client.idempotent(key=lambda: f"{prefix}/idempotent-retry", on_owner_loss="retry", wait=60)
+        assert may_repeat(lambda: "sent")() == "sent"
+
+
+async def test_effect_sees_the_write_of_an_idempotent_function(address):
+    @tenure.effect(one_write=True)
+    async def outer():
+        await inner()
+        post(server)
+
+    with serving(Http, "200", "429", "200") as server:
+        async with decorated("client", address, lambda: post(server)) as inner:
+            assert (await run(support.Async(), outer)).state == "held"
+
+
+# ---- the keys of a run -------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(params=["begin", "idempotent"])
+def send(request, agent, style, mail):
+    """Return an async function that sends one email under a key of the run."""
+
+    async def through_begin(run, to):
+        client = agent.connect_sync() if isinstance(run, tenure.SyncRun) else await agent.connect()
+        begun = await style.done(client.begin(run.key(to)))
+        if isinstance(begun, tenure.Attempt | tenure.SyncAttempt):
+            mail.send(to)
+            await style.done(begun.complete())
+
+    async def through_idempotent(run, to):
+        await style.decorate(agent.idempotent(key=run.key), mail.send, {})(to)
+
+    return through_begin if request.param == "begin" else through_idempotent
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True])
+async def test_unchanged_retry_of_run_keys_succeeds(agent, address, style, send, mail, is_concurrent):
+    async def handler(run):
+        # The second attempt begins new keys too. With concurrent calls, those come first.
+        users = ["ann", "bob"] if run.attempt == 1 else ["ann", "bob", "cy", "di"]
+        if not is_concurrent:
+            for to in users:
+                await send(run, to)
+        elif isinstance(run, tenure.SyncRun):
+            with ThreadPoolExecutor(len(users)) as pool:
+                list(pool.map(lambda to: run_blocking(send(run, to)), reversed(users)))
+        else:
+            await asyncio.gather(*(send(run, to) for to in reversed(users)))
+        fail_first(run)
+
+    async with triggered_by_agent(agent, address, style.handler(handler)) as job:
+        ended = await job.reaches("SUCCEEDED")
+    assert (ended.attempt, ended.reason, sorted(mail.received)) == (2, "", ["ann", "bob", "cy", "di"])
+
+
+@pytest.mark.parametrize("instead", [[], ["bob"]])
+async def test_retry_that_skips_a_run_key_is_held(agent, address, style, send, mail, instead):
+    async def handler(run):
+        for to in ["ann"] if run.attempt == 1 else instead:
+            await send(run, to)
+        fail_first(run)
+
+    async with triggered_by_agent(agent, address, style.handler(handler)) as job:
+        assert "ann" in (await job.doubt()).error
+        assert mail.received == ["ann"]
+        await job.accept_new_path()
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", *instead]
