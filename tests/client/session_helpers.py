@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from tenure._api.run import Run, state_of
+import tenure
+from tenure._api.run import state_of
 from tenure._base.clock import Validity
 from tenure._session.connection.session import Hooks, Session, Timing
 from tenure.v1 import job_pb2, session_pb2
@@ -30,4 +31,4 @@ def attached_session(clock: Clock, **hooks: Any) -> Session:
 
 
 def run_of(connection, remaining_ms=60_000):
-    return state_of(Run(connection, connection.session, job_pb2.Run(job="digest", remaining_ms=remaining_ms)))
+    return state_of(tenure.Run(connection, connection.session, job_pb2.Run(job="digest", remaining_ms=remaining_ms)))

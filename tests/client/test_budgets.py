@@ -112,10 +112,13 @@ def test_threads_together_stay_within_allowance():
 
 
 async def test_cost_needed_for_next_attempt_excludes_completed_steps():
+    async def spend(run, usd):
+        run.spend(usd=usd)
+
     async def handler(run):
         run.spend(usd=0.5)
-        await run.step("draft", lambda: run.spend(usd=2))
-        await run.once("review", None, lambda: run.spend(usd=1.5))
+        await tenure.step(spend, name="draft")(run, 2)
+        await tenure.effect(spend, name="review")(run, 1.5)
         async with run.reserve(usd=2):
             raise AssertionError("it does not fit")
 
@@ -139,17 +142,18 @@ def test_failed_calls_are_not_a_need(error, in_step):
             with suppress(type(error)), run.reserve(usd=2):
                 raise error
 
-    assert need_of(lambda run: run.step("ask", lambda: ask(run)) if in_step else ask(run), 5) == 2.5
+    assert need_of(lambda run: tenure.step(ask)(run) if in_step else ask(run), 5) == 2.5
 
 
 def test_failed_call_in_a_finished_step_does_not_hide_another_need():
+    @tenure.step
     def ask(run):
         with run.reserve(usd=2) as reservation:
             reservation.doubt()
 
     def handler(run):
         run.spend(usd=1)
-        run.step("ask", lambda: ask(run))
+        ask(run)
         with run.reserve(usd=3):
             raise AssertionError("it does not fit")
 
@@ -168,6 +172,7 @@ def test_answered_calls_without_usage_are_a_need():
 @pytest.mark.parametrize(("questions", "need"), [("aaa", 2), ("abc", 6), ("aab", 4)])
 def test_only_the_last_try_of_a_failed_step_is_a_need(questions, need):
     def handler(run):
+        @tenure.step
         def ask(_question):
             with run.reserve(usd=2) as reservation:
                 reservation.settle(usd=2)
@@ -175,7 +180,7 @@ def test_only_the_last_try_of_a_failed_step_is_a_need(questions, need):
 
         for question in questions:
             with suppress(ValueError):
-                run.step("ask", ask, question)
+                ask(question)
 
     assert need_of(handler, 5) == need
 

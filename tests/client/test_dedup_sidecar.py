@@ -107,7 +107,7 @@ async def test_function_reruns_unless_its_failure_is_permanent(
     calls = 0
     async with tenure.connect(sidecar.address) as client:
 
-        @client.idempotent(key=lambda n: f"k{n}", final_errors=(ValueError,))
+        @client.idempotent(key=lambda n: f"k{n}", final_errors=(ValueError,), on_owner_loss="retry")
         async def work(n: int) -> int:
             nonlocal calls
             calls += 1

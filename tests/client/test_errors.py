@@ -22,7 +22,7 @@ def rpc_error(error: error_pb2.OperationError, *, details: bytes | None = None) 
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, details=error.message)
 
 
-def decode(error: grpc.aio.AioRpcError, *, read_only: bool = False) -> errors.TenureError:
+def decode(error: grpc.aio.AioRpcError, *, read_only: bool = False) -> tenure.TenureError:
     return errors.from_rpc_error(error, error.trailing_metadata(), read_only=read_only)
 
 
@@ -52,7 +52,7 @@ def test_rich_errors_are_decoded() -> None:
     ],
 )
 def test_each_rejection_has_its_exception_type(
-    code: grpc.StatusCode, reason: str, kind: type[errors.TenureError]
+    code: grpc.StatusCode, reason: str, kind: type[tenure.TenureError]
 ) -> None:
     error = decode(rpc_error(refusal(code, reason)))
     assert type(error) is kind
@@ -79,12 +79,12 @@ def test_invalid_details_fall_back_to_status_code() -> None:
 
 
 def test_errors_expose_field_and_first_revision() -> None:
-    assert errors.InvalidArgument("m", facts={"field": "ttl_ms"}).field == "ttl_ms"
-    assert errors.Compacted("m", facts={"first_revision": "17"}).first_revision == 17
-    assert errors.Compacted("m", facts={"first_revision": "x"}).first_revision == 0
+    assert tenure.InvalidArgument("m", facts={"field": "ttl_ms"}).field == "ttl_ms"
+    assert tenure.Compacted("m", facts={"first_revision": "17"}).first_revision == 17
+    assert tenure.Compacted("m", facts={"first_revision": "x"}).first_revision == 0
 
 
 def test_call_cancelled_by_a_stopping_sidecar_can_fail_over() -> None:
     cancelled = grpc.StatusCode.CANCELLED.value[0]
-    assert type(errors.from_detail(cancelled, "", None, read_only=True)) is errors.Unavailable
-    assert type(errors.from_detail(cancelled, "", None)) is errors.Indefinite
+    assert type(errors.from_detail(cancelled, "", None, read_only=True)) is tenure.Unavailable
+    assert type(errors.from_detail(cancelled, "", None)) is tenure.Indefinite

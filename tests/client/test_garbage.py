@@ -64,14 +64,24 @@ async def test_sync_call_leaves_no_garbage(address):
     await asyncio.to_thread(calls)
 
 
+@tenure.effect
+async def mail():
+    return "sent"
+
+
+@tenure.effect
+def mail_sync():
+    return "sent"
+
+
 async def in_loop(run):
     await run.checkpoint("half")
-    return await run.once("mail", {}, lambda: "sent")
+    return await mail()
 
 
 def in_thread(run):
     run.checkpoint("half")
-    return run.once("mail", {}, lambda: "sent")
+    return mail_sync()
 
 
 @pytest.mark.parametrize("handler", [in_loop, in_thread])

@@ -8,17 +8,17 @@ from typing import Any, cast
 import grpc
 import pytest
 import tenure
-from tenure._api.jobs.options import JobOptions, job_spec
+from tenure._api.jobs.options import job_spec
 from tenure._jobs.undefined_jobs import unknown
 from tenure.v1 import job_pb2
 
 from tests.client.double import Double, refusal
 
-REQUIRED: JobOptions = {"owner": "me", "runbook_url": "https://runbooks.test/x"}
+REQUIRED: tenure.JobOptions = {"owner": "me", "runbook_url": "https://runbooks.test/x"}
 
 
 def spec(**options: Any) -> job_pb2.JobSpec:
-    return job_spec(cast(JobOptions, {**REQUIRED, **options}))
+    return job_spec(cast(tenure.JobOptions, {**REQUIRED, **options}))
 
 
 def test_durations_are_seconds_and_omitted_options_stay_unset() -> None:
@@ -30,7 +30,7 @@ def test_durations_are_seconds_and_omitted_options_stay_unset() -> None:
 
 
 def test_none_means_option_is_omitted() -> None:
-    assert spec(**dict.fromkeys(JobOptions.__annotations__.keys() - REQUIRED.keys())) == spec()
+    assert spec(**dict.fromkeys(tenure.JobOptions.__annotations__.keys() - REQUIRED.keys())) == spec()
 
 
 def test_each_schedule_kind_is_converted() -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from decimal import Decimal
 
 import pytest
-from tenure._base.fingerprint import fingerprint
+import tenure
 from tenure._inspection.identity.arguments import digest
 from tenure._inspection.identity.hashing import CHARACTERS_MIN, EMPTY_HASH, Conversations, start_step_hash
 
@@ -20,7 +20,7 @@ def test_step_digest_equals_digest_of_whole(value: object) -> None:
 @pytest.mark.parametrize("leaf", ['é\ud800"\n', -(10**30), True, None, (), {}, 1.0, 0.5])
 def test_digest_of_plain_data_equals_fingerprint(leaf: object) -> None:
     conversation = [{"role": "user", "content": (leaf, {"b": leaf, "a": [leaf]})}]
-    assert digest(conversation) == fingerprint(conversation).hex()
+    assert digest(conversation) == tenure.fingerprint(conversation).hex()
 
 
 def test_number_and_text_as_keys_differ() -> None:

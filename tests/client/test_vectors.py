@@ -12,16 +12,11 @@ from typing import Any
 import pytest
 import tenure
 import tenure.testing
-from tenure._api.run import encode_value
-from tenure._base.fingerprint import fingerprint
-from tenure._base.serialization import JsonSerializer
+from tenure._base.serialization import encode_value
 from tenure._durable.calls import current_call
-from tenure._durable.forms.older_forms import once_effect, once_policy
 from tenure._inspection.codec import codec
-from tenure._inspection.identity.arguments import step_identity
 from tenure._inspection.library_errors.error_outcomes import NOT_DONE, outcome_of_status
 from tenure._jobs.active_run import ActiveRun
-from tenure._jobs.unawaited import Unawaited
 from tenure.v1 import job_pb2
 
 NOTATION: dict[str, Callable[[Any], object]] = {
@@ -36,15 +31,10 @@ VECTORS = json.loads(
     (Path(__file__).resolve().parents[2] / "clients" / "conformance" / "vectors.json").read_text(),
     object_hook=lambda fields: NOTATION[fields["@"]](fields["of"]) if "@" in fields else fields,
 )
-RUN: Any = SimpleNamespace(key=str, unawaited=Unawaited())
-RAISE = once_policy("raise")
 FORMS: dict[str, Callable[[Any], str]] = {
-    "fingerprint": lambda value: fingerprint(value).hex(),
-    "effect": lambda value: once_effect(RUN, "email", value, print, None, None, "raise", RAISE)._call.key,
-    "step": lambda value: "step-" + step_identity("draft", [(value,), {}], None),
-    "step_by_key": lambda value: "step-" + step_identity("draft", [(), {}], value),
+    "fingerprint": lambda value: tenure.fingerprint(value).hex(),
     "step_result": lambda value: codec.encode(value).decode(),
-    "effect_result": lambda value: JsonSerializer().dumps(value).decode(),
+    "effect_result": lambda value: tenure.JsonSerializer().dumps(value).decode(),
     "payload": lambda value: encode_value(value, "payload").decode(),
 }
 

@@ -133,10 +133,14 @@ async def first_use_in_threads():
 
 
 async def first_step_in_shutdown():
+    @tenure.step
+    async def add(first, second):
+        return first + second
+
     async def handler(run):
         started.release()
         await stopping.wait()
-        result.append(await run.step("sum", sum, [1, 2]))
+        result.append(await add(1, 2))
         run.spend(usd=0)
 
     stopping = asyncio.Event()

@@ -1,19 +1,19 @@
 """Each part of the client works without the later ones, and attaches when it is first needed."""
 
+import ast
 import asyncio
 import inspect
 import json
 import os
+import pkgutil
 import shutil
 import subprocess
 import sys
 import typing
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import tenure
-from tenure import _exports
 from tenure._api import wiring
 from tenure._api.run import state_of
 
@@ -22,6 +22,7 @@ from tests.support.waiting import eventually
 
 PACKAGE = Path(tenure.__file__).parent
 PARTS = ["_election", "_jobs", "_inspection", "_durable", "_models"]
+PUBLIC_MODULES = ["frameworks", "metering", "postgres", "providers", "redis", "temporal", "testing", "v1", "version"]
 # 0.6 times what a leader loaded in release 0.5.0. That figure left the stubs out, and this limit includes them.
 LEADER_LINES_MAX = 20_800
 
@@ -132,17 +133,27 @@ def test_first_step_in_a_shutdown_imports_nothing(address):
     assert (found["result"], found["late"]) == ([3], [])
 
 
-def test_name_first_read_under_a_patch_keeps_no_mock(monkeypatch):
-    original = tenure.Agent
-    monkeypatch.delitem(vars(tenure), "Agent")
-    with mock.patch("tenure._api.agent.Agent") as patched:
-        assert tenure.Agent is patched
-    assert tenure.Agent is original
+def test_lazy_names_equal_the_imports_for_type_checkers():
+    source = ast.parse((PACKAGE / "__init__.py").read_text())
+    (block,) = [each for each in source.body if isinstance(each, ast.If) and ast.unparse(each.test) == "TYPE_CHECKING"]
+    # Type checkers export an import only if it has the form `name as name`.
+    typed = {(line.module, each.name, each.asname) for line in block.body for each in line.names}
+    lazy = {(f"tenure.{module}", name, name) for name, module in tenure._HOMES.items()}
+    assert typed == lazy | {("tenure", "providers", "providers")}
+    assert tenure.__all__ == sorted(name for _, name, _ in lazy)
+    assert not [name for name in tenure.__all__ if not hasattr(tenure, name)]
 
 
-def test_lazy_names_equal_the_typed_exports():
-    assert tenure.__all__ == _exports.__all__
-    assert not [name for name in tenure.__all__ if getattr(tenure, name) is not getattr(_exports, name)]
+def test_steps_and_effects_have_only_the_decorators():
+    assert not hasattr(tenure, "once")
+    for run in (tenure.Run, tenure.SyncRun):
+        assert not hasattr(run, "step")
+        assert not hasattr(run, "once")
+
+
+def test_top_of_the_package_holds_only_its_parts():
+    found = {module.name for module in pkgutil.iter_modules([str(PACKAGE)])}
+    assert found == {"__main__", "_api", "_base", "_session", *PARTS, *PUBLIC_MODULES}
 
 
 @pytest.mark.parametrize("name", ["Agent", "Client", "SyncClient", "Run", "SyncRun"])

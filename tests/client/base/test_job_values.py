@@ -241,7 +241,7 @@ def test_serializers_run_in_the_users_thread() -> None:
 async def test_handler_returns_what_its_step_returned() -> None:
     sent: list[str] = []
 
-    @tenure.effect
+    @tenure.effect(one_write=True)
     async def mail(name: str) -> None:
         sent.append(name)
 

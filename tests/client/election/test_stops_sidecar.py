@@ -27,7 +27,7 @@ key_waits.KEYS_TIMEOUT_S = 60
 logging.basicConfig(stream=sys.stdout, level=logging.INFO)
 agent = tenure.Agent("sender")
 
-@agent.idempotent(key=str, on_owner_loss="unknown", other_errors="in_doubt")
+@agent.idempotent(key=str)
 async def send(number):
     reader, writer = await asyncio.open_unix_connection(sys.argv[1])
     writer.write(b"%d\\n" % number)

@@ -48,7 +48,7 @@ def in_virtual_time(test):
 
         async def main():
             await asyncio.sleep(15)
-            async with tenure.connect("n1:1", tenant="sim", insecure=True, strict=True) as world.client:
+            async with tenure.connect("n1:1", tenant="sim", insecure=True) as world.client:
                 await test(world=world, **arguments)
 
         with patch_client_and_api(cluster), mock.patch.object(io_loop, "PING_INTERVAL_S", 5):

@@ -6,8 +6,8 @@ import asyncio
 import time
 
 import pytest
+import tenure
 from tenure import testing
-from tenure._base import errors
 from tenure._jobs import account as accounts
 from tenure._jobs.account import Account
 from tenure.v1 import budget_pb2, job_pb2
@@ -88,7 +88,7 @@ async def test_overspend_is_reported_and_exhausted_budget_stops_run(monkeypatch)
     await asyncio.sleep(0)  # lets the task start its delay
     cluster.account.spend(None, 6)
     await eventually(lambda: cluster.reports)
-    with pytest.raises(errors.OverBudget) as raised:
+    with pytest.raises(tenure.OverBudget) as raised:
         cluster.account.spend(None, 1)
     await asyncio.sleep(0)
     cluster.tasks[0].cancel()
@@ -107,13 +107,13 @@ async def test_reservations_of_other_runs_do_not_stop_a_run():
 async def test_a_report_is_repeated_through_an_outage(caplog, tokens, warnings):
     cluster = Cluster({"tokens": 10})
     cluster.share = {"tokens": 20}
-    cluster.answers += [errors.Unavailable("no leader"), errors.OperationTimeout("no answer")]
+    cluster.answers += [tenure.Unavailable("no leader"), tenure.OperationTimeout("no answer")]
     cluster.account.charge(None, tokens)
     assert await cluster.totals() == [(tokens, 0)] * 3
     assert caplog.text.count("has spent more than its allowance") == warnings
 
 
-@pytest.mark.parametrize("error", [errors.RunEnded("lost"), errors.InvalidArgument("unknown", reason="FIELD_REQUIRED")])
+@pytest.mark.parametrize("error", [tenure.RunEnded("lost"), tenure.InvalidArgument("unknown", reason="FIELD_REQUIRED")])
 async def test_a_rejected_report_is_not_repeated_every_second(error):
     cluster = Cluster(level=0)
     cluster.answers.append(error)
@@ -131,7 +131,7 @@ async def test_a_rejected_report_is_not_repeated_every_second(error):
 async def test_older_sidecar_gets_total_without_unconfirmed_cost(level, expected):
     cluster = Cluster(level=level)
     if level:
-        cluster.answers.append(errors.InvalidArgument("unknown", reason="UNKNOWN_FIELD"))
+        cluster.answers.append(tenure.InvalidArgument("unknown", reason="UNKNOWN_FIELD"))
     for tokens in (5, 1):
         cluster.account.charge(None, tokens, in_doubt=True)
         await cluster.totals()
@@ -164,7 +164,7 @@ async def test_spending_resumes_after_blocking_reservation_is_settled():
     cluster.account.take(None, 80)
     cluster.account.spend(None, 30)
     await cluster.totals()
-    with pytest.raises(errors.OverBudget):
+    with pytest.raises(tenure.OverBudget):
         cluster.account.spend(None, 0)
     cluster.account.charge(None, 10, 0, 80)
     cluster.account.spend(None, 1)

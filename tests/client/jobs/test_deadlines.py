@@ -7,7 +7,7 @@ import threading
 
 import pytest
 import tenure
-from tenure._api.run import Run, state_of
+from tenure._api.run import state_of
 from tenure._jobs import deadlines, handlers
 from tenure._session.connection.session import CONFIRMING_MAX
 from tenure.v1 import job_pb2, session_pb2
@@ -25,7 +25,7 @@ def assigned(connection, remaining_ms, built_after_ms=0):
     """Return a run whose message was built this long after cluster time was CLUSTER_MS."""
     deadline_ms = CLUSTER_MS + built_after_ms + remaining_ms
     message = job_pb2.Run(job="digest", remaining_ms=remaining_ms, deadline_ms=deadline_ms)
-    run = state_of(Run(connection, connection.session, message))
+    run = state_of(tenure.Run(connection, connection.session, message))
     deadlines.set_deadline(run)
     return run
 

@@ -65,10 +65,15 @@ def test_open_transaction_prevents_an_early_hand_over(commits):
         if commits:
             database.commit()
 
+    @tenure.effect
+    def book_and_commit(number):
+        book(number)
+        database.commit()
+
     def handler(run):
-        book(1)
+        book_and_commit(1)
         find_run().stopping.durations = EffectDurations(lambda: 0)
-        book(2)
+        book_and_commit(2)
 
     with closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
         database.execute("create table booking (number)")

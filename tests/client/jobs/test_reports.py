@@ -7,7 +7,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 import tenure
-from tenure._base import errors
 from tenure._jobs.reports import Reports
 
 from tests.client.session_helpers import run_of
@@ -16,11 +15,11 @@ from tests.client.session_helpers import run_of
 @pytest.mark.parametrize(
     ("raised", "flags"),
     [
-        ([errors.TooLarge("state")], set()),
-        ([errors.UnsupportedType("state")], set()),
-        ([errors.RunEnded("over")], {"retryable", "worker_stopped"}),
-        ([errors.Unavailable("away")], {"retryable", "worker_stopped"}),
-        ([errors.Unavailable("away"), KeyError()], {"retryable"}),
+        ([tenure.TooLarge("state")], set()),
+        ([tenure.UnsupportedType("state")], set()),
+        ([tenure.RunEnded("over")], {"retryable", "worker_stopped"}),
+        ([tenure.Unavailable("away")], {"retryable", "worker_stopped"}),
+        ([tenure.Unavailable("away"), KeyError()], {"retryable"}),
         ([tenure.NotNow()], {"retryable", "not_now"}),
         ([tenure.NotNow(), KeyError()], {"retryable"}),
     ],
@@ -46,6 +45,6 @@ async def test_cancelled_run_uses_an_attempt_only_if_it_timed_out(connection, ca
 
 
 async def test_outcome_report_is_retried_after_call_timeout(connection):
-    connection.call = AsyncMock(side_effect=[errors.Unavailable("away"), errors.OperationTimeout("silent"), None])
+    connection.call = AsyncMock(side_effect=[tenure.Unavailable("away"), tenure.OperationTimeout("silent"), None])
     await Reports(connection).report_failure(run_of(connection), "failed")
     assert connection.call.call_count == 3

@@ -117,7 +117,7 @@ async def test_begun_effect_outlasts_the_wait_for_steps(world):
     assert world.requests == {"upload": 1, "inner": 1}
 
 
-@pytest.mark.parametrize("kind", ["step", "effect", "older step", "reservation", "checkpoint"])
+@pytest.mark.parametrize("kind", ["step", "effect", "reservation", "checkpoint"])
 @in_virtual_time
 async def test_failed_handler_finishes_only_its_begun_steps(world, kind):
     ask = step_of(world)
@@ -131,8 +131,6 @@ async def test_failed_handler_finishes_only_its_begun_steps(world, kind):
     @tenure.effect
     async def send(): ...
 
-    async def think(): ...
-
     async def reserve():
         async with world.run.reserve(usd=1) as reservation:
             reservation.free()
@@ -141,7 +139,6 @@ async def test_failed_handler_finishes_only_its_begun_steps(world, kind):
         calls = {
             "step": lambda: ask("late", 0),
             "effect": send,
-            "older step": lambda: run.step("think", think),
             "reservation": reserve,
             "checkpoint": lambda: run.checkpoint("done"),
         }

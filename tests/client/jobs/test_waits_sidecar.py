@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import tenure
 from tenure._base.default_waits import DefaultWait
-from tenure._models.metering.limits import SyncLimit
 from tenure._session.connection.connection import Connection
 
 from tests.client.jobs.slow_world import JOB, PRICE, RESERVED, SlowWorld
@@ -30,7 +29,7 @@ class Threads(SlowWorld):
         assert self.may_answer.wait(60)
 
     def limit(self, wait):
-        return SyncLimit(self.client.limit("model", wait=wait), self.client._connection.io_thread)
+        return tenure.SyncLimit(self.client.limit("model", wait=wait), self.client._connection.io_thread)
 
     async def start(self, task, width, **options):
         @self.client.job("research", **JOB, **options)
@@ -53,7 +52,7 @@ class Threads(SlowWorld):
 
 @pytest.fixture
 async def world(sidecar):
-    async with tenure.connect(f"unix:{sidecar.socket}", strict=True) as client:
+    async with tenure.connect(f"unix:{sidecar.socket}") as client:
         made = Threads(client)
         yield made
         made.may_answer.set()

@@ -121,6 +121,7 @@ async def test_after_a_kill_the_next_attempt_repeats_no_effect(sidecar: Process)
         killed.kill()
         await killed.wait()
 
+        @tenure.effect(name="mail")
         async def send(to: str) -> str:
             raise AssertionError(f"a second mail to {to}")
 
@@ -128,9 +129,9 @@ async def test_after_a_kill_the_next_attempt_repeats_no_effect(sidecar: Process)
 
         @client.job("digest")
         async def handler(run: tenure.Run) -> None:
-            receipts.append(await run.once("mail", {"to": "ann"}, send))
+            receipts.append(await send("ann"))
             with pytest.raises(tenure.RecordUnknown, match=r"mail is in doubt.*tenure dedup resolve digest-"):
-                await run.once("mail", {"to": "bob"}, send)
+                await send("bob")
 
         async with working(client):
             held = await until_ended(client, "digest", state="unknown")

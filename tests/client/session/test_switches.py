@@ -9,7 +9,7 @@ import grpc
 import pytest
 import tenure
 from tenure._session.connection.switch_cache import Switches
-from tenure._session.switches import SwitchState, switch_info
+from tenure._session.switches import switch_info
 from tenure.v1 import session_pb2, switch_pb2
 
 from tests.client.double import Double, refusal
@@ -68,26 +68,26 @@ async def test_close_during_call_raises_indefinite(server: Double) -> None:
 
 
 def test_switch_state_has_no_truth_value() -> None:
-    for state in SwitchState:
+    for state in tenure.SwitchState:
         with pytest.raises(TypeError, match="no truth value"):
             bool(state)
 
 
 def test_switch_state_is_initially_unknown() -> None:
     switches = Switches(5.0, False, Clock())
-    assert switches.state(None) is SwitchState.UNKNOWN
+    assert switches.state(None) is tenure.SwitchState.UNKNOWN
     assert isinstance(switches.forbids_starting(None), tenure.SwitchStateUnknown)
     assert isinstance(switches.forbids_continuing("digest"), tenure.SwitchStateUnknown)
 
 
 async def test_strongest_applicable_switch_wins(server: Double) -> None:
     async with connected(server) as client:
-        assert client.switch_state() is SwitchState.ACTIVE
+        assert client.switch_state() is tenure.SwitchState.ACTIVE
         for mode, job, of_job, of_tenant in (
-            (PAUSE, "digest", SwitchState.PAUSED, SwitchState.ACTIVE),
-            (DRAIN, "digest", SwitchState.DRAINING, SwitchState.ACTIVE),
-            (PAUSE, "", SwitchState.DRAINING, SwitchState.PAUSED),
-            (KILL, "digest", SwitchState.KILLED, SwitchState.PAUSED),
+            (PAUSE, "digest", tenure.SwitchState.PAUSED, tenure.SwitchState.ACTIVE),
+            (DRAIN, "digest", tenure.SwitchState.DRAINING, tenure.SwitchState.ACTIVE),
+            (PAUSE, "", tenure.SwitchState.DRAINING, tenure.SwitchState.PAUSED),
+            (KILL, "digest", tenure.SwitchState.KILLED, tenure.SwitchState.PAUSED),
         ):
             server.switch(mode, job)
             await settle(client)
@@ -97,7 +97,7 @@ async def test_strongest_applicable_switch_wins(server: Double) -> None:
             assert client.switch_state() is of_tenant
         server.clear()
         await settle(client)
-        assert client.switch_state("digest") is SwitchState.ACTIVE
+        assert client.switch_state("digest") is tenure.SwitchState.ACTIVE
         with pytest.raises(ValueError, match="NAME or TENANT/NAME"):
             client.switch_state("")
 
@@ -113,22 +113,22 @@ async def test_unknown_switch_mode_or_scope_counts_as_kill(server: Double) -> No
             )
             server.push(session_pb2.Push(switches=session_pb2.SwitchesChanged(switches=[switch])))
             await settle(client)
-            assert client.switch_state("digest") is SwitchState.KILLED
+            assert client.switch_state("digest") is tenure.SwitchState.KILLED
         assert switch_info(switch).scope == "99"
 
 
 async def test_state_is_unknown_if_sidecar_sends_no_switches(server: Double) -> None:
     server.switches = None
     async with connected(server) as client:
-        assert client.switch_state() is SwitchState.UNKNOWN
+        assert client.switch_state() is tenure.SwitchState.UNKNOWN
         server.switches = session_pb2.SwitchesChanged()
         server.break_streams()
         await eventually(lambda: len(server.attaches) == 2 and client.node_id)
-        assert client.switch_state() is SwitchState.ACTIVE
+        assert client.switch_state() is tenure.SwitchState.ACTIVE
         server.switches = None
         server.break_streams()
         await eventually(lambda: len(server.attaches) == 3 and client.node_id)
-        assert client.switch_state() is SwitchState.UNKNOWN
+        assert client.switch_state() is tenure.SwitchState.UNKNOWN
 
 
 async def test_switch_set_while_disconnected_is_seen_on_reconnect(server: Double) -> None:
@@ -136,7 +136,7 @@ async def test_switch_set_while_disconnected_is_seen_on_reconnect(server: Double
         await server.stop()
         server.switch(KILL)
         await server.start()
-        await eventually(lambda: client.switch_state() is SwitchState.KILLED)
+        await eventually(lambda: client.switch_state() is tenure.SwitchState.KILLED)
 
 
 async def test_messages_of_superseded_stream_are_ignored(server: Double) -> None:
@@ -153,7 +153,7 @@ async def test_messages_of_superseded_stream_are_ignored(server: Double) -> None
         await eventually(lambda: server.operations("check_lease"))
         server.break_streams()
         await checking  # answered on the next stream
-        assert client.switch_state() is SwitchState.KILLED
+        assert client.switch_state() is tenure.SwitchState.KILLED
         assert len(server.attaches) == 2
 
 
@@ -165,18 +165,18 @@ async def test_switch_state_age_counts_from_keepalive_send(server: Double) -> No
     async with connected(server, clock, ttl_ms=60_000, switch_staleness=5.0) as client:
         async with client.guard():
             await passes(client, server, clock, 20.0)
-            assert client.switch_state() is SwitchState.ACTIVE
+            assert client.switch_state() is tenure.SwitchState.ACTIVE
         server.acknowledge = False
         await passes(client, server, clock, 3.5)
-        assert client.switch_state() is SwitchState.ACTIVE
+        assert client.switch_state() is tenure.SwitchState.ACTIVE
         await passes(client, server, clock, 1.5)
-        assert client.switch_state() is SwitchState.UNKNOWN
+        assert client.switch_state() is tenure.SwitchState.UNKNOWN
         with pytest.raises(tenure.SwitchStateUnknown):
             async with client.guard():
                 pass
         server.acknowledge = True
         await passes(client, server, clock, 5.0)
-        assert client.switch_state() is SwitchState.ACTIVE
+        assert client.switch_state() is tenure.SwitchState.ACTIVE
 
 
 async def test_guard_is_cancelled_only_when_state_becomes_stale(server: Double) -> None:
@@ -203,7 +203,7 @@ async def test_guard_survives_outage_while_session_is_valid(server: Double) -> N
             async with client.guard("digest"):
                 server.acknowledge = False
                 await passes(client, server, clock, 13.5)
-                assert client.switch_state() is SwitchState.UNKNOWN
+                assert client.switch_state() is tenure.SwitchState.UNKNOWN
                 async with client.guard("digest"):
                     pass
                 with pytest.raises(asyncio.CancelledError):
@@ -238,7 +238,7 @@ async def test_known_kill_persists_under_fail_open(server: Double) -> None:
         await settle(client)
         server.acknowledge = False
         await passes(client, server, clock, 6.0)
-        assert client.switch_state("digest") is SwitchState.UNKNOWN
+        assert client.switch_state("digest") is tenure.SwitchState.UNKNOWN
         with pytest.raises(tenure.SwitchedOff):
             async with client.guard("digest"):
                 pass

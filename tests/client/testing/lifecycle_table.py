@@ -73,6 +73,7 @@ async def respond(name: str) -> httpx2.Response:
     return httpx2.Response(given["status"], headers=given["headers"], json=given["body"], request=request)
 
 
+@tenure.effect(name="email")
 async def time_out() -> None:
     raise TimeoutError
 
@@ -88,7 +89,7 @@ async def perform(run: tenure.Run, action: str, receiver: Receiver) -> None:
             pass
         case "doubt":
             with suppress(TimeoutError):
-                await run.once("email", [], time_out)
+                await time_out()
         case "send":
             await send(argument)
         case "keyed":
@@ -113,7 +114,7 @@ async def perform(run: tenure.Run, action: str, receiver: Receiver) -> None:
             with patient:
                 (await respond(argument)).raise_for_status()
         case "post":
-            await tenure.effect(respond)(argument)
+            await tenure.effect(respond, one_write=True)(argument)
         case _:
             raise RAISED[name]()
 

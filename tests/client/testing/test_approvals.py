@@ -11,7 +11,7 @@ from tenure import testing
 refunds = []
 
 
-@tenure.effect(approval=lambda order, note="": order > 1)
+@tenure.effect(approval=lambda order, note="": order > 1, one_write=True)
 async def refund(order, note=""):
     refunds.append(order)
 

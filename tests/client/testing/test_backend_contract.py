@@ -284,7 +284,7 @@ async def test_cancel_withdraws_and_retry_takes_the_edit(client, name, sent, own
     assert sent == []
 
 
-@pytest.mark.parametrize("form", ["effect", "repeatable", "once"])
+@pytest.mark.parametrize("form", ["effect", "repeatable"])
 async def test_cancel_lets_a_begun_effect_finish(client, name, form):
     runs = []
     done = []
@@ -301,7 +301,7 @@ async def test_cancel_lets_a_begun_effect_finish(client, name, form):
     async def handler(run):
         runs.append(run)
         for number in (1, 2):
-            await (run.once("send", number, lambda n=number: send(n)) if form == "once" else effect(number))
+            await effect(number)
 
     await client.apply_job(name, **JOB)
     async with working(client):

@@ -34,12 +34,13 @@ async def test_completing_new_step_resets_deferral_backoff(monkeypatch: pytest.M
 
     monkeypatch.setattr(testing.pretend.PretendSidecar, "_retry", retry_at_once)
 
+    @tenure.step
     async def draft() -> str:
         return "text"
 
     async def handler(run: tenure.Run) -> None:
         if run.attempt >= 4:
-            await run.step("draft", draft)
+            await draft()
         if run.attempt < 6:
             raise tenure.NotNow(after=0.1)
 

@@ -535,8 +535,8 @@ async def test_a_retry_continues_the_same_occurrence(client: tenure.Client, name
 
     async def handler(run: tenure.Run) -> None:
         inputs.append((run.idempotency_key, run.json(), run.last_checkpoint or b""))
-        await run.step("draft", call, "model")
-        await run.once("email", ["ann"], call)
+        await tenure.step(call, name="draft")("model")
+        await tenure.effect(call, name="email")("ann")
         await run.checkpoint("sent")
         if run.attempt < 6:
             raise ValueError("no")
@@ -608,18 +608,19 @@ async def test_step_runs_once_across_attempts(client: tenure.Client, name: str) 
     asked: list[str] = []
     answers: list[object] = []
 
+    @tenure.step
     async def ask(question: str) -> tuple[str, datetime]:
         asked.append(question)
         return question, SOON
 
     async def handler(run: tenure.Run) -> None:
-        answers.append([await run.step("ask", ask, question) for question in ("sales", "costs", "sales")])
+        answers.append([await ask(question) for question in ("sales", "costs", "sales")])
         if run.attempt == 1:
             raise ValueError("no")
 
     async with triggered(client, name, handler):
         assert (await outcome(client, name)).state == "succeeded"
-    assert asked == ["sales", "costs"]
+    assert asked == ["sales", "costs", "sales"]
     assert answers == [[("sales", SOON), ("costs", SOON), ("sales", SOON)]] * 2
 
 
@@ -629,6 +630,7 @@ class Newsletter:
     def __init__(self) -> None:
         self.tried: list[str] = []
 
+    @tenure.effect(name="email", key="customer")
     async def send(self, customer: str) -> None:
         self.tried.append(customer)
         if self.tried == ["ann"]:
@@ -637,7 +639,7 @@ class Newsletter:
     async def handler(self, run: tenure.Run) -> None:
         for customer in ("ann", "bob"):
             with suppress(TimeoutError):
-                await run.once("email", [customer], self.send, key=customer)
+                await self.send(customer)
 
 
 @pytest.mark.parametrize(("happened", "tried"), [(True, ["ann", "bob"]), (False, ["ann", "bob", "ann"])])
@@ -713,8 +715,12 @@ async def test_changed_effect_key_after_unstorable_step_holds_occurrence(client:
     @tenure.effect(key="to")
     async def send(to: str) -> None: ...
 
+    @tenure.step
+    async def choose() -> object:
+        return object()
+
     async def handler(run: tenure.Run) -> None:
-        await run.step("choose", object)
+        await choose()
         await send("ann" if run.attempt == 1 else "bob")
         if run.attempt == 1:
             raise ValueError("no")
@@ -753,12 +759,13 @@ async def test_at_most_once_stays_held_after_doubt_is_resolved(client: tenure.Cl
 async def test_a_kill_inside_an_effect_leaves_it_in_doubt(client: tenure.Client, name: str) -> None:
     started = asyncio.Event()
 
+    @tenure.effect
     async def send() -> None:
         started.set()
         await asyncio.Event().wait()
 
     async def handler(run: tenure.Run) -> None:
-        await run.once("email", [], send)
+        await send()
 
     async with triggered(client, name, handler):
         await started.wait()
@@ -798,13 +805,16 @@ async def test_testing_run_predicts_real_cluster_outcome(
 ) -> None:
     zones: list[tuple[str, timedelta | None]] = []
 
+    @tenure.effect
     async def send() -> None:
-        if error is not None:
+        if isinstance(error, TimeoutError):
             raise error
 
     async def handler(run: tenure.Run) -> None:
         zones.append((run.zone, run.due_local.utcoffset()))
-        await run.once("email", [], send)
+        await send()
+        if error is not None:
+            raise error
 
     async with tenure.connect(real.address) as client, triggered(client, name, handler, zone="Asia/Tokyo", **options):
         assert (await outcome(client, name)).state == state

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import random
 import sys
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
@@ -22,6 +23,11 @@ CUSTOMERS = ["ann", "bob", "cy"]
 @pytest.fixture
 def outbox() -> list[Any]:
     return []
+
+
+def email(send: Callable[..., Any], **options: Any) -> Any:
+    """Return the effect of a function that makes one write."""
+    return tenure.effect(send, name="email", one_write=True, **options)
 
 
 def test_explore_prints_shortest_failing_scenario(outbox: list[Any]) -> None:
@@ -47,7 +53,7 @@ def test_explore_prints_shortest_failing_scenario(outbox: list[Any]) -> None:
 def test_long_scenario_omits_unrelated_effects(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         for number in range(20):
-            run.once("email", [number], outbox.append, in_doubt="repeat" if number == 9 else "raise")
+            email(outbox.append, in_doubt="repeat" if number == 9 else "raise")(number)
 
     (problem,) = explore(handler, effects={"email": outbox}, faults=["crash"]).problems
     assert problem.summary == "email(9) happened twice."
@@ -58,13 +64,19 @@ def test_long_scenario_omits_unrelated_effects(outbox: list[Any]) -> None:
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.gate
 def test_each_interruption_duplicates_unprotected_effect(outbox: list[Any], fault: Any, asynchronous: bool) -> None:
+    @tenure.step
+    def summarize() -> None: ...
+
+    @tenure.step
+    async def summarize_async() -> None: ...
+
     def handler(run: tenure.SyncRun) -> None:
         outbox.append("ann")
-        run.step("summarize", str)
+        summarize()
 
     async def async_handler(run: tenure.Run) -> None:
         outbox.append("ann")
-        await run.step("summarize", str)
+        await summarize_async()
 
     result = explore(async_handler if asynchronous else handler, effects={"email": outbox}, faults=[fault])
     assert (result.twice, result.never) == (["email"], [])
@@ -91,7 +103,7 @@ def test_effects_after_simulated_crash_are_ignored(outbox: list[Any], kind: str)
 
     def handler(run: tenure.SyncRun) -> None:
         try:
-            run.once("email", "ann", send)
+            email(send)("ann")
         except tenure.RecordUnknown:
             raise
         except BaseException:  # noqa: BLE001  the worst that a handler can do
@@ -132,11 +144,12 @@ def test_crash_before_unprotected_effect_loses_it(outbox: list[Any]) -> None:
 def test_varying_effect_text_is_not_a_duplicate(outbox: list[Any], model: str) -> None:
     chance = random.Random(1)
     drafts = Mock(side_effect=(f"draft {number}" for number in itertools.count()))
+    send = email(lambda text, to: outbox.append((text, to)), key="to")
 
     def handler(run: tenure.SyncRun) -> None:
         for customer in CUSTOMERS:
             text = {"random": chance.choice("ab"), "scripted": drafts(), "attempt": f"{customer} {run.attempt}"}[model]
-            run.once("email", (text, customer), lambda *email: outbox.append(email), key=customer)
+            send(text, customer)
 
     explore(handler, effects={"email": outbox, "model": drafts}, may_repeat=["model"]).assert_ok()
 
@@ -144,10 +157,12 @@ def test_varying_effect_text_is_not_a_duplicate(outbox: list[Any], model: str) -
 @pytest.mark.gate
 def test_nondeterministic_recipients_are_tolerated(outbox: list[Any]) -> None:
     chance = random.Random(2)
+    choose = tenure.step(lambda: chance.sample(CUSTOMERS, chance.randint(1, 3)), name="choose")
+    send = email(lambda to: outbox.append((to, chance.random())))
 
     def handler(run: tenure.SyncRun) -> None:
-        for customer in run.step("choose", lambda: chance.sample(CUSTOMERS, chance.randint(1, 3))):
-            run.once("email", customer, lambda to: outbox.append((to, chance.random())))
+        for customer in choose():
+            send(customer)
 
     result = explore(handler, effects={"email": outbox}, keys={"email": lambda email: email[0]})
     result.assert_ok()
@@ -158,10 +173,11 @@ def test_nondeterministic_recipients_are_tolerated(outbox: list[Any]) -> None:
 def test_effect_keys_reveal_both_duplicated_and_lost_effects() -> None:
     send = create_autospec(lambda text: None, return_value=None)
     chance = random.Random(3)
+    send_by_position = email(lambda position, text: send(text), key="position")
 
     def handler(run: tenure.SyncRun) -> None:
         for position, customer in enumerate(["ann", "bob"] if run.attempt == 1 else ["bob", "ann"]):
-            run.once("email", f"{customer} {chance.random()}", send, key=str(position))
+            send_by_position(position, f"{customer} {chance.random()}")
 
     result = explore(handler, effects={"email": send}, keys={"email": lambda text: text.split()[0]})
     assert (result.twice, result.never) == (["email"], ["email"])
@@ -171,14 +187,14 @@ def test_effect_keys_reveal_both_duplicated_and_lost_effects() -> None:
 def test_effects_in_handler_threads_are_explored(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         with ThreadPoolExecutor(3) as pool:
-            list(pool.map(lambda customer: run.once("email", customer, outbox.append), CUSTOMERS))
+            list(pool.map(email(outbox.append), CUSTOMERS))
 
     explore(handler, effects={"email": outbox}).assert_ok()
 
 
 @pytest.mark.gate
 async def test_explore_works_in_event_loop_with_sync_tool(outbox: list[Any]) -> None:
-    @tenure.once
+    @tenure.effect(key="to", one_write=True)
     def send(to: str) -> None:
         outbox.append(to)
 
@@ -192,7 +208,7 @@ async def test_explore_works_in_event_loop_with_sync_tool(outbox: list[Any]) -> 
 @pytest.mark.gate
 def test_two_interruptions_reveal_bug_in_recovery_code(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
-        run.once("email", "ann", outbox.append, in_doubt="raise" if run.attempt == 1 else "repeat")
+        email(outbox.append, in_doubt="raise" if run.attempt == 1 else "repeat")("ann")
 
     explore(handler, effects={"email": outbox}).assert_ok()
     assert explore(handler, effects={"email": outbox}, interruptions=2).twice == ["email"]
@@ -211,13 +227,22 @@ def test_a_sample_depends_only_on_its_seed(outbox: list[Any]) -> None:
     assert explore(handler, effects={"email": outbox}).seed is None
 
 
+@pytest.mark.gate
 def test_timeout_error_type_is_configurable(outbox: list[Any]) -> None:
     class SlowError(Exception):
         pass
 
-    def handler(run: tenure.SyncRun) -> None:
-        run.once("email", "ann", outbox.append)
+    @email
+    def send(to: str) -> None:
+        try:
+            outbox.append(to)
+        except SlowError as error:
+            raise tenure.NotDone from error
 
+    def handler(run: tenure.SyncRun) -> None:
+        send("ann")
+
+    explore(handler, effects={"email": outbox}).assert_ok()
     assert explore(handler, effects={"email": outbox}, timeout_error=SlowError).twice == ["email"]
 
 
@@ -226,7 +251,7 @@ def test_a_call_that_a_mock_rejects_has_not_happened() -> None:
     send = Mock(side_effect=[ConnectionRefusedError(), None])
 
     def handler(run: tenure.SyncRun) -> None:
-        run.once("email", "ann", send)
+        email(send)("ann")
 
     explore(handler, effects={"email": send}).assert_ok()
 
@@ -236,7 +261,7 @@ def test_a_handler_that_cannot_resume_is_reported(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         if run.last_checkpoint:
             raise ValueError("unreadable checkpoint")
-        run.once("email", "ann", outbox.append)
+        email(outbox.append)("ann")
         run.checkpoint("sent")
 
     (problem,) = explore(handler, effects={"email": outbox}).problems
@@ -339,6 +364,7 @@ def test_hung_step_beside_an_approval_is_given_up(outbox: list[Any]) -> None:
 
 
 def test_tasks_stop_at_a_crash(outbox: list[Any]) -> None:
+    @email
     async def send(to: str) -> None:
         try:
             await asyncio.sleep(len(to))
@@ -346,42 +372,52 @@ def test_tasks_stop_at_a_crash(outbox: list[Any]) -> None:
             outbox.append(to)
 
     async def handler(run: tenure.Run) -> None:
-        await asyncio.gather(*(run.once("email", customer, send) for customer in CUSTOMERS), return_exceptions=True)
+        await asyncio.gather(*map(send, CUSTOMERS), return_exceptions=True)
 
     explore(handler, effects={"email": outbox}, faults=["crash"]).assert_ok()
 
 
 @pytest.mark.gate
 def test_an_effect_may_consist_of_other_effects(outbox: list[Any]) -> None:
-    def handler(run: tenure.SyncRun) -> None:
-        run.once("team", None, lambda: [run.once("email", customer, outbox.append) for customer in CUSTOMERS])
+    @tenure.effect(in_doubt="repeat")
+    def email_team() -> None:
+        for customer in CUSTOMERS:
+            email(outbox.append)(customer)
 
-    explore(handler, effects={"email": outbox}).assert_ok()
+    explore(lambda run: email_team(), effects={"email": outbox}).assert_ok()
 
 
 def test_a_handler_may_reserve_and_spend(outbox: list[Any]) -> None:
+    @email
+    async def send(to: str) -> None:
+        outbox.append(to)
+
     async def handler(run: tenure.Run) -> None:
         async with run.reserve(usd=1) as call:
             call.settle(usd=0.5)
         run.spend(tokens=10)
-        await run.once("email", "ann", outbox.append)
+        await send("ann")
 
     explore(handler, effects={"email": outbox}).assert_ok()
 
 
 @pytest.mark.gate
 def test_a_deferral_may_name_a_limit(outbox: list[Any]) -> None:
+    @email
+    async def send(to: str) -> None:
+        outbox.append(to)
+
     async def handler(run: tenure.Run) -> None:
         if run.attempt == 1:
             raise tenure.NotNow(after=30, limit="model")
-        await run.once("email", "ann", outbox.append)
+        await send("ann")
 
     explore(handler, effects={"email": outbox}).assert_ok()
 
 
 def test_a_mock_without_a_return_value_raises_no_alarm():
     send = Mock()
-    explore(lambda run: run.once("email", {"to": "ann"}, send), effects={"email": send}).assert_ok()
+    explore(lambda run: email(send)(to="ann"), effects={"email": send}).assert_ok()
 
 
 def test_the_handler_sees_the_zone_and_payload_of_its_job(outbox):
@@ -391,7 +427,7 @@ def test_the_handler_sees_the_zone_and_payload_of_its_job(outbox):
     @tenure.Agent("shop").job("digest", zone="Asia/Tokyo", **definition)
     def handler(run):
         seen.add((run.zone, run.due_local.strftime("%z"), run.json()["a"]))
-        run.once("email", "ann", outbox.append)
+        email(outbox.append)("ann")
 
     explore(handler, effects={"email": outbox}).assert_ok()
     assert seen == {("Asia/Tokyo", "+0900", 1)}

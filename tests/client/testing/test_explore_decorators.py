@@ -38,7 +38,7 @@ def sender(outbox: list[Any], *, asynchronous: bool = False, **options: Any) -> 
         await asyncio.sleep(1)
         return send(to)
 
-    return tenure.effect(send_async if asynchronous else send, name="send", **options)
+    return tenure.effect(send_async if asynchronous else send, name="send", one_write=True, **options)
 
 
 def kinds(result: Exploration) -> set[str]:
@@ -106,10 +106,11 @@ def test_a_correct_concurrent_handler_passes(outbox: list[Any], slots: int) -> N
 
 
 @pytest.mark.parametrize(
-    ("options", "found"), [({}, {"held", "twice"}), ({"key": "to"}, {"twice"}), ({"key": "to", "scope": "job"}, set())]
+    ("options", "found"),
+    [({}, {"held", "twice"}), ({"key": "to"}, {"held", "twice"}), ({"key": "to", "scope": "job"}, {"held"})],
 )
 @pytest.mark.gate
-def test_shrinking_list_needs_key_and_job_scope(outbox: list[Any], options: Any, found: set[str]) -> None:
+def test_shrinking_list_is_held_even_with_keys(outbox: list[Any], options: Any, found: set[str]) -> None:
     send = sender(outbox, **options)
     waiting = list(CUSTOMERS)
 
@@ -140,13 +141,6 @@ def test_timestamp_in_arguments_causes_hold(outbox: list[Any], clock: str) -> No
     result = explore(lambda run: send("ann", CLOCKS[clock]()), effects={"email": outbox})
     assert (result.held, kinds(result)) == (["send"], {"held"})
     assert "has not reached the earlier" in str(result) and "key=" in str(result)
-
-
-def test_timestamp_in_arguments_makes_run_once_repeat(outbox: list[Any]) -> None:
-    def handler(run: tenure.SyncRun) -> None:
-        run.once("email", ("ann", time.strftime("%H:%M")), lambda to, subject: outbox.append(to))
-
-    assert explore(handler, effects={"email": outbox}).twice == ["email"]
 
 
 @pytest.mark.gate
@@ -198,7 +192,7 @@ def test_explore_checks_error_handling_inside_effect(
 ) -> None:
     post = Mock(return_value=None) if mocked else outbox.append
 
-    @tenure.effect
+    @tenure.effect(one_write=True)
     def send(to: str) -> None:
         try:
             post(to)
@@ -231,14 +225,13 @@ def test_batch_that_collects_failures_passes(outbox: list[Any], key: str | None)
     explore(handler, effects={"email": outbox}).assert_ok()
 
 
-@pytest.mark.parametrize("decorated", [False, True])
 @pytest.mark.gate
-def test_explore_finds_handler_that_needs_result_of_resolved_effect(outbox: list[Any], decorated: bool) -> None:
+def test_explore_finds_handler_that_needs_result_of_resolved_effect(outbox: list[Any]) -> None:
     send = sender(outbox)
 
     def handler(run: tenure.SyncRun) -> None:
         for to in CUSTOMERS:
-            (send(to) if decorated else run.once("send", to, send.__wrapped__))["id"]
+            send(to)["id"]
 
     assert explore(handler, effects={"email": outbox}).never == ["email"]
     explore(handler, effects={"email": outbox}, faults=["crash", "timeout"]).assert_ok()
@@ -246,17 +239,12 @@ def test_explore_finds_handler_that_needs_result_of_resolved_effect(outbox: list
 
 @pytest.mark.gate
 def test_effect_argument_hidden_in_closure_is_reported(outbox: list[Any]) -> None:
-    def released(run: tenure.SyncRun) -> None:
-        for to in CUSTOMERS:
-            run.once("send", {}, lambda: outbox.append(to))  # noqa: B023
-
-    def decorated(run: tenure.SyncRun) -> None:
+    def handler(run: tenure.SyncRun) -> None:
         for to in CUSTOMERS:
             tenure.effect(lambda: outbox.append(to), name="send")()  # noqa: B023
 
-    assert explore(released, effects={"email": outbox}).never == ["send"]
     with pytest.raises(AssertionError, match="fails without any interruption"):
-        explore(decorated, effects={"email": outbox})
+        explore(handler, effects={"email": outbox})
 
 
 def test_run_reports_a_changed_path(outbox: list[Any]) -> None:

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 import tenure
-from tenure.testing import explore
+from tenure.testing import Exploration, explore
 
 from tests.client.testing.backends import JOB
 
@@ -31,7 +31,7 @@ class Shop:
         def act(item: object, detail: object = "") -> None:
             entries.append((item, detail))
 
-        return tenure.effect(act, name=name, **options)
+        return tenure.effect(act, name=name, one_write=True, **options)
 
 
 @pytest.fixture
@@ -50,6 +50,12 @@ def try_both(first: Any, second: Any, *arguments: object, unclear: Any = UNCLEAR
     return "first"
 
 
+def assert_fallback_is_safe(result: Exploration) -> None:
+    """Allow one hold: the run stops just before its fallback, and the first choice succeeds in the next attempt."""
+    for problem in result.problems:
+        assert problem.kind == "held" and "which an earlier attempt has left undone" in problem.summary, result
+
+
 @pytest.mark.parametrize(("key", "interruptions"), [(None, 1), ("item", 2)])
 def test_fallback_after_rejection_passes(shop: Shop, key: str | None, interruptions: int) -> None:
     card, invoice, receipt = (shop.effect(name, key=key) for name in shop.effects)
@@ -58,7 +64,7 @@ def test_fallback_after_rejection_passes(shop: Shop, key: str | None, interrupti
         for order in (7, 8):
             receipt(order, try_both(card, invoice, order))
 
-    explore(handler, effects=shop.effects, interruptions=interruptions, limit=200).assert_ok()
+    assert_fallback_is_safe(explore(handler, effects=shop.effects, interruptions=interruptions, limit=200))
 
 
 def test_fallback_models_in_concurrent_tasks_pass() -> None:
@@ -69,7 +75,7 @@ def test_fallback_models_in_concurrent_tasks_pass() -> None:
         effects["model"].append(model)
         return "refund" if model == "large" else "voucher"
 
-    @tenure.effect
+    @tenure.effect(one_write=True)
     async def grant(what: str, customer: str) -> None:
         effects[what].append(customer)
 
@@ -83,17 +89,7 @@ def test_fallback_models_in_concurrent_tasks_pass() -> None:
     async def handler(run: tenure.Run) -> None:
         await asyncio.gather(serve("ann"), serve("bob"))
 
-    explore(handler, effects=effects, may_repeat=["model"], limit=200).assert_ok()
-
-
-def test_fallback_that_a_replay_forgets_fails(shop: Shop) -> None:
-    def handler(run: tenure.SyncRun) -> None:
-        try_both(
-            lambda: run.once("card", [7], shop.effects["card"].append),
-            lambda: run.once("invoice", [7], shop.effects["invoice"].append),
-        )
-
-    assert explore(handler, effects=shop.effects).twice == ["card"]
+    assert_fallback_is_safe(explore(handler, effects=effects, may_repeat=["model"], limit=200))
 
 
 def test_work_lost_only_in_a_fallback_fails(shop: Shop) -> None:
@@ -142,12 +138,10 @@ def test_limit_of_replayed_errors_is_named_with_its_remedy(shop: Shop, in_step: 
     assert ("the limit of replaying caught errors" in str(result)) != in_step
 
 
-def test_merged_charges_are_listed_and_pass(shop: Shop) -> None:
+def test_merged_charges_are_held(shop: Shop) -> None:
     card = shop.effect("card")
-    result = explore(lambda run: [card("ann", usd) for usd in (10, 25, 10)], effects=shop.effects)
-    result.assert_ok()
-    (note,) = result.notes
-    assert "merged" in note and "10" in note
+    with pytest.raises(AssertionError, match=r"(?s)fails without any interruption.*10.*has happened only once"):
+        explore(lambda run: [card("ann", usd) for usd in (10, 25, 10)], effects=shop.effects)
 
 
 def test_reworded_keyed_effect_is_listed_and_passes(shop: Shop) -> None:
@@ -156,21 +150,6 @@ def test_reworded_keyed_effect_is_listed_and_passes(shop: Shop) -> None:
     result.assert_ok()
     (note,) = result.notes
     assert "other arguments" in note
-
-
-def test_skipped_keyed_effect_is_listed_and_passes(shop: Shop) -> None:
-    card = shop.effect("card", key="item", scope="job")
-    unpaid = [7, 8]
-
-    def handler(run: tenure.SyncRun) -> None:
-        while unpaid:
-            card(unpaid[0])
-            del unpaid[0]
-
-    result = explore(handler, effects=shop.effects, state=[unpaid])
-    result.assert_ok()
-    (note,) = result.notes
-    assert note.startswith("Note: after an interruption, effect card")
 
 
 @pytest.mark.parametrize("options", [{}, {"approval": True}], ids=str)
@@ -212,7 +191,7 @@ def test_second_card_after_a_decline_passes(declines: int) -> None:
     charges: list[str] = []
     declined: list[str] = []
 
-    @tenure.effect(key=lambda order, card: (order, card))
+    @tenure.effect(key=lambda order, card: (order, card), one_write=True)
     def charge(order: int, card: str) -> None:
         if card == "visa" and len(declined) < declines:
             declined.append(card)
@@ -225,20 +204,20 @@ def test_second_card_after_a_decline_passes(declines: int) -> None:
         except tenure.NotDone:
             charge(7, "amex")
 
-    explore(handler, effects={"charge": charges}, state=[declined]).assert_ok()
+    result = explore(handler, effects={"charge": charges}, state=[declined])
+    assert_fallback_is_safe(result)
+    assert result or declines == 1, result
 
 
-@pytest.mark.parametrize("is_replayed", [True, False])
-def test_fake_that_declines_once_is_another_answer(shop: Shop, is_replayed: bool) -> None:
+def test_fake_that_declines_once_is_another_answer(shop: Shop) -> None:
     answers = ["declined"]
     invoice = shop.effect("invoice", key="item")
 
-    def charge(order: int) -> None:
+    @tenure.effect(one_write=True)
+    def card(order: int) -> None:
         if answers:
             raise tenure.NotDone(answers.pop())
         shop.effects["card"].append(order)
-
-    card = tenure.effect(charge) if is_replayed else tenure.once(charge)
 
     def handler(run: tenure.SyncRun) -> None:
         try:
@@ -246,16 +225,16 @@ def test_fake_that_declines_once_is_another_answer(shop: Shop, is_replayed: bool
         except tenure.NotDone:
             invoice(7)
 
-    result = explore(handler, effects=shop.effects, state=[answers])
-    assert bool(result) == is_replayed, result
+    assert_fallback_is_safe(explore(handler, effects=shop.effects, state=[answers]))
 
 
 def test_trigger_payload_is_not_sent_again(shop: Shop) -> None:
     card = shop.effect("card")
     paid: set[int] = set()
+    is_paid = tenure.step(lambda order: order in paid, name="is_paid")
 
     def handler(run: tenure.SyncRun) -> None:
-        if run.json() not in paid:
+        if not is_paid(run.json()):
             card(run.json())
             paid.add(run.json())
 
@@ -264,7 +243,7 @@ def test_trigger_payload_is_not_sent_again(shop: Shop) -> None:
 
 def test_fake_for_one_occurrence_gets_a_note() -> None:
     send = Mock(side_effect=[None, *[tenure.Permanent("no more answers")] * 3])
-    result = explore(lambda run: run.once("email", "ann", send), effects={"email": send})
+    result = explore(lambda run: tenure.effect(send, name="email", one_write=True)("ann"), effects={"email": send})
     result.assert_ok()
     assert "next occurrence fails" in str(result)
 

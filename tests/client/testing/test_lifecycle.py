@@ -133,8 +133,10 @@ def test_explore_attempt_counts_match_lifecycle_table(row: Row) -> None:
     tenure.Agent("shop").job("test", **JOB, **row.options)(handler)
     # The simulated operator settles the doubt of an effect that was tried, and leaves every other hold.
     is_settled = row.reason == "effect_in_doubt" and not row.sent
+    # The handler makes no effect after its script. That holds it again, unless it has caught the effect's error.
+    recovers = is_settled and "doubt" in row.script
     fails = pytest.raises(AssertionError, match="fails without any interruption")
-    with nullcontext() if row.state == "succeeded" or row.fault or is_settled else fails:
+    with nullcontext() if row.state == "succeeded" or row.fault or recovers else fails:
         testing.explore(
             handler,
             effects={"email": outbox},

@@ -153,7 +153,7 @@ async def test_fake_cluster_implements_every_operation(tenure_cluster: testing.C
         assert (holder.token, holder.metadata) == (lease.token, "page 2")
         with pytest.raises(tenure.NotFound):
             await client.get_record("order")
-        await client.begin("order")
+        await client.begin("order", on_owner_loss="retry")
         assert (await client.get_record("order")).state is tenure.RecordState.IN_PROGRESS
         await client.apply_job("next", owner="team", runbook_url="https://wiki.test/next")
         assert (await client.trigger_job("next", payload=7)).state == "pending"
@@ -236,23 +236,28 @@ def test_a_run_has_the_zone_of_its_job() -> None:
 
 def test_effects_are_deduplicated_per_due_time(tenure_cluster: testing.Cluster) -> None:
     sent: list[str] = []
+    send = tenure.effect(sent.append, name="email")
     for due in (DUE, DUE, DUE + timedelta(days=1)):
-        testing.run(lambda run: run.once("email", ["ann"], sent.append), due=due)
+        testing.run(lambda run: send("ann"), due=due)
     assert sent == ["ann", "ann"]
 
 
 @pytest.mark.parametrize("fault", [{"crash_after": 1}, {"kill_after": 1}, {"crash_after": 0}, {"crash_in_effect": 2}])
 def test_a_fault_that_never_happens_fails_the_test(fault: dict[str, Any]) -> None:
     with pytest.raises(AssertionError, match="never happened"):
-        testing.run(lambda run: run.once("email", ["ann"], str.upper), **fault)
+        testing.run(lambda run: tenure.effect(str.upper, name="email")("ann"), **fault)
 
 
 def test_steps_count_as_crash_points_and_are_replayed() -> None:
     asked: list[str] = []
 
+    @tenure.step
+    def ask(question: str) -> None:
+        asked.append(question)
+
     def handler(run: tenure.SyncRun) -> None:
         for question in ("sales", "costs", "plans"):
-            run.step("ask", asked.append, question)
+            ask(question)
 
     ended = testing.run(handler, crash_after=2, attempts=2)
     assert (ended.state, ended.attempts, asked) == ("succeeded", 2, ["sales", "costs", "plans"])
@@ -261,10 +266,14 @@ def test_steps_count_as_crash_points_and_are_replayed() -> None:
 def test_a_crash_inside_an_effect_holds_the_occurrence() -> None:
     sent: list[str] = []
 
+    @tenure.effect(name="email", key="to")
+    def send(to: str) -> None:
+        sent.append(to)
+
     def handler(run: tenure.SyncRun) -> None:
         for customer in ("ann", "bob", "eve"):
             with suppress(tenure.RecordUnknown):
-                run.once("email", [customer], sent.append)
+                send(customer)
 
     ended = testing.run(handler, crash_in_effect=2, attempts=5)
     assert (ended.state, ended.attempts, ended.in_doubt, sent) == ("held", 2, ("email",), ["ann", "bob", "eve"])
@@ -274,7 +283,7 @@ def test_simulated_crash_releases_keys_of_all_clients_in_process() -> None:
     agent = tenure.Agent("shop")
 
     def handler(run: tenure.SyncRun) -> int:
-        attempt = agent.connect_sync().begin("order")
+        attempt = agent.connect_sync().begin("order", on_owner_loss="retry")
         assert isinstance(attempt, tenure.SyncAttempt)
         run.checkpoint("begun")
         attempt.complete()
@@ -343,7 +352,7 @@ async def test_advancing_time_expires_waits_records_and_switches(tenure_cluster:
         tenure_cluster.advance(61)
         with pytest.raises(tenure.LeaseHeld):
             await waiting
-        assert isinstance(await client.begin("order"), tenure.Attempt)
+        assert isinstance(await client.begin("order", on_owner_loss="retry"), tenure.Attempt)
         async with client.guard():
             pass
 

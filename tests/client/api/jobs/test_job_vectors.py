@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import tenure
 from google.protobuf.json_format import ParseDict
-from tenure._api.jobs.options import _PATHS, JobOptions, job_spec
+from tenure._api.jobs.options import _PATHS, job_spec
 from tenure.v1 import job_pb2
 
 
@@ -31,7 +32,7 @@ def test_job_options_produce_the_spec_in_shared_vectors(vector: dict[str, Any]) 
 def test_the_vectors_use_every_option() -> None:
     """Both clients derive plain options from the descriptor, and test each of them. The others need a vector."""
     used = {name for vector in VECTORS for name in vector["python"]}
-    assert JobOptions.__annotations__.keys() - _PATHS.keys() <= used <= JobOptions.__annotations__.keys()
+    assert tenure.JobOptions.__annotations__.keys() - _PATHS.keys() <= used <= tenure.JobOptions.__annotations__.keys()
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,18 @@ from tests.client.sidecar_helpers import options, until_ended, working
 pytestmark = pytest.mark.process
 
 
+async def request(socket: Path, line: str) -> str:
+    reader, writer = await asyncio.open_unix_connection(socket)
+    writer.write(f"{line}\n".encode())
+    await reader.read()
+    writer.close()
+    return line
+
+
+draft = tenure.step(request, name="draft")
+email = tenure.effect(request, name="email")
+
+
 class Shop:
     """A handler that pays for a text, emails Ann, and then fails until the outage is over."""
 
@@ -29,21 +41,14 @@ class Shop:
         self.requests[(await reader.readline()).decode().strip()] += 1
         writer.close()
 
-    async def request(self, line: str) -> str:
-        reader, writer = await asyncio.open_unix_connection(self.socket)
-        writer.write(f"{line}\n".encode())
-        await reader.read()
-        writer.close()
-        return line
-
     async def handler(self, run: tenure.Run) -> None:
         self.inputs.append((run.idempotency_key, run.json(), run.last_checkpoint or b""))
-        await run.step("draft", self.request, "model")
-        await run.once("email", ["email ann"], self.request)
+        await draft(self.socket, "model")
+        await email(self.socket, "email ann")
         await run.checkpoint("ann is done")
         if self.outage:
             raise RuntimeError("the provider is down")
-        await run.once("email", ["email bob"], self.request)
+        await email(self.socket, "email bob")
 
 
 @pytest.fixture

@@ -109,14 +109,14 @@ def test_killed_run_starts_no_command(tmp_path: Path) -> None:
 )
 def test_effect_is_not_done_only_if_nothing_started(programs: list[str], state: str) -> None:
     def handler(run: tenure.SyncRun) -> None:
-        tenure.effect(name="deploy")(lambda: [run.command([each], check=True) for each in programs])()
+        tenure.effect(name="deploy", one_write=True)(lambda: [run.command([each], check=True) for each in programs])()
 
     assert tenure.testing.run(handler).state == state
 
 
 def test_rejection_after_a_command_is_in_doubt() -> None:
     def handler(run: tenure.SyncRun) -> None:
-        @tenure.effect
+        @tenure.effect(one_write=True)
         def deploy() -> None:
             run.command(["true"])
             raise ConnectionRefusedError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import AsyncMock, Mock
 
-from tenure._base import errors
+import tenure
 from tenure._jobs.commands import run_deadline
 from tenure._jobs.commands.run_deadline import RunDeadline
 from tenure.v1 import job_pb2
@@ -19,7 +19,7 @@ async def test_kill_deadline_is_earliest_time_the_run_could_be_lost(monkeypatch)
     run.connection.closed = False
     run.remaining.return_value = 1
     job = job_pb2.GetJobResponse(job={"spec": {"interrupt_grace_ms": 3_000}})
-    run.connection.call = AsyncMock(side_effect=[errors.Unavailable("no leader"), job])
+    run.connection.call = AsyncMock(side_effect=[tenure.Unavailable("no leader"), job])
     async with RunDeadline(run) as deadline:
         assert deadline.kill_at() == 100  # The grace period is not known yet.
         await eventually(lambda: deadline.kill_at() == 103)

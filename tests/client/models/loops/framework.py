@@ -31,11 +31,13 @@ class Agent:
     tool: object
     turns: int = 1
     padding: int = 0
+    one_write: bool = False
     asked: list = dataclasses.field(default_factory=list)
 
     async def run(self, message="hello", prompt="", data=None, key=None):
         driver = IN_THREAD if isinstance(self.style, Sync) else IN_LOOP
         loop = Loop.start(FRAMEWORK, "support", [message], data, key)
+        kind = kind_of(self.tool, one_write=self.one_write)
         told = []
 
         def bind(function):
@@ -52,7 +54,7 @@ class Agent:
             response = await loop.turn(driver, bind(ask), prompt)
             invoke = bind(lambda response=response: self.tool(Context(data), response["words"]))
             try:
-                result = await loop.tool(driver, 0, "tool", response["words"], kind_of(self.tool), invoke, repr)
+                result = await loop.tool(driver, 0, "tool", response["words"], kind, invoke, repr)
             except Exception as error:  # noqa: BLE001
                 result = f"swallowed {error!r}"
             told.append(result.value if isinstance(result, Told) else result)

@@ -29,9 +29,6 @@ def forms(mail):
     plain = style.effect(mail.send, name="plain")
     keyed = style.effect(mail.send, name="keyed", key="to")
 
-    async def older_form(run):
-        await run.once("mail", f"once-{(await draft())[0]}", mail.send)
-
     async def effect(run):
         await plain(f"effect-{(await draft())[0]}")
 
@@ -47,7 +44,7 @@ def forms(mail):
     async def unchanged(run):
         await plain((await draft("same-words"))[0])
 
-    return [older_form, effect, effect_with_key, loop, unchanged]
+    return [effect, effect_with_key, loop, unchanged]
 
 
 async def test_retry_after_eviction_repeats_no_effect(folder, mail):
@@ -88,7 +85,7 @@ async def test_retry_after_eviction_repeats_no_effect(folder, mail):
     async with running(sidecars.one(folder, limits_step_bytes_max=200_000)) as address, asyncio.TaskGroup() as tasks:
         for work in (*(retry(address, body) for body in bodies), fill(address)):
             tasks.create_task(work)
-    assert sorted(each.partition("-")[0] for each in mail.received) == ["effect", "key", "loop", "once", "same"]
+    assert sorted(each.partition("-")[0] for each in mail.received) == ["effect", "key", "loop", "same"]
 
 
 async def test_backfill_names_lost_steps_and_repeats_no_effect(folder, mail):

@@ -165,11 +165,11 @@ async def test_told_error_is_replayed_without_the_tool(start, style, mail, form,
 
     forms = {
         "plain": tool,
-        "effect": as_tool(style, style.effect(tool)),
+        "effect": as_tool(style, style.effect(tool, one_write=True)),
         "step": as_tool(style, style.step(tool)),
-        "nested": lambda _, words: style.effect(tool)(None, words),
+        "nested": lambda _, words: style.effect(tool, one_write=True)(None, words),
     }
-    agent = Agent(style, forms[form], turns=2)
+    agent = Agent(style, forms[form], turns=2, one_write=form in ("plain", "nested"))
 
     async def handler(run):
         results.append(await agent.run())
@@ -185,7 +185,7 @@ async def test_told_error_is_replayed_without_the_tool(start, style, mail, form,
 @pytest.mark.parametrize("form", ["raises", "returns text", "catches an effect", "decorated"])
 async def test_doubt_stops_the_loop(start, style, mail, form):
     mail.faults["ann"] = ["reset"]
-    send = style.effect(lambda context, words: mail.send("ann"), name="send")
+    send = style.effect(lambda context, words: mail.send("ann"), name="send", one_write=True)
 
     def returns_text(*_):
         with contextlib.suppress(OSError):
@@ -198,7 +198,7 @@ async def test_doubt_stops_the_loop(start, style, mail, form):
         return "failed, try again"
 
     forms = {"raises": lambda *_: mail.send("ann"), "returns text": returns_text, "catches an effect": catches}
-    agent = Agent(style, forms.get(form) or as_tool(style, send), turns=2)
+    agent = Agent(style, forms.get(form) or as_tool(style, send), turns=2, one_write=True)
 
     async def handler(run):
         await agent.run()
@@ -219,7 +219,8 @@ async def test_answer_hides_no_unknown_outcome(start, style, mail, decorated, fa
         except OSError:
             raise TryAgain("that did not work") from None
 
-    agent = Agent(style, as_tool(style, style.effect(tool)) if decorated else tool, turns=2)
+    function = as_tool(style, style.effect(tool, one_write=True)) if decorated else tool
+    agent = Agent(style, function, turns=2, one_write=True)
 
     async def handler(run):
         await agent.run()
@@ -231,7 +232,7 @@ async def test_answer_hides_no_unknown_outcome(start, style, mail, decorated, fa
 
 async def test_tool_may_report_a_clear_rejection(start, style, mail):
     mail.faults["ann"] = [429]
-    agent = Agent(style, lambda *_: f"status {mail.post('ann').status_code}", turns=2)
+    agent = Agent(style, lambda *_: f"status {mail.post('ann').status_code}", turns=2, one_write=True)
 
     async def handler(run):
         return (await agent.run())[1]
@@ -248,7 +249,7 @@ async def test_tool_defers_the_run(start, style, mail):
             raise tenure.NotNow("busy")
         return mail.send("ann")
 
-    agent = Agent(style, tool)
+    agent = Agent(style, tool, one_write=True)
 
     async def handler(run):
         await agent.run()
@@ -260,7 +261,7 @@ async def test_tool_defers_the_run(start, style, mail):
 
 async def test_context_stands_for_its_loop(start, style, mail):
     send = style.effect(lambda context: mail.send(context.data), name="send")
-    agent = Agent(style, as_tool(Sync(), lambda context, _: send(context)), turns=2)
+    agent = Agent(style, as_tool(Sync(), lambda context, _: send(context)))
 
     async def handler(run):
         for name in ("ann", "bob"):
@@ -272,6 +273,18 @@ async def test_context_stands_for_its_loop(start, style, mail):
     assert mail.received == ["ann", "bob"]
 
 
+async def test_context_is_identical_in_every_turn(start, style, mail):
+    send = style.effect(lambda context: mail.send(context.data), name="send")
+    agent = Agent(style, as_tool(Sync(), lambda context, _: send(context)), turns=2)
+
+    async def handler(run):
+        await agent.run(data="ann")
+
+    async with start(handler) as job:
+        assert "called again with identical arguments" in (await job.reaches("UNKNOWN")).error
+    assert mail.received == ["ann"]
+
+
 async def test_plain_tools_file_their_requests_together(address, mail):
     @tenure.effect(approval=True)
     async def pay(to):
@@ -280,7 +293,8 @@ async def test_plain_tools_file_their_requests_together(address, mail):
     async def handler(run):
         loop = Loop.start(FRAMEWORK, "support", [])
         await loop.turn(IN_LOOP, dict)
-        calls = (loop.tool(IN_LOOP, n, "tool", n, kind_of(None), lambda n=n: pay(str(n)), repr) for n in range(3))
+        kind = kind_of(None, one_write=True)
+        calls = (loop.tool(IN_LOOP, n, "tool", n, kind, lambda n=n: pay(str(n)), repr) for n in range(3))
         await asyncio.gather(*calls)
 
     async with triggered(address, handler) as job:

@@ -98,6 +98,9 @@ async def test_only_a_sole_unfinished_loop_takes_other_input(start, writer, capl
         await writer.run(f"balance {run.attempt}", between=lambda: fail_first(run))
 
     async with start(handler) as job:
+        if is_sole:
+            assert "the prompt of agent writer has changed" in (await job.doubt()).error
+            await job.accept_new_path()
         await job.reaches("SUCCEEDED")
     assert writer.asked == (["balance 1"] if is_sole else ["Write.", "balance 1", "balance 2"])
     assert (NOTICE in caplog.text) == is_sole

@@ -77,6 +77,24 @@ async def replay(work):
     return results
 
 
+async def replay_accepted(address, work):
+    """Return the explanations of a replay's holds, and what ``work`` gives after a person has accepted them all."""
+    results = []
+    holds = []
+
+    async def handler(run):
+        results.append(await work())
+        fail_first(run)
+
+    async with triggered(address, handler) as job:
+        while (await job.ended()).held:
+            holds.append((await job.doubt()).error)
+            assert len(holds) < 5, holds
+            await job.accept_new_path()
+        await job.reaches("SUCCEEDED")
+    return holds, results[-1]
+
+
 def adding(item):
     async def add(context):
         context.data.items.append(item)
@@ -196,7 +214,7 @@ async def test_delegate_restores_state_and_usage(share, crash_after):
 
 
 async def test_merged_effect_changes_the_state_once():
-    add = tenure.effect(adding("tea"))
+    add = tenure.effect(adding("tea"), key=lambda _: "tea")
     assert await replay(lambda: run_agent(Cart(), add, add)) == [Cart(["tea"])] * 2
 
 
@@ -467,10 +485,12 @@ def saved(monkeypatch):
     return results
 
 
-async def test_credential_inside_new_data_is_left_out(caplog):
-    _, second = await replay(lambda: run_agent(Cart(), setting(lambda: {"user": "ann", "password": "hunter2"})))
+@pytest.mark.process
+async def test_credential_inside_new_data_is_left_out(address):
+    tool = setting(lambda: {"user": "ann", "password": "hunter2"})
+    (why,), second = await replay_accepted(address, lambda: run_agent(Cart(), tool))
     assert second.other == {"user": "ann", "password": None}
-    assert NOTICE in caplog.text
+    assert NOTICE in why
 
 
 async def test_growing_state_stores_only_additions(saved):
@@ -523,12 +543,15 @@ async def test_renamed_field_holds():
     assert (ended.state, ended.in_doubt) == ("held", ("add",))
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("item", ["tea", iter([])], ids=["stored", "lost"])
-async def test_shared_object_is_never_overwritten(item, caplog):
-    lists = [["of another process"], []]
-    _, second = await replay(lambda: run_agent(Cart(lists.pop()), adding(item), setting(lambda: 7), key=1))
+async def test_shared_object_is_never_overwritten(address, item):
+    lists = [["of another process"], ["of another process"], []]
+    (why,), second = await replay_accepted(
+        address, lambda: run_agent(Cart(lists.pop()), adding(item), setting(lambda: 7), key=1)
+    )
     assert second == Cart(["of another process"], other=7)
-    assert NOTICE in caplog.text
+    assert NOTICE in why
 
 
 async def test_large_catalog_hides_no_cart(caplog, monkeypatch):
@@ -554,7 +577,7 @@ async def test_job_scope_carries_no_state_to_another_occurrence(caplog):
     assert NOTICE in caplog.text
 
 
-async def test_tool_that_a_checkpoint_skips_is_named(caplog):
+async def test_tool_that_a_checkpoint_skips_is_named():
     async def handler(run):
         if run.attempt == 1:
             await run_agent(Cart(), adding("tea"), key=1)
@@ -563,8 +586,9 @@ async def test_tool_that_a_checkpoint_skips_is_named(caplog):
         loop.restored = lambda _: [(0, "add", {})]
         await loop.turn(IN_LOOP, str)
 
-    assert (await tenure.testing.run(handler, attempts=2)).state == "succeeded"
-    assert f"add has changed data that {NOTICE}" in caplog.text
+    ended = await tenure.testing.run(handler, attempts=2)
+    assert ended.state == "held"
+    assert f"add has changed deps.items, which {NOTICE}" in ended.error
 
 
 @pytest.mark.process
@@ -621,12 +645,18 @@ class Flow:
 
 
 @pytest.mark.parametrize(
-    ("code", "warns"),
-    [("tasks[0].append(1)", True), ("self.done = 1", True), ("self.state.total = 1", True), ("self._cache = 1", False)],
+    ("code", "field"),
+    [
+        ("tasks[0].append(1)", "tasks"),
+        ("self.done = 1", "self.done"),
+        ("self.state.total = 1", "self.state.total"),
+        ("self._cache = 1", "self._cache"),
+    ],
 )
-def test_step_that_changes_its_arguments_warns(code, warns, caplog):
+def test_step_that_changes_its_arguments_warns(code, field, caplog):
     assert tenure.testing.run(lambda _: Flow().plan([[]], code)).state == "succeeded"
-    assert (f"{NOTICE}. Return that data" in caplog.text) is warns
+    assert caplog.text.count(NOTICE) == 1
+    assert f"has changed {field}" in caplog.text
 
 
 def test_effect_that_changes_a_framework_context_warns(caplog):
@@ -639,4 +669,4 @@ def test_effect_that_changes_a_framework_context_warns(caplog):
 
     del context.api_key
     assert tenure.testing.run(lambda _: add(context, "tea")).state == "succeeded"
-    assert "add has changed tea in its arguments" in caplog.text
+    assert "add (tea) has changed context.state.data.tea, which" in caplog.text

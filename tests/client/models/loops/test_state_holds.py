@@ -73,6 +73,24 @@ async def test_hidden_change_warns_and_then_holds(code, kind, caplog, saved):  #
 
 
 @pytest.mark.gate
+@pytest.mark.parametrize("code", OMITTED)
+async def test_hidden_change_of_an_argument_warns_and_then_holds(code, caplog):
+    problem = f"has changed basket.{field_of(code)}, which"
+    seen = []
+
+    @tenure.effect(key=lambda _: 1)
+    async def change(basket):
+        exec(code, SCOPE, {"s": basket})
+
+    async def work(_):
+        await change(Basket())
+        seen.append((problem in caplog.text, find_run().replay.has_omitted_change))
+
+    assert problem in await play(twice(work))
+    assert seen == [(True, True)]
+
+
+@pytest.mark.gate
 @pytest.mark.parametrize("form", ["step", "effect"])
 @pytest.mark.parametrize("code", ["s.total = 7", "s._lines.clear()", "s.booking_token = 'a'", "s._items.append(1)"])
 @pytest.mark.parametrize("fails", [False, True], ids=["result", "error"])

@@ -1,4 +1,4 @@
-"""Private and secret changes are restored, named in a replay, or held, and never dropped in silence."""
+"""Private and secret changes are restored or held, and never dropped in silence."""
 
 import functools
 import gc
@@ -9,12 +9,11 @@ import weakref
 import pydantic
 import pytest
 import tenure.testing
-from tenure._durable.attachment import find_run
 from tenure._inspection.changes.stored import detach
 from tenure._models.loops.tools import Kind
 
 from tests.client.durable.support import fail_first
-from tests.client.models.loops.test_state import NOTICE, Cart, replay, run_agent, saved, setting  # noqa: F401
+from tests.client.models.loops.test_state import NOTICE, Cart, replay, replay_accepted, run_agent, saved, setting  # noqa: F401
 
 SCOPE = {"io": io, "threading": threading, "pydantic": pydantic}
 
@@ -68,22 +67,6 @@ OMITTED = [
 ]
 
 
-@pytest.mark.gate
-@pytest.mark.parametrize("code", OMITTED)
-@pytest.mark.parametrize("is_in_loop", [True, False], ids=["tool", "plain effect"])
-async def test_omitted_change_is_named_only_in_a_replay(code, is_in_loop, caplog):
-    @tenure.effect(key=lambda _: 1)
-    async def change(basket):
-        exec(code, SCOPE, {"s": basket})
-
-    async def work():
-        basket = Basket()
-        await (run_agent(basket, *running(code)) if is_in_loop else change(basket))
-        return NOTICE in caplog.text, find_run().replay.has_omitted_change
-
-    assert await replay(work) == [(False, True), (True, False)]
-
-
 async def test_unstorable_change_is_named_by_its_attribute(caplog):
     await replay(lambda: run_agent(Basket(), *running("s.count = 1; s.rows = [iter([])]"), kind=Kind.STEP))
     assert "in the list 'rows', " in caplog.text
@@ -94,8 +77,11 @@ async def test_private_connection_is_no_change(caplog):
     assert NOTICE not in caplog.text
 
 
-async def test_change_to_an_omitted_cache_does_not_hold():
-    _, second = await replay(lambda: run_agent(Basket(), *running("s._index = {1: iter([])}", "s._index[2] = 2")))
+@pytest.mark.process
+async def test_accepted_replay_keeps_the_old_cache(address):
+    tools = running("s._index = {1: iter([])}", "s._index[2] = 2")
+    holds, second = await replay_accepted(address, lambda: run_agent(Basket(), *tools))
+    assert ["deps._index, which" in why for why in holds] == [True, True]
     assert second.index is None
 
 
@@ -133,7 +119,7 @@ async def test_signed_url_and_prose_are_restored(text):
     assert await replay(lambda: run_agent(Cart(), setting(lambda: text))) == [Cart(other=text)] * 2
 
 
-def test_replayed_error_names_changed_arguments(caplog):
+def test_replayed_error_names_changed_arguments():
     @tenure.step
     def fill(items):
         items.append(1)
@@ -145,8 +131,9 @@ def test_replayed_error_names_changed_arguments(caplog):
         tenure.effect(lambda: None, name="mail")()
         fail_first(run)
 
-    assert tenure.testing.run(handler, attempts=2).state == "succeeded"
-    assert NOTICE in caplog.text
+    ended = tenure.testing.run(handler, attempts=2)
+    assert ended.state == "held"
+    assert f"fill has changed items, which {NOTICE}" in ended.error
 
 
 async def test_state_too_large_to_compare_is_named(caplog, monkeypatch):

@@ -135,7 +135,6 @@ async def test_batch_that_an_earlier_attempt_has_paid_for_is_collected(address, 
                 raise tenure.NotNow
             await poll()
 
-        options = {"attempts_max": 1, "strict": True}
-        async with support.triggered(address, patient(style.handler(handler)), **options) as job:
+        async with support.triggered(address, patient(style.handler(handler)), attempts_max=1) as job:
             await job.reaches("SUCCEEDED")
         assert (shop.requests, provider.requests) == (1, 3)

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
-from tenure._base import errors
+import tenure
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import BACKOFF_MAX, DEATH_NOTICED_WITHIN, TAKEN_OVER
 from tenure._session.connection.jitter import positive_jitter
@@ -34,7 +34,7 @@ async def waits_after(connection, failures):
 
 
 async def test_addresses_are_tried_in_turn_with_jittered_backoff(connection):
-    waits = await waits_after(connection, [errors.ConnectError("away")] * 19)
+    waits = await waits_after(connection, [tenure.ConnectError("away")] * 19)
     assert [call.args[0] for call in connection._dial.call_args_list] == [*connection.options.addresses] * 10
     assert waits[0] < waits[-1] and max(waits) <= BACKOFF_MAX
     assert len(set(waits[10:])) > 1
@@ -42,13 +42,13 @@ async def test_addresses_are_tried_in_turn_with_jittered_backoff(connection):
 
 async def test_retries_do_not_touch_global_random_state(connection):
     before = random.getstate()
-    await waits_after(connection, [errors.ConnectError("away"), errors.Overloaded("full", retry_delay=7)])
-    connection._delay(errors.Unavailable("no leader"), 1)
+    await waits_after(connection, [tenure.ConnectError("away"), tenure.Overloaded("full", retry_delay=7)])
+    connection._delay(tenure.Unavailable("no leader"), 1)
     assert random.getstate() == before
 
 
 async def test_rejected_attach_waits_for_retry_delay(connection):
-    (wait,) = await waits_after(connection, [errors.Overloaded("full", retry_delay=7)])
+    (wait,) = await waits_after(connection, [tenure.Overloaded("full", retry_delay=7)])
     assert wait >= 7
 
 
@@ -112,15 +112,15 @@ async def test_forwarder_is_redialed_throughout_a_stall(connection, clock):
 
 
 def test_only_repeated_overload_outgrows_the_sidecars_delay(connection):
-    overloaded = errors.Overloaded("full", retry_delay=0.01)
+    overloaded = tenure.Overloaded("full", retry_delay=0.01)
     assert 0.01 <= connection._delay(overloaded, 1) <= 0.012
     assert 0.5 <= connection._delay(overloaded, 9) <= 1
-    assert connection._delay(errors.Overloaded("full", retry_delay=7), 9) >= 7
-    assert connection._delay(errors.Unavailable("no leader", retry_delay=0.01), 9) <= 0.012
+    assert connection._delay(tenure.Overloaded("full", retry_delay=7), 9) >= 7
+    assert connection._delay(tenure.Unavailable("no leader", retry_delay=0.01), 9) <= 0.012
 
 
 @pytest.mark.parametrize(
-    ("error", "rejections", "moves"), [(errors.Overloaded, 3, 0), (errors.Overloaded, 4, 1), (errors.Unavailable, 3, 3)]
+    ("error", "rejections", "moves"), [(tenure.Overloaded, 3, 0), (tenure.Overloaded, 4, 1), (tenure.Unavailable, 3, 3)]
 )
 async def test_overload_rarely_opens_a_new_channel(connection, error, rejections, moves):
     connection._delay = Mock(return_value=0)
@@ -158,12 +158,12 @@ async def test_refused_connection_restores_ttl_only_if_sidecar_ended_attach(
 ):
     async def dial(*arguments):
         arguments[-1]()  # The attach request has been sent.
-        raise errors.ConnectError("failed", reason=reason)
+        raise tenure.ConnectError("failed", reason=reason)
 
     monkeypatch.setattr(Stream, "dial", dial)
     session = connection.session
     address = connection.options.addresses[0]
-    with pytest.raises(errors.ConnectError):
+    with pytest.raises(tenure.ConnectError):
         await connection._attach(address, session, Mock(), None, direct=direct)
     connection._note_death(address, session, Mock(gone=True))
     assert session.validity.cut == cut
@@ -171,7 +171,7 @@ async def test_refused_connection_restores_ttl_only_if_sidecar_ended_attach(
 
 @pytest.mark.parametrize(("reason", "cut"), [("DISCONNECTED", False), (TAKEN_OVER, True)])
 def test_stream_loses_ttl_guarantee_when_session_is_taken_over(connection, reason, cut):
-    stream = connection._stream = Mock(keeps_ttl=True, error=errors.ConnectError("ended", reason=reason))
+    stream = connection._stream = Mock(keeps_ttl=True, error=tenure.ConnectError("ended", reason=reason))
     connection._carried = connection.session
     connection._on_stream_end(stream)
     assert connection.session.validity.cut == cut
@@ -215,9 +215,9 @@ async def test_close_is_no_loss_if_the_session_ends_before_the_answer(server, cl
 
 
 async def test_unary_call_stays_indefinite_when_its_retry_is_rejected(connection):
-    answers = [errors.Indefinite("broken"), errors.Unavailable("away", reason="NO_LEADER", retry_delay=601)]
+    answers = [tenure.Indefinite("broken"), tenure.Unavailable("away", reason="NO_LEADER", retry_delay=601)]
     connection._try_unary = AsyncMock(side_effect=answers)
-    with pytest.raises(errors.Indefinite):
+    with pytest.raises(tenure.Indefinite):
         await connection.unary(Mock(), timeout=600, read_only=False)
 
 

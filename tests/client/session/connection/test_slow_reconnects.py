@@ -6,7 +6,6 @@ from unittest.mock import Mock
 
 import pytest
 import tenure
-from tenure._base import errors
 from tenure._session.connection import connection as connection_module
 from tenure._session.connection.connection import TAKEN_OVER, Connection
 from tenure._session.connection.stream import Stream
@@ -45,7 +44,7 @@ def test_only_own_unused_stream_takes_over_harmlessly(connection, level, dialed,
     session = connection._carried = connection.session
     report_level(session, level)
     session.streams = dialed
-    stream = connection._stream = Mock(generation=1, error=errors.ConnectError("ended", reason=TAKEN_OVER))
+    stream = connection._stream = Mock(generation=1, error=tenure.ConnectError("ended", reason=TAKEN_OVER))
     connection._on_stream_end(stream)
     assert session.validity.cut == cut
 
