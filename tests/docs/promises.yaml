@@ -251,20 +251,20 @@ docs/guide/steps-and-effects.md:
       - tests/docs/test_fallbacks.py::test_no_charge_follows_bill_after_crash
       - tests/docs/test_fallbacks.py::test_retried_success_keeps_the_fallback
   - quotes:
-      - "`strict` is off by default"
-    reading: An agent that omits it repeats a write to a file in every attempt.
+      - "A failed effect is tried again only with proof that nothing happened"
+    reading: An effect without options that writes to a file, and is then rejected, is held after one write.
     tests:
-      - tests/docs/test_strict_guarantees.py::test_unseen_write_repeats_only_on_authors_word
-      - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_after_a_rejection
+      - tests/docs/test_replay_guarantees.py::test_unseen_write_repeats_only_on_authors_word
+      - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_only_with_one_write
 
 docs/reference/replay-limits.md:
   - quotes:
       - "the client observes an effect's HTTP requests"
-    reading: An HTTP write before a rejection happens once, and a write to a file in every attempt.
+    reading: An HTTP write before a rejection happens once, and under `one_write` a write to a file in every attempt.
     tests:
       - tests/client/durable/test_observed_requests.py::test_success_before_a_rejection_is_never_repeated
-      - tests/docs/test_strict_guarantees.py::test_unseen_write_repeats_only_on_authors_word
-      - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_after_a_rejection
+      - tests/docs/test_replay_guarantees.py::test_unseen_write_repeats_only_on_authors_word
+      - tests/end_to_end/test_guarantees.py::test_unseen_write_repeats_only_with_one_write
 
 docs/guide/limits-and-budgets.md:
   - quotes:
@@ -428,34 +428,33 @@ docs/start/guarantees.md:
       - tests/typescript/test_emails.py::test_every_customer_gets_exactly_one_email
 
   - quotes:
-      - "These guarantees need `Agent(..., strict=True)` on every replica"
       - "An effect is repeated only on its author's word"
     reading: A write before a rejection happens once, unless an option allows more. With `one_write`, a 429 needs nobody.
     tests:
-      - tests/docs/test_strict_guarantees.py::test_unseen_write_repeats_only_on_authors_word
-      - tests/docs/test_strict_programs.py::test_strict_program_needs_no_further_review
-      - tests/recipes/test_strict_programs.py::test_tutorial_needs_no_further_review
+      - tests/docs/test_replay_guarantees.py::test_unseen_write_repeats_only_on_authors_word
+      - tests/docs/test_reviews.py::test_program_needs_no_avoidable_review
+      - tests/recipes/test_reviews.py::test_tutorial_needs_no_avoidable_review
       - tests/typescript/test_package.py::test_an_invoice_is_validated_traced_and_charged_once
 
   - quotes:
       - "Nor does a run that would continue on state that it knows to be incomplete"
     reading: No later effect acts on the missing value.
     tests:
-      - tests/docs/test_strict_guarantees.py::test_replay_without_its_receipt_is_held
+      - tests/docs/test_replay_guarantees.py::test_replay_without_its_receipt_is_held
 
   - quotes:
       - "leave only a notice in `tenure explain`"
-    reading: These runs succeed, also under `strict`, and repeat nothing.
+    reading: These runs succeed, and repeat nothing.
     tests:
-      - tests/docs/test_strict_guarantees.py::test_key_merges_calls_and_excuses_other_arguments
-      - tests/recipes/test_strict_programs.py::test_strict_loop_continues_on_another_date
+      - tests/docs/test_replay_guarantees.py::test_key_merges_calls_and_excuses_other_arguments
+      - tests/recipes/test_reviews.py::test_loop_continues_on_another_date
 
   - quotes:
       - "A run that has left an earlier attempt's path does not succeed until a person has answered, once"
     reading: A deploy or live data removes, inserts or changes an effect, with or without a key. One answer ends the hold.
     tests:
-      - tests/end_to_end/test_guarantees.py::test_strict_run_that_skips_ann_asks_once
-      - tests/docs/test_strict_guarantees.py::test_changed_path_is_held_despite_keys
+      - tests/end_to_end/test_guarantees.py::test_run_that_skips_ann_asks_once
+      - tests/docs/test_replay_guarantees.py::test_changed_path_is_held_despite_keys
       - tests/client/durable/test_path.py::test_code_change_between_attempts_holds_occurrence_until_resolved
       - tests/chaos/emails/test_scenario.py::test_every_customer_gets_exactly_one_email
 
@@ -469,13 +468,13 @@ docs/start/guarantees.md:
       - tests/client/durable/test_path.py::test_lost_step_result_holds_occurrence_instead_of_repeating_effect
 
   - quotes:
-      - "No mode detects an action outside an effect"
+      - "Tenure does not detect an action outside an effect"
       - "Protection also ends when a record expires"
     reading: These runs succeed with repeated or lost work, and a key is free again once its record expires.
     tests:
       - tests/end_to_end/test_guarantees.py::test_crash_repeats_plain_code_but_no_email
-      - tests/docs/test_strict_guarantees.py::test_variable_left_empty_goes_unnoticed
-      - tests/docs/test_strict_guarantees.py::test_unseen_write_repeats_only_on_authors_word
+      - tests/docs/test_replay_guarantees.py::test_variable_left_empty_goes_unnoticed
+      - tests/docs/test_replay_guarantees.py::test_unseen_write_repeats_only_on_authors_word
       - tests/core/coordination/test_records.py::test_all_records_expire_at_exact_retention_time
       - tests/client/durable/test_operations.py::test_new_occurrence_repeats_effect_lost_in_restore
 
