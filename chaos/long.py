@@ -28,12 +28,12 @@ CAMPAIGNS = (
     ("--form async sync typescript", 300),
     ("--form async sync typescript --loops --hand-overs", 100),
     ("--form async sync typescript --hand-overs", 200),
-    ("--form async sync typescript --strict --unrecorded", 200),
-    ("--form async sync typescript --strict --unrecorded --no-waits", 200),
-    ("--form async typescript --strict --unrecorded --loops --hand-overs", 100),
-    ("--form async sync typescript --strict --caught", 200),
+    ("--form async sync typescript --unrecorded", 200),
+    ("--form async sync typescript --unrecorded --no-waits", 200),
+    ("--form async typescript --unrecorded --loops --hand-overs", 100),
+    ("--form async sync typescript --caught", 200),
     ("--form sidecar", 100),
-    ("--form sidecar --strict --unrecorded", 40),
+    ("--form sidecar --unrecorded", 40),
 )
 GROUPS = ("election", "exploratory", "failover", "regression", "single")
 # A violated guarantee comes first. README.md explains the statuses.

@@ -128,8 +128,7 @@ class AgentRun:
         node = tool.call
         site = f"{node.label}{self._items}"
         invoke: Body = functools.partial(self._perform, tool, site, value)
-        effect = Kind.ONE_WRITE if self._process.case.is_strict else Kind.EFFECT
-        kind = effect if isinstance(node, Effect) else Kind.STEP
+        kind = Kind.ONE_WRITE if isinstance(node, Effect) else Kind.STEP
         if tool.is_decorated:
             invoke = functools.partial(self._calls.call_decorated, node, site, value, invoke)
             kind = Kind.DECORATED

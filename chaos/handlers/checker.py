@@ -69,11 +69,11 @@ def identify(event: Event) -> tuple[str, ...]:
 
 
 def encloses_approval(case: Case, event: Event) -> bool:
-    """Return whether an approval can interrupt this effect. A strict agent then asks once what it has done so far."""
+    """Return whether an approval can interrupt this effect. Tenure then asks once what it has done so far."""
     outer = (
         each for each in walk(case.body) if isinstance(each, Nested) and str(each.label) == event.site.rstrip(ITEMS)
     )
-    return case.is_strict and any(isinstance(each, Effect) and each.amounts for each in walk(outer))
+    return any(isinstance(each, Effect) and each.amounts for each in walk(outer))
 
 
 def _waits_after_write(case: Case) -> bool:
@@ -142,7 +142,7 @@ class _Checker:
         has_succeeded = self._last.kind == "succeeded"
         if not self._is_explained(self._received, exactly=has_succeeded):
             return self._judge_difference()
-        if has_succeeded and self._case.is_strict and self._has_hidden_an_answer():
+        if has_succeeded and self._has_hidden_an_answer():
             return Verdict("violation", HIDDEN)
         if self._unrestored and not is_explained(self._case, self._events, self._received, exactly=has_succeeded):
             return Verdict("limit", "the changes of a settled tool are missing, named")
@@ -361,7 +361,7 @@ class _Checker:
         outer = [site for function, site in settled if function == "outer_effect"]
         doubted = {each.answer for each in errors if each.call[:2] in settled or self._is_inside(each.site, outer)}
         has_progressed = any(each.kind == "received" for each in events)
-        fallbacks = {each.answer: each.value for each in events if each.kind == "fell_back" and self._case.is_strict}
+        fallbacks = {each.answer: each.value for each in events if each.kind == "fell_back"}
         permitted: dict[Event, str] = {}
         for error in errors:
             if error.answer in doubted:

@@ -15,10 +15,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from chaos.handlers import comparison, in_memory, in_node, on_sidecar, strict_checker
-from chaos.handlers.checker import Verdict, judge
+from chaos.handlers import comparison, in_memory, in_node, on_sidecar
+from chaos.handlers.checker import Verdict
 from chaos.handlers.events import Event
 from chaos.handlers.generator import generate
+from chaos.handlers.hold_checker import judge
 from chaos.handlers.listing import format_case, format_history
 from chaos.handlers.mutants import MUTANTS
 from chaos.handlers.shrink import shrink
@@ -32,7 +33,7 @@ SEEDS_SHOWN = 8
 
 
 class Form(NamedTuple):
-    start: Callable[..., AbstractContextManager[Play]]  # takes the release for `Case.released_attempts`, if any
+    start: Callable[..., AbstractContextManager[Play]]  # takes the release for `Case.released_until`, if any
     at_once: int = 1  # above 1 if its handlers wait in real time
 
 
@@ -51,7 +52,6 @@ class Variant(NamedTuple):
     hand_overs: bool = False
     unrecorded: bool = False
     caught: bool = False
-    strict: bool = False
     no_waits: bool = False
 
     def draw(self, seed: int) -> Case:
@@ -62,7 +62,7 @@ class Variant(NamedTuple):
             with_unrecorded=self.unrecorded,
             with_caught=self.caught,
         )
-        return replace(case, is_strict=self.strict, has_waits=not self.no_waits)
+        return replace(case, has_waits=not self.no_waits)
 
     def __str__(self) -> str:
         return "".join(f" --{name.replace('_', '-')}" for name in self._fields if getattr(self, name))
@@ -79,7 +79,7 @@ class Result(NamedTuple):
 
 def check(play: Play, case: Case) -> Result:
     events = play(case)
-    return Result(case, events, (strict_checker.judge if strict_checker.applies_to(case) else judge)(case, events))
+    return Result(case, events, judge(case, events))
 
 
 def minimize(play: Play, found: Result) -> Result:
@@ -101,8 +101,7 @@ def run_campaign(name: str, client: str, seeds: range, examples: int, variant: V
     """Print and return the verdicts of one form on one of `comparison.CLIENTS`."""
 
     def check_seed(seed: int) -> Result:
-        attempts = comparison.count_released_attempts(client, seed)
-        return check(play, replace(variant.draw(seed), released_attempts=attempts))
+        return check(play, comparison.assign_attempts(variant.draw(seed), client, seed))
 
     outcome = comparison.Outcome()
     flag = "" if client == "current" else f" --client {client}"
@@ -155,9 +154,9 @@ def main(arguments: list[str]) -> int:
         nargs="+",
         choices=comparison.CLIENTS,
         default=["current"],
-        help=f"'released' is {LATEST}, and 'upgraded' changes from it to 'current' (the default) midway",
+        help=f"'released' is {LATEST}. 'upgraded' changes from it to 'current' (the default) midway, "
+        "and 'downgraded' changes the other way",
     )
-    parser.add_argument("--strict", action="store_true", help="use a strict agent, and accept each of its holds")
     parser.add_argument("--no-waits", action="store_true", help="let each timer of replay expire at once")
     parser.add_argument("--allow-holds", action="store_true", help="print needless holds, but do not fail for them")
     parser.add_argument("--examples", type=int, default=1, help="how many findings of each kind to shrink (default: 1)")

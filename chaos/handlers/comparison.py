@@ -5,19 +5,29 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from chaos.handlers.checker import Verdict
 from chaos.handlers.events import Event
 from chaos.handlers.on_call import ATTEMPTS_MAX
 from chaos.handlers.trees import Case
 
-CLIENTS = ("released", "upgraded", "current")
+CLIENTS = ("released", "upgraded", "downgraded", "current")
 COLUMNS = ("right", "wrong success", "wrong, stopped", "needless hold", "precaution", "no recovery")
 HANDLERS_PER_NEEDLESS_HOLD = 1_000
-UPGRADE_AFTER_MAX = 3
+CHANGE_AFTER_MAX = 3
 
 
-def count_released_attempts(client: str, seed: int) -> int:
-    return {"released": ATTEMPTS_MAX, "upgraded": 1 + seed % UPGRADE_AFTER_MAX, "current": 0}[client]
+def assign_attempts(case: Case, client: str, seed: int) -> Case:
+    """Return the case with the attempts that the release makes."""
+    change = 1 + seed % CHANGE_AFTER_MAX
+    after, until = {
+        "released": (0, ATTEMPTS_MAX),
+        "upgraded": (0, change),
+        "downgraded": (change, ATTEMPTS_MAX),
+        "current": (0, 0),
+    }[client]
+    return replace(case, released_after=after, released_until=until)
 
 
 class Outcome:
@@ -25,7 +35,7 @@ class Outcome:
         self.kinds: list[str] = []
         self.seeds: defaultdict[str, set[int]] = defaultdict(set)  # by column
         self.unaided: set[int] = set()  # the seeds that have rightly succeeded without a hold of the path
-        self.upgrades = 0
+        self.changes = 0  # how many occurrences have changed their client
 
     def add(self, seed: int, case: Case, events: list[Event], verdict: Verdict) -> None:
         """Count a documented limit like a violation, because the receivers cannot tell them apart."""
@@ -39,14 +49,14 @@ class Outcome:
             column = "wrong success" if is_unaided else "wrong, stopped"
         self.kinds.append(verdict.kind)
         self.seeds[column].add(seed)
-        self.upgrades += 0 < case.released_attempts < events[-1].attempt
+        self.changes += 0 < (case.released_after or case.released_until) < events[-1].attempt
         if is_unaided and verdict.kind == "right":
             self.unaided.add(seed)
 
     def has_passed(self, client: str, *, allows_holds: bool = False) -> bool:
-        """A release keeps its faults, and what it has begun only has to finish."""
-        if client != "current":
-            return client == "released" or "no recovery" not in self.kinds
+        """Judge a change of client like the current one. A release alone passes, because nobody can fix it."""
+        if client == "released":
+            return True
         has_few_holds = self.kinds.count("needless hold") * HANDLERS_PER_NEEDLESS_HOLD < len(self.kinds)
         return (has_few_holds or allows_holds) and {"violation", "no recovery"}.isdisjoint(self.kinds)
 
@@ -56,7 +66,7 @@ def format_table(outcomes: Mapping[tuple[str, str], Outcome]) -> str:
     rows = [["form", "client", *COLUMNS], ["---"] * (2 + len(COLUMNS))]
     notes = []
     for (form, client), outcome in outcomes.items():
-        name = f"{client} ({outcome.upgrades:,} midway)" if client == "upgraded" else client
+        name = f"{client} ({outcome.changes:,} midway)" if outcome.changes else client
         rows.append([form, name, *(f"{len(outcome.seeds[each]):,}" for each in COLUMNS)])
         if worse := sorted(outcomes.get((form, "released"), outcome).unaided - outcome.unaided):
             notes.append(f"{form}, {client}: only the release succeeds rightly and unasked with the seeds {worse}")

@@ -34,10 +34,10 @@ Kind = Literal[
     "dropped",
     "retried",
     "noticed",  # its answer is "state" or "prompt"
-    # The last event. Its answer is the explanation of a hold, or what Tenure has said about a success.
+    # The last event. Its answer is what Tenure has said about a success.
     "succeeded",
     "failed",
-    "held",
+    "held",  # it ends a history that the checker has cut at its first hold
     "withheld",  # it has failed, and has asked nobody for the approval that it needs
     "stuck",
 ]

@@ -247,7 +247,7 @@ class _AgentGenerator(_Generator):
 
 
 class _UnrecordedGenerator(_Generator):
-    """Adds conditions, early returns and races that no step records. Only a strict agent promises to catch those."""
+    """Adds conditions, early returns and races that no step records."""
 
     def draw_case(self) -> Case:
         case = super().draw_case()

@@ -199,7 +199,7 @@ class _Occurrence:
     def _attempt(self) -> Report | None:
         message = self._history.start_attempt(self._services.attempts + 1)
         memory = _Connection(self._store, cast("Any", None), message, self._quiet_s)
-        memory.options.strict = self._services.case.is_strict
+        memory.options.strict = True  # for released clients before 0.10.0
         if self._loop and has_race(self._services.case):
             memory.session.clock = self._loop.time  # Replay measures the handler's timeouts.
         connection = cast("Connection", memory)

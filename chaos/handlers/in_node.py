@@ -27,9 +27,13 @@ def start(release: str | None = None) -> Iterator[Callable[[Case], list[Event]]]
     if shutil.which("node") is None or not (CLIENT / RUNNER).exists():
         raise releases.ReleaseError("--form typescript needs Node 20 and the compiled client. Run 'make sim-handlers'")
 
-    def play_upgrade(case: Case) -> list[Event]:
-        occurrence = _Occurrence(case, released)
-        if history := occurrence.resume(case.released_attempts):
+    def play_with_release(case: Case) -> list[Event]:
+        occurrence = _Occurrence(case, current if case.released_after else released)
+        if case.released_after:
+            if history := occurrence.resume(case.released_after):
+                return history
+            occurrence.move_to(released)
+        if history := occurrence.resume(case.released_until):
             return history
         occurrence.move_to(current)
         return finish(occurrence)
@@ -39,7 +43,7 @@ def start(release: str | None = None) -> Iterator[Callable[[Case], list[Event]]]
             yield lambda case: finish(_Occurrence(case, current))
             return
         with tempfile.TemporaryDirectory() as directory, _start_runner(_build(release, Path(directory))) as released:
-            yield play_upgrade
+            yield play_with_release
 
 
 def _start_runner(client: Path) -> subprocess.Popen[bytes]:

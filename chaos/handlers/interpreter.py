@@ -122,7 +122,7 @@ def _define_functions(is_sync: bool) -> tuple[Callable[..., Any], ...]:
 
 
 @functools.cache
-def _decorate(name: str, is_sync: bool, is_strict: bool) -> Callable[..., Any]:
+def _decorate(name: str, is_sync: bool) -> Callable[..., Any]:
     if name.startswith("fetch"):
         return tenure.step(_define_fetch("method" in name, is_sync), name=name, key="path")
     bare, plain, method = _define_functions(is_sync)
@@ -148,7 +148,7 @@ def _decorate(name: str, is_sync: bool, is_strict: bool) -> Callable[..., Any]:
         key="site" if "keyed" in name else None,
         in_doubt=adapt(look_up) if "lookup" in name else "raise",
         approval=adapt(is_high) if "asks" in name else False,
-        one_write=is_strict and name != "outer_effect",
+        one_write=name != "outer_effect",
     )
 
 
@@ -306,7 +306,7 @@ class Interpreter:
             try:
                 return await self.request(node, site, value)
             except Rejection as error:
-                if not (self._process.case.is_strict and node.label % 2):
+                if node.label % 2 == 0:
                     raise
                 answer = str(error)
             raise ConnectionRefusedError(answer)  # Unlike NotDone, this is a proof only with `one_write`.
@@ -323,7 +323,7 @@ class Interpreter:
             arguments = (Account(amount), site, value, wording) if node.is_method else (site, value, amount, wording)
             _lookup.set(functools.partial(self._process.find_receipt, node, site, value))
         _body.set(body)
-        function = _decorate(node.function, self.is_sync, self._process.case.is_strict)
+        function = _decorate(node.function, self.is_sync)
         line = "shared" if self._process.case.shares_lines else str(node.label)
         called = _define_caller(line)(function, *arguments)
         return called if self.is_sync else await called

@@ -53,11 +53,11 @@ def let_changed_prompt_take_any_loop() -> AbstractContextManager[object]:
     return mock.patch.object(Seat, "has_same_input", lambda *_: True)
 
 
-# ---- the rules of a strict agent -------------------------------------------------------------------------------------
+# ---- the rules that hold_checker.py checks ---------------------------------------------------------------------------
 
 
 def let_any_return_succeed() -> AbstractContextManager[object]:
-    return mock.patch.object(decisions, "_list_strict_holds", lambda *_: [])
+    return mock.patch.object(decisions, "_list_path_holds", lambda *_: [])
 
 
 def drop_approved_effects() -> AbstractContextManager[object]:

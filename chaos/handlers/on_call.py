@@ -1,7 +1,7 @@
 """A truthful operator, who takes one occurrence to its end.
 
-A hold of the path has no true answer, so it ends the case. For a strict agent, the operator accepts it instead, which
-shows whether the hold was needed and whether one answer is enough.
+A hold of the path has no true answer. The operator accepts it, which shows whether the hold was needed and whether one
+answer is enough.
 """
 
 from __future__ import annotations
@@ -89,9 +89,6 @@ class _Operator:
         """Do what the occurrence needs, or return its last event."""
         attempt = status.attempt
         self._events.extend(Event(attempt, "noticed", answer=each) for each in status.loop_notices)
-        hold = next((each.hold for each in status.doubts if each.hold), "")
-        if hold and not self._case.is_strict:
-            return Event(attempt, "held", answer=hold)
         if status.state == "succeeded" and not (status.has_effects_not_done and self._retries_success):
             said = {"effects_not_done": status.has_effects_not_done, "notice": status.has_notice}
             return Event(attempt, "succeeded", answer=" ".join(word for word, is_said in said.items() if is_said))

@@ -77,7 +77,11 @@ async def _play(job: _Job, channel: grpc.Channel, until: int) -> list[Event] | N
     case = services.case
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # Nobody awaits the tasks of a killed attempt.
     async with tenure.connect(
-        job.address, ttl_ms=SESSION_TTL_MS, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S, strict=case.is_strict
+        job.address,
+        ttl_ms=SESSION_TTL_MS,
+        timeout=TIMEOUT_S,
+        connect_timeout=TIMEOUT_S,
+        strict=True,  # for released clients before 0.10.0
     ) as client:
         await client.apply_job(
             job.name,

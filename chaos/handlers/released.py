@@ -1,4 +1,4 @@
-"""Lets a released Python client make the first attempts of an occurrence, in a process of its own.
+"""Lets a released Python client make some attempts of an occurrence, in a process of its own.
 
 That process has today's interpreter and operator, so only the client differs. The occurrence travels as a pickle.
 """
@@ -42,8 +42,11 @@ def start(release: str | None, create: Callable[[Case], Resumable]) -> Iterator[
         return
 
     def play(case: Case) -> list[Event]:
+        occurrence = create(case)
+        if case.released_after and (history := occurrence.resume(case.released_after)):
+            return history
         with Client(address) as connection:
-            connection.send((create(case), case.released_attempts))
+            connection.send((occurrence, case.released_until))
             history, occurrence = connection.recv()
         return history or finish(occurrence)
 

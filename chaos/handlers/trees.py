@@ -200,12 +200,12 @@ class Case(Data, frozen=True):
     attempts_max: int = 1  # the job retries by itself until this many have failed, and then the operator does
     shares_lines: bool = False  # a helper makes all calls from one line
     # The campaign chooses these, and shrinking keeps them.
-    is_strict: bool = False
     has_waits: bool = True  # see waits.py
-    released_attempts: int = 0  # how many attempts a released client makes, before today's takes over
+    released_after: int = 0  # a released client makes the attempts after this one
+    released_until: int = 0  # and up to this one. Today's client makes the others.
 
 
-CHOSEN_BY_CAMPAIGN = ("is_strict", "has_waits", "released_attempts")
+CHOSEN_BY_CAMPAIGN = ("has_waits", "released_after", "released_until")
 
 
 @functools.cache

@@ -1,6 +1,6 @@
 """Lets the timers of Python's replay expire at once, as if every other task were too slow for them.
 
-Under ``strict``, that may cause holds, but no success with an unreached effect.
+That may cause holds, but no success with an unreached effect.
 """
 
 from __future__ import annotations

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from chaos.handlers.checker import HIDDEN, MIXED
 from chaos.handlers.command import Play, check, minimize
+from chaos.handlers.hold_checker import ASKED_TWICE, MERGED, UNCALLED, UNREACHED
 from chaos.handlers.in_memory import has_tasks, play_async, play_sync
 from chaos.handlers.on_call import ATTEMPTS_MAX
-from chaos.handlers.strict_checker import ASKED_TWICE, MERGED, UNCALLED, UNREACHED
 from chaos.handlers.trees import Case, Each, Effect, Fallback, Nested, Poll, Step
 
 CARD = Effect(1, faults=("reject",))
@@ -25,7 +25,7 @@ FAULTS = {
     "two customers": (Case((INBOXES, SEND)), MIXED),
 }
 
-# The mutants of strict mode, each with a seed that catches it and the checker's reason.
+# The mutants that the checker of holds must find, each with a seed that catches it and the checker's reason.
 CAUGHT = {
     "let-any-return-succeed": (16, UNREACHED),
     "drop-approved-effects": (70, UNCALLED),
@@ -47,9 +47,9 @@ def assert_guarantee(case: Case) -> None:
 
 def assert_release_fails(play: Play, name: str) -> None:
     case, reason = FAULTS[name]
-    assert check(play, replace(case, is_strict=True, released_attempts=ATTEMPTS_MAX)).verdict == ("violation", reason)
+    assert check(play, replace(case, released_until=ATTEMPTS_MAX)).verdict == ("violation", reason)
 
 
 def assert_ends_right(play: Play, name: str, released_attempts: int = 0) -> None:
-    result = check(play, replace(FAULTS[name][0], is_strict=True, released_attempts=released_attempts))
+    result = check(play, replace(FAULTS[name][0], released_until=released_attempts))
     assert result.verdict == ("right", "succeeded"), str(result)

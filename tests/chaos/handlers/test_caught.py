@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from chaos.handlers.command import FORMS, Play, Variant, main
+from chaos.handlers.comparison import CLIENTS
 from chaos.handlers.in_memory import play_async, play_sync
 from tests.chaos.handlers.assertions import (
     FAULTS,
@@ -43,17 +44,18 @@ def test_upgrade_keeps_an_earlier_fallback(play_released: Play, name: str) -> No
 @pytest.mark.gate
 def test_drawn_handlers_keep_the_guarantee() -> None:
     for seed in range(15):
-        assert_guarantee(Variant(caught=True, strict=True).draw(seed))
+        assert_guarantee(Variant(caught=True).draw(seed))
 
 
 @pytest.mark.process
 def test_table_has_a_row_for_each_client(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--strict", "--form", "async", "--seeds", "0-9", "--client", "released", "upgraded", "current"]) == 0
+    assert main(["--form", "async", "--seeds", "0-9", "--client", *CLIENTS]) == 0
     rows = [
         line.strip("| ").split(" | ") for line in capsys.readouterr().out.splitlines() if line.startswith("| async")
     ]
     assert [(row[1].split()[0], sum(map(int, row[2:]))) for row in rows] == [
         ("released", 10),
         ("upgraded", 10),
+        ("downgraded", 10),
         ("current", 10),
     ]

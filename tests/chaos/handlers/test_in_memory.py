@@ -86,5 +86,5 @@ def test_no_fallback_follows_a_held_turn(play: Play) -> None:
     """The replay reaches every earlier effect after the hold, so the recorded path alone would stop nothing."""
     loop = Fallback((Agent(1, (Turn(2, faults=("unstorable",)),)),), catches_all=True)
     events = play(Case((loop, Effect(3), Effect(4, faults=("reject",), takes_value=True))))
-    assert any(each.kind == "held" for each in events)
-    assert [each.site for each in events if each.kind == "received"] == ["3"]
+    hold = next(each for each in events if each.kind == "accepted")
+    assert [each.site for each in events[: events.index(hold)] if each.kind == "received"] == ["3"]

@@ -15,14 +15,14 @@ pytestmark = pytest.mark.gate
 SEEDS = 2_000
 # The search starts at a seed that has caught the mutant before, which only saves time.
 FIRST_SEEDS = {
-    "forget-caught-errors": 37,
+    "forget-caught-errors": 853,
     "replay-in-any-order": 28,
     "number-identical-steps-by-arrival": 595,
     "let-keys-excuse-lost-steps": 109,
     "forget-decisions-about-other-arguments": 111,
     "approve-without-self": 167,
     "restore-no-state": 1,
-    "let-changed-prompt-take-any-loop": 791,
+    "let-changed-prompt-take-any-loop": 1222,
 }
 NEED_LOOPS = ("restore-no-state", "let-changed-prompt-take-any-loop")
 
@@ -33,7 +33,7 @@ def find_seed(mutant: str) -> int | None:
         case = generate(Random(seed), with_loops=mutant in NEED_LOOPS)
         with MUTANTS[mutant]():
             verdict = check(play_async, case).verdict
-        if verdict.kind == "violation" and check(play_async, case).verdict.kind == "right":
+        if verdict.kind == "violation" and check(play_async, case).verdict.kind in ("right", "precaution"):
             return seed
     return None
 

@@ -108,7 +108,7 @@ export class AgentRun {
     const kind = tool.is_decorated ? "wrapped" : node.kind === "effect" ? "effect" : "step";
     return this.calls.observe(name, site, value, async () => {
       const call = { index, name, input: { site, value }, kind, invoke, context: {}, state: this.#state } as const;
-      const result = await loop.tool(this.#prompt, { ...call, oneWrite: this.calls.process.services.plan.is_strict });
+      const result = await loop.tool(this.#prompt, { ...call, oneWrite: true });
       if (!isTold(result)) return result;
       const { message } = result.$told;
       return `told-${/^(reject|defer|lose|time_out)/.test(message) ? message : "denied"}`;

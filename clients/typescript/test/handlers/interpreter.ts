@@ -112,16 +112,14 @@ function isHigh(this: Account | undefined, input: Input): boolean {
   return (this?.amount ?? input.amount ?? 0) > APPROVAL_ABOVE;
 }
 
-function findFunction(name: string, isStrict: boolean): Wrapped {
-  const oneWrite = isStrict && /^(pay|mail)/.test(name);
-  const id = oneWrite ? `${name} with oneWrite` : name;
-  functions[id] ??= effect<[Input], unknown, Account | undefined>(name, perform, {
+function findFunction(name: string): Wrapped {
+  functions[name] ??= effect<[Input], unknown, Account | undefined>(name, perform, {
     key: name.includes("keyed") ? "site" : undefined,
     inDoubt: name.includes("lookup") ? () => behaviour.getStore()?.lookup?.() : "throw",
     approval: name.includes("asks") && isHigh,
-    oneWrite,
+    oneWrite: name !== "outer_effect",
   });
-  return functions[id];
+  return functions[name];
 }
 
 /** Returns an error's data. A replay must therefore bring back both its class and its data. */
@@ -268,19 +266,16 @@ export class Interpreter {
         );
       }
       const answer = this.request(node, site, value);
-      return this.process.services.plan.is_strict && node.label % 2 ? answer.catch(throwAsRefusal) : answer;
+      return node.label % 2 ? answer.catch(throwAsRefusal) : answer;
     };
     return this.observe(functionOf(node), site, value, () => this.callWrapped(node, site, value, body));
   }
 
   callWrapped(node: Step | Effect | Nested | Agent, site: string, value: string, body: Body): Promise<unknown> {
-    const { is_strict, shares_lines } = this.process.services.plan;
     const isShared = node.kind === "step" && (node.identical || node.client !== "");
-    // A lenient agent's other calls always share their lines, as in the release that its histories are compared with.
-    const hasOwnLine = !shares_lines && (is_strict || isShared);
-    const call = defineCaller(hasOwnLine ? node.label : 0);
+    const call = defineCaller(this.process.services.plan.shares_lines ? 0 : node.label);
     if (isShared) return behaviour.run({ body }, () => call(...bindShared(node, site)));
-    const wrapped = findFunction(functionOf(node), is_strict);
+    const wrapped = findFunction(functionOf(node));
     if (node.kind !== "effect") return behaviour.run({ body }, () => call(wrapped, undefined, [{ site, value }]));
     const { attempt } = this.process;
     const amount = node.amounts[attempt - 1] ?? node.amounts.at(-1) ?? 0;

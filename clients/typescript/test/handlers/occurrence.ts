@@ -139,9 +139,10 @@ export class Occurrence {
       if (end.case === "crash") replica.abortAll(0);
       else replica.stop();
     });
-    const { is_strict, has_waits } = this.#services.plan;
+    Object.assign(connection, { isStrict: true }); // for released clients before 0.10.0
+    const { has_waits } = this.#services.plan;
     // Without waits, each timer of replay expires at once, as in chaos/handlers/waits.py.
-    Object.assign(connection, { isStrict: is_strict }, has_waits ? {} : { quietMs: 0 });
+    if (!has_waits) Object.assign(connection, { quietMs: 0 });
     Order.prototype.expect = has_waits ? expectInOrder : () => {};
     const process = new Process(this.#services, run.attempt, cluster.crash, () => replica.handOver());
     const handler = () => new Interpreter(process).handle();

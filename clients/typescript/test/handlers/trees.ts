@@ -122,7 +122,6 @@ export interface Case {
   timing: number;
   attempts_max: number;
   shares_lines: boolean;
-  is_strict: boolean;
   has_waits: boolean;
 }
 

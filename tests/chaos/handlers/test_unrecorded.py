@@ -1,4 +1,4 @@
-"""Seeded samples of generated handlers on a strict agent. None depends on real time."""
+"""Seeded samples of generated handlers with choices that no step records. None depends on real time."""
 
 from __future__ import annotations
 
@@ -7,49 +7,42 @@ import pytest
 from chaos.handlers.command import Variant, check
 from chaos.handlers.in_memory import play_async
 from chaos.handlers.mutants import MUTANTS
-from chaos.handlers.strict_checker import UNREACHED
 from chaos.handlers.trees import Case, Effect, Race, Step
 from chaos.handlers.waits import disable_waits
 from tests.chaos.handlers.assertions import CAUGHT, assert_guarantee, assert_no_finding
 
-STRICT = Variant(unrecorded=True, strict=True)
+UNRECORDED = Variant(unrecorded=True)
 
 
 @pytest.mark.gate
 def test_no_success_skips_an_effect() -> None:
     for seed in range(20):
-        assert_guarantee(STRICT.draw(seed))
+        assert_guarantee(UNRECORDED.draw(seed))
 
 
 @pytest.mark.gate
 def test_no_success_depends_on_a_wait() -> None:
     with disable_waits():
         for seed in range(20, 40):
-            assert_guarantee(STRICT._replace(no_waits=True).draw(seed))
+            assert_guarantee(UNRECORDED._replace(no_waits=True).draw(seed))
 
 
 @pytest.mark.gate
 def test_handed_over_loops_keep_the_guarantee() -> None:
     for seed in range(20):
-        assert_guarantee(STRICT._replace(loops=True, hand_overs=True).draw(seed))
+        assert_guarantee(UNRECORDED._replace(loops=True, hand_overs=True).draw(seed))
 
 
 @pytest.mark.gate
 @pytest.mark.parametrize("seed", [47, 80, 130, 162, 171, 234, 323, 961, 978, 1193, 11689522, 940418568])
 def test_earlier_finding_stays_fixed(seed: int) -> None:
-    assert_guarantee(STRICT.draw(seed))
-
-
-@pytest.mark.gate
-def test_same_handlers_fail_without_strict() -> None:
-    lenient = STRICT._replace(strict=False)
-    assert any(check(play_async, lenient.draw(seed)).verdict.reason == UNREACHED for seed in range(20))
+    assert_guarantee(UNRECORDED.draw(seed))
 
 
 @pytest.mark.parametrize("cancels", [False, True])
 def test_race_is_held_only_without_waits(cancels: bool) -> None:
     race = Race(1, (Step(2),), (Effect(3, keyed=True),), (Effect(4, keyed=True),), cancels=cancels)
-    cases = [Case((race,), endings=("kill",), timing=timing, is_strict=True) for timing in range(8)]
+    cases = [Case((race,), endings=("kill",), timing=timing) for timing in range(8)]
     assert not any(event.kind == "accepted" for case in cases for event in play_async(case))
     with disable_waits():
         assert any(event.kind == "accepted" for case in cases for event in play_async(case))
@@ -58,6 +51,6 @@ def test_race_is_held_only_without_waits(cancels: bool) -> None:
 @pytest.mark.parametrize("mutant", CAUGHT)
 def test_removed_rule_breaks_the_guarantee(mutant: str) -> None:
     seed, reason = CAUGHT[mutant]
-    assert_no_finding(play_async, STRICT.draw(seed))
+    assert_no_finding(play_async, UNRECORDED.draw(seed))
     with MUTANTS[mutant]():
-        assert check(play_async, STRICT.draw(seed)).verdict.reason == reason
+        assert check(play_async, UNRECORDED.draw(seed)).verdict.reason == reason

@@ -1,7 +1,8 @@
-"""Judges a history by the guarantee of ``strict``, from what the handler, the receivers and the operator have seen.
+"""Judges a history by its holds, from what the handler, the receivers and the operator have seen.
 
 No run succeeds with an unreached effect or an unkeyed merge until a person has answered, and nobody is
 asked the same thing twice. The operator accepts every hold, so the end shows whether a hold was needed.
+checker.py judges the history up to the first hold.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from chaos.handlers import checker
 from chaos.handlers.checker import LOSSES, Verdict, identify
 from chaos.handlers.events import ERRORS, Event
 from chaos.handlers.on_call import KEPT, UNEXPLAINED
-from chaos.handlers.trees import ITEMS, Agent, Call, Case, Effect, Fallback, Nested, Tool, Unrecorded, walk
+from chaos.handlers.trees import ITEMS, Agent, Call, Case, Effect, Fallback, Nested, Tool, walk
 from chaos.handlers.undisturbed import is_explained
 
 UNREACHED = "it succeeded while an earlier effect was unreached"
@@ -27,11 +28,6 @@ CHOICES = {"condition": "a changed condition", "return": "an early return", "rac
 NEWS = ("answered", "killed", "settled", "approved", "denied", *LOSSES)
 
 
-def applies_to(case: Case) -> bool:
-    """Return True also for a lenient agent whose handler needs ``strict``, which shows that these checks can fail."""
-    return case.is_strict or not case.has_waits or any(isinstance(each, Unrecorded) for each in walk(case.body))
-
-
 def judge(case: Case, events: list[Event]) -> Verdict:
     return _Checker(case, events).judge()
 
@@ -42,7 +38,7 @@ class _Checker:
         self._events = events
         self._last = events[-1]
         self._has_succeeded = self._last.kind == "succeeded"
-        self._holds = self._select("accepted", "held")
+        self._holds = self._select("accepted")
         self._path_holds = [each for each in self._holds if each.function not in ("merge", "state")]
 
     def _select(self, *kinds: str, attempt: int | None = None) -> list[Event]:
@@ -128,13 +124,14 @@ class _Checker:
 
     def _find_change(self, attempt: int, since: int = 1) -> str:
         """Return what has changed outside the record up to an attempt."""
+        has_shrunk = any(since <= each.attempt <= attempt for each in self._select("shrunk"))
+        return self._find_other_choice(attempt, since) or ("a shrunken list" if has_shrunk else "")
+
+    def _find_other_choice(self, attempt: int, since: int = 1) -> str:
+        """Return a change that may lead to a second path. A shrunken list only omits a part of the first."""
         firsts: dict[str, str] = {}
-        for each in self._select("chose", "shrunk"):
-            if not since <= each.attempt <= attempt:
-                continue
-            if each.kind == "shrunk":
-                return "a shrunken list"
-            if firsts.setdefault(each.site, each.answer) != each.answer:
+        for each in self._select("chose"):
+            if since <= each.attempt <= attempt and firsts.setdefault(each.site, each.answer) != each.answer:
                 return CHOICES[each.function]
         return "" if self._case.has_waits else "an expired wait"
 
@@ -146,9 +143,10 @@ class _Checker:
             return Verdict("precaution", "an effect around an approval was in doubt")
         if verdict.kind not in ("violation", "limit"):
             return verdict
-        change = self._find_change(self._last.attempt)
         if not self._has_succeeded:
-            return Verdict("limit", f"failed on a second path after {change}") if change else verdict
+            choice = self._find_other_choice(self._last.attempt)
+            return Verdict("limit", f"failed on a second path after {choice}") if choice else verdict
+        change = self._find_change(self._last.attempt)
         if change and self._has_other_arguments() and "notice" in self._last.answer:
             return Verdict("wrong success", f"a key had other arguments after {change}, named")
         return Verdict("wrong success", verdict.reason) if verdict.kind == "limit" else verdict
@@ -169,14 +167,14 @@ class _Checker:
         if not cause:
             return verdict
         if verdict.kind == "violation":
-            change = self._find_change(hold.attempt)
-            return Verdict("limit", f"held only on a second path after {change}") if change else verdict
+            choice = self._find_other_choice(hold.attempt)
+            return Verdict("limit", f"held only on a second path after {choice}") if choice else verdict
         if self._has_succeeded and is_explained(self._case, self._events, self._select("received"), exactly=True):
             return Verdict("precaution", f"held after {cause}")
         return Verdict("right", f"held after {cause}")
 
     def _judge_caught_error(self, hold: Event, before: list[Event]) -> Verdict | None:
-        """Judge the holds with which a strict agent asks about a fallback."""
+        """Judge the holds with which Tenure asks about a fallback."""
         kinds = {each.kind for each in before}
         if "retried" in kinds and (KEPT in hold.answer or hold.answer == UNEXPLAINED):
             is_needed = any(each.answer == "batch" for each in self._select("ended", attempt=hold.attempt))

@@ -1,12 +1,12 @@
-"""The checker of ``strict`` on histories that are written out, so that no engine takes part."""
+"""The checker of holds on histories that are written out, so that no engine takes part."""
 
 from __future__ import annotations
 
 import pytest
 
-from chaos.handlers.strict_checker import ASKED_TWICE, MERGED, UNCALLED, UNREACHED, judge
+from chaos.handlers.hold_checker import ASKED_TWICE, MERGED, UNCALLED, UNREACHED, judge
 from chaos.handlers.trees import Case, Condition, Effect, Nested, Race, Retry, Return
-from tests.chaos.handlers.test_checker import PAYMENTS, parse
+from tests.chaos.handlers.test_checker import PAYMENTS, STATEMENTS, parse
 
 SIDES = Case((Condition(1, (Effect(2),), (Effect(3),)),))
 RACE = Case((Race(1, body=(Effect(2),), other=(Effect(3),)),))
@@ -38,7 +38,16 @@ HISTORIES = {
         ASKED_TWICE,
     ),
     "nothing new": (SIDES, f"{FLIPPED}; accepted path a | accepted path b | succeeded", ASKED_TWICE),
-    "held too late": (RACE, f"chose race 1 =yes; received pay 2 | chose race 1 =no; {SECOND}; held", "limit"),
+    "held too late": (
+        RACE,
+        f"chose race 1 =yes; received pay 2 | chose race 1 =no; {SECOND}; accepted path a | failed",
+        "limit",
+    ),
+    "another loop's turn before a hold": (
+        STATEMENTS,
+        "answered model 2a =ok1; finished agent 1a | shrunk; saw model 2b =ok1; accepted path a | succeeded",
+        "violation",
+    ),
     "early return": (GUARD, f"{PAID} | {LEFT}; succeeded", UNREACHED),
     "half done": (GUARD, f"{PAID} | {LEFT}; accepted path a | succeeded", "right"),
     "all done": (GUARD, f"{PAID}; {SECOND} | {LEFT}; accepted path a | succeeded", "precaution"),
