@@ -654,7 +654,8 @@ async def test_a_doubt_holds_the_occurrence_until_it_is_settled(
         assert (effect.job, effect.name, effect.detail, effect.attempt) == (name, "email", "ann", 1)
         await client.settle_effect(effect, happened=happened, reason="asked the mail server")
         ended = await outcome(client, name)
-    assert (ended.state, ended.attempt, newsletter.tried) == ("succeeded", 2, tried)
+    # The second attempt only replays the error that the first one has caught.
+    assert (ended.state, ended.attempt, newsletter.tried) == ("succeeded", 3, tried)
     assert await client.effects_in_doubt(name) == []
 
 

@@ -131,9 +131,9 @@ def test_limit_of_replayed_errors_is_named_with_its_remedy(shop: Shop, in_step: 
     def handler(run: tenure.SyncRun) -> None:
         pay(7)
         if run.attempt < 3:
-            raise tenure.NotNow("the warehouse is closed")
+            raise RuntimeError("the warehouse is closed")
 
-    result = explore(handler, effects=shop.effects, faults=["rejection"])
+    result = explore(handler, effects=shop.effects, faults=["rejection"], attempts=9)
     assert bool(result) == in_step, result
     assert ("the limit of replaying caught errors" in str(result)) != in_step
 

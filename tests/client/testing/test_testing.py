@@ -276,7 +276,8 @@ def test_a_crash_inside_an_effect_holds_the_occurrence() -> None:
                 send(customer)
 
     ended = testing.run(handler, crash_in_effect=2, attempts=5)
-    assert (ended.state, ended.attempts, ended.in_doubt, sent) == ("held", 2, ("email",), ["ann", "bob", "eve"])
+    # An earlier attempt's doubt stops all new effects, even if the handler catches it.
+    assert (ended.state, ended.attempts, ended.in_doubt, sent) == ("held", 2, ("email",), ["ann", "bob"])
 
 
 def test_simulated_crash_releases_keys_of_all_clients_in_process() -> None:
