@@ -8,6 +8,7 @@ import os
 import socket
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
+from contextvars import copy_context
 from dataclasses import replace
 from datetime import timedelta
 from types import TracebackType
@@ -552,7 +553,7 @@ class Client(JobCalls):
         """
         self._state.need_session()
         return await begin_record(
-            self._connection,
+            wiring.choose_connection(self._connection, key),
             key,
             payload,
             fingerprint=fingerprint,
@@ -562,7 +563,7 @@ class Client(JobCalls):
             wait=wait,
             fence=fence,
             timeout=timeout,
-            admit=wiring.admit_key,
+            admit=functools.partial(wiring.admit_key, copy_context()),
         )
 
     async def get_record(self, key: str, *, timeout: Seconds | None = None) -> RecordInfo:

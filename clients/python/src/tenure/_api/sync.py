@@ -13,6 +13,7 @@ import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import copy_context
 from datetime import timedelta
 from importlib import import_module
 from types import TracebackType
@@ -43,7 +44,7 @@ from tenure._session.records.dedup import (
     SyncAttempt,
     UnknownOutcome,
 )
-from tenure._session.records.records import begin_in_thread
+from tenure._session.records.records import begin_in_thread, begin_record
 from tenure._session.serving.handler_calls import is_async
 from tenure._session.switches import SwitchState
 
@@ -438,20 +439,22 @@ class SyncClient:
         timeout: Seconds | None = None,
     ) -> SyncAttempt | InProgress | Completed | Failed | UnknownOutcome:
         """Begin an attempt at an idempotency key. See `Client.begin`."""
-        return begin_in_thread(
-            self._io_thread,
-            lambda: self._client.begin(
-                key,
-                payload,
-                fingerprint=fingerprint,
-                exclude=exclude,
-                retention_ms=retention_ms,
-                on_owner_loss=on_owner_loss,
-                wait=wait,
-                fence=fence._lease if fence is not None else None,
-                timeout=timeout,
-            ),
+        self._state.need_session()
+        begin = functools.partial(
+            begin_record,
+            wiring.choose_connection(self._state.connection, key),
+            key,
+            payload,
+            fingerprint=fingerprint,
+            exclude=exclude,
+            retention_ms=retention_ms,
+            on_owner_loss=on_owner_loss,
+            wait=wait,
+            fence=fence._lease if fence is not None else None,
+            timeout=timeout,
+            admit=functools.partial(wiring.admit_key, copy_context()),
         )
+        return begin_in_thread(self._io_thread, begin)
 
     get_record = _blocking(Client.get_record)
     effects_in_doubt = _blocking(Client.effects_in_doubt)

@@ -14,7 +14,7 @@ import inspect
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING
@@ -45,10 +45,25 @@ _MODULES = {
 called_in_run = ContextVar("tenure_called_in_run", default=False)
 
 
+def _find_run() -> active_run.ActiveRun | None:
+    find_run = getattr(sys.modules.get("tenure._jobs.views"), "find_run", None)
+    return None if find_run is None else find_run()
+
+
 def is_in_run() -> bool:
     """Return whether a job's handler has made the current call. This loads nothing."""
-    find_run = getattr(sys.modules.get("tenure._jobs.views"), "find_run", None)
-    return called_in_run.get() or (find_run is not None and find_run() is not None)
+    return called_in_run.get() or _find_run() is not None
+
+
+def choose_connection(own: Connection, key: str) -> Connection:
+    """Return the connection on which to begin a key. The cluster links a run's key to it only in the run's session."""
+    run = _find_run()
+    if run is None or not str(key).startswith(run.message.idempotency_key):
+        return own
+    is_same_store = (
+        run.connection.options.addresses == own.options.addresses and run.message.tenant == own.options.tenant
+    )
+    return run.connection if is_same_store else own
 
 
 def _load(name: str) -> ModuleType:
@@ -112,9 +127,9 @@ def before_handler(run: active_run.ActiveRun, handler: object) -> None:
             sharing.note_older_objects(attachment.attach(run), handler)
 
 
-async def admit_key(connection: Connection, key: str) -> Admission:
+async def admit_key(caller: Context, connection: Connection, key: str) -> Admission:
     """Admit a key that a program begins itself. A key that belongs to a run is an effect on that run's path."""
     if "worker" not in globals() or (run := _load("active_run").owner_of(connection, key)) is None:
         return Admission(key)
     await load_in_thread("attachment")
-    return await attachment.admit_key(run, key)
+    return await attachment.admit_key(run, key, caller)

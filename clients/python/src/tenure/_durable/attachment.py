@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextvars import Context
 from weakref import WeakValueDictionary
 
 from tenure._base.marks import HandedOver
@@ -59,8 +60,9 @@ def find_run() -> RunState | None:
     return None if (run := views.find_run()) is None else attach(run)
 
 
-async def admit_key(run: ActiveRun, key: str) -> Admission:
-    return await attach(run).admit(IN_LOOP, Call(key))
+async def admit_key(run: ActiveRun, key: str, caller: Context) -> Admission:
+    """Put a key on the run's path, inside the steps and effects that are open in the ``caller``'s context."""
+    return await attach(run).admit(IN_LOOP, caller.run(Call, key))
 
 
 class _Attached(DurableCalls):
