@@ -5,6 +5,7 @@ It runs as a file, with the client of the release in its path.
 
 import asyncio
 import os
+import pickle
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -12,7 +13,8 @@ from pathlib import Path
 import tenure
 
 IS_FIRST = sys.argv[-1] == "first"
-OPTIONS = {"strict": True} if "strict" in sys.argv else {}
+# Release 0.9.0 has today's rules only with this option.
+OPTIONS = {"strict": True} if tenure.__version__ == "0.9.0" else {}
 
 
 def report(what: str) -> None:
@@ -101,9 +103,69 @@ async def booked(run: tenure.Run) -> None:
     await post(str(trip.get("booking")))
 
 
+@tenure.step
+async def fail_with(name: str) -> None:
+    if IS_FIRST:
+        raise getattr(tenure, name)("no")
+
+
+@tenure.step
+async def own_values() -> list[object]:
+    report("cost")
+    return [tenure.Cost(1, 2), tenure.LeaseHeld("no"), tenure.RecordState.COMPLETED, tenure.SwitchState.UNKNOWN]
+
+
+@tenure.effect
+async def bill(run: tenure.Run, cost: object) -> None:
+    report("post-ok")
+
+
+async def classes(run: tenure.Run) -> None:
+    """Tenure's own classes in stored results and errors, and among the arguments that identify an effect."""
+    values = await own_values()
+    try:
+        await fail_with("NotNow")
+    except tenure.NotNow:
+        await post("NotNow")
+    await bill(run, values[0])
+    stop_halfway()
+    await post("-".join(type(each).__name__ for each in values if type(each) is getattr(tenure, type(each).__name__)))
+
+
+async def rejected(run: tenure.Run) -> None:
+    with suppress(tenure.LeaseHeld):
+        await fail_with("LeaseHeld")
+        await post("not reached")
+    await post("tried")
+    stop_halfway()
+    await post("later")
+
+
 async def main() -> None:
     async with tenure.connect(sys.argv[1], **OPTIONS) as client:
-        for handler in (unchanged, reworded, shrunk, approved, caught, merged, booked):
+
+        async def keys(run: tenure.Run) -> None:
+            @client.idempotent(key=run.key)
+            async def send(to: str) -> None:
+                report(f"key-{to}")
+
+            await send("al")
+            stop_halfway()
+            await send("bo")
+            await post("ended")
+
+        async def pickled(run: tenure.Run) -> None:
+            @client.idempotent(key=lambda: "pickled", serializer=pickle)
+            async def measure() -> list[object]:
+                report("pickle")
+                return [tenure.Cost(1, 2), tenure.NotNow("later")]
+
+            values = await measure()
+            stop_halfway()
+            await post("-".join(type(each).__name__ for each in values))
+
+        handlers = (unchanged, reworded, shrunk, approved, caught, merged, booked, keys, classes, pickled, rejected)
+        for handler in handlers:
             client.job(handler.__name__)(handler)
         await client.work()
 

@@ -1,4 +1,4 @@
-"""A worker whose jobs succeed with each kind of notice. Those named "healthy" have lost nothing."""
+"""A worker whose jobs succeed with each kind of notice on an older client. The "healthy" ones have lost nothing."""
 
 import contextlib
 import os

@@ -26,11 +26,11 @@ from tenure import fingerprint
 from tenure._durable.definitions import Definition
 
 try:
-    from tenure._inspection.identity.arguments import digest, step_identity
+    from tenure._inspection.identity.arguments import digest
     from tenure._inspection.identity.hashing import Conversations
     from tenure._inspection.identity.message_ids import MessageIds
 except ImportError:  # before release 0.9.0
-    from tenure._durable.identity.arguments import digest, step_identity
+    from tenure._durable.identity.arguments import digest
     from tenure._durable.identity.hashing import Conversations
     from tenure._durable.identity.message_ids import MessageIds
 try:
@@ -167,7 +167,6 @@ async def identify(arguments, ids, earlier):
         "effect": attempt(lambda: identify_as("effect")),
         "key": attempt(lambda: identify_as("effect", "options")),
         "arguments": attempt(lambda: Definition(ask, "effect", None, None).digest_arguments(arguments, {})),
-        "run.step": attempt(lambda: step_identity("ask", arguments, None)),
         "unloaded": attempt(lambda: digest(arguments, may_load=False)),
         "payload": [attempt(lambda each=each: fingerprint(arguments, each).hex()) for each in ([], ["role.content"])],
         "result": attempt(lambda: MessageIds((arguments, {})).marking(list)(ids)),

@@ -25,6 +25,8 @@ except ModuleNotFoundError:  # the paths of release 0.5.0
     from tenure._replay.drivers import IN_LOOP
 
 VERSION = sys.argv[-1]
+# Release 0.9.0 has today's rules only with this option.
+OPTIONS = {"strict": True} if tenure.__version__ == "0.9.0" else {}
 
 
 def report(what: str) -> None:
@@ -107,7 +109,7 @@ async def requests(run: tenure.Run) -> None:
 
 
 async def main() -> None:
-    async with tenure.connect(sys.argv[1]) as client:
+    async with tenure.connect(sys.argv[1], **OPTIONS) as client:
         for handler in (journal, loop_state, requests):
             client.job(handler.__name__)(handler)
         await client.work()

@@ -1,4 +1,4 @@
-"""``tenure status`` shows the doubtful successes of real workers, of this release and of 0.6.0."""
+"""``tenure status`` shows the doubtful successes of older workers. Today's client holds most of them."""
 
 import asyncio
 import json
@@ -37,16 +37,16 @@ async def work(nodes, client):
     assert {(row.error, row.held) for row in await list_occurrences(nodes)} == {("", False)}
 
 
-@pytest.mark.parametrize("release", ["", "0.6.0"])
+@pytest.mark.parametrize("release", ["0.9.0", "0.6.0"])
 async def test_five_kinds_are_one_quiet_line_after_a_restart(release, tmp_path):
-    healthy = ("healthy",) if release else ("healthy", "healthy-after-lost-step")
+    healthy = ("healthy",) if release == "0.6.0" else ("healthy", "healthy-after-lost-step")
     async with cluster(tmp_path, ["n1"]) as nodes:
         await start(nodes, NOW)
         await trigger_all(nodes, (*SHOWN, *healthy))
-        await work(nodes, releases.get(release) if release else NOW)
+        await work(nodes, releases.get(release))
         await nodes.stop("n1")
         await start(nodes, NOW)
-        expected = SHOWN | ({"transaction": "unrestored state"} if release else {})
+        expected = SHOWN | ({"transaction": "unrestored state"} if release == "0.6.0" else {})
         assert await list_shown(nodes) == set(expected.items())
         status, text = await command(nodes, "status", "--all")
         (line,) = (each for each in text.splitlines() if "succeeded" in each)
@@ -59,17 +59,19 @@ async def test_kill_right_after_a_call_hides_nothing(tmp_path):
     async with cluster(tmp_path, ["n1"]) as nodes:
         await start(nodes, NOW)
         await trigger_all(nodes, ("killed",))
-        first = await asyncio.create_subprocess_exec(*tie_to_parent([*WORKER, nodes.address("n1")]), env=os.environ)
+        old = releases.get("0.9.0")
+        program = tie_to_parent([*WORKER, nodes.address("n1")])
+        first = await asyncio.create_subprocess_exec(*program, env=os.environ | old.environment)
         await asyncio.wait_for(first.wait(), STOP_S)
-        await work(nodes, NOW)
+        await work(nodes, old)
         assert await list_shown(nodes) == {("killed", SHOWN["state"]), ("killed", SHOWN["transaction"])}
 
 
-async def test_older_sidecar_gets_the_notices_that_it_knows(tmp_path):
+async def test_todays_client_holds_the_same_handlers(tmp_path):
+    held = ("merged", "skipped", "state", "transaction")
     async with cluster(tmp_path, ["n1"]) as nodes:
-        await start(nodes, releases.get("0.6.0"))
-        await trigger_all(nodes, ("healthy", "transaction"))
-        await work(nodes, NOW)
-        assert not await list_shown(nodes)
-        assert "a replay does not restore" in (await command(nodes, "explain", "transaction"))[1]
-        assert "were merged" in (await command(nodes, "explain", "healthy"))[1]
+        await start(nodes, NOW)
+        await trigger_all(nodes, (*held, "arguments"))
+        await run_until_idle(nodes, [*WORKER, nodes.address("n1")], program_environment(NOW))
+        assert sorted(row.job for row in await list_occurrences(nodes) if row.held) == list(held)
+        assert await list_shown(nodes) == {("arguments", SHOWN["arguments"])}

@@ -25,8 +25,9 @@ def identify(environment):
     return [json.loads(line) for line in output.splitlines()]
 
 
-def test_odd_arguments_keep_their_identities():
-    released = identify(releases.get("0.7.0").environment)
+@pytest.mark.parametrize("release", ["0.7.0", "0.9.0"])
+def test_odd_arguments_keep_their_identities(release):
+    released = identify(releases.get(release).environment)
     for ours, theirs in zip(identify({}), released, strict=True):
         assert ours == theirs
 

@@ -51,21 +51,19 @@ async def test_occurrence_is_held_if_only_incompatible_workers_remain(tmp_path: 
         assert (held.reason, held.attempt) == ("key_format", first["attempt"])
 
 
-@pytest.mark.parametrize("order", ["upgrade", "rollback"])
-async def test_effects_are_shared_with_release_0_2(order: str, tmp_path: Path) -> None:
-    old = releases.get("0.2.0")
-    before, after = (old, NOW) if order == "upgrade" else (NOW, old)
+@pytest.mark.parametrize("release", ["0.2.0", "0.9.0"])
+async def test_decorator_replays_keyed_run_once_effect(release: str, tmp_path: Path) -> None:
     async with fleet_of(NOW, tmp_path) as fleet:
-        one = await fleet.worker(before)
+        one = await fleet.worker(releases.get(release))
         await fleet.trigger()
         first = await one.report()
-        two = await fleet.worker(after)
+        two = await fleet.worker(NOW)
         for name, result in RESULTS.items():
-            assert await one.do(f"once {name}") == {"result": result, "calls": 1}
+            assert await one.do(f"keyed_once {name}") == {"result": result, "calls": 1}
         await one.kill()
         assert await two.report() == first | {"attempt": 2}
         for name, result in RESULTS.items():
-            assert await two.do(f"once {name}") == {"result": result, "calls": 0}
+            assert await two.do(f"keyed {name}") == {"result": result, "calls": 0}
         two.send("return")
         await fleet.outcome("succeeded")
 
@@ -100,7 +98,7 @@ async def test_timed_out_effect_is_sent_once_on_release_0_2(tmp_path: Path) -> N
         worker = await fleet.worker(NOW)
         await fleet.trigger()
         await worker.report()
-        assert await worker.do("once late") == {"error": "TimeoutError", "calls": 1}
-        assert await worker.do("once late") == {"error": "RecordUnknown", "calls": 0}
+        assert await worker.do("idempotent late") == {"error": "TimeoutError", "calls": 1}
+        assert await worker.do("idempotent late") == {"error": "RecordUnknown", "calls": 0}
         assert (await worker.do("fail"))["attempt"] == 2
-        assert await worker.do("once late") == {"error": "RecordUnknown", "calls": 0}
+        assert await worker.do("idempotent late") == {"error": "RecordUnknown", "calls": 0}

@@ -35,9 +35,9 @@ class Worker(NamedTuple):
 
 BILLER = Worker(
     "biller.py",
-    ("unchanged", "reworded", "shrunk", "approved", "caught"),
-    ["draft", "mail-ann", "mail-bob", "mail-di", "mail-flo", "mail-gus", "post-Hello"],
-    ["mail-cy", "mail-ed", "post-Bye", "refund-a1"],
+    ("unchanged", "reworded", "approved", "caught"),
+    ["draft", "mail-ann", "mail-bob", "mail-flo", "mail-gus", "post-Hello"],
+    ["mail-cy", "post-Bye", "refund-a1"],
 )
 SHOPPER = Worker(
     "shopper.py",

@@ -17,7 +17,7 @@ async def test_explain_lists_stored_calls_without_reports(sidecar, client, tmp_p
         first = await fleet.worker(client)
         await fleet.trigger()
         await first.report()
-        assert (await first.do("once plain"))["calls"] == 1
+        assert (await first.do("idempotent plain" if client is NOW else "once plain"))["calls"] == 1
         await first.kill()
         second = await fleet.worker(client)
         assert (await second.report())["attempt"] == 2
