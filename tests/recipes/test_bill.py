@@ -680,11 +680,12 @@ async def test_the_retries_of_an_sdk_are_counted(budget: Budget, send: Client, c
 
 @each_of([(model_clients.chat, GPT), (model_clients.messages, CLAUDE)])
 async def test_occurrence_runs_when_one_call_fits_after_failed_tries(budget: Budget, send: Client, call: Call) -> None:
-    async def handler(run: tenure.Run) -> None:
-        async def ask() -> None:
-            await send(replace(call, retries=2))
+    @tenure.step
+    async def ask() -> None:
+        await send(replace(call, retries=2))
 
-        await run.step("ask", ask)
+    async def handler(run: tenure.Run) -> None:
+        await ask()
 
     async def one_failure(run: tenure.Run) -> None:
         with suppress(Exception):

@@ -18,7 +18,7 @@ import tenure
 from tenure import testing
 from tenure._inspection.library_errors.error_outcomes import outcome_of, outcome_of_response
 
-from tests.client.durable.test_once_and_steps import triggered
+from tests.client.durable.support import triggered
 from tests.client.failing_servers import (
     PATIENCE,
     TIMEOUT,
@@ -166,17 +166,17 @@ def test_a_request_that_may_have_been_processed_is_in_doubt(send: Send, action: 
 
 
 @every_client
-@pytest.mark.parametrize("status", ["400", "429", "503", "529"])
+@pytest.mark.parametrize("status", ["400", "429", "later", "529"])
 def test_rejected_request_is_classified_not_done(send: Send, status: str) -> None:
     with serving(Http, status) as server:
         assert (outcome(send, server.url), server.requests) == ("not_done", 1)
 
 
 @every_client
-@pytest.mark.parametrize(("action", "expected"), [("503", "in_doubt"), ("later", "not_done"), ("429", "not_done")])
-def test_strict_mode_trusts_503_only_with_retry_after(send: Send, action: str, expected: str) -> None:
-    with serving(Http, action) as server:
-        assert outcome_of(error_of(lambda: send(server.url, PATIENCE)), strict=True) == expected
+def test_503_without_retry_after_is_in_doubt_unless_trusted(send: Send) -> None:
+    with serving(Http, "503") as server:
+        error = error_of(lambda: send(server.url, PATIENCE))
+    assert (outcome_of(error), outcome_of(error, trusts_503=True), server.requests) == ("in_doubt", "not_done", 1)
 
 
 @pytest.mark.parametrize("library", ["httpx", "requests", "urllib3"])
@@ -192,7 +192,7 @@ def test_returned_response_is_classified(library: str, script: list[str], expect
     options = {"follow_redirects": True} if library == "httpx" else {}
     with serving(Http, *script) as server:
         response = package(library).request("POST", server.url, **options)
-    assert outcome_of_response(response, strict=True) == expected
+    assert outcome_of_response(response) == expected
 
 
 @every_client
@@ -303,11 +303,11 @@ def test_outcome_considers_every_attempt_of_urllib3_retry(first: str, expected: 
         assert (outcome(partial(with_requests, retries=retry), server.url), server.requests) == (expected, 3)
 
 
-def test_retried_503_is_in_doubt_in_strict_mode() -> None:
+def test_retried_503_is_in_doubt_unless_trusted() -> None:
     retry = package("urllib3").Retry(1, allowed_methods=None, status_forcelist=[503])
     with serving(Http, "503", "429") as server:
         error = error_of(lambda: with_requests(server.url, PATIENCE, retry))
-    assert (outcome_of(error), outcome_of(error, strict=True)) == ("not_done", "in_doubt")
+    assert (outcome_of(error), outcome_of(error, trusts_503=True)) == ("in_doubt", "not_done")
 
 
 def test_urllib3_retries_that_never_connect_are_not_done() -> None:
@@ -456,7 +456,7 @@ def address() -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    ("form", "send"), [("run.once", with_httpx), ("tenure.once", with_openai), ("idempotent", with_stripe)]
+    ("form", "send"), [("effect", with_httpx), ("effect", with_openai), ("idempotent", with_stripe)]
 )
 @pytest.mark.parametrize("first", ["hang", "reset", "500", "429"])
 async def test_only_a_rejected_request_is_sent_again(address: str, form: str, send: Send, first: str) -> None:
@@ -469,9 +469,8 @@ async def test_only_a_rejected_request_is_sent_again(address: str, form: str, se
     async def handler(run: Any) -> None:
         client = await asyncio.wrap_future(serving_client)
         forms = {
-            "run.once": partial(run.once, "pay", None, pay),
-            "tenure.once": partial(asyncio.to_thread, tenure.once(pay)),
-            "idempotent": client.idempotent(key=lambda: run.key("pay"), on_owner_loss="unknown")(pay),
+            "effect": partial(asyncio.to_thread, tenure.effect(pay, key=lambda: "invoice", one_write=True)),
+            "idempotent": client.idempotent(key=lambda: run.key("pay"), one_write=True)(pay),
         }
         for _ in range(3):
             try:

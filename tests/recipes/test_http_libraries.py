@@ -92,13 +92,13 @@ def send_email(server):
         smtp.sendmail("shop@example.test", "ann@example.test", "hi")
 
 
-def run_effect(send, server, swallowed=(), *, is_strict=False):
-    @tenure.effect(one_write=is_strict)
+def run_effect(send, server, swallowed=()):
+    @tenure.effect(one_write=True)
     def plain():
         with suppress(*swallowed):
             return send(server)
 
-    @tenure.effect(one_write=is_strict)
+    @tenure.effect(one_write=True)
     async def awaited():
         with suppress(*swallowed):
             return await send(server)
@@ -109,14 +109,12 @@ def run_effect(send, server, swallowed=(), *, is_strict=False):
     async def async_handler(run):
         await awaited()
 
-    job = tenure.Agent("shop", strict=is_strict).job("send")
     if inspect.iscoroutinefunction(send):
-        return asyncio.run(testing.run(job(async_handler), attempts=2)).state
-    return testing.run(job(plain_handler), attempts=2).state
+        return asyncio.run(testing.run(async_handler, attempts=2)).state
+    return testing.run(plain_handler, attempts=2).state
 
 
 @pytest.mark.parametrize("send", [each for name, each in globals().items() if name.startswith("with_")])
-@pytest.mark.parametrize("is_strict", [False, True])
 @pytest.mark.parametrize(
     ("first", "swallowed", "state", "count"),
     [
@@ -126,10 +124,10 @@ def run_effect(send, server, swallowed=(), *, is_strict=False):
         ("reset", (Exception,), "held", 1),
     ],
 )
-def test_only_a_lost_reply_is_in_doubt(send, is_strict, first, swallowed, state, count, caplog):
+def test_only_a_lost_reply_is_in_doubt(send, first, swallowed, state, count, caplog):
     script = [each.replace(OK, "json") if send is with_s3 else each for each in (first, OK)]
     with serving(Http, *script) as server:
-        assert (run_effect(send, server, swallowed, is_strict=is_strict), server.requests) == (state, count)
+        assert (run_effect(send, server, swallowed), server.requests) == (state, count)
     assert "could not fully observe" not in caplog.text
     assert "twice" not in caplog.text
 
@@ -143,7 +141,7 @@ def test_only_a_lost_smtp_reply_is_in_doubt(first, state, count):
 
 
 @pytest.mark.parametrize(
-    ("script", "state"), [(("429", OK), "succeeded"), (("reset", "429"), "held"), (("reset", OK), "succeeded")]
+    ("script", "state"), [(("429", OK), "succeeded"), (("reset", "429"), "held"), (("reset", OK), "held")]
 )
 def test_each_try_of_urllib3_is_seen(script, state):
     def send(server):

@@ -410,13 +410,18 @@ async def test_one_client_charges_each_run_in_its_tasks_and_threads(provider: Pr
                 await asyncio.create_task(ask(sdk))
                 await asyncio.to_thread(ask, blocking)
                 await asyncio.get_running_loop().run_in_executor(pool, ask, blocking)
-                await run.step("sync", lambda: ask(blocking).id, key=number)
-                await run.once("ask", number, once)
+                await asyncio.to_thread(ask_in_step, number)
+                await ask_in_effect(number)
                 ask(blocking)
 
         return handler
 
-    async def once() -> str:
+    @tenure.step
+    def ask_in_step(number: int) -> str:
+        return ask(blocking).id
+
+    @tenure.effect
+    async def ask_in_effect(number: int) -> str:
         return (await ask(sdk)).id
 
     with ThreadPoolExecutor(1) as pool, sync_openai(provider.url) as blocking:
@@ -541,7 +546,7 @@ def test_an_effect_is_in_doubt_if_the_budget_stops_only_its_retry(
 
     def handler(run: tenure.SyncRun) -> None:
         with sync_openai(provider.url, retries=1) as sdk:
-            run.once("ask", None, lambda: ask(sdk).id)
+            tenure.effect(lambda: ask(sdk).id, name="ask", one_write=True)()
 
     ended = testing.run(handler, budget_tokens=budget)
     assert isinstance(ended.exception, tenure.OverBudget) and ended.in_doubt == in_doubt

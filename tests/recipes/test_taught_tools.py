@@ -55,7 +55,7 @@ async def test_step_assigns_a_settled_result(address, happened):
         await agent.run("Move me", deps=trip)
         return trip.seat
 
-    async with triggered(address, handler, strict=True) as job:
+    async with triggered(address, handler) as job:
         await job.settle(happened=happened, result="14C" if happened else None)
         assert (await job.reaches("SUCCEEDED")).result == b"14C"
     assert book.call_count == (3 if happened else 4)
@@ -69,7 +69,7 @@ async def test_hold_shows_arguments_before_the_context(address):
     async def handler(run):
         await seat_agent(change_seat).run("Move me", deps=Trip())
 
-    async with triggered(address, handler, strict=True) as job:
+    async with triggered(address, handler) as job:
         assert (await job.doubt()).detail.startswith('{"seat": "14C", "ctx": ')
 
 
@@ -100,7 +100,7 @@ async def test_graph_answers_a_settled_tool(address, happened):
     def handler(run):
         return sum(each.type == "tool" for each in graph.compile().invoke({"messages": ["Move me"]})["messages"])
 
-    async with triggered(address, handler, strict=True) as job:
+    async with triggered(address, handler) as job:
         assert (await job.settle(happened=happened)).detail.startswith('{"seat": "12A"')
         assert (await job.reaches("SUCCEEDED")).result == b"3"
     assert book.call_count == (3 if happened else 4)

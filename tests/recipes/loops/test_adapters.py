@@ -92,9 +92,8 @@ async def test_deferring_tool_is_not_told(framework, address, world, mode):
         if deferrals:
             raise deferrals.pop()
 
-    async with triggered(
-        address, handler_for(framework, mode, case, [tool(case, "refund", defer)]), attempts_max=1
-    ) as job:
+    handler = handler_for(framework, mode, case, [tool(case, "refund", defer)], one_write=["refund"])
+    async with triggered(address, handler, attempts_max=1) as job:
         await job.reaches("succeeded")
     assert (case.told, case.done) == ([[], ["refund done"]], ["refund"])
 
@@ -113,11 +112,13 @@ async def test_budget_stops_and_retry_continues(framework, address, world, mode)
 
 
 @all_modes
-@pytest.mark.parametrize("decorate", [lambda function: function, tenure.effect], ids=["plain", "decorated"])
+@pytest.mark.parametrize(
+    "decorate", [lambda function: function, tenure.effect(one_write=True)], ids=["plain", "decorated"]
+)
 async def test_doubt_stops_the_loop(framework, address, world, mode, decorate):
     case = world.case(["refund", "email"], "refund", refund=[RESET])
     tools = [decorate(tool(case, "refund")), tool(case, "email")]
-    async with triggered(address, handler_for(framework, mode, case, tools)) as job:
+    async with triggered(address, handler_for(framework, mode, case, tools, one_write=["refund"])) as job:
         assert (await job.reaches("unknown")).held
         (doubt,) = await job.client.effects_in_doubt(job.name)
         assert (doubt.name, case.told) == ("refund", [[]])
@@ -217,6 +218,10 @@ async def test_agent_inside_a_tool_continues(framework, address, world, decorate
             return await framework.run(AgentSpec(inner.base_url, [tool(inner, "refund")], name="billing"), note)
 
     async with triggered(address, handler_for(framework, "async", outer, [decorate(ask_billing)])) as job:
+        if decorate is not tenure.step:  # The inner model's rejection proves nothing about the rest of the tool.
+            assert (await job.reaches("unknown")).held
+            (doubt,) = await job.client.effects_in_doubt(job.name)
+            await job.client.settle_effect(doubt, happened=False, reason="checked")
         await job.reaches("succeeded")
     assert (outer.turns, inner.turns, inner.done) == ([1, 2], [1, 2], ["refund"])
 

@@ -79,8 +79,10 @@ def refund(done):
     return refund
 
 
-def durable(model, tools, *middleware, key=None, **options):
-    return create_agent(model, tools, middleware=[*middleware, TenureMiddleware(key=key)], **options)
+def durable(model, tools, *middleware, key=None, one_write=(), **options):
+    return create_agent(
+        model, tools, middleware=[*middleware, TenureMiddleware(key=key, one_write=one_write)], **options
+    )
 
 
 def texts(state):
@@ -118,7 +120,7 @@ def shop_agent(case, middleware=(), *, first=False, metered=False, wrap=lambda c
             raise
 
     shop_url = case.shop_url
-    ours = [TenureMiddleware()]
+    ours = [TenureMiddleware(one_write=["refund"])]
     model = model_for(AgentSpec(case.base_url, metered=metered))
     ordered = [*ours, *middleware] if first else [*middleware, *ours]
     return create_agent(model, [refund.model_copy(update=options)], middleware=ordered)
@@ -235,7 +237,7 @@ async def test_tracing_keeps_the_loop_together(address, refund, done, monkeypatc
 
 @pytest.mark.parametrize("is_async", [False, True])
 def test_explore_finds_no_duplicate(refund, done, is_async):
-    agent = durable(Model(plan=["refund"]), [refund])
+    agent = durable(Model(plan=["refund"]), [refund], one_write=["refund"])
     handler = invoking(agent) if is_async else lambda run: texts(agent.invoke(HELLO))
     testing.explore(handler, effects={"refund": done}).assert_ok()
 
@@ -354,7 +356,7 @@ async def test_handled_error_after_acting_holds(address, world, faults, wrap, op
 
 async def test_decorated_tool_cannot_wrap_a_doubt(address, world):
     @tool
-    @tenure.effect
+    @tenure.effect(one_write=True)
     def refund(case: str, note: str) -> str:
         """Refund an order."""
         return raising_from(lambda: post(shop_url, "refund", note))
@@ -395,7 +397,8 @@ async def test_mcp_timeout_holds(address):
         await asyncio.Event().wait()
 
     async def handler(run):
-        await durable(model, await adapter(fastmcp.Client(server, timeout=1)).list_tools()).ainvoke(HELLO)
+        tools = await adapter(fastmcp.Client(server, timeout=1)).list_tools()
+        await durable(model, tools, one_write=["notify"]).ainvoke(HELLO)
 
     async with triggered(address, handler) as job:
         assert (await job.reaches("unknown")).held
@@ -451,7 +454,7 @@ def test_hand_built_graph_continues_after_crashes(done, is_async):
     def draft(conversation):
         return AIMessage(f"{model.invoke(conversation).text} {uuid.uuid4()}")
 
-    @tenure.effect
+    @tenure.effect(one_write=True)
     def send(text):
         done.append(text)
 

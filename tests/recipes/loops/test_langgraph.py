@@ -171,7 +171,7 @@ def deep_agent(check=lambda: None, *, is_durable=True):
     task = ("task", {"description": "Research.", "subagent_type": "researcher"})
     outer = Caller(plan=[writing("/secret"), ("search", {}), task])
     researcher = {"name": "researcher", "description": "Researches.", "system_prompt": "Research.", "model": inner}
-    researcher["middleware"] = [TenureMiddleware()] * is_durable
+    researcher["middleware"] = [TenureMiddleware(one_write=["publish"])] * is_durable
     create = pytest.importorskip("deepagents").create_deep_agent
     agent = create(outer, [search, publish], subagents=[researcher], middleware=[TenureMiddleware()])
 
@@ -364,7 +364,7 @@ def test_graph_with_tool_node_survives_every_crash():
     def decide(state):
         return {"messages": [model.invoke(state["messages"])]}
 
-    @tenure.effect
+    @tenure.effect(one_write=True)
     def send(note: str, runtime: ToolRuntime) -> str:
         """Send a note."""
         done.append("sent")
@@ -403,14 +403,14 @@ async def test_two_threads_never_share_an_effect(address):
         assert "key=" in (await job.reaches("failed")).error
 
 
-@pytest.mark.parametrize("decorate", [tenure.step, tenure.effect])
-async def test_record_with_generated_ids_is_found(address, monkeypatch, decorate):
+@pytest.mark.parametrize(("decorate", "calls"), [(tenure.step, 2), (tenure.effect, 1)])
+async def test_record_with_generated_ids_is_found(address, monkeypatch, decorate, calls):
     saved = HumanMessage("Hello", id=str(uuid.uuid4()))
     monkeypatch.setattr("tenure._durable.definitions.stabilize", lambda value: value)
 
     def work():
         draft = decorate(lambda message: uuid.uuid4().hex, name="draft")
         monkeypatch.undo()
-        return draft(saved), draft(saved)
+        return [draft(saved) for _ in range(calls)]
 
     await replayed(address, work)

@@ -1,4 +1,4 @@
-"""The errors of undecorated tools in a strict agent, and each adapter's option ``one_write``."""
+"""The errors of undecorated tools, and each adapter's option ``one_write``."""
 
 import asyncio
 
@@ -18,7 +18,6 @@ from tests.recipes.loops.world import RESET
 
 async def run(framework, case, tools=(), mode="async", **options):
     handler = handler_for(framework, mode, case, tools, **options)
-    tenure.Agent("shop", strict=True).job("test")(handler)
     ended = await asyncio.to_thread(testing.run, handler, attempts=2)
     return ended if mode == "sync" else await ended
 
@@ -83,17 +82,15 @@ async def test_budget_stops_a_tool_only_with_one_write(framework, world, one_wri
 
     case = world.case("refund")
     handler = handler_for(framework, "async", case, [tool(case, "refund", ask_model)], one_write=one_write)
-    tenure.Agent("shop", strict=True).job("test")(handler)
     ended = await testing.run(handler, budget_tokens=10)
     assert isinstance(ended.exception, tenure.OverBudget)
     assert ended.in_doubt == (() if one_write else ("refund",))
 
 
-async def run_langchain(case, tools, *middleware, strict=True):
+async def run_langchain(case, tools, *middleware):
     async def handler(run):
         await create_agent(model_for(AgentSpec(case.base_url)), tools, middleware=middleware).ainvoke(HELLO)
 
-    tenure.Agent("shop", strict=strict).job("test")(handler)
     return await testing.run(handler)
 
 
@@ -105,18 +102,10 @@ async def test_inner_middleware_retries_only_with_one_write(world, one_write):
 
 
 @pytest.mark.parametrize(
-    ("over_http", "strict", "one_write", "is_held"),
-    [
-        (False, False, [], False),
-        (False, True, [], True),
-        (False, True, ["notify"], False),
-        (True, False, [], True),
-        (True, True, ["notify"], True),
-    ],
+    ("over_http", "one_write", "is_held"),
+    [(False, [], True), (False, ["notify"], False), (True, [], True), (True, ["notify"], True)],
 )
-async def test_langchain_trusts_an_mcp_rejection_without_accepted_requests(
-    world, over_http, strict, one_write, is_held
-):
+async def test_langchain_trusts_an_mcp_rejection_without_accepted_requests(world, over_http, one_write, is_held):
     """LangChain connects inside each call, so over HTTP the tool has made requests that the server has accepted."""
 
     def reject():
@@ -126,5 +115,5 @@ async def test_langchain_trusts_an_mcp_rejection_without_accepted_requests(
     case = world.case("notify")
     case.before["notify"] = reject
     tools = await adapter(case.mcp_url if over_http else world.mcp_server()).list_tools()
-    ended = await run_langchain(case, tools, TenureMiddleware(one_write=one_write), strict=strict)
+    ended = await run_langchain(case, tools, TenureMiddleware(one_write=one_write))
     assert (ended.in_doubt, case.before) == (("notify",) if is_held else (), {})

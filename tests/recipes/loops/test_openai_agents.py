@@ -253,10 +253,12 @@ def slow_tool(calls, decorate=lambda function: function, **options):
     return function_tool(decorate(slow), timeout=0.2, **options)
 
 
-@pytest.mark.parametrize("decorate", [lambda function: function, tenure.effect], ids=["plain", "decorated"])
+@pytest.mark.parametrize(
+    "decorate", [lambda function: function, tenure.effect(one_write=True)], ids=["plain", "decorated"]
+)
 async def test_timeout_of_an_effect_holds(address, decorate):
     agent = Agent("support", model=script(call("slow"), "done"), tools=[slow_tool([], decorate)])
-    assert (await run_once(address, lambda: run_agent(agent), "unknown")).held
+    assert (await run_once(address, lambda: run_agent(agent, one_write=["slow"]), "unknown")).held
     assert len(agent.model.calls) == 1
 
 
@@ -395,7 +397,7 @@ async def test_mcp_timeout_holds(address, world):
             send = server.session.call_tool
             server.session.call_tool = lambda *args, **kwargs: send(*args, **kwargs | {"read_timeout_seconds": 0.2})
             try:
-                await run_agent(Agent("support", model=model, mcp_servers=[server]))
+                await run_agent(Agent("support", model=model, mcp_servers=[server]), one_write=["notify"])
             finally:
                 released.set()
 
@@ -453,7 +455,8 @@ def test_explore_finds_no_duplicate(refund, refunds, stream):
         return ModelStep([assistant_message("done") if is_done(outputs(request)) else call("refund")])
 
     async def handler(run):
-        await run_agent(Agent("support", model=ScriptedModel([ModelStep.respond(respond)] * 3), tools=[refund]), stream)
+        agent = Agent("support", model=ScriptedModel([ModelStep.respond(respond)] * 3), tools=[refund])
+        await run_agent(agent, stream, one_write=["refund"])
 
     testing.explore(handler, effects={"refund": refunds}).assert_ok()
 

@@ -48,8 +48,8 @@ class Script(FunctionModel):
         return ai.ModelResponse([ai.TextPart(" | ".join(told))])
 
 
-def durable(model=None, *more, key=None, **options):
-    return ai.Agent(model, capabilities=[*more, TenureDurability(key=key)], **options)
+def durable(model=None, *more, key=None, one_write=(), **options):
+    return ai.Agent(model, capabilities=[*more, TenureDurability(key=key, one_write=one_write)], **options)
 
 
 async def twice(work):
@@ -242,7 +242,8 @@ def test_explore_finds_duplicates_only_without_the_adapter(is_durable):
     async def refund(order: int) -> None:
         refunds.append(order)
 
-    agent = (durable if is_durable else ai.Agent)(TestModel(), tools=[refund])
+    adapters = [TenureDurability(one_write=["refund"])] if is_durable else []
+    agent = ai.Agent(TestModel(), tools=[refund], capabilities=adapters)
 
     async def handler(run):
         return (await agent.run("hello")).output
@@ -275,9 +276,16 @@ async def test_decorated_tool_takes_the_context(is_async):
         refund(ctx)
 
     tool = ai.Tool(tenure.effect(refund_async if is_async else refund), name="refund")
-    agent = durable(Script("a_refund", "a_refund"), toolsets=[ai.FunctionToolset([tool]).prefixed("a")])
-    await answer_twice(agent, deps="ann")
-    assert calls == ["ann"]  # Wrapped twice, it would not be the same effect in both turns.
+    toolsets = [ai.FunctionToolset([tool]).prefixed("a")]
+    await answer_twice(durable(Script("a_refund"), toolsets=toolsets), deps="ann")
+    assert calls == ["ann"]
+
+    async def call_twice(run):
+        await durable(Script("a_refund", "a_refund"), toolsets=toolsets).run("hello", deps="bob")
+
+    # Wrapped twice, it would not be the same effect in both turns.
+    assert "called again with identical arguments" in (await testing.run(call_twice)).error
+    assert calls == ["ann", "bob"]
 
 
 @pytest.mark.skipif(not hasattr(ai.ToolDefinition, "durable"), reason="this version has no such tools")
@@ -372,7 +380,7 @@ async def test_no_handler_hides_a_doubt(world, way):
 
     hooks = {"error hook": {"tool_execute_error": apologize}, "retrying hook": {"tool_execute": retry}}
     hooks = capabilities.Hooks(**hooks.get(way, {"run_error": recover} if way == "run hook" else {}))
-    agent = durable(script := Script("refund", "refund"), hooks, tools=[refund])
+    agent = durable(script := Script("refund", "refund"), hooks, tools=[refund], one_write=["refund"])
     answers = []
 
     async def handler(run):
@@ -420,7 +428,8 @@ async def test_mcp_timeout_is_the_only_doubt(fault, behavior):
         raise ToolError("closed")
 
     toolset = MCPToolset(server, tool_error_behavior=behavior, read_timeout=2 if fault == "timeout" else 60)
-    agent = durable(script := Script("notify"), capabilities.Hooks(tool_execute_error=apologize), toolsets=[toolset])
+    hooks = capabilities.Hooks(tool_execute_error=apologize)
+    agent = durable(script := Script("notify"), hooks, toolsets=[toolset], one_write=["notify"])
     if fault == "timeout":
         assert ((await once(agent)).in_doubt, script.asked) == (("notify",), 1)
     else:

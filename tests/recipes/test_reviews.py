@@ -1,4 +1,4 @@
-"""The manual's agent loops need a person no more often under `strict`, except the graph that the guide exempts."""
+"""The manual's agent loops need a person only after a crash inside an effect, or when a graph resumes by itself."""
 
 from unittest.mock import AsyncMock, Mock
 
@@ -8,7 +8,7 @@ from tenure import testing
 
 from tests.docs.page import block
 from tests.docs.reader import ROOT
-from tests.docs.reviews import assert_strict_adds_no_review
+from tests.docs.reviews import assert_no_avoidable_review
 
 
 def scripted_model(*calls):
@@ -31,7 +31,7 @@ def model():
 
 
 @pytest.mark.slow
-def test_tutorial_needs_no_further_review(model, monkeypatch):
+def test_tutorial_needs_no_avoidable_review(model, monkeypatch):
     for name in ("SHOP_URL", "CHAT_URL", "OPENAI_BASE_URL"):
         monkeypatch.setenv(name, "http://127.0.0.1:8025")
     monkeypatch.setenv("OPENAI_API_KEY", "none")
@@ -43,28 +43,23 @@ def test_tutorial_needs_no_further_review(model, monkeypatch):
         service = load(block("start/tutorial.md", "def answer"))
         return service.answer, {"id": "1", "text": "Refund 7"}, shop.post
 
-    assert_strict_adds_no_review(build, limit=16)
+    assert_no_avoidable_review(build, limit=16)
 
 
 @pytest.mark.slow
-def test_support_example_needs_no_further_review(model):
+def test_support_example_needs_no_avoidable_review(model):
     def build(load):
         program = load((ROOT / "examples/support_agent.py").read_text(), print=Mock())
         program.support.model = model
         return program.resolve, "Refund 7", program.print
 
-    assert_strict_adds_no_review(build, limit=16)
+    assert_no_avoidable_review(build, limit=16)
 
 
 @pytest.mark.parametrize(
-    ("strict", "has_checkpointer", "state", "actions"),
-    [
-        (True, True, "held", ["charge"]),
-        (False, True, "succeeded", ["charge", "ship"]),
-        (True, False, "succeeded", ["charge", "ship"]),
-    ],
+    ("has_checkpointer", "state", "actions"), [(True, "held", ["charge"]), (False, "succeeded", ["charge", "ship"])]
 )
-def test_strict_holds_graph_resumed_from_its_checkpointer(strict, has_checkpointer, state, actions):
+def test_graph_resumed_from_its_checkpointer_is_held(has_checkpointer, state, actions):
     pytest.importorskip("langgraph", reason="make test-frameworks")
     from langgraph.checkpoint.memory import InMemorySaver
     from langgraph.graph import START, StateGraph
@@ -76,7 +71,6 @@ def test_strict_holds_graph_resumed_from_its_checkpointer(strict, has_checkpoint
     builder = StateGraph(dict).add_sequence(list(nodes.items())).add_edge(START, "charge")
     graph = builder.compile(checkpointer=InMemorySaver() if has_checkpointer else None)
 
-    @tenure.Agent("shop", strict=strict).job("order")
     def order(run):
         resumes = has_checkpointer and run.attempt > 1
         graph.invoke(None if resumes else {"order": 7}, {"configurable": {"thread_id": run.idempotency_key}})
@@ -84,7 +78,7 @@ def test_strict_holds_graph_resumed_from_its_checkpointer(strict, has_checkpoint
     assert (testing.run(order, attempts=2).state, done) == (state, actions)
 
 
-async def test_strict_loop_continues_on_another_date():
+async def test_loop_continues_on_another_date():
     model = scripted_model(("refund", {"order": 7}))
     from pydantic_ai import Agent
     from tenure.frameworks.pydantic_ai import TenureDurability
@@ -94,7 +88,6 @@ async def test_strict_loop_continues_on_another_date():
     async def refund(order: int) -> None:
         refunds.append(order)
 
-    @tenure.Agent("shop", strict=True).job("tickets")
     async def answer(run):
         today = f"Today is 2030-01-0{run.attempt}."
         await Agent(model, instructions=today, tools=[refund], capabilities=[TenureDurability()]).run("Refund 7")

@@ -1,4 +1,4 @@
-"""Under ``strict``, each framework's ordinary dependencies pass an approval, and an omitted change is held."""
+"""Each framework's ordinary dependencies pass an approval, and an omitted change is held."""
 
 import asyncio
 import dataclasses
@@ -58,11 +58,10 @@ async def test_only_an_omitted_change_is_held(framework, world, mode, field, cap
     async def handler(_):
         await framework.run(*prepare())
 
-    register = tenure.Agent("shop", strict=True).job("shop")
     if mode == "sync":
-        ended = await asyncio.to_thread(testing.run, register(lambda _: framework.run_sync(*prepare())))
+        ended = await asyncio.to_thread(testing.run, lambda _: framework.run_sync(*prepare()))
     else:
-        ended = await testing.run(register(handler))
+        ended = await testing.run(handler)
 
     if field == "booking_id":
         assert (ended.state, confirmed, case.turns) == ("succeeded", [("T1", 1)], [1, 2, 3]), ended.error
