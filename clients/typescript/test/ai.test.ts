@@ -119,7 +119,7 @@ for (const [name, form] of Object.entries(FORMS)) {
       const { shop, settings } = await setUp(t, [["act"]]);
       const handler = (run: Run) => {
         const act = () => (run.attempt > 1 ? callShop(shop.url, "act") : Promise.reject(new NotNow()));
-        return form({ ...settings, tools: only(act) });
+        return form({ ...settings, tools: only(act) }, { oneWrite: ["act"] });
       };
       assert.equal((await runHandler(handler)).state, "deferred");
       assert.equal((await runHandler(handler, { attempts: 2 })).state, "succeeded");
@@ -293,7 +293,9 @@ describe("tools", { concurrency: true }, () => {
     const act = () => (calls++ ? Promise.reject(new NotDone("no such order")) : callShop(shop.url, "act"));
     const told: string[][] = [];
     const handler = () =>
-      generate({ ...settings, tools: { ...settings.tools, ...only(act) } }).finally(() => told.push(shop.told));
+      generate({ ...settings, tools: { ...settings.tools, ...only(act) } }, { oneWrite: ["ticket", "act"] }).finally(
+        () => told.push(shop.told),
+      );
     assert.equal((await runHandler(handler, { attempts: 2 })).state, "succeeded");
     assert.deepEqual([told[0], calls, shop.done], [told[1], 2, ["search"]]);
     assert.match(shop.told.join(), /ticket isError.*bad words.*fetch failed.*status 429.*no such order.*unknown/);
@@ -302,10 +304,10 @@ describe("tools", { concurrency: true }, () => {
   test("a failed lookup is told, unless the tool is an effect or has a bug", async (t) => {
     const { shop, settings } = await setUp(t, [["act"]]);
     const lookUp = (error: Error) => () => fetch(shop.url).then(() => Promise.reject(error));
-    const serve = (act: () => unknown) => () => generate({ ...settings, tools: only(act) });
+    const serve = (act: () => unknown) => () => generate({ ...settings, tools: only(act) }, { oneWrite: ["act"] });
     await twice(serve(lookUp(new Error("no such order"))));
     assert.match(shop.told.join(), /no such order/);
-    await runAgain(serve(effect("insert", lookUp(new Error("failed")))), "held");
+    await runAgain(serve(effect("insert", lookUp(new Error("failed")), { oneWrite: true })), "held");
     assert.match((await runAgain(serve(lookUp(new TypeError("a bug"))), "held")).warnings, /wrap it in step/);
   });
 
@@ -430,11 +432,11 @@ describe("tools", { concurrency: true }, () => {
     }
   });
 
-  test("an approval inside a plain tool causes no doubt", async (t) => {
+  test("an approval inside a tool with one write causes no doubt", async (t) => {
     const { shop, settings } = await setUp(t, [["act"], ["act"]]);
     const pay = effect("pay", (_: string) => callShop(shop.url, "pay"), { approval: true });
     let asked = 0;
-    const handler = () => streamed({ ...settings, tools: only(({ words }) => pay(words)) });
+    const handler = () => streamed({ ...settings, tools: only(({ words }) => pay(words)) }, { oneWrite: ["act"] });
     const ended = await runHandler(handler, { approve: () => ++asked === 2 });
     assert.deepEqual([ended.state, shop.paid, shop.done], ["succeeded", [0, 1, 2], ["pay"]]);
   });
@@ -533,11 +535,13 @@ describe("identity", { concurrency: true }, () => {
     });
   }
 
-  test("the only loop continues while unfinished, and is named", async (t) => {
+  test("the only loop continues while unfinished, after one answer", async (t) => {
     const { shop, settings } = await setUp(t, [["email"]], { "turn 1": [400] });
-    const { warnings } = await runAgain((run) => generate({ ...settings, system: `Version ${run.attempt}` }));
-    assert.deepEqual([shop.paid, shop.done], [[0, 1], ["email"]]);
-    assert.match(warnings, /agent "agent" continues its recorded turns/);
+    const job = await start(t, sidecar, (run) => generate({ ...settings, system: `Version ${run.attempt}` }));
+    assert.deepEqual([(await job.ended()).held, shop.paid], [true, [0]]);
+    await settle(t, sidecar, job.name, "new-path");
+    assert.deepEqual([(await job.ended()).state, shop.paid, shop.done], ["succeeded", [0, 1], ["email"]]);
+    assert.match(job.lines.join(), /agent "agent" continues its recorded turns/);
   });
 
   test("one answer continues a replaced loop", async (t) => {

@@ -3,7 +3,7 @@ import { after, before, describe, type TestContext, test } from "node:test";
 import { Agent, ApprovalRejected, effect, InvalidArgument, NotFound, Permanent, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { PATIENT } from "./support/connections.js";
-import { start, startMailServer } from "./support/occurrences.js";
+import { settle, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
 let sidecar: Sidecar;
@@ -85,10 +85,12 @@ describe("on a sidecar", { concurrency: true }, () => {
     assert.deepEqual([(await job.ended()).state, mail.accepted], ["succeeded", ["ann"]]);
   });
 
-  test("an approved call that is skipped shows in the outcome", async (t) => {
+  test("an approved call that is skipped is held, and shows in the outcome", async (t) => {
     const { pay } = await setUp(t);
     const job = await start(t, sidecar, (run) => run.attempt === 1 && pay("ann"));
     for (const request of await requestsOf(job.name)) await operator.decideApproval(request, { approve: true });
+    assert.ok((await job.ended()).held);
+    await settle(t, sidecar, job.name, "new-path");
     assert.equal((await job.ended()).reason, "effects_not_done: 1");
   });
 
@@ -100,11 +102,15 @@ describe("on a sidecar", { concurrency: true }, () => {
       await eventually(() => seen.add("begun").has("asked"));
       return send("slow");
     });
-    const outer = effect("outer", async () => [
-      await send("first"),
-      await eventually(() => seen.has("begun")),
-      await pay("paid").catch(() => "skipped"),
-    ]);
+    const outer = effect(
+      "outer",
+      async () => [
+        await send("first"),
+        await eventually(() => seen.has("begun")),
+        await pay("paid").catch(() => "skipped"),
+      ],
+      { oneWrite: true },
+    );
     const job = await start(t, sidecar, () =>
       Promise.all([slow(), outer(), eventually(() => seen.has("asked")).then(() => send("late"))]),
     );
@@ -128,7 +134,7 @@ describe("in memory", { concurrency: true }, () => {
         try {
           return await pay("ann");
         } catch {
-          await Promise.allSettled([send("sorry"), run.once("old", "old", mail.send), think(), run.checkpoint("done")]);
+          await Promise.allSettled([send("sorry"), think(), run.checkpoint("done")]);
           if (end === "throws") throw new Permanent("gave up");
           return "swallowed";
         }
@@ -167,7 +173,7 @@ describe("in memory", { concurrency: true }, () => {
   test("an uncaught rejection fails the occurrence for good", async (t) => {
     const { mail, pay } = await setUp(t);
     const ended = await runHandler(
-      effect("outer", () => pay("ann")),
+      effect("outer", () => pay("ann"), { oneWrite: true }),
       { approve: false, attempts: 3 },
     );
     assert.ok(ended.thrown instanceof ApprovalRejected);
@@ -177,7 +183,7 @@ describe("in memory", { concurrency: true }, () => {
   test("an enclosing effect that has acted is not repeated", async (t) => {
     const { mail, pay } = await setUp(t);
     for (const act of [() => mail.send("own"), (run: Run) => run.command(["true"])]) {
-      const outer = effect("outer", (run: Run) => act(run).then(() => pay("ann")));
+      const outer = effect("outer", (run: Run) => act(run).then(() => pay("ann")), { oneWrite: true });
       const { state, error } = await runHandler(outer, { attempts: 3 });
       assert.match(`${state}: ${error}`, /^held: .*"outer" has already acted/);
     }

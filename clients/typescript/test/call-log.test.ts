@@ -62,10 +62,10 @@ describe("call reports", { concurrency: 4 }, () => {
     const send = effect("send", (await startMailServer(t)).send);
     const fields: object[] = [];
     const job = await watch(t, async function handler(run) {
-      await run.step("research", 1, async () => {
-        await run.step("draft", 2, () => run.spend({ usd: 0.25, tokens: 7 }));
+      await step("research", async () => {
+        await step("draft", () => run.spend({ usd: 0.25, tokens: 7 }))();
         run.spend({ tokens: 3 });
-      });
+      })();
       await send("ann");
       fields.push(logFields());
       if (run.attempt === 1) throw new Error("later");
@@ -114,7 +114,7 @@ describe("call reports", { concurrency: 4 }, () => {
   test("a deferral and a doubt name their calls", async (t) => {
     const send = effect("send", (await startMailServer(t, { ann: ["reset"] })).send);
     const job = await watch(t, async (run) => {
-      await run.step("poll", 1, () => (run.attempt === 1 ? Promise.reject(new NotNow({ after: "10ms" })) : 1));
+      await step("poll", () => (run.attempt === 1 ? Promise.reject(new NotNow({ after: "10ms" })) : 1))();
       await send("ann");
     });
     const [first, second] = await job.finished();
@@ -145,7 +145,7 @@ describe("call reports", { concurrency: 4 }, () => {
     const fetch = meteredFetch({ price: PRICE, limit: "models" });
     const openai = new OpenAI({ baseURL: `${models.url}/v1`, apiKey: "none", maxRetries: 0, fetch });
     const ask = () => openai.chat.completions.create({ model: "m", messages: [] });
-    const job = await watch(t, (run) => run.step("ask", 1, () => ask().catch(ask)));
+    const job = await watch(t, () => step("ask", () => ask().catch(ask))());
     const [calls = []] = await job.finished();
     const lines = outline(calls);
     assert.deepEqual(lines.slice(0, 2), ["step ask done", "  model m failed"]);

@@ -13,7 +13,16 @@ import { WebSocket } from "undici";
 import { BudgetService, BudgetUnit, BudgetWindow } from "../src/base/generated/tenure/v1/budget_pb.js";
 import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
 import { LimitService } from "../src/base/generated/tenure/v1/limit_pb.js";
-import { Agent, InvalidArgument, type JobOptions, meteredFetch, OverBudget, patient, type Run } from "../src/index.js";
+import {
+  Agent,
+  InvalidArgument,
+  type JobOptions,
+  meteredFetch,
+  OverBudget,
+  patient,
+  type Run,
+  step,
+} from "../src/index.js";
 import type { Account } from "../src/jobs/account.js";
 import { currentRun } from "../src/jobs/current.js";
 import { holdLimit } from "../src/jobs/limits.js";
@@ -257,7 +266,7 @@ test("failed attempts that only replay cost nothing", async () => {
   let job = "";
   const work = async (run: Run) => {
     job = run.job;
-    await run.step("ask", null, () => "unmetered");
+    await step("ask", () => "unmetered")();
     throw new Error("a tool has failed");
   };
   await runJob(work, { budget: "replays", attemptsMax: 2, estimatedCost: 0.1 });
@@ -341,7 +350,7 @@ test("the failed tries of an SDK are not a need", async () => {
   await succeed(measure, { budget: "tiny" });
   await setBudget("outage", (2.5 * reserved) / 1e6);
   server.faults.push({ status: 502, error: { message: "down" }, headers: { "retry-after-ms": "1" } }, "reset");
-  const work = async (run: Run) => assert.equal(await needOf(() => run.step("ask", null, chat)), reserved);
+  const work = async () => assert.equal(await needOf(step("ask", () => chat())), reserved);
   await succeed(work, { budget: "outage" });
   assert.equal(server.bill.requests, 2);
 });
@@ -396,13 +405,13 @@ test("only the last try of a failed step is a need", async () => {
   for (const [questions, need] of Object.entries({ aaa: 2e6, abc: 6e6, aab: 4e6 })) {
     await setBudget(questions, 5);
     const work = async (run: Run) => {
-      const ask = async () => {
+      const ask = step("ask", async (_question: string) => {
         (await run.reserve({ usd: 2 })).settle({ usd: 2 });
         throw new RangeError("a useless answer");
-      };
+      });
       const tryEach = async () => {
         for (const question of questions) {
-          await run.step("ask", question, ask).catch((error) => error instanceof RangeError || Promise.reject(error));
+          await ask(question).catch((error) => error instanceof RangeError || Promise.reject(error));
         }
       };
       assert.equal(await needOf(tryEach), need);

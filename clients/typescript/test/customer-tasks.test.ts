@@ -149,9 +149,9 @@ async function launch(t: TestContext, where: string, handler: Handler, options: 
   let name = "task";
   if (where === "sidecar") {
     name = await define(options);
-    serveJob(t, sidecar, name, handler, {}, { strict: true });
+    serveJob(t, sidecar, name, handler);
   } else {
-    agent = new Agent("fake", { address: sidecar.address, strict: true });
+    agent = new Agent("fake", { address: sidecar.address });
     fakeJobs(agent, { task: agent.job(name, { ...JOB, ...options }, handler) });
   }
   const occurrence = await agent.triggerJob(name);

@@ -36,7 +36,6 @@ interface Known {
   decided?: [string, boolean][];
   journal?: Record<string, Partial<Entry>>;
   concurrent?: boolean;
-  strict?: boolean;
   bypassed?: Record<string, string[]>;
   answers?: Facts["answers"];
 }
@@ -77,18 +76,9 @@ function buildRecord(key: string, { state = "completed", repeats, ...fields }: J
 }
 
 function buildCall(fields: CallFields): EffectCall {
-  const { key, decorated = true, keyDefinition = "", isRetry = false, arguments: digests = "" } = fields;
+  const { key, keyDefinition = "", isRetry = false, arguments: digests = "" } = fields;
   const keyFor = keyDefinition ? (other: string) => `${other} ${nameOf(key).detail}` : undefined;
-  return {
-    ...nameOf(key),
-    decorated,
-    isWrapped: decorated,
-    inside: fields.inside ?? [],
-    keyDefinition,
-    keyFor,
-    digests,
-    isRetry,
-  };
+  return { ...nameOf(key), inside: fields.inside ?? [], keyDefinition, keyFor, digests, isRetry };
 }
 
 function buildFacts(record: Record<string, JsonObject>, known: Known): Facts {
@@ -101,9 +91,8 @@ function buildFacts(record: Record<string, JsonObject>, known: Known): Facts {
     decisions: known.decided?.map(([effect, approved]) => ({ effect, approved })),
   });
   const facts = new Facts(run, String, (name, definition) => Boolean(definition) && !known.deleted?.includes(name));
-  facts.isStrict = known.strict ?? false;
   facts.loadEffects(records);
-  if (facts.isStrict) facts.loadAnswers(known.answers ?? []);
+  facts.loadAnswers(known.answers ?? []);
   facts.loadCovers(known.bypassed ?? {});
   const entries = Object.entries(known.journal ?? {}).map(([call, own]) => ({ ...newEntry(call, call), call, ...own }));
   facts.loadCalls(entries, { isConcurrent: known.concurrent ?? false });
@@ -248,7 +237,7 @@ test("new effects check each earlier one once", (t) => {
 });
 
 test("a lost step withdraws a cached excuse", () => {
-  const facts = buildFacts({ "send ann": { keyDefinition: "to" } }, {});
+  const facts = buildFacts({ "send ann": { keyDefinition: "to" } }, { concurrent: true });
   assert.equal(askEffect(facts, buildCall({ key: "bill bob" })).action, "run");
   facts.noteStepLost(5n);
   assert.equal(askEffect(facts, buildCall({ key: "bill cy" })).action, "wait");

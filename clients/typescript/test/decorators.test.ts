@@ -4,7 +4,18 @@ import { after, before, describe, test } from "node:test";
 import { setImmediate as nextIteration } from "node:timers/promises";
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText } from "ai";
-import { effect, type Handler, InvalidArgument, NotDone, NotNow, Retry, type Run, step } from "../src/index.js";
+import {
+  effect,
+  type Handler,
+  InvalidArgument,
+  NotDone,
+  NotNow,
+  RecordUnknown,
+  ResultNotKept,
+  Retry,
+  type Run,
+  step,
+} from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import { startModelServer } from "./support/models.js";
@@ -37,7 +48,7 @@ describe("an effect's answer", { concurrency: 4 }, () => {
       const rejected = answer === 429 || answer === "503+";
       test(`${answer} in ${name} is ${rejected ? "retried" : "held"}`, async (t) => {
         const { accepted, post } = await startMailServer(t, { bob: [answer] });
-        const send = effect("email", (to: string) => sender(post, to));
+        const send = effect("email", (to: string) => sender(post, to), { oneWrite: true });
         const state = await outcome(t, sidecar, async () => {
           for (const to of CUSTOMERS) await send(to);
         });
@@ -57,7 +68,7 @@ describe("an effect's answer", { concurrency: 4 }, () => {
   for (const [name, work] of Object.entries(UNPROVEN)) {
     test(`${name} is held`, async (t) => {
       const { accepted, post } = await startMailServer(t, { busy: [429, 429, 429] });
-      const send = effect("email", () => work(post, accepted));
+      const send = effect("email", () => work(post, accepted), { oneWrite: true });
       assert.deepEqual([await outcome(t, sidecar, send), accepted], ["held", ["ann"]]);
     });
   }
@@ -85,26 +96,77 @@ describe("an effect's answer", { concurrency: 4 }, () => {
   });
 
   test("a swallowed rejection shows in the outcome", async (t) => {
-    const send = effect("email", (await startMailServer(t, { bob: [429] })).send);
+    const send = effect("email", (await startMailServer(t, { bob: [429] })).send, { oneWrite: true });
     const { state, reason } = await (await start(t, sidecar, () => send("bob").catch(() => {}))).ended();
     assert.deepEqual([state, reason], ["succeeded", "effects_not_done: 1"]);
   });
+});
 
-  for (const [answer, expected] of [
-    [429, ["succeeded", ["ann"], [429, 200]]],
-    [503, ["succeeded", ["ann", "ann"], [503, 200]]],
-    [500, ["held", ["ann"], [500]]],
-    [404, ["succeeded", [], [404, 404]]],
+describe("a stored outcome", { concurrency: 4 }, () => {
+  const timeOut = () => Promise.reject(new DOMException("no answer", "TimeoutError"));
+  const VALUES = [undefined, null, "text", { at: new Date(5), id: 2n ** 63n, file: Buffer.of(1), seen: new Set([1]) }];
+
+  for (const [wrap, level] of [
+    [step, 2],
+    [step, 3],
+    [step, 6],
+    [effect as typeof step, 6],
   ] as const) {
-    test(`run.once returns a ${answer}, and records it by status`, async (t) => {
-      const { accepted, post } = await startMailServer(t, { ann: [answer] });
-      const statuses: number[] = [];
-      const state = await outcome(t, sidecar, async (run) => {
-        for (const _ of [1, 2]) statuses.push((await run.once("email", "ann", post)).status);
+    test(`of each ${wrap.name} is the same in a later attempt, at feature level ${level}`, async (t) => {
+      const own = await startSidecar({ feature_level_max: level });
+      let calls = 0;
+      const work = wrap("work", (index: number) => ++calls && VALUES[index]);
+      const results: unknown[] = [];
+      const { agent, ended } = await start(t, own, async (run) => {
+        results.push(await Promise.all([...VALUES.keys()].map(work)));
+        if (run.attempt === 1) throw new Retry();
       });
-      assert.deepEqual([state, accepted, statuses], expected);
+      t.after(() => agent.close().then(own.stop));
+      assert.deepEqual([(await ended()).state, results, calls], ["succeeded", [VALUES, VALUES], VALUES.length]);
     });
   }
+
+  test("in doubt is not tried again", async (t) => {
+    const work = t.mock.fn(timeOut);
+    const email = effect("email", () => work());
+    const errors: unknown[] = [];
+    const state = await outcome(t, sidecar, async () => {
+      for (const _ of [1, 2]) await email().catch((error) => errors.push(error.constructor));
+    });
+    assert.deepEqual([state, errors, work.mock.callCount()], ["held", [DOMException, RecordUnknown], 1]);
+  });
+
+  test("lacks a result that is not plain data, which only the first caller gets", async (t) => {
+    const client = new URL("http://localhost");
+    const connect = effect("connect", () => client, { key: () => 1 });
+    const post = effect("post", () => new Response("body", { status: 201 }), { key: () => 1 });
+    const { ended, lines } = await start(t, sidecar, async () => {
+      assert.equal(await step("connect", () => client)(), client);
+      assert.equal(await connect(), client);
+      await assert.rejects(connect(), ResultNotKept);
+      assert.equal(await (await post()).text(), "body");
+      const replayed = await post();
+      assert.equal(replayed.status, 201);
+      await assert.rejects(replayed.text(), /was not stored/);
+    });
+    assert.equal((await ended()).state, "succeeded");
+    assert.equal(lines.filter((line) => line.includes("not plain data (URL)")).length, 2);
+  });
+
+  test("comes from a lookup, which is asked before each further try", async (t) => {
+    const answers = [() => Promise.reject(new RangeError()), () => undefined, () => 0];
+    const work = t.mock.fn(timeOut);
+    const email = effect<[], Promise<number>>("email", () => work(), {
+      key: () => 1,
+      inDoubt: () => answers.shift()?.(),
+    });
+    const results: unknown[] = [];
+    const state = await outcome(t, sidecar, async () => {
+      for (const _ of [1, 2, 3, 4, 5]) results.push(await email().catch((error) => error.name));
+    });
+    const expected = ["TimeoutError", "RangeError", "TimeoutError", 0, 0];
+    assert.deepEqual([state, results, work.mock.callCount()], ["succeeded", expected, 2]);
+  });
 });
 
 describe("identity", { concurrency: 4 }, () => {
@@ -121,9 +183,9 @@ describe("identity", { concurrency: 4 }, () => {
     assert.deepEqual([state, seen], ["succeeded", Array(2).fill([[1, 3], [4, 5], 6])]);
   });
 
-  test("identical calls stay one effect", async (t) => {
+  test("calls with one key are one effect", async (t) => {
     const { accepted, send } = await startMailServer(t);
-    const email = effect("email", send);
+    const email = effect("email", send, { key: (to) => to });
     const state = await outcome(t, sidecar, () => Promise.all(["ann", "bob", "ann"].map(email)));
     assert.deepEqual([state, accepted.sort()], ["succeeded", ["ann", "bob"]]);
   });
@@ -218,9 +280,12 @@ describe("identity", { concurrency: 4 }, () => {
     const sent: unknown[] = [];
     const withDefault = effect("a", (_to: string, cents = 1) => sent.push(cents));
     const withRest = effect("b", (...args: unknown[]) => sent.push(args[1]));
-    await runHandler(async () => {
-      for (const pay of [withDefault, withRest]) for (const cents of [5, 6, 5]) await pay("ann", cents);
-    });
+    for (const pay of [withDefault, withRest]) {
+      const { state } = await runHandler(async () => {
+        for (const cents of [5, 6, 5]) await pay("ann", cents);
+      });
+      assert.equal(state, "held");
+    }
     assert.deepEqual(sent, [5, 6, 5, 6]);
   });
 
@@ -242,28 +307,23 @@ describe("identity", { concurrency: 4 }, () => {
 });
 
 describe("the end of a run", { concurrency: 4 }, () => {
-  for (const [form, paint] of Object.entries({
-    step: (_: Run, work: (n: number) => unknown) => step("picture", work),
-    "run.step": (run: Run, work: (n: number) => unknown) => (n: number) => run.step("picture", n, work),
-  })) {
-    test(`a loop that catches ${form} continues after a shutdown`, async (t) => {
-      const stop = new AbortController();
-      const painted = [] as number[];
-      const handler: Handler = async (run) => {
-        const picture = paint(run, async (n) => {
-          if (n < 3 || stop.signal.aborted) return painted.push(n);
-          stop.abort();
-          await once(run.signal, "abort");
-          throw new Error("the request was aborted");
-        });
-        for (const n of [1, 2, 3]) await picture(n).catch(() => {});
-      };
-      const first = await start(t, sidecar, handler, {}, { signal: stop.signal, finishTimeout: 0 });
-      await first.served;
-      const { state } = await serveJob(t, sidecar, first.name, handler).ended();
-      assert.deepEqual([state, painted], ["succeeded", [1, 2, 3]]);
-    });
-  }
+  test("a loop that catches a step continues after a shutdown", async (t) => {
+    const stop = new AbortController();
+    const painted = [] as number[];
+    const handler: Handler = async (run) => {
+      const picture = step("picture", async (n: number) => {
+        if (n < 3 || stop.signal.aborted) return painted.push(n);
+        stop.abort();
+        await once(run.signal, "abort");
+        throw new Error("the request was aborted");
+      });
+      for (const n of [1, 2, 3]) await picture(n).catch(() => {});
+    };
+    const first = await start(t, sidecar, handler, {}, { signal: stop.signal, finishTimeout: 0 });
+    await first.served;
+    const { state } = await serveJob(t, sidecar, first.name, handler).ended();
+    assert.deepEqual([state, painted], ["succeeded", [1, 2, 3]]);
+  });
 
   test("an effect does not start after its run has ended", async (t) => {
     const { accepted, send } = await startMailServer(t, { ann: [429] });
@@ -317,7 +377,7 @@ describe("the end of a run", { concurrency: 4 }, () => {
   })) {
     test(`an effect that ${how} is not lost`, async (t) => {
       const { accepted, send } = await startMailServer(t, { ann: [429] });
-      const email = effect("email", send);
+      const email = effect("email", send, { oneWrite: true });
       const { state, attempt } = await (await start(t, sidecar, () => float(() => email("ann")))).ended();
       assert.deepEqual([state, attempt, accepted], ["succeeded", 2, ["ann"]]);
     });
@@ -364,33 +424,10 @@ test("a step in a lookup looks again", async () => {
   assert.deepEqual([result, tries], ["found", 2]);
 });
 
-test("run.step and run.once log each risk once", async () => {
-  const lines: string[] = [];
-  const logger = { info() {}, warn: (line: string) => void lines.push(line), error() {} };
-  const handler: Handler = async (run) => {
-    for (const to of CUSTOMERS) {
-      await run.step("draft", "all", () => to);
-      await run.once("email", "all", () => to);
-      await run.once("note", to, () => assert.fail()).catch(() => {});
-    }
-    if (run.attempt < 3) throw await run.once("stamp", run.attempt, () => {}).then(() => new Retry());
-  };
-  await runHandler(handler, { logger, attempts: 3 });
-  const risks = [
-    /same input.*step\(\)/,
-    /share one result.*effect\(\)/,
-    /not prove.*effect\(\)/,
-    /later attempt.*effect\(\)/,
-  ];
-  assert.deepEqual(
-    risks.map((risk) => lines.filter((line) => risk.test(line)).length),
-    [1, 1, 1, 1],
-  );
-});
-
 test("wrong definitions name their remedy", async () => {
   assert.throws(() => step("pages", async function* () {}), /generator/);
   assert.throws(() => effect("", () => {}), InvalidArgument);
+  assert.throws(() => effect("email", Promise.reject(new Error()) as never), /Pass it without calling it/);
   assert.throws(() => effect((() => {}) as never, undefined as never), /effect\(name, fn\)/);
   for (const options of [{ key: 1 }, { key: [] }, { inDoubt: "raise" }, { otherErrors: "notDone" }]) {
     assert.throws(() => effect("email", () => {}, options as never), InvalidArgument);
@@ -415,7 +452,7 @@ test("after a restore, the lookup prevents a repeat", async (t) => {
   const { accepted, send } = await startMailServer(t);
   const inDoubt = (to: string) => (accepted.includes(to) ? "found" : undefined);
   const email = effect("email", send, { inDoubt });
-  const handler: Handler = async (run) => [await run.once("email", "ann", send, { inDoubt }), await email("bob")];
+  const handler: Handler = async () => [await email("ann"), await email("bob")];
   const original = await startSidecar();
   t.after(() => original.stop());
   const backup = `${original.directory}/state.backup`;

@@ -4,7 +4,7 @@ import { CallNotice } from "../src/base/generated/tenure/v1/job_pb.js";
 import { currentDurableRun } from "../src/durable/attachment.js";
 import { effect, type Handler, type Run, step } from "../src/index.js";
 import { CallLog } from "../src/jobs/reporting/call-log.js";
-import { start } from "./support/occurrences.js";
+import { settle, start } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
 let sidecar: Sidecar;
@@ -21,11 +21,12 @@ const fill = step("fill", (cart: { token?: string }) => {
 });
 const failOnce = (run: Run) => assert.ok(run.attempt > 1);
 
-/** Runs each handler to its success, and returns what the overview shows of each. The last one must be shown. */
+/** Runs each handler to its success, past any hold, and returns what the overview shows. The last one must be shown. */
 async function listShown(t: TestContext, ...handlers: Handler[]): Promise<string[]> {
   const names: string[] = [];
   for (const handler of handlers) {
     const { name, ended } = await start(t, sidecar, handler);
+    if ((await ended()).held) await settle(t, sidecar, name, "new-path");
     assert.equal((await ended()).state, "succeeded");
     names.push(name);
   }
@@ -41,7 +42,6 @@ test("status shows each kind, and no healthy job", async (t) => {
   const shown = await listShown(
     t,
     async () => {
-      await fill({});
       await connect();
       await bill(7, 5);
       await bill(7, 5);

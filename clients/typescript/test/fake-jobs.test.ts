@@ -39,11 +39,11 @@ async function all<T>(items: AsyncIterable<T>): Promise<T[]> {
 /** Returns a backend, and a new customer's job. */
 async function open(t: TestContext, where: string, handler: Handler, options: ApplyOptions = {}) {
   const address = where === "fake" ? `unix:${sidecar.directory}/absent.sock` : sidecar.operatorAddress;
-  const agent = new Agent("backend", { address, strict: true, logger: silent, ...PATIENT });
+  const agent = new Agent("backend", { address, logger: silent, ...PATIENT });
   t.after(() => agent.close());
   const [job, pattern] = [`task:${++customers}:a`, `task:${customers}:*`];
   if (where === "fake") fakeJobs(agent, { "task:*": () => assert.fail(), [pattern]: agent.job(pattern, handler) });
-  else serveJob(t, sidecar, pattern, handler, {}, { strict: true, slots: 5 });
+  else serveJob(t, sidecar, pattern, handler, {}, { slots: 5 });
   await agent.applyJob(job, { ...JOB, ...options });
   const state = async (occurrence: Occurrence) => (await agent.getOccurrence(occurrence)).state;
   const reaches = (occurrence: Occurrence, wanted: string) =>

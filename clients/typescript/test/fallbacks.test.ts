@@ -1,4 +1,4 @@
-/** Under strict, a call never follows its fallback, batches still recover, and a step hides no answer. */
+/** A call never follows its fallback, batches still recover, and a step hides no answer. */
 
 import assert from "node:assert/strict";
 import { readdirSync, readFileSync } from "node:fs";
@@ -26,7 +26,7 @@ async function openShop(t: TestContext, plan: Record<string, Answer[]> = {}) {
 }
 
 async function start(t: TestContext, handler: Handler) {
-  const serving = serveJob(t, sidecar, `job-${++jobs}`, handler, {}, { strict: true });
+  const serving = serveJob(t, sidecar, `job-${++jobs}`, handler);
   await serving.agent.applyJob(serving.name, { ...JOB, attemptsMax: 5 });
   await serving.agent.triggerJob(serving.name);
   return { ...serving, succeeds: async () => assert.equal((await serving.ended()).state, "succeeded") };

@@ -123,7 +123,7 @@ describe("a stopping replica", { concurrency: 4 }, () => {
     assert.deepEqual([await outcome(), receiver.got.toSorted().join("")], ["succeeded", "abcd"]);
   });
 
-  for (const [handler, delivery] of [["older"], ["unstored"], ["mutating"], ["effects", "at_most_once"]] as const) {
+  for (const [handler, delivery] of [["onlySteps"], ["unstored"], ["mutating"], ["effects", "at_most_once"]] as const) {
     test(`finishes a run that must not be replayed: ${delivery ?? handler}`, async (t) => {
       const job = await deploy(t, sidecar, handler, ["a"], delivery && { delivery });
       await stopDuring(job, "a");
@@ -145,22 +145,21 @@ describe("a stopping replica", { concurrency: 4 }, () => {
   }
 
   test("is followed by a hold if a half-done item leaves the list, even two deploys later", async (t) => {
-    const job = await deploy(t, sidecar, "list", ["a", "B"]);
-    job.receiver.list = "abc";
+    const job = await deploy(t, sidecar, "list", ["a", "next"]);
+    job.receiver.list = "a";
     await stopDuring(job, "a");
-    job.receiver.list = "bc";
-    await stopDuring(job, "B");
-    job.receiver.list = "c";
+    job.receiver.list = "";
+    await stopDuring(job, "next");
     const last = job.start();
     assert.equal(await job.outcome(), "held");
     await last.says(/handed over before send \(A\).* effect send \(a\)/);
     await settle(t, sidecar, job.job, "new-path");
     await job.result();
-    assert.equal(job.receiver.got.join(""), "abBcC");
+    assert.equal(job.receiver.got.join(" "), "a next last");
   });
 
-  test("needs nobody if a finished item leaves the list", async (t) => {
-    const job = await deploy(t, sidecar, "list", ["A"]);
+  test("needs nobody if a finished item leaves a list that is a step", async (t) => {
+    const job = await deploy(t, sidecar, "storedList", ["A"]);
     job.receiver.list = "ab";
     await stopDuring(job, "A");
     job.receiver.list = "b";

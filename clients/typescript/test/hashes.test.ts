@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { BLAKE2b, blake2b } from "@noble/hashes/blake2";
 import { RecentHashes } from "../src/base/codec/hashes.js";
-import { type Run, step } from "../src/index.js";
+import { step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 
 test("a text's hash does not depend on the texts before it", () => {
@@ -30,22 +30,15 @@ test("a text's hash does not depend on the texts before it", () => {
   }
 });
 
-const count = (conversation: string[]) => conversation.length;
-const wrapped = step("count", count);
-
-for (const [form, ask] of Object.entries({
-  step: (_: Run, conversation: string[]) => wrapped(conversation),
-  "run.step": (run: Run, conversation: string[]) => run.step("count", conversation, count),
-})) {
-  test(`${form} hashes only the end of a conversation`, async (t) => {
-    const ended = await runHandler(async (run: Run) => {
-      const conversation = Array.from({ length: 50 }, (_, at) => `${at}`.padEnd(2_000));
-      await ask(run, conversation);
-      const update = t.mock.method(BLAKE2b.prototype, "update");
-      await ask(run, [...conversation, "Thanks"]);
-      return update.mock.calls.reduce((sum, call) => sum + call.arguments[0].length, 0);
-    });
-    const hashed = Number(ended.result);
-    assert.ok(hashed > 0 && hashed < 10_000, `${hashed} characters were hashed`);
+test("a step hashes only the end of a conversation", async (t) => {
+  const count = step("count", (conversation: string[]) => conversation.length);
+  const ended = await runHandler(async () => {
+    const conversation = Array.from({ length: 50 }, (_, at) => `${at}`.padEnd(2_000));
+    await count(conversation);
+    const update = t.mock.method(BLAKE2b.prototype, "update");
+    await count([...conversation, "Thanks"]);
+    return update.mock.calls.reduce((sum, call) => sum + call.arguments[0].length, 0);
   });
-}
+  const hashed = Number(ended.result);
+  assert.ok(hashed > 0 && hashed < 10_000, `${hashed} characters were hashed`);
+});

@@ -41,41 +41,39 @@ function openInboxes(fails: (customer: string, count: number) => boolean) {
   return { requests, sent, send, fetch: step("fetch", get, { key: (_api?: Api) => "/inbox" }) };
 }
 
-async function succeed(t: TestContext, strict: boolean, handler: Handler) {
-  const { agent, name, ended } = serveJob(t, sidecar, `job-${++jobs}`, handler, {}, { strict });
+async function succeed(t: TestContext, handler: Handler) {
+  const { agent, name, ended } = serveJob(t, sidecar, `job-${++jobs}`, handler);
   await agent.applyJob(name, { ...JOB, attemptsMax: 30, retryMax: "10ms" });
   await agent.triggerJob(name);
   assert.equal((await ended()).state, "succeeded");
 }
 
-for (const strict of [false, true]) {
-  for (const shape of ["argument", "opaque", "this"]) {
-    test(`the next customer is no retry: ${shape}, strict ${strict}`, async (t) => {
-      const { fetch, requests } = openInboxes((customer, count) => customer === "ann" && count === 1);
-      let texts: unknown[] = [];
-      await succeed(t, strict, async () => {
-        texts = [];
-        for (const api of CUSTOMERS.map((each) => new Api(each, shape === "opaque"))) {
-          texts.push(await (shape === "this" ? fetch.call(api) : fetch(api)).catch((error) => error));
-        }
-        if (texts[0] instanceof Error) throw texts[0];
-      });
-      assert.deepEqual([texts, requests], [CUSTOMERS, [...CUSTOMERS, "ann"]]);
+for (const shape of ["argument", "opaque", "this"]) {
+  test(`the next customer is no retry: ${shape}`, async (t) => {
+    const { fetch, requests } = openInboxes((customer, count) => customer === "ann" && count === 1);
+    let texts: unknown[] = [];
+    await succeed(t, async () => {
+      texts = [];
+      for (const api of CUSTOMERS.map((each) => new Api(each, shape === "opaque"))) {
+        texts.push(await (shape === "this" ? fetch.call(api) : fetch(api)).catch((error) => error));
+      }
+      if (texts[0] instanceof Error) throw texts[0];
     });
-  }
+    assert.deepEqual([texts, requests], [CUSTOMERS, [...CUSTOMERS, "ann"]]);
+  });
+}
 
-  for (const isNewClient of [false, true]) {
-    test(`an own retry is paid once: new client ${isNewClient}, strict ${strict}`, async (t) => {
-      const { fetch, send, requests, sent } = openInboxes((_, count) => count === 1);
-      await succeed(t, strict, async (run) => {
-        const api = new Api("ann");
-        const text = await fetch(api).catch(() => fetch(isNewClient ? new Api("ann") : api));
-        if (isNewClient || run.attempt > 1) await send("ann", text);
-        assert.ok(run.attempt > 3);
-      });
-      assert.deepEqual([requests.length, sent], [2, ["ann ann"]]);
+for (const isNewClient of [false, true]) {
+  test(`an own retry is paid once: new client ${isNewClient}`, async (t) => {
+    const { fetch, send, requests, sent } = openInboxes((_, count) => count === 1);
+    await succeed(t, async (run) => {
+      const api = new Api("ann");
+      const text = await fetch(api).catch(() => fetch(isNewClient ? new Api("ann") : api));
+      if (isNewClient || run.attempt > 1) await send("ann", text);
+      assert.ok(run.attempt > 3);
     });
-  }
+    assert.deepEqual([requests.length, sent], [2, ["ann ann"]]);
+  });
 }
 
 for (const first of ["page", "login"]) {
@@ -88,7 +86,7 @@ for (const first of ["page", "login"]) {
     const fetch = step("fetch", (api: Api, path: string) => get(api.customer, path), { key: (_, path) => path });
     const login = step("login", (customer: string) => get(customer, "login"));
     let owners: string[] = [];
-    await succeed(t, true, async () => {
+    await succeed(t, async () => {
       const errors: unknown[] = [];
       owners = [];
       for (const customer of ["ann", "bob"]) {
@@ -114,7 +112,7 @@ for (let seed = 0; seed < 40; seed++) {
     const connect = (customer: string) => new Api(customer, draw("opaque") > 0);
     const read = (api: Api, left: number): Promise<string> =>
       left ? fetch(api).catch(() => read(draw("new") ? connect(api.customer) : api, left - 1)) : fetch(api);
-    await succeed(t, seed % 2 === 0, async (run) => {
+    await succeed(t, async (run) => {
       const texts = new Map<string, string>();
       const errors: unknown[] = [];
       for (const [at, customer] of CUSTOMERS.entries()) {

@@ -16,6 +16,7 @@ import {
   patient,
   Retry,
   type Run,
+  step,
   Unavailable,
 } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
@@ -69,14 +70,15 @@ function createActions(sent: string[]): Record<string, (argument: string, run: R
   const send = effect("send", deliver);
   const keyed = effect("keyed", deliver, { key: (to) => to });
   const ask = effect("ask", deliver, { approval: true });
-  const post = effect("post", (name: string) => Response.json(SHARED.responses[name].body, SHARED.responses[name]));
+  const respond = (name: string) => Response.json(SHARED.responses[name].body, SHARED.responses[name]);
+  const post = effect("post", respond, { oneWrite: true });
   const isRejected = () => send("visa").catch((error) => error instanceof NotDone || Promise.reject(error));
   const timeOut = () => Promise.reject(new DOMException("slow", "TimeoutError"));
   return {
     return: () => {},
     hang: (_, run) => once(run.signal, "abort"),
-    crash: (_, run) => run.step("crash", 0, () => 0),
-    doubt: (_, run) => run.once("email", [], timeOut).catch(() => {}),
+    crash: () => step("crash", () => 0)(),
+    doubt: () => effect("email", timeOut)().catch(() => {}),
     send: (to) => send(to),
     keyed: (to) => keyed(to),
     ask: (to) => ask(to),

@@ -96,7 +96,7 @@ describe("a replay restores", () => {
     const reserve = step("reserve", failing(add("tea")));
     const mail = effect("mail", () => "sent", { approval: true });
     const both: Execute = (input, options) => reserve(input, options).catch(() => mail());
-    const { result } = await runHandler(async () => (await runScript(new Cart(), [both])).items);
+    const { result } = await runHandler(async () => (await runScript(new Cart(), [step("both", both)])).items);
     assert.deepEqual(result, ["tea"]);
   });
 
@@ -138,7 +138,7 @@ describe("parallel tools", () => {
       (run) => race(run, true, (cart) => void Object.assign(cart, { count: run.attempt * 10 })),
       "held",
     );
-    assert.match(error, /changes of tool00 .*cannot be restored/);
+    assert.match(error, /tool00 has changed context.count.*does not restore/);
   });
 });
 
@@ -148,9 +148,9 @@ describe("what is not restored", () => {
       cart.items = [...cart.items, "x".repeat(500)];
       cart.note += "y".repeat(500);
       Object.assign(cart, {
-        apiKey: "hidden",
-        _cache: "hidden",
-        client: Object.assign(new EventEmitter(), { a: "hidden" }),
+        apiKey: "hunter2",
+        _cache: "hunter2",
+        client: Object.assign(new EventEmitter(), { a: "hunter2" }),
       });
     });
     let stored: string[] = [];
@@ -161,7 +161,7 @@ describe("what is not restored", () => {
       stored = calls.map((each) => String(Reflect.get(each.arguments[1], "result")));
     });
     assert.deepEqual([stored[0], stored.length], ['"plain"', 4]);
-    for (const each of stored) assert.ok(each.length < 1_500 && !each.includes("hidden"), each);
+    for (const each of stored) assert.ok(each.length < 1_500 && !each.includes("hunter2"), each);
   });
 
   test("a shared object is left alone", async () => {
@@ -169,7 +169,7 @@ describe("what is not restored", () => {
     const write = using((cart: Cart) => cart.add(log.push(0.5)));
     const { results, warnings } = await runAgain(() => runScript(Object.assign(new Cart(), { log }), [write]));
     assert.deepEqual([results[1]?.items, log], [[1], [0.5]]);
-    assert.match(warnings, /tool00.*does not restore/);
+    assert.equal(warnings, "", "the object still has the change");
   });
 
   test("job scope carries no state to another occurrence", async () => {
@@ -191,16 +191,22 @@ describe("what is not restored", () => {
       assert.deepEqual(repeated.results[1]?.items, [item]);
       const held = await runAgain(() => runScript(new Cart(), [add(item)]), "held");
       assert.equal(held.results.length, 1);
-      assert.match(held.error, /changes of tool00 .*cannot be restored/);
+      assert.match(held.error, /tool00 has changed context.count.*does not restore/);
     });
   }
 
-  test("a step that changes its arguments or this is named", async () => {
+  test("a step that changes its arguments or this is named and held", async () => {
     const fill = step("fill", (items: number[]) => items.push(1));
     const hand = step("hand", (items: number[]) => items.push(1) && { items });
     const put = step("put", Cart.prototype.add);
-    const { warnings } = await runAgain(() => Promise.all([fill([]), hand([]), put.call(new Cart(), 1)]));
-    assert.deepEqual(warnings.match(/(?<=call ")\w+(?=.*Return that data)/g)?.sort(), ["fill", "put"]);
+    const { warnings } = await runAgain(() => Promise.all([fill([]), hand([]), put.call(new Cart(), 1)]), "held");
+    assert.deepEqual(
+      warnings
+        .match(/(?<=call ")\w+(?=.*Return that data)/g)
+        ?.slice(0, 3)
+        .sort(),
+      ["fill", "hand", "put"],
+    );
   });
 });
 
@@ -245,11 +251,11 @@ describe("private and secret changes", () => {
     ],
   };
   for (const [name, changes] of Object.entries(omitted)) {
-    test(`${name} prevents a hand-over, and is named`, async () => {
+    test(`${name} prevents a hand-over, and holds a replay`, async () => {
       const { results, warnings } = await runAgain(async () => {
         await change(...changes)();
         return currentDurableRun()?.state.handOver.hasUnstoredChanges;
-      });
+      }, "held");
       assert.equal(results[0], true);
       assert.match(warnings, /tool00.*does not restore/);
     });
@@ -264,12 +270,6 @@ describe("private and secret changes", () => {
     }
     const { warnings } = await runAgain(() => runScript(new Closed(), [using((cart: Closed) => cart.add("tea"))]));
     assert.match(warnings, /tool00.*does not restore/);
-  });
-
-  test("a plain step's private change is named once, in the replay", async () => {
-    const note = step("note", (basket: Basket) => basket._lines.push(1), { key: () => 1 });
-    const { results, warnings } = await runAgain(() => note(new Basket()));
-    assert.deepEqual([results, warnings.match(/does not restore/g)?.length], [[1, 1], 1]);
   });
 
   test("a changed typed array holds an effect", async () => {

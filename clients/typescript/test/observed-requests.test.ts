@@ -36,13 +36,11 @@ const channels = listChannels(4);
 
 for (const [name, send] of Object.entries(LIBRARIES)) {
   describe(name, () => {
-    for (const strict of [false, true]) {
-      test(`successes count, and concurrent 429s retry: strict ${strict}`, async (t) => {
-        const { url, delivered } = await startChat(t, { c100: 429, c102: 429 });
-        const { state, attempts } = await broadcast((each) => send(url, each), channels, { strict });
-        assert.deepEqual([state, attempts, delivered.sort()], ["succeeded", 2, channels]);
-      });
-    }
+    test("successes count, and concurrent 429s retry", async (t) => {
+      const { url, delivered } = await startChat(t, { c100: 429, c102: 429 });
+      const { state, attempts } = await broadcast((each) => send(url, each), channels);
+      assert.deepEqual([state, attempts, delivered.sort()], ["succeeded", 2, channels]);
+    });
 
     for (const [how, onError] of Object.entries({ thrown: undefined, swallowed: () => {} })) {
       test(`a ${how} lost reply is the only doubt`, async (t) => {

@@ -12,7 +12,7 @@ import { request as undiciRequest } from "undici";
 import { Indefinite, Unavailable } from "../src/base/errors.js";
 import type { Session } from "../src/session/connection/types.js";
 import { classifyError } from "../src/session/records/error-outcomes.js";
-import { Attempt, type ErrorRules } from "../src/session/records/records.js";
+import { Attempt, type Policy } from "../src/session/records/records.js";
 
 const tries = new Map<string, number>();
 /** Emits "hung" when it leaves a request unanswered. A path such as /500,429/ names the answer to each try. */
@@ -51,8 +51,11 @@ before(async () => {
 });
 after(() => server.close().closeAllConnections());
 
+/** With this policy, only what is known about an error or a request can raise a doubt. */
+const UNPROVEN = { skipsProof: true };
+
 /** Runs `work` as an effect, and returns the outcome that is sent to the cluster. */
-async function recorded(work: () => unknown, rules: ErrorRules = {}): Promise<string> {
+async function recorded(work: () => unknown, rules: Partial<Policy> = UNPROVEN): Promise<string> {
   let outcome = "done";
   const call = async (_: string, sent: { inDoubt: boolean; retryable: boolean }) => {
     outcome = sent.inDoubt ? "inDoubt" : sent.retryable ? "notDone" : outcome;
@@ -96,7 +99,7 @@ const CLIENTS: Record<string, (url: string, signal?: AbortSignal) => Promise<unk
     rejectUnlessOk(response.statusCode);
   },
 };
-const ANSWERS = { 400: "notDone", 429: "notDone", 503: "notDone", 408: "inDoubt", 500: "inDoubt", 303: "inDoubt" };
+const ANSWERS = { 400: "notDone", 429: "notDone", 503: "inDoubt", 408: "inDoubt", 500: "inDoubt", 303: "inDoubt" };
 
 for (const [name, send] of Object.entries(CLIENTS)) {
   test(`the failures of ${name}`, async () => {
@@ -115,13 +118,13 @@ for (const [name, send] of Object.entries(CLIENTS)) {
     };
     assert.equal(classifyError(await errorOf(`${base}/hang`, abortWhenHung())), "inDoubt");
     assert.equal(await recorded(() => send(`${base}/hang`, abortWhenHung("stop"))), "inDoubt");
-    assert.equal(await recorded(() => send(`http://${refusing}`), { otherErrors: "inDoubt" }), "notDone");
+    assert.equal(await recorded(() => send(`http://${refusing}`), { oneWrite: true }), "notDone");
   });
 }
 
 test("a failed TLS handshake is not done", async () => {
   const send = () => fetch(base.replace("http", "https"));
-  assert.equal(await recorded(send, { otherErrors: "inDoubt" }), "notDone");
+  assert.equal(await recorded(send, { oneWrite: true }), "notDone");
 });
 
 test("a response that cannot be decoded is in doubt", async () => {
@@ -131,7 +134,12 @@ test("a response that cannot be decoded is in doubt", async () => {
 });
 
 test("a rejection after a retry or a redirect is in doubt if the earlier try was", async () => {
-  for (const [plan, outcome] of Object.entries({ "500,429": "inDoubt", "503,429": "notDone", 307: "inDoubt" })) {
+  for (const [plan, outcome] of Object.entries({
+    "500,429": "inDoubt",
+    "503,429": "inDoubt",
+    "429,429": "notDone",
+    307: "inDoubt",
+  })) {
     assert.equal(await recorded(() => openai(`${base}/${plan}`, undefined, { maxRetries: 1 })), outcome, plan);
     assert.equal(await recorded(() => anthropic(`${base}/${plan}`, undefined, 1)), outcome, plan);
     assert.equal(await recorded(() => vercel(`${base}/${plan}`, undefined, 1)), outcome, plan);
@@ -198,26 +206,25 @@ test("errors with the fields of nodemailer, axios, pg, MCP and Slack", () => {
   }
 });
 
-test("a strict 503 needs Retry-After", () => {
+test("a 503 needs Retry-After", () => {
   const unavailable = (headers: object) => Object.assign(new Error(), { name: "APIError", status: 503, headers });
-  assert.equal(classifyError(unavailable({})), "notDone");
-  assert.equal(classifyError(unavailable({}), true), "inDoubt");
-  assert.equal(classifyError(unavailable(new Headers({ "Retry-After": "1" })), true), "notDone");
+  assert.equal(classifyError(unavailable({})), "inDoubt");
+  assert.equal(classifyError(unavailable(new Headers({ "Retry-After": "1" }))), "notDone");
 });
 
 test("classify and otherErrors change the rules, and a faulty classify means doubt", async () => {
   const fail = () => Promise.reject(new RangeError());
   assert.equal(await recorded(fail), "notDone");
-  assert.equal(await recorded(fail, { otherErrors: "inDoubt", classify: () => undefined }), "inDoubt");
+  assert.equal(await recorded(fail, { classify: () => undefined }), "inDoubt");
   assert.equal(await recorded(() => openai(`${base}/500`), { classify: () => "notDone" }), "notDone");
   for (const classify of [() => "no", () => assert.fail(), fail]) {
-    assert.equal(await recorded(fail, { classify } as ErrorRules), "inDoubt");
+    assert.equal(await recorded(fail, { ...UNPROVEN, classify } as Partial<Policy>), "inDoubt");
   }
 });
 
 test("a doubt inside a nested effect is also a doubt of the enclosing one", async () => {
   for (const [answer, outcome] of Object.entries({ 500: "inDoubt", 429: "notDone" })) {
-    const inner = () => recorded(() => CLIENTS.fetch?.(`${base}/${answer}`), { repeat: true } as ErrorRules);
+    const inner = () => recorded(() => CLIENTS.fetch?.(`${base}/${answer}`), { repeat: true });
     assert.equal(await recorded(() => inner().then(() => Promise.reject(new Error("failed")))), outcome);
   }
 });

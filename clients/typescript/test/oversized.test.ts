@@ -23,11 +23,11 @@ after(() => sidecar.stop());
 
 for (const [name, then] of Object.entries({ failure: fail, deferral: defer, approval: () => approved("hi") })) {
   test(`a replay without an effect's result is final: ${name}`, async (t) => {
-    for (const strict of [false, true]) {
+    for (const hasKey of [false, true]) {
       const mail = await startMailServer(t);
       const work = ({ item }: { item: string }) => mail.send(item).then(() => large());
-      const render = effect("render", work, strict ? { key: "item" } : {});
-      const job = serveJob(t, sidecar, `${name}-${strict}`, () => render({ item: "7" }).then(then), {}, { strict });
+      const render = effect("render", work, hasKey ? { key: "item" } : {});
+      const job = serveJob(t, sidecar, `${name}-${hasKey}`, () => render({ item: "7" }).then(then));
       await job.agent.applyJob(job.name, JOB);
       await job.agent.triggerJob(job.name);
       const { state, attempt, error } = await job.ended();
@@ -44,20 +44,20 @@ test("the double gives up on a nested effect", async () => {
   assert.deepEqual([ended.state, ended.attempts], ["failed", 2]);
 });
 
+const drop = effect("drop", () => {});
 const RECOVERIES: Record<string, (run: Run, cause: unknown) => unknown> = {
   retry: () => Promise.reject(new Retry()),
   "other error": (_, cause) => Promise.reject(new Error("no copy", { cause })),
   step: () => step("download", fail)().catch(() => {}),
   checkpoint: (run) => run.checkpoint("skip it"),
-  effect: () => effect("drop", () => {})(),
-  "work list": () => {},
+  effect: () => drop(),
 };
 for (const [name, recover] of Object.entries(RECOVERIES)) {
   test(`a handler that can recover is retried: ${name}`, async () => {
-    const render = effect("render", (_: { item: number }) => large(), name === "work list" ? { key: "item" } : {});
+    const render = effect("render", (_: { item: number }) => large());
     async function handler(run: Run) {
-      if (run.attempt === 3) return;
       await render({ item: 7 }).then(fail, async (error) => {
+        if (run.attempt === 3) return drop();
         await recover(run, error);
         throw error;
       });

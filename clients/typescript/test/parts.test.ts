@@ -133,7 +133,7 @@ test("a recorded path is checked in a process without effects", async () => {
     return agent.waitForResult(await agent.retryJob("changed")).catch((error) => error.reason);`;
   const { result, log } = await runProgram(body, ["models", "integrations"]);
   assert.equal(result, "HELD");
-  assert.match(log, /reserve.* this attempt has skipped it/);
+  assert.match(log, /last try of charge is in doubt.*returned without reaching the earlier effect reserve/s);
 });
 
 /** Returns a program that serves one run, and has `finishTimeout` for its shutdown. */
@@ -169,10 +169,11 @@ test("the test helper loads every part", async () => {
 test("a first step during a shutdown loads nothing", async () => {
   const body = `
     let sum;
+    const add = require("tenure").step("sum", (n) => n + 1);
     await agent.applyJob("first-step", JOB);
-    agent.job("first-step", async (run) => {
+    agent.job("first-step", async () => {
       terminate();
-      sum = await run.step("sum", 2, (n) => n + 1);
+      sum = await add(2);
     });
     await agent.triggerJob("first-step");
     await agent.run();

@@ -23,7 +23,15 @@ type Send = (body: string) => Promise<string>;
 type Release = (run: Run, send: Send) => Promise<string>;
 
 const plain: Release = (_, send) => effect("email", (to: string, _text: string) => send(to))("ann", "Hello");
-const viaOnce: Release = (run, send) => run.once("email", "ann", send);
+/** Stores an effect without a placement, as an older client did. */
+const unplaced: Release = async (run, send) => {
+  const { session } = currentRun.getStore()?.context ?? assert.fail();
+  const key = run.key("email/ann");
+  await session.call("beginRecord", { key, name: "email", detail: "ann" });
+  const result = await send("ann");
+  await session.call("completeRecord", { key, attempt: 1, result: Buffer.from(JSON.stringify(result)) });
+  return result;
+};
 const keyed =
   (name: string, key: "to" | "id"): Release =>
   (_, send) =>
@@ -42,8 +50,7 @@ const DEPLOYS: Record<string, [Release, Release]> = {
       return keyed("renamed", "to")(run, send);
     },
   ],
-  "a move from run.once": [viaOnce, plain],
-  "a move to run.once": [plain, viaOnce],
+  "a move from an older client's record": [unplaced, plain],
 };
 
 /** Makes the run's next `beginRecord` time out just before its response arrives. */
@@ -97,7 +104,7 @@ describe("changed code", { concurrency: 6 }, () => {
     assert.deepEqual([(await ended()).state, accepted], ["succeeded", ["ann"]]);
   });
 
-  test("an open hold of the path stops the attempt after a deferral", async (t) => {
+  test("a deferral does not get past a hold of the path", async (t) => {
     const { accepted, send } = await startMailServer(t);
     const email = effect("email", send);
     const check = step("check", () => Promise.reject(Object.assign(new Error("declined"), { explain: () => "" })));
@@ -115,7 +122,7 @@ describe("changed code", { concurrency: 6 }, () => {
       await email("receipt");
     };
     const { name, ended } = await start(t, sidecar, handler, SHORT);
-    assert.deepEqual([(await ended()).held, attempts, accepted], [true, 3, ["ann"]]);
+    assert.deepEqual([(await ended()).held, attempts, accepted], [true, 2, ["ann"]]);
     await settle(t, sidecar, name, "new-path");
     assert.deepEqual([(await ended()).state, accepted], ["succeeded", ["ann", "receipt"]]);
   });
@@ -182,16 +189,14 @@ describe("changed code", { concurrency: 6 }, () => {
     });
   }
 
-  test("run.once after an unstored step is held", async (t) => {
+  test("an older client's record is replayed by an effect with its name and key", async (t) => {
     const { accepted, send } = await startMailServer(t);
-    let drafts = 0;
-    const draft = step("draft", () => `${++drafts}`.repeat(1_000_000));
-    const handler: Handler = async (run) => {
-      await run.once("email", (await draft()).slice(0, 3), send);
-      if (run.attempt === 1) throw new Retry();
-    };
-    const { ended } = await start(t, sidecar, handler, SHORT);
-    assert.deepEqual([(await ended()).held, accepted, drafts], [true, ["111"], 2]);
+    const state = await outcome(t, sidecar, async (run) => {
+      if (run.attempt === 1) throw await unplaced(run, send).then(() => new Retry());
+      assert.equal(await keyed("email", "to")(run, send), "sent ann");
+      await effect("receipt", send)("receipt");
+    });
+    assert.deepEqual([state, accepted], ["succeeded", ["ann", "receipt"]]);
   });
 
   test("a retry names its evicted steps and repeats no effect", async (t) => {
@@ -229,25 +234,26 @@ describe("a correct handler", { concurrency: 4 }, () => {
   const draft = step("draft", (to: string) => `${to} ${Math.random()}`);
   const HANDLERS: Record<string, (send: Send, accepted: string[]) => Handler> = {
     "Promise.all": (send) => {
-      const email = effect("email", (to: string, _text: string) => send(to));
+      const email = effect("email", (to: string, _text: string) => send(to), { oneWrite: true });
       return () => Promise.all(CUSTOMERS.map(async (to) => email(to, await draft(to))));
     },
     "a pool": (send) => {
-      const email = effect("email", (to: string, _text: string) => send(to));
+      const email = effect("email", (to: string, _text: string) => send(to), { oneWrite: true });
       return () => inPool(async (to) => email(to, await draft(to)));
     },
-    "a shrinking list with a key": (send, accepted) => {
-      const email = effect("email", send, { key: (to) => to });
+    "a shrinking list in a step": (send, accepted) => {
+      const email = effect("email", send, { key: (to) => to, oneWrite: true });
+      const listOpen = step("listOpen", () => CUSTOMERS.filter((each) => !accepted.includes(each)));
       return async () => {
-        for (const to of CUSTOMERS.filter((each) => !accepted.includes(each))) await email(to);
+        for (const to of await listOpen()) await email(to);
       };
     },
     "reworded text with a key": (send) => {
-      const email = effect("email", ({ to }: { to: string; text: number }) => send(to), { key: "to" });
+      const email = effect("email", ({ to }: { to: string; text: number }) => send(to), { key: "to", oneWrite: true });
       return (run) => inPool((to) => email({ to, text: run.attempt }));
     },
     "a checkpoint": (send) => {
-      const email = effect("email", send);
+      const email = effect("email", send, { oneWrite: true });
       return async (run) => {
         for (const [index, to] of [...CUSTOMERS.entries()].slice(Number(run.lastCheckpoint ?? 0))) {
           await email(to);
@@ -256,7 +262,7 @@ describe("a correct handler", { concurrency: 4 }, () => {
       };
     },
     "effects inside steps and effects": (send) => {
-      const email = effect("email", send);
+      const email = effect("email", send, { oneWrite: true });
       const serve = step("serve", (to: string) => email(to));
       const serveAll = effect("all", async (list: string[]) => {
         for (const to of list) await serve(to);
@@ -267,7 +273,7 @@ describe("a correct handler", { concurrency: 4 }, () => {
       };
     },
     "a deferral": (send) => {
-      const email = effect("email", send);
+      const email = effect("email", send, { oneWrite: true });
       return async () => {
         for (const to of CUSTOMERS) await email(to).catch(() => Promise.reject(new NotNow({ after: 1 })));
       };

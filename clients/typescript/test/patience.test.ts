@@ -404,7 +404,6 @@ describe("a success", () => {
   const cases: [string, number, Handler][] = [
     ["the loser of a race", 11, () => race(hung())],
     ["the loser of Promise.any", 11, async () => Promise.any([hung(), slow(1)])],
-    ["a losing run.step", 11, (run) => race(run.step("hung", null, hang))],
     ["a losing task", 11, async () => await race(task())],
     ["a loser with a callback", 11, async () => race(hung().then(String))],
     ["a loser with steps inside", 11, () => race(step("outer", () => fanOut(2, hung))())],
@@ -446,12 +445,11 @@ describe("a success", () => {
 });
 
 describe("a ten-minute call", () => {
-  test("is awaited by an identical step or effect", async () => {
+  test("is awaited by an effect with the same key", async () => {
     const world = new World({ callSeconds: 600 });
     const send = effect("send", () => world.ask("effect"), { key: () => "same" });
-    const ask = () => world.ask("step");
-    await world.serve((run) => fanOut(2, () => Promise.all([run.step("ask", null, ask), send()])));
-    world.assertPaidOnce(2);
+    await world.serve(() => fanOut(2, () => send()));
+    world.assertPaidOnce(1);
   });
 
   const options = (world: World) => ({ apiKey: "none", baseURL: BASE_URL, fetch: world.fetch(), maxRetries: 0 });

@@ -65,13 +65,11 @@ function assertSafe({ delivered }: Chat, sent: string[], label = ""): void {
 
 for (const [name, build] of Object.entries(QUEUES)) {
   describe(name, () => {
-    for (const strict of [false, true]) {
-      test(`delivered messages succeed: strict ${strict}`, async (t) => {
-        const chat = await startChat(t);
-        const { state, attempts } = await broadcast(build(chat), channels, { strict });
-        assert.deepEqual([state, attempts, chat.delivered.sort()], ["succeeded", 1, channels]);
-      });
-    }
+    test("delivered messages succeed", async (t) => {
+      const chat = await startChat(t);
+      const { state, attempts } = await broadcast(build(chat), channels);
+      assert.deepEqual([state, attempts, chat.delivered.sort()], ["succeeded", 1, channels]);
+    });
 
     for (const fault of [429, "reset", "drop"] as const) {
       for (const how of fault === 429 ? ["thrown"] : ["thrown", "swallowed"]) {
@@ -124,7 +122,7 @@ for (const how of ["aborted", "abandoned"]) {
 
 test("an error that carries its rejection still retries", async (t) => {
   const chat = await startChat(t, { c104: 429 });
-  const { state } = await broadcast(enqueue(viaAxios(chat.url), 1), channels, { strict: true });
+  const { state } = await broadcast(enqueue(viaAxios(chat.url), 1), channels);
   assert.deepEqual([state, chat.delivered.sort()], ["succeeded", channels]);
 });
 
@@ -164,7 +162,7 @@ test("failed background requests leave an effect without HTTP alone", async (t) 
 
 test("a queue outside the effect retries every rejection", async (t) => {
   const chat = await startChat(t, { c100: 429, c105: 429 });
-  const post = effect("post", chat.send, { key: String });
+  const post = effect("post", chat.send, { key: String, oneWrite: true });
   const handler = async () => {
     const calls = channels.map(enqueue(post));
     await Promise.allSettled(calls);
@@ -185,7 +183,7 @@ describe("Slack's SDK with 150 channels", () => {
   })) {
     test(`succeeds ${name}`, async (t) => {
       const chat = await startChat(t, faults);
-      const { state, attempts, warnings } = await broadcast(viaSlack(chat.url), all, { strict: true });
+      const { state, attempts, warnings } = await broadcast(viaSlack(chat.url), all);
       assert.deepEqual([state, attempts, chat.delivered.sort()], ["succeeded", 1, all], warnings);
     });
   }

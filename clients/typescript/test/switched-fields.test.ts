@@ -7,7 +7,7 @@ import { setImmediate } from "node:timers/promises";
 import { silent } from "../src/base/log.js";
 import { digestField } from "../src/durable/changes/fields.js";
 import { SwitchedFields } from "../src/durable/changes/switched-fields.js";
-import { Agent, effect, type Run } from "../src/index.js";
+import { effect, type Run } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 
 const LOST = /may have changed data that a replay does not restore/;
@@ -88,14 +88,13 @@ const EXEMPT: Change[] = [
   (s) => s.items.push(new MailClient()),
 ];
 
-/** Returns the warnings of a strict handler that succeeds in its second attempt. */
+/** Returns the warnings of a handler that succeeds in its second attempt. */
 async function play(work: (run: Run) => Promise<unknown>): Promise<string> {
-  await using agent = new Agent("tests", { strict: true });
   const warnings: string[] = [];
-  const handler = agent.job("job", async (run) => {
+  const handler = async (run: Run) => {
     await work(run);
     if (run.attempt === 1) throw new Error("once more");
-  });
+  };
   const logger = { ...silent, warn: (line: string) => void warnings.push(line) };
   const { state, error } = await runHandler(handler, { attempts: 2, logger });
   assert.equal(state, "succeeded", error);

@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
 import { once } from "node:events";
 import { test } from "node:test";
 import { setImmediate as nextIteration } from "node:timers/promises";
@@ -8,12 +9,14 @@ import {
   Agent,
   effect,
   InvalidArgument,
+  NotDone,
   NotNow,
   OverBudget,
   Permanent,
   Retry,
   type Run,
   RunEnded,
+  step,
 } from "../src/index.js";
 import { fakeJobs, runHandler } from "../src/integrations/testing/index.js";
 import { ACCEPTED } from "../src/integrations/testing/options.js";
@@ -22,9 +25,11 @@ const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/report" };
 
 function mailer() {
   const done: string[] = [];
-  const handler = async (run: Run) => {
-    const text = await run.step("draft", "ann", (name) => done.push("draft") && `hello ${name}`);
-    await run.once("email", { text }, () => void done.push("email"));
+  const draft = step("draft", (name: string) => done.push("draft") && `hello ${name}`);
+  const email = effect("email", (_text: unknown) => void done.push("email"));
+  const handler = async () => {
+    const text = await draft("ann");
+    await email(text);
     return text;
   };
   return { done, handler };
@@ -99,16 +104,16 @@ test("the thrown value decides the outcome", async () => {
 
 test("the report waits for work that was not awaited, and fails with it", async () => {
   const sent: string[] = [];
-  const send = async (to: string) => {
+  const send = effect("email", async (to: string) => {
     await nextIteration();
-    if (to === "nobody") throw new Error("no such user");
+    if (to === "nobody") throw new NotDone("no such user");
     sent.push(to);
-  };
-  const forgetful = (run: Run<string>) => void run.once("email", run.payload, send);
+  });
+  const forgetful = (run: Run<string>) => void send(run.payload);
   assert.deepEqual([(await runHandler(forgetful, { payload: "ann" })).state, sent], ["succeeded", ["ann"]]);
   const failed = await runHandler(forgetful, { payload: "nobody" });
-  assert.deepEqual([failed.state, failed.error], ["retrying", "Error: no such user"]);
-  const handled = await runHandler((run) => run.once("email", "nobody", send).catch(() => "handled"));
+  assert.deepEqual([failed.state, failed.error], ["retrying", "NotDone: no such user"]);
+  const handled = await runHandler(() => send("nobody").catch(() => "handled"));
   assert.equal(handled.result, "handled");
 });
 
@@ -120,7 +125,7 @@ test("a failure is reported only after the other steps have ended", async () => 
   };
   const handler = async (run: Run) => {
     events.push(`attempt ${run.attempt}`);
-    await Promise.all([run.step("slow", 1, slow), run.step("bad", 1, () => Promise.reject(new Error("bad")))]);
+    await Promise.all([step("slow", slow)(), step("bad", () => Promise.reject(new Error("bad")))()]);
   };
   await runHandler(handler, { attempts: 2 });
   assert.deepEqual(events, ["attempt 1", "slow", "attempt 2"]);
@@ -128,12 +133,14 @@ test("a failure is reported only after the other steps have ended", async () => 
 
 test("a run is invalid after its handler has returned, and its cost is reported", async () => {
   let kept: Run | undefined;
+  let callLater: (() => Promise<unknown>) | undefined;
   const ended = await runHandler((run) => {
     kept = run;
+    callLater = AsyncResource.bind(step("late", () => 1));
     run.spend({ usd: 0.25, tokens: 7 });
   });
   assert.deepEqual([ended.spent, kept?.valid], [{ usd: 0.25, tokens: 7 }, false]);
-  await assert.rejects(async () => kept?.step("late", 1, () => 1), RunEnded);
+  await assert.rejects(async () => callLater?.(), RunEnded);
 });
 
 test("the signal aborts after the timeout, also without an interrupt", async () => {
@@ -221,6 +228,14 @@ test("bad arguments name their remedy", async () => {
   await assert.rejects(agent.run({ timeout: 1 } as never), /finishTimeout/);
   await agent.close();
   await assert.rejects(agent.run(), /closed/);
+});
+
+test("strict: true is accepted, and any other value names the upgrade step", async () => {
+  for (const strict of [true, undefined] as const) await new Agent("reporter", { strict }).close();
+  const message = /^strict: false is no longer supported, .* follow "Action needed" for 0\.10\.0 in CHANGELOG\.md$/;
+  for (const strict of [false, null, 0, "true"]) {
+    assert.throws(() => new Agent("reporter", { strict } as never), { name: "InvalidArgument", message });
+  }
 });
 
 test("an oversized error keeps both ends, and no part of a credential", async () => {

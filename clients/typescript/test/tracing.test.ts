@@ -13,7 +13,7 @@ test("each attempt has a span, and only a failure is an error", async () => {
   await runHandler(
     async (run) => {
       if (run.attempt <= errors.length) throw errors[run.attempt - 1];
-      await run.step("draft", 1, () => trace.getTracer("test").startSpan("model").end());
+      await step("draft", () => trace.getTracer("test").startSpan("model").end())();
       run.spend({ usd: 0.5 });
     },
     { job: "report", attempts: 3 },

@@ -4,7 +4,7 @@ import { createRequire } from "node:module";
 import { resolve } from "node:path";
 import { test } from "node:test";
 import { digestArguments, publicData } from "../src/base/codec/instances.js";
-import { effectSuffix, fingerprint, looseFingerprint, runKey, stepSuffix } from "../src/base/codec/keys.js";
+import { checkIdentity, fingerprint, looseFingerprint, runKey } from "../src/base/codec/keys.js";
 import { readResult, storeResult } from "../src/base/codec/results.js";
 import { decodeValue, encodeValue } from "../src/base/codec/values.js";
 import { describeCall } from "../src/base/descriptions.js";
@@ -26,9 +26,6 @@ const vectors = JSON.parse(readFileSync(file, "utf8"), (_, item) => NOTATION[ite
 const text = (bytes: Uint8Array | undefined) => Buffer.from(bytes ?? "not stored").toString();
 const FORMS: Record<string, (value: unknown) => string> = {
   fingerprint: (value) => fingerprint(value).toString("hex"),
-  effect: (value) => effectSuffix("email", value, undefined),
-  step: (value) => stepSuffix("draft", value, undefined),
-  step_by_key: (value) => stepSuffix("draft", undefined, value),
   step_result: (value) => text(storeResult(value, "step").bytes),
   effect_result: (value) => text(storeResult(value, "effect").bytes),
   payload: (value) => text(encodeValue(value)),
@@ -122,14 +119,14 @@ test("a result of node-postgres stays the original, and identifies the same call
       publicData({ each }),
       fingerprint(each.rows),
     ];
-    for (const isDecorated of [false, true]) {
-      const { value, bytes } = storeResult([result], "effect", isDecorated);
+    for (const instances of [false, true]) {
+      const { value, bytes } = storeResult([result], "effect", { instances });
       assert.equal(value[0], result);
       assert.ok(bytes);
       const replayed = readResult(bytes) as unknown[];
       assert.deepEqual(identities(replayed[0]), identities(result));
-      assert.deepEqual(storeResult(replayed, "effect", isDecorated).bytes, bytes);
-      assert.equal(storeResult([result, new (class Page {})()], "step", isDecorated).bytes, undefined);
+      assert.deepEqual(storeResult(replayed, "effect", { instances }).bytes, bytes);
+      assert.equal(storeResult([result, new (class Page {})()], "step", { instances }).bytes, undefined);
     }
   }
 });
@@ -153,7 +150,7 @@ test("a value without a stored form is named, and cannot identify a call", () =>
     const stored = storeResult(value, "step");
     assert.equal(stored.value, value);
     assert.match(stored.bytes ? "stored" : stored.whyNot, why);
-    assert.throws(() => stepSuffix("draft", value, undefined), /^InvalidArgument: input.* pass \{ key \}/);
+    assert.throws(() => checkIdentity(value, "pass { key }"), /^InvalidArgument: input.* pass \{ key \}/);
   }
   assert.throws(() => encodeValue(huge), /more than 1000000 values/);
   assert.equal(storeResult("x".repeat(900_000), "step").bytes, undefined);

@@ -21,7 +21,7 @@ for (const [rule, cases] of Object.entries(rules)) {
   for (const { name, evidence, given, then } of cases.filter(({ only }) => only !== "python")) {
     test(`${rule}: ${name}`, () => {
       const has = (option: string) => given.includes(option);
-      const options = { isStrict: has("strict"), oneWrite: has("oneWrite"), repeat: has("repeats") };
+      const options = { oneWrite: has("oneWrite"), repeat: has("repeats") };
       assert.equal(decideVerdict(evidence, options), then);
     });
   }

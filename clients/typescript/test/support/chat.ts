@@ -7,7 +7,7 @@ import { pipeline } from "node:stream";
 import { text } from "node:stream/consumers";
 import type { TestContext } from "node:test";
 import { silent } from "../../src/base/log.js";
-import { Agent, effect } from "../../src/index.js";
+import { effect } from "../../src/index.js";
 import { runHandler } from "../../src/integrations/testing/index.js";
 import { KEEP_CONNECTIONS } from "./http.js";
 
@@ -47,15 +47,14 @@ export async function startChat(t: TestContext, faults: Record<string, Fault> = 
 }
 
 /** Sends to all channels at once, in up to three attempts. `sent` lists those whose effect has succeeded. */
-export async function broadcast(send: Send, channels: string[], { strict = false } = {}) {
-  const post = effect("post", async (channel: string) => void (await send(channel)), { key: String, oneWrite: strict });
+export async function broadcast(send: Send, channels: string[]) {
+  const post = effect("post", async (channel: string) => void (await send(channel)), { key: String, oneWrite: true });
   const sent = new Set<string>();
-  await using agent = new Agent("tests", { strict });
-  const handler = agent.job("broadcast", async () => {
+  const handler = async () => {
     const calls = channels.map((each) => post(each).then(() => sent.add(each)));
     await Promise.allSettled(calls);
     await Promise.all(calls);
-  });
+  };
   const warnings: string[] = [];
   const result = await runHandler(handler, { attempts: 3, logger: { ...silent, warn: (line) => warnings.push(line) } });
   return { ...result, sent: [...sent].sort(), warnings: warnings.join("\n") };

@@ -5,7 +5,7 @@ import { durable } from "../../src/integrations/ai/index.js";
 import { reportStopWindow } from "./stop-window.js";
 
 // A `finishTimeout` of 15 s hands over without a wait. null selects the default.
-const { job, handler, url, shop, strict, ttl = "60s", finishTimeout = "15s" } = JSON.parse(String(process.argv[3]));
+const { job, handler, url, shop, ttl = "60s", finishTimeout = "15s" } = JSON.parse(String(process.argv[3]));
 
 async function post(name: string, run: Run): Promise<string> {
   const response = await fetch(url, { method: "POST", body: name, signal: run.signal });
@@ -13,7 +13,7 @@ async function post(name: string, run: Run): Promise<string> {
   return response.text();
 }
 
-const send = effect("send", post, { key: (name) => name });
+const send = effect("send", post, { key: (name) => name, oneWrite: true });
 /** Seems to take 40 s. */
 const sendSlowly = effect("sendSlowly", (name: string, run: Run) => {
   const now = performance.now.bind(performance);
@@ -23,6 +23,7 @@ const sendSlowly = effect("sendSlowly", (name: string, run: Run) => {
 const repeat = effect("repeat", post, { inDoubt: "repeat" });
 const read = step("read", post);
 const pair = effect("pair", async (run: Run) => [await send("a", run), await read("b", run), await send("c", run)]);
+const loadList = step("loadList", async () => (await fetch(url)).text());
 const connect = step("connect", () => () => {});
 const append = step("append", (list: number[]) => void list.push(1));
 
@@ -58,12 +59,15 @@ const handlers: Record<string, Handler> = {
       await run.checkpoint("abc".indexOf(name) + 1).catch(() => {});
     }
   },
-  async older(run) {
-    await read("a", run);
-    for (const name of "bc") await run.once("send", name, () => post(name, run));
+  async onlySteps(run) {
+    for (const name of "abc") await read(name, run);
   },
   async list(run) {
     for (const item of await (await fetch(url)).text()) await sendAll(run, item + item.toUpperCase());
+    for (const name of ["next", "last"]) await read(name, run);
+  },
+  async storedList(run) {
+    for (const item of await loadList()) await sendAll(run, item + item.toUpperCase());
   },
   async branch(run) {
     await send(await (await fetch(url)).text(), run);
@@ -83,7 +87,7 @@ const handlers: Record<string, Handler> = {
 };
 
 const logger = { info: console.log, warn: console.log, error: console.log };
-const agent = new Agent("deployed", { address: process.argv[2], slots: 2, ttl, timeout: "60s", strict, logger });
+const agent = new Agent("deployed", { address: process.argv[2], slots: 2, ttl, timeout: "60s", logger });
 agent.job(job, handlers[handler] as Handler);
 void agent.run({ finishTimeout });
 reportStopWindow(console.log);

@@ -2,7 +2,7 @@
 
 import { once } from "node:events";
 import { readSync, writeSync } from "node:fs";
-import { Agent } from "../../src/index.js";
+import { Agent, step } from "../../src/index.js";
 import { reportStopWindow } from "./stop-window.js";
 
 const [address, job = "", options = "{}"] = process.argv.slice(2);
@@ -16,10 +16,11 @@ const agent = new Agent("replica", {
   logger: { info: say, warn: say, error: say },
 });
 const lineOfInput = (): Promise<unknown> => once(process.stdin, "data").finally(() => process.stdin.destroy());
+const draft = step("draft", () => say("drafted"));
 
 agent.job(job, async (run) => {
   say(`started ${run.job} with token ${run.token}`);
-  await run.step("draft", 1, () => say("drafted"));
+  await draft();
   say("saved");
   if (run.attempt > 1) return;
   if (run.payload === "finish") await lineOfInput();

@@ -190,7 +190,7 @@ export class World {
     await sleep(STEP_MS - (now() % STEP_MS)); // so that no test depends on the end of the one before
     const history = this.#history;
     const run = history.startAttempt();
-    const connection = new MemoryCluster(history, {}, true).connect(run, (end) => {
+    const connection = new MemoryCluster(history, {}).connect(run, (end) => {
       assert.ok(end.case !== "crash");
       this.outcomes.push(history.endAttempt(end));
       this.seconds.push(Math.floor((now() - history.startedAt) / 1_000));

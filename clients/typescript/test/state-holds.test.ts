@@ -1,12 +1,15 @@
-/** A strict replay that lacks a recorded change is held, once. */
+/** A replay that lacks a recorded change is held, once. */
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { createOpenAI } from "@ai-sdk/openai";
+import { callId } from "../src/base/codec/keys.js";
 import { silent } from "../src/base/log.js";
 import { currentDurableRun } from "../src/durable/attachment.js";
+import { Recording } from "../src/durable/call-changes.js";
 import { share } from "../src/durable/changes/sharing.js";
+import { OmittedChanges } from "../src/durable/omitted-changes.js";
 import { Agent, effect, type Handler, NotDone, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { Loop } from "../src/models/loops/loop.js";
@@ -38,11 +41,10 @@ const twice = (work: (run: Run) => Promise<unknown>) => async (run: Run) => {
   if (run.attempt === 1) throw new Error("once more");
 };
 
-/** Returns the explanation of a strict handler's hold, or "" if it succeeds. */
+/** Returns the explanation of a handler's hold, or "" if it succeeds. */
 async function play(handler: Handler, warnings: string[] = []): Promise<string> {
-  await using agent = new Agent("tests", { strict: true });
   const logger = { ...silent, warn: (line: string) => void warnings.push(line) };
-  const { state, error } = await runHandler(agent.job("job", handler), { attempts: 2, logger });
+  const { state, error } = await runHandler(handler, { attempts: 2, logger });
   assert.match(state, /held|succeeded/, error);
   return state === "held" ? error : "";
 }
@@ -122,13 +124,6 @@ test("an effect that fills a field of its this is held", async () => {
   assert.equal(await play(twice(() => pay.call(cart, { receipt: 5 }).then(() => pay.call(cart, { receipt: 6 })))), "");
 });
 
-test("without strict, an effect that changes its argument gets a notice", async (t) => {
-  const warn = t.mock.fn();
-  const handler = twice(() => effect("add", push, { key: () => 1 })(new Cart()));
-  assert.equal((await runHandler(handler, { attempts: 2, logger: { ...silent, warn } })).state, "succeeded");
-  assert.match(warn.mock.calls.map((each) => each.arguments).join(), /add.*replay/);
-});
-
 test("only a step is held for other changes to its this", async () => {
   function add(this: Cart) {
     return push(this);
@@ -197,14 +192,16 @@ test("a call that is tried again holds only on a new object", async () => {
   }
 });
 
-test("a change from a lenient replica holds", async () => {
-  for (const work of [() => runScript({}, [using(book)]), () => step("fill", fill, { key: () => 1 })(new Cart())]) {
-    const handler = twice((run) => {
-      durableRun().state.facts.isStrict = run.attempt > 1;
-      return work();
-    });
-    assert.match(await play(handler), /does not restore/);
-  }
+test("a change that an older client has stored without its fields holds", async (t) => {
+  t.mock.method(OmittedChanges.prototype, "encode", () => '{"occurrence":"","token":0}', { times: 1 });
+  assert.match(await play(twice(() => step("fill", fill, { key: () => 1 })(new Cart()))), /does not restore/);
+
+  const encodeWithoutFields = () => {
+    const { idempotencyKey, token } = durableRun().context.message;
+    return JSON.stringify({ occurrence: callId(idempotencyKey), token: Number(token), patches: [], shared: true });
+  };
+  t.mock.method(Recording.prototype, "encode", encodeWithoutFields, { times: 1 });
+  assert.match(await play(twice(() => runScript({}, [using(book)]))), /does not restore/);
 });
 
 const prompting = (first: string, later: string, ask = async () => "answer") =>
@@ -227,7 +224,7 @@ describe("an answer", () => {
 
   /** Accepts these holds in their order, approves some requests, and then expects a success. */
   async function answer(t: TestContext, handler: Handler, holds: RegExp[], approvals = 0): Promise<void> {
-    const { agent, name, ended } = serveJob(t, sidecar, randomUUID(), handler, undefined, { strict: true });
+    const { agent, name, ended } = serveJob(t, sidecar, randomUUID(), handler);
     await agent.applyJob(name, { ...JOB, ...(approvals > 0 && { attemptsMax: 1 }) });
     await agent.triggerJob(name);
     for (const text of holds) {

@@ -1,9 +1,9 @@
-/** A strict run that has left an earlier attempt's path, or has merged two effects, needs one answer. */
+/** A run that has left an earlier attempt's path, or has merged two effects, needs one answer. */
 
 import assert from "node:assert/strict";
 import { after, before, type TestContext, test } from "node:test";
 import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
-import { Agent, effect, type Handler, NotDone, Permanent, type Run, step } from "../src/index.js";
+import { effect, type Handler, NotDone, Permanent, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import { connect } from "./support/connections.js";
@@ -36,12 +36,12 @@ async function openShop(t: TestContext, plan: Record<string, Answer[]> = {}) {
   };
 }
 
-async function startStrict(t: TestContext, handler: Handler, attemptsMax = 5) {
+async function start(t: TestContext, handler: Handler, attemptsMax = 5) {
   const hurried: Handler = (run) => {
     Object.assign(currentRun.getStore()?.context.connection ?? assert.fail(), { quietMs: 100 });
     return handler(run);
   };
-  const serving = serveJob(t, sidecar, `strict-${++jobs}`, hurried, {}, { strict: true });
+  const serving = serveJob(t, sidecar, `job-${++jobs}`, hurried);
   await serving.agent.applyJob(serving.name, { ...JOB, attemptsMax });
   await serving.agent.triggerJob(serving.name);
   const approve = async () => {
@@ -149,7 +149,7 @@ const CASES: Record<string, [Body, RegExp[], string]> = {
 for (const [name, [body, holds, requests]] of Object.entries(CASES)) {
   test(`${name} is ${holds.length ? "held" : "not held"}`, async (t) => {
     const shop = await openShop(t, { ship9: [429], refund9: [429] });
-    const { name, ended } = await startStrict(t, (run) => body(run, shop));
+    const { name, ended } = await start(t, (run) => body(run, shop));
     for (const why of holds) {
       assert.ok((await ended()).held);
       assert.match((await ended()).error, why);
@@ -161,7 +161,7 @@ for (const [name, [body, holds, requests]] of Object.entries(CASES)) {
 
 test("each dropped approval is held", async (t) => {
   const { approved, accepted } = await openShop(t);
-  const { name, ended, approve } = await startStrict(t, (run) => [1, 3].includes(run.attempt) && approved(run.attempt));
+  const { name, ended, approve } = await start(t, (run) => [1, 3].includes(run.attempt) && approved(run.attempt));
   for (const order of [1, 3]) {
     await approve();
     assert.match((await ended()).error, new RegExp(`approved-${order}, which a person has approved`));
@@ -179,7 +179,7 @@ for (const approval of [false, true]) {
       if (isBroken && run.attempt > 1) throw new Permanent("a bug");
       if (!accepted.length) await pay(7);
     };
-    const { agent, name, ended, approve } = await startStrict(t, handler, 1);
+    const { agent, name, ended, approve } = await start(t, handler, 1);
     if (approval) await approve();
     const first = await ended();
     assert.equal(first.state, "failed");
@@ -195,24 +195,44 @@ for (const approval of [false, true]) {
   });
 }
 
-for (const strict of [false, true]) {
-  test(`a branch that flips after a kill is ${strict ? "held with" : "taken without"} strict`, async (t) => {
-    const job = await deploy(t, sidecar, "branch", ["next"], { attemptsMax: 3, runTimeout: "20s" });
-    job.receiver.list = "ship";
-    const first = job.start({ strict });
-    await job.receiver.gets("next");
-    job.receiver.list = "refund";
-    first.child.kill("SIGKILL");
-    job.start({ strict });
-    assert.deepEqual(
-      [await job.outcome(), job.receiver.got.includes("refund")],
-      [strict ? "held" : "succeeded", !strict],
-    );
-  });
+test("a branch that flips after a kill is held", async (t) => {
+  const job = await deploy(t, sidecar, "branch", ["next"], { attemptsMax: 3, runTimeout: "20s" });
+  job.receiver.list = "ship";
+  const first = job.start();
+  await job.receiver.gets("next");
+  job.receiver.list = "refund";
+  first.child.kill("SIGKILL");
+  job.start();
+  assert.deepEqual([await job.outcome(), job.receiver.got.includes("refund")], ["held", false]);
+});
 
-  test(`runHandler inherits strict: ${strict}`, async (t) => {
-    const { approved } = await openShop(t);
-    const handler = new Agent("shop", { strict }).job("orders", (run: Run) => run.attempt === 1 && approved(7));
-    assert.equal((await runHandler(handler)).state, strict ? "held" : "succeeded");
+test("runHandler holds a dropped approval of a handler without an agent", async (t) => {
+  const { approved } = await openShop(t);
+  assert.equal((await runHandler((run) => run.attempt === 1 && approved(7))).state, "held");
+});
+
+for (const order of ["in turn", "at once"]) {
+  test(`two identical charges ${order} are held without any option`, async (t) => {
+    const { accepted, send } = await startMailServer(t);
+    const charge = effect("charge", send);
+    const twice = () =>
+      order === "in turn" ? charge("5").then(() => charge("5")) : Promise.all(["5", "5"].map(charge));
+    const { held, error } = await (await start(t, twice)).ended();
+    assert.deepEqual([held, accepted], [true, ["5"]]);
+    assert.match(error, /called again with identical arguments/);
+  });
+}
+
+for (const [options, secondReason, expected] of [
+  [{}, "late", "held"],
+  [{ key: "order" }, "too late", "failed"],
+] as const) {
+  test(`a repeated tool that is ${expected} names the working forms`, async () => {
+    const refund = effect("refund", (_: { order: number; reason: string }) => 1, options);
+    const { state, thrown } = await runHandler(async () => {
+      for (const reason of ["late", secondReason]) await refund({ order: 7, reason });
+    });
+    assert.equal(state, expected);
+    assert.match(String(thrown), /tool call's ID.*adapter's oneWrite/);
   });
 }

@@ -1,0 +1,261 @@
+/** Functions that take effect once per key, inside and outside a run. */
+
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import { after, before, describe, type TestContext, test } from "node:test";
+import { DedupService } from "../src/base/generated/tenure/v1/dedup_pb.js";
+import { silent } from "../src/base/log.js";
+import {
+  Agent,
+  effect,
+  type IdempotentOptions,
+  InvalidArgument,
+  NotNow,
+  RecordFailed,
+  RecordInProgress,
+  RecordMismatch,
+  RecordUnknown,
+  Retry,
+  type Run,
+  step,
+} from "../src/index.js";
+import { currentRun } from "../src/jobs/current.js";
+import { connect, PATIENT } from "./support/connections.js";
+import { type Answer, JOB, serveJob, settle, startMailServer } from "./support/occurrences.js";
+import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
+
+type Options = Omit<IdempotentOptions<[]>, "key">;
+
+let sidecar: Sidecar;
+before(async () => {
+  sidecar = await startSidecar();
+});
+after(() => sidecar.stop());
+
+function newAgent(t: TestContext): Agent {
+  const agent = new Agent("tests", { address: sidecar.address, ...PATIENT, logger: silent });
+  t.after(() => agent.close());
+  return agent;
+}
+
+const timeOut = () => Promise.reject(new DOMException("no answer", "TimeoutError"));
+
+test("an idempotent function takes effect once for all agents, and closing waits for it", async (t) => {
+  const first = newAgent(t);
+  const second = newAgent(t);
+  type Order = { id: string; cents: number };
+  const key = (order: Order) => order.id;
+  const unused = (_: Order) => timeOut();
+  let finish: ((receipt: string) => void) | undefined;
+  const slow = (_: Order) => new Promise<string>((done) => (finish = done));
+  const charged = first.idempotent(slow, { key })({ id: "o1", cents: 5 });
+  await eventually(() => finish);
+  const closed = first.close();
+  await assert.rejects(second.idempotent(unused, { key })({ id: "o1", cents: 5 }), RecordInProgress);
+  const patient = second.idempotent(unused, { key, wait: "60s" });
+  const waiting = patient({ cents: 5, id: "o1" });
+  finish?.("receipt");
+  assert.deepEqual(await Promise.all([charged, waiting, closed]), ["receipt", "receipt", undefined]);
+  await assert.rejects(patient({ id: "o1", cents: 6 }), RecordMismatch);
+});
+
+test("the options of an idempotent function decide what an error leaves behind", async (t) => {
+  const agent = newAgent(t);
+  const cases = [
+    [{}, RecordUnknown],
+    [{ onOwnerLoss: "retry" }, DOMException],
+    [{ isFinal: () => true }, RecordFailed],
+  ] as const;
+  for (const [options, later] of cases) {
+    const call = agent.idempotent(timeOut, { key: () => later.name, retention: "1h", ...options });
+    await assert.rejects(call(), DOMException);
+    await assert.rejects(call(), later);
+  }
+  assert.throws(() => agent.idempotent(timeOut, {} as never), /key is missing/);
+  for (const wrong of [{ otherErrors: "in_doubt" }, { onOwnerLoss: "retry", otherErrors: "inDoubt" }]) {
+    assert.throws(() => agent.idempotent(timeOut, { key: () => "a", ...wrong } as never), InvalidArgument);
+  }
+  await assert.rejects(agent.idempotent(timeOut, { key: () => undefined as never })(), InvalidArgument);
+});
+
+test("a failed run is reported only after the idempotent calls that it has left running", async (t) => {
+  const agent = newAgent(t);
+  const events = [] as string[];
+  await agent.applyJob("leaving", { ...JOB, after: 0, removeWhenOver: false });
+  agent.job("leaving", (run) => {
+    events.push(`attempt ${run.attempt}`);
+    if (run.attempt > 1) return;
+    return new Promise((_, fail) => {
+      const charge = async () => {
+        fail(new Retry());
+        // These round trips give a premature report the time to end the run.
+        for (let round = 0; round < 5; round++) await agent.applyJob("unrelated", { ...JOB, after: "1h" });
+        events.push(run.valid ? "charged" : "charged after the run");
+      };
+      agent
+        .idempotent(charge, { key: () => "left running" })()
+        .catch(fail);
+    });
+  });
+  const served = agent.run({ handleSignals: false });
+  await eventually(() => events.length === 3);
+  await Promise.all([agent.close(), served]);
+  assert.deepEqual(events, ["attempt 1", "charged", "attempt 2"]);
+});
+
+const ERRORS: [string, Answer, Options, string][] = [
+  ["a lost reply is in doubt", "reset", { oneWrite: true }, "RecordUnknown"],
+  ["a 429 is in doubt", 429, {}, "RecordUnknown"],
+  ["oneWrite frees the key after a 429", 429, { oneWrite: true }, "sent a"],
+  ["onOwnerLoss wins", "reset", { onOwnerLoss: "retry" }, "sent a"],
+  ["otherErrors wins", 429, { otherErrors: "notDone" }, "sent a"],
+  ["classify wins", 502, { classify: () => "notDone" }, "sent a"],
+  ["classify can leave it to the built-in rules", 429, { classify: () => undefined }, "RecordUnknown"],
+  ["isFinal wins", 403, { isFinal: () => true }, "RecordFailed"],
+];
+for (const [name, answer, options, expected] of ERRORS) {
+  test(name, async (t) => {
+    const { send } = await startMailServer(t, { a: [answer] });
+    const mail = newAgent(t).idempotent(() => send("a"), { ...options, key: () => name });
+    await assert.rejects(mail());
+    assert.equal(await mail().catch((error) => error.name), expected);
+  });
+}
+
+test("a bug after a write leaves the key in doubt", async (t) => {
+  const { accepted, send } = await startMailServer(t);
+  const mail = newAgent(t).idempotent(() => send("a").then(() => assert.fail()), { key: () => "bug" });
+  await assert.rejects(mail(), assert.AssertionError);
+  await assert.rejects(mail(), RecordUnknown);
+  assert.deepEqual(accepted, ["a"]);
+});
+
+/** Each case has what two calls return or throw. */
+const RESPONSES: [Answer, Options, unknown[]][] = [
+  [429, {}, ["ResponseError", "RecordUnknown"]],
+  [429, { otherErrors: "notDone" }, [429, 200]],
+  [404, { otherErrors: "notDone" }, [404, 200]],
+  ["503+", { otherErrors: "notDone" }, [503, 200]],
+  [503, { otherErrors: "notDone" }, [503, "RecordUnknown"]],
+  [500, { otherErrors: "notDone" }, [500, "RecordUnknown"]],
+  [404, { onOwnerLoss: "retry" }, [404, 200]],
+  [500, { onOwnerLoss: "retry" }, [500, 200]],
+];
+for (const [answer, options, expected] of RESPONSES) {
+  test(`a returned ${answer} is not stored as done with ${JSON.stringify(options)}`, async (t) => {
+    const { post } = await startMailServer(t, { a: [answer] });
+    const mail = newAgent(t).idempotent(() => post("a"), { ...options, key: () => t.name });
+    const call = () =>
+      mail().then(
+        ({ status }) => status,
+        (error) => error.name,
+      );
+    assert.deepEqual([await call(), await call()], expected);
+  });
+}
+
+test("a function that may repeat keeps its own result of a rejection", async (t) => {
+  const { accepted, post } = await startMailServer(t, { a: [402] });
+  const pay = async () => ((await post("a")).ok ? "paid" : "declined");
+  const charge = newAgent(t).idempotent(pay, { key: () => "declined", onOwnerLoss: "retry" });
+  assert.deepEqual([await charge(), await charge(), accepted], ["declined", "declined", []]);
+});
+
+for (const [options, expected, received] of [
+  [{}, "RecordUnknown", ["a"]],
+  [{ onOwnerLoss: "retry" }, "sent a", ["a", "a"]],
+] as const) {
+  test(`a call after a lost owner gets ${expected} with ${JSON.stringify(options)}`, async (t) => {
+    const { accepted, url, send } = await startMailServer(t);
+    const key = randomUUID();
+    const program = `
+      const { Agent } = require(${JSON.stringify(require.resolve("../src/index.js"))});
+      const agent = new Agent("tests", { address: "${sidecar.address}", ttl: "5s", timeout: "60s" });
+      const send = () => fetch("${url}", { method: "POST", body: "a" }).then(() => process.kill(process.pid, "SIGKILL"));
+      agent.idempotent(send, { key: () => "${key}", ...${JSON.stringify(options)} })();`;
+    assert.deepEqual(await once(spawn(process.execPath, ["-e", program]), "exit"), [null, "SIGKILL"]);
+    const again = newAgent(t).idempotent(() => send("a"), { ...options, key: () => key, wait: "60s" });
+    assert.deepEqual([await again().catch((error) => error.name), accepted], [expected, received]);
+  });
+}
+
+describe("a key of a run", { concurrency: 4 }, () => {
+  type Send = (to: string) => Promise<string>;
+  type Body = (run: Run, mail: Send, email: Send) => Promise<unknown>;
+
+  /** `mail` is idempotent with a key of the run, and `email` is an effect. The first attempt fails at its end. */
+  async function start(t: TestContext, body: Body, plan: Record<string, Answer[]> = {}, options: Options = {}) {
+    const { accepted, send } = await startMailServer(t, plan);
+    const job = serveJob(t, sidecar, randomUUID(), async (run) => {
+      Object.assign(currentRun.getStore()?.context.connection ?? assert.fail(), { quietMs: 100 });
+      const mail = job.agent.idempotent(send, { ...options, key: (to) => run.key(to) });
+      await body(run, mail, effect("email", send));
+      if (run.attempt === 1) throw new Retry();
+    });
+    await job.agent.applyJob(job.name, JOB);
+    await job.agent.triggerJob(job.name);
+    return { ...job, accepted };
+  }
+
+  const CORRECT: Record<string, Body> = {
+    "before a new key": (run, mail) => mail("ann").then(() => (run.attempt > 1 ? mail("bob") : "")),
+    "before a new effect": (run, mail, email) => mail("ann").then(() => (run.attempt > 1 ? email("bob") : "")),
+    "inside a replayed step": (run, mail) =>
+      step("notify", mail)("ann").then(() => (run.attempt > 1 ? mail("bob") : "")),
+    "beside a new key": (run, mail) => Promise.all((run.attempt > 1 ? ["bob", "ann"] : ["ann"]).map((to) => mail(to))),
+  };
+  for (const [name, body] of Object.entries(CORRECT)) {
+    test(`is reached ${name}`, async (t) => {
+      const job = await start(t, body);
+      assert.deepEqual([(await job.ended()).state, job.accepted], ["succeeded", ["ann", "bob"]]);
+      const { connection } = connect(t, sidecar.operatorAddress);
+      const { records } = await connection.unary(DedupService.method.listRecords, {});
+      const flags = records.filter((each) => each.job === job.name).map((each) => each.placement?.decorated);
+      assert.deepEqual(flags, [true, true]);
+    });
+  }
+
+  const CHANGED: Record<string, [Body, string[]]> = {
+    "another key": [(run, mail) => mail(run.attempt === 1 ? "ann" : "bob"), ["ann", "bob"]],
+    "an effect": [(run, mail, email) => (run.attempt === 1 ? mail("ann") : email("bob")), ["ann", "bob"]],
+    "an early return": [async (run, mail) => run.attempt === 1 && mail("ann"), ["ann"]],
+  };
+  for (const [name, [body, received]] of Object.entries(CHANGED)) {
+    test(`is not replaced by ${name} without an answer`, async (t) => {
+      const job = await start(t, body, {}, { onOwnerLoss: "retry" });
+      assert.deepEqual([(await job.ended()).held, job.accepted], [true, ["ann"]]);
+      await settle(t, sidecar, job.name, "new-path");
+      assert.deepEqual([(await job.ended()).state, job.accepted], ["succeeded", received]);
+    });
+  }
+
+  test("gets the result of the effect that it is settled as", async (t) => {
+    const job = await start(t, async (run, mail, email) => {
+      assert.equal(await (run.attempt === 1 ? email : mail)("ann"), "sent ann");
+    });
+    assert.ok((await job.ended()).held);
+    await settle(t, sidecar, job.name, "completed");
+    assert.deepEqual([(await job.ended()).state, job.accepted], ["succeeded", ["ann"]]);
+  });
+
+  test("keeps the error for which it is a fallback", async (t) => {
+    const ask = step("ask", (run: Run) => assert.notEqual(run.attempt, 1));
+    const job = await start(t, (run, mail, email) =>
+      ask(run).then(
+        () => email("bob"),
+        () => mail("ann"),
+      ),
+    );
+    assert.deepEqual([(await job.ended()).state, job.accepted], ["succeeded", ["ann"]]);
+  });
+
+  test("starts no fallback for an earlier attempt's doubt", async (t) => {
+    const body: Body = (run, mail) =>
+      mail("ann").catch(() => (run.attempt === 1 ? Promise.reject(new NotNow({ after: 1 })) : mail("bob")));
+    const job = await start(t, body, { ann: ["reset"] });
+    const { held, attempt } = await job.ended();
+    assert.deepEqual([held, attempt, job.accepted], [true, 2, ["ann"]]);
+  });
+});
