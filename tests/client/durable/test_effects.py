@@ -213,7 +213,7 @@ async def test_no_effect_starts_after_a_kill(start, style, mail):
 
 
 async def test_effect_is_not_executed_if_run_is_lost_while_it_begins(start, style, mail, monkeypatch):
-    send = style.effect(mail.send)
+    send = style.effect(mail.send, key=lambda to: "greeting")
     runs = []
     begin = records.begin_record
 

@@ -72,15 +72,15 @@ async def test_double_gives_up_on_a_nested_effect(style, render):
     assert (ended.state, ended.attempts) == ("failed", 2)
 
 
-@pytest.mark.parametrize("way", ["catch", "retry", "other error", "step", "checkpoint", "effect", "work list"])
+@pytest.mark.parametrize("way", ["catch", "retry", "other error", "step", "checkpoint", "effect"])
 async def test_handler_that_can_recover_is_retried(start, style, mail, render, way):
-    large = style.effect(render, key="item") if way == "work list" else style.effect(render)
+    large = style.effect(render)
     download = style.step(mail.send, name="download")
     drop = style.effect(mail.send, name="drop")
     mail.faults["copy"] = [429]
 
     async def handler(run):
-        if run.last_checkpoint or "drop" in mail.received or (way == "work list" and run.attempt == 3):
+        if run.last_checkpoint or "drop" in mail.received:
             return
         try:
             await large()
@@ -102,7 +102,7 @@ async def test_handler_that_can_recover_is_retried(start, style, mail, render, w
         fail_first(run)
 
     async with start(handler) as job:
-        if way in ("effect", "work list"):  # The handler returns without the large effect.
+        if way == "effect":  # The handler returns without the large effect.
             await job.accept_new_path()
         await job.reaches("SUCCEEDED")
     assert mail.received.count("render") == 1

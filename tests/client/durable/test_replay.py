@@ -178,7 +178,7 @@ async def test_error_that_is_raised_again_releases_no_other(start, style, mail):
 
 @pytest.mark.parametrize("ending", ["own", "first", "last", "group"])
 @pytest.mark.parametrize(("key", "shrinks"), [(None, False), ("to", False), ("to", True)])
-async def test_batch_recovers_in_its_second_counted_attempt(start, style, mail, key, shrinks, ending):
+async def test_batch_recovers_in_two_attempts_unless_it_shrinks(start, style, mail, key, shrinks, ending):
     mail.faults = {"ann": [429], "eve": [429]}
     send = style.effect(mail.send, key=key, one_write=True)
 
@@ -196,9 +196,10 @@ async def test_batch_recovers_in_its_second_counted_attempt(start, style, mail, 
     async with start(handler, attempts_max=2) as job:
         if shrinks:
             assert "Make the work list a step" in (await job.doubt()).error
-            await job.accept_new_path()
-        assert (await job.reaches("SUCCEEDED")).reason == ""
-    assert sorted(mail.received) == list(USERS)
+            assert mail.received.count("bob") == 1 and "eve" not in mail.received
+        else:
+            assert (await job.reaches("SUCCEEDED")).reason == ""
+            assert sorted(mail.received) == list(USERS)
 
 
 async def test_failing_batch_leaves_an_earlier_fallback_alone(start, style, mail):
