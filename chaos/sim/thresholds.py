@@ -92,7 +92,7 @@ CONSTANTS = {
     "jobs.runs.assignment.POLLED_GROUPS_MAX": 2,
     "jobs.runs.assignment._SLACK": 3,
     "jobs.runs.backoff.UNPROVEN_MAX_MS": 5_000,
-    "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 3_000,
+    "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 4_500,
     "jobs.runs.deaths.AGENTS_MAX": 3,
     "jobs.runs.deaths.GAP_MS": 20_000,
     "jobs.runs.doubtful_successes.JOBS_MAX": 3,
@@ -142,7 +142,7 @@ LOWEST = {
     "extensions.budgets.budgets.BUDGETS_MAX": 2,  # a budget and its parent
     "extensions.notifications.blocked_jobs.LONG_WAIT_MS": 500,  # it is also the interval of a check, which needs a tick
     "jobs.runs.backoff.UNPROVEN_MAX_MS": 1_000,  # it also caps the delay, which starts at a second
-    "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 1_500,  # it must hold one call
+    "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 3_000,  # it must hold one call with its traceback
     "jobs.runs.deaths.GAP_MS": 8_000,  # a replica must have time to start and to expire
     "kernel.ordering._CHUNK_KEYS_MAX": 2,  # a chunk is split in halves
     "kernel.snapshot._PART_ROWS": 50,  # single rows take the same path, and make a run a fifth slower
