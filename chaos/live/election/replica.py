@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 import tenure
+from tenure._api.jobs.options import HandlerOptions
 from tenure._api.sync import SyncLease
 
 from chaos.history import ELECTED, Leadership, StoreWrite, Writer
@@ -26,7 +27,7 @@ from chaos.sickness import Sickness
 
 WORK_S = 0.025
 RUN_S = 0.3
-JOB: tenure._api.jobs.options.HandlerOptions = {
+JOB: HandlerOptions = {
     "owner": "chaos",
     "runbook_url": "https://wiki.example/chaos",
     "overlap_policy": "allow",
