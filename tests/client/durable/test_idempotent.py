@@ -246,3 +246,20 @@ async def test_retry_that_skips_a_run_key_is_held(agent, address, style, send, m
         await job.accept_new_path()
         await job.reaches("SUCCEEDED")
     assert mail.received == ["ann", *instead]
+
+
+async def test_run_key_inside_a_replayed_step_is_reached(agent, address, style, send, mail):
+    async def greet(run):
+        await send(run, "ann")
+
+    def greet_in_thread(run):
+        run_blocking(send(run, "ann"))
+
+    async def handler(run):
+        await style.done(tenure.step(greet_in_thread if isinstance(run, tenure.SyncRun) else greet)(run))
+        fail_first(run)
+        await send(run, "bob")
+
+    async with triggered_by_agent(agent, address, style.handler(handler)) as job:
+        ended = await job.reaches("SUCCEEDED")
+    assert (ended.attempt, ended.reason, mail.received) == (2, "", ["ann", "bob"])
