@@ -72,10 +72,11 @@ async def test_a_deadlock_loses_nothing_and_the_next_attempt_commits(database, a
             if len(attempts) > 1:
                 await blocked[0]
 
-            async def commit(_):
+            @tenure.effect(one_write=True)
+            async def commit():
                 return await postgres.once(connection, run, write)
 
-            return await run.once("report", {}, commit, other_errors="in_doubt")
+            return await commit()
 
         ended = await testing.run(handler, attempts=2)
     assert (attempts, ended.result) == ([1, 2], b"written")

@@ -12,7 +12,7 @@ import tenure
 
 OPTIONS = json.loads(sys.argv[1])
 CUSTOMERS = OPTIONS.get("customers", ("ann", "bob", "eve"))
-agent = tenure.Agent("shop", OPTIONS["address"], ttl_ms=OPTIONS["ttl_ms"], strict=OPTIONS.get("strict", False))
+agent = tenure.Agent("shop", OPTIONS["address"], ttl_ms=OPTIONS["ttl_ms"])
 
 
 def request(path):

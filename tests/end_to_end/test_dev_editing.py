@@ -18,7 +18,7 @@ CTRL_C = "\x03"
 CTRL_T = "\x14"
 MAILER = """
 import pathlib, tenure
-agent = tenure.Agent("shop", strict=True, ttl_ms=5_000)
+agent = tenure.Agent("shop", ttl_ms=5_000)
 here = pathlib.Path(__file__).parent
 
 @tenure.effect

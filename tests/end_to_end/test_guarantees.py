@@ -134,11 +134,11 @@ async def test_crash_inside_an_email_waits_for_review(shop, client, form):
 
 
 @pytest.mark.parametrize("form", ["async", "plain"])
-async def test_strict_run_that_skips_ann_asks_once(shop, client, form):
-    first = shop.start(form, strict=True)
+async def test_run_that_skips_ann_asks_once(shop, client, form):
+    first = shop.start(form)
     await shop.run_until("track/bob")
     first.kill()
-    shop.start(form, strict=True, customers=[])
+    shop.start(form, customers=[])
     assert (await shop.reaches("unknown")).held
     (hold,) = await client.effects_in_doubt(shop.name)
     answered = await shop.tenure("dedup", "resolve", hold.key, "--attempt", "1", "--as", "new-path")
@@ -218,10 +218,11 @@ async def test_killed_handler_sends_nothing_during_its_grace(shop, client, form)
     assert shop.received("email") == ["ann"]
 
 
-async def test_unseen_write_repeats_after_a_rejection(shop, client, tmp_path):
+@pytest.mark.parametrize(("one_write", "state", "writes"), [(False, "unknown", 1), (True, "failed", 3)])
+async def test_unseen_write_repeats_only_with_one_write(shop, client, tmp_path, one_write, state, writes):
     shop.rejected = "email/ann"
 
-    @tenure.effect
+    @tenure.effect(one_write=one_write)
     def save_and_send():
         with (tmp_path / "orders").open("a") as orders:
             orders.write("ann\n")
@@ -230,8 +231,8 @@ async def test_unseen_write_repeats_after_a_rejection(shop, client, tmp_path):
     client.job(shop.name)(lambda run: save_and_send())
     async with working(client):
         await shop.run_until("rejected/email/ann")
-        await shop.reaches("failed")
-    assert (tmp_path / "orders").read_text() == "ann\n" * 3
+        await shop.reaches(state)
+    assert (tmp_path / "orders").read_text() == "ann\n" * writes
 
 
 async def test_default_ttl_is_15_seconds(address):

@@ -374,7 +374,7 @@ async def test_success_shows_notices_and_warns_before_retry(cluster, visit):
     paid = []
     rejections = [ConnectionRefusedError()]
 
-    @tenure.effect(key="invoice")
+    @tenure.effect(key="invoice", one_write=True)
     async def pay(invoice):
         if invoice == "secret-b" and rejections:
             raise rejections.pop()

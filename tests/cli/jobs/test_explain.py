@@ -35,21 +35,21 @@ async def requests_of(job, count=1):
 
 
 async def test_success_names_each_kind_of_notice(terminal):
-    charge = tenure.effect(lambda usd: usd, name="charge")
+    charge = tenure.effect(lambda usd: usd, name="charge", key="usd")
     send = tenure.effect(lambda to, text: to, name="send", key="to")
 
     def handler(run):
         for usd in (10, 25, 10, *range(100, 125)):
             charge(usd)
-        if run.attempt == 1:
-            send("bob", "hello")
         send("ann", f"attempt {run.attempt}")
+        send("bob" if run.attempt == 1 else "eve", "hello")
         fail_first(run)
 
     async with triggered(terminal.address(), handler) as job:
+        await job.settle(happened=False)  # Eve's email is new work.
         await job.reaches("SUCCEEDED")
         _, merged, changed, skipped = (await explain(terminal, job)).split("\nNOTICE")
-    assert "calls of 1 effect were merged" in merged and 'charge ({"usd": 10})' in merged
+    assert "calls of 1 effect were merged" in merged and "charge (10)" in merged
     assert "other arguments" in changed and "send (ann)" in changed
     assert "skipped 1 effect" in skipped and "send (bob)" in skipped
 
@@ -86,7 +86,7 @@ async def test_whole_path_hold_has_two_working_commands(terminal, mail, answer, 
 
 @pytest.mark.parametrize("selection", ["printed", "--state not-done", "--state not-done --all --yes"])
 async def test_success_with_effects_not_done_is_retried(terminal, mail, selection):
-    send = tenure.effect(mail.send, key="to")
+    send = tenure.effect(mail.send, key="to", one_write=True)
     mail.faults["ann"] = [404]
 
     def handler(run):
@@ -113,7 +113,7 @@ async def test_success_with_effects_not_done_is_retried(terminal, mail, selectio
 
 
 async def test_repeated_retry_leaves_a_fallback_alone(terminal, mail):
-    charge = tenure.effect(mail.send, key="to")
+    charge = tenure.effect(mail.send, key="to", one_write=True)
     mail.faults["visa"] = [404]
 
     def handler(run):
@@ -134,12 +134,13 @@ async def test_approved_call_that_never_happened_is_named(terminal, mail):
     refund = tenure.effect(mail.send, name="refund", key="to", approval=True)
 
     def handler(run):
-        if run.attempt != 2:
+        if run.attempt not in (2, 3):
             refund("ann")
 
     async with triggered(terminal.address(), handler) as job:
         await requests_of(job)
         await terminal.paste(printed(await explain(terminal, job), "approval approve"))
+        await job.accept_new_path()
         await job.reaches("SUCCEEDED")
         text = await explain(terminal, job)
         assert "1 effect that a reviewer had approved:\n    refund\n" in text

@@ -19,7 +19,7 @@ def overtaken(terminal, mail):
     @contextlib.asynccontextmanager
     async def overtaken(fault, **options):
         unpaid = tenure.step(lambda: ["a", "b", "c"], name="unpaid")
-        pay = tenure.effect(mail.send, name="pay", key="to", **options)
+        pay = tenure.effect(mail.send, name="pay", key="to", one_write=True, **options)
         mail.faults["a"] = [fault]
 
         def handler(run):
@@ -79,7 +79,7 @@ async def test_job_scope_needs_no_warning(terminal, overtaken):
 
 
 async def test_triggers_with_other_work_need_no_warning(terminal, mail):
-    pay = tenure.effect(mail.send, name="pay", key="to")
+    pay = tenure.effect(mail.send, name="pay", key="to", one_write=True)
     mail.faults["a"] = [404]
     async with triggered(terminal.address(), lambda run: pay(run.payload.decode()), attempts_max=1) as job:
         await job.ended()

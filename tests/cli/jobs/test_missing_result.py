@@ -32,12 +32,13 @@ async def test_added_result_unblocks_later_customers(terminal, style, mail):
     mail.faults["bob"] = ["reset"]
     ids = {}
 
-    def send(to):
+    @style.effect
+    def email(to):
         return mail.post(to).json()
 
     async def handler(run):
         for to in ("ann", "bob", "eve"):
-            ids[to] = (await style.done(run.once("email", to, send)))["id"]
+            ids[to] = (await email(to))["id"]
 
     async with triggered(terminal.address(), style.handler(handler), attempts_max=2) as job:
         await job.doubt()

@@ -61,9 +61,8 @@ async def test_model_is_asked_again_without_a_hold(terminal, start, style, mail)
     async def handler(run):
         await ask("greeting")
         await plain("ann")
-        await style.done(run.once("once", "bob", mail.send))
-        if "eve" not in mail.received:  # a work list that shrinks
-            await keyed("eve")
+        await plain("bob")
+        await keyed("eve")
         _, answer = await research()
         await ask("later")
         await keyed(json.loads(answer))
@@ -82,7 +81,7 @@ async def test_model_is_asked_again_without_a_hold(terminal, start, style, mail)
     assert [mail.received.count(f"paid-{each}") for each in ("greeting", "inner", "classify", "later")] == [1, 1, 2, 2]
 
 
-@pytest.mark.parametrize("form", ["once", "effect", "keyed", "inside"])
+@pytest.mark.parametrize("form", ["effect", "keyed", "inside"])
 async def test_changed_effect_is_held(terminal, start, style, mail, form):
     ask = model(style, mail)
     plain = style.effect(mail.send)
@@ -95,9 +94,7 @@ async def test_changed_effect_is_held(terminal, start, style, mail, form):
 
     async def handler(run):
         words = await (enclosing() if form == "inside" else ask("text"))
-        if form == "once":
-            await style.done(run.once("once", words, mail.send))
-        elif form != "inside":
+        if form != "inside":
             await (plain if form == "effect" else keyed)(words)
         if run.attempt == 1:
             raise ValueError("a bad answer")

@@ -15,7 +15,7 @@ agent = tenure.Agent("billing", slots=8)
 policy = {"owner": "team", "runbook_url": "https://wiki.example", "timeout": "1h", "overlap_policy": "allow",
           "concurrent_max": 4, "attempts_max": 20, "retry_initial": "500ms", "retry_max": "2s"}
 
-@tenure.effect(key="name")
+@tenure.effect(key="name", one_write=True)
 def send(name):
     urlopen(f"{sys.argv[1]}/{name}", b"").close()
 

@@ -12,13 +12,13 @@ async def write(client, prefix):
     for number in itertools.count():
         key = f"{prefix}-{number}"
         with contextlib.suppress(tenure.Unavailable):
-            attempt = await client.begin(key)
+            attempt = await client.begin(key, on_owner_loss="retry")
             await attempt.complete(key.encode())
             print(key, flush=True)
 
 
 async def is_stored(client, key):
-    found = await client.begin(key)
+    found = await client.begin(key, on_owner_loss="retry")
     return isinstance(found, tenure.Completed) and found.result == key.encode()
 
 

@@ -75,15 +75,15 @@ async def test_success_carries_both_notices_of_a_lost_report(cluster, monkeypatc
 
     class Cart:
         def __init__(self):
-            self._token = ""
+            self.status = "open"
 
-    @tenure.effect(key="order")
-    def book(order, price, cart):
-        cart._token = "T1"
+        @tenure.effect(key="order")
+        def book(self, order, price):
+            self.status = "booked"
 
     @worker.job("work")
     def work(run):
-        book(7, run.attempt, Cart())
+        Cart().book(7, run.attempt)
         assert run.attempt > 1
 
     async with worker.lifespan():
