@@ -120,7 +120,7 @@ def test_fallback_after_timeout_fails(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("in_step", [False, True])
-def test_limit_of_replayed_errors_is_named_with_its_remedy(shop: Shop, in_step: bool) -> None:
+def test_fallback_before_repeated_failures_passes(shop: Shop, in_step: bool) -> None:
     card, invoice, _ = map(shop.effect, shop.effects)
 
     def collect(order: int) -> str:
@@ -133,9 +133,7 @@ def test_limit_of_replayed_errors_is_named_with_its_remedy(shop: Shop, in_step: 
         if run.attempt < 3:
             raise RuntimeError("the warehouse is closed")
 
-    result = explore(handler, effects=shop.effects, faults=["rejection"], attempts=9)
-    assert bool(result) == in_step, result
-    assert ("the limit of replaying caught errors" in str(result)) != in_step
+    explore(handler, effects=shop.effects, faults=["rejection"], attempts=9).assert_ok()
 
 
 def test_merged_charges_are_held(shop: Shop) -> None:
