@@ -31,6 +31,7 @@ COMMAND = re.compile(r"\s*(tenure dedup resolve .* --as (completed|retry)\b.*)")
 ACCEPT_PATH = re.compile(r"tenure dedup resolve .* --as new-path\b.*")
 NOT_REBUILT = re.compile(r"cannot\s+be\s+rebuilt")
 OTHER_ARGUMENTS = re.compile(r"was tried again, and the effect email \((\S+)\) is now called with other arguments")
+EARLIER = re.compile(r"^earlier +\w+ \((\S+)\)", re.MULTILINE)
 ATTEMPT = re.compile(r"Attempt \d+, (agent-\d+)")
 RETRY_OCCURRENCE = re.compile(r"tenure job retry .*")
 CRASH_LOOP = "its worker was stopped or lost)"
@@ -62,7 +63,7 @@ def read_advice(explanation: str) -> list[Advice]:
             changed_path = heading[1] == "new call"
         if command := COMMAND.fullmatch(line):
             advice.append(Advice(customer, command[2], command[1], changed_path))
-        elif named := CUSTOMER.search(line):
+        elif not EARLIER.match(line) and (named := CUSTOMER.search(line)):
             customer = named[0]
     return advice
 
@@ -86,10 +87,20 @@ def is_held_between_languages(explanation: str, fleet: str, emails: Sequence[Ent
         return True
     present_hold = explanation.partition("\nnew path ")[2]
     changed = OTHER_ARGUMENTS.search(present_hold)
-    if changed is None:
+    return changed is not None and _was_sent_in_other_language(changed[1], explanation, fleet, emails)
+
+
+def is_retry_between_languages(explanation: str, fleet: str, emails: Sequence[Entry]) -> bool:
+    """Return whether a new call is held for an unreached email of the other language, whose key cannot excuse it."""
+    earlier = EARLIER.search(explanation)
+    return earlier is not None and _was_sent_in_other_language(earlier[1], explanation, fleet, emails)
+
+
+def _was_sent_in_other_language(customer: str, explanation: str, fleet: str, emails: Sequence[Entry]) -> bool:
+    if fleet != "mixed":
         return False
     last_agent = ATTEMPT.findall(explanation)[-1]
-    senders = (email.agent for email in emails if email.customer == changed[1])
+    senders = (email.agent for email in emails if email.customer == customer)
     return any(language_of(sender, fleet) != language_of(last_agent, fleet) for sender in senders)
 
 
@@ -132,7 +143,8 @@ class Operator:
         advice = read_advice(output)
         changed = [x for x in advice if x.changed_path]
         doubts = [x for x in advice if not x.changed_path]
-        self.changed_paths.update(each.customer for each in changed)
+        if not is_retry_between_languages(output, self._fleet, self._servers.emails):
+            self.changed_paths.update(each.customer for each in changed)
         await follow_advice(self._shell, changed, self._servers.has_delivered)
         self.settled += await follow_advice(self._shell, doubts, self._servers.has_delivered)
         printed = ACCEPT_PATH.search(output)
