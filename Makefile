@@ -17,7 +17,7 @@ CHAOS ?= election poller sick-replicas leader-lost agents-stumble all-at-once di
 SEEDS ?= 0-9
 PROFILE ?= all
 # Seeds and forms of `make sim-handlers`.
-HANDLERS ?= 0-1999
+HANDLERS ?= 0-2099
 FORMS ?= async sync typescript
 
 .DEFAULT_GOAL := help
@@ -153,7 +153,7 @@ release: | $(BIN)/python  ## set the version, date the changelog, and build and 
 
 clean:  ## remove all generated files
 	$(PYTHON) scripts/dist.py --clean
-	rm -rf $(VENV) .tenure build/base build/docs build/guest build/mutation build/pods chaos-report bench-report .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) .tenure build/base build/docs build/guest build/mutation build/pods build/released-manual chaos-report bench-report .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	rm -rf $(foreach folder,$(TS) examples/typescript scripts/docs,$(addprefix $(folder)/,node_modules build dist *.tgz))
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
@@ -225,6 +225,16 @@ pytest_in = PATH="$(abspath $(BIN)):$$PATH" $(VENV)/$(1)/bin/python -m pytest -q
 test-applications: $(VENV)/.dev $(VENV)/applications/.installed $(TS_PACKAGES)  ## the clients inside Django, Flask, SQLAlchemy, pandas and node-postgres, beside an installed Postgres
 	@cd $(TS) && npm run --silent build
 	@$(call pytest_in,applications) $(or $(TESTS),tests/applications)
+
+# tests/upgrade/test_released_programs.py has the pages that need no other package.
+test-released-manual: $(VENV)/.dev  ## the last release's tutorial and guides, unchanged, on today's client; needs Postgres and Redis
+	@MANUAL=$$($(BIN)/python -m tests.upgrade.manual build/released-manual) && export MANUAL \
+	  && $(MAKE) --no-print-directory test-frameworks TESTS="$(released_recipes:%=tests/recipes/%.py)" \
+	  && $(MAKE) --no-print-directory test-applications TESTS=tests/applications/test_server_guide.py \
+	  && $(MAKE) --no-print-directory test-databases TESTS=tests/databases/test_guides.py \
+	  && $(MAKE) --no-print-directory test-paths TESTS=tests/docs/test_leaders.py
+released_recipes := test_tutorial test_loops_guide test_tools test_python_guide test_recipes test_failover test_migration \
+  test_bill nightly/test_guide
 
 test-frameworks-oldest: $(VENV)/.dev $(VENV)/recipes-oldest/.installed  ## the adapters with the oldest supported version of each framework
 	@$(call pytest_in,recipes-oldest) $(or $(TESTS),tests/recipes/loops)
