@@ -57,9 +57,9 @@ def test_support_example_needs_no_avoidable_review(model):
 
 
 @pytest.mark.parametrize(
-    ("has_checkpointer", "state", "actions"), [(True, "held", ["charge"]), (False, "succeeded", ["charge", "ship"])]
+    ("resumes", "state", "actions"), [(True, "held", ["charge"]), (False, "succeeded", ["charge", "ship"])]
 )
-def test_graph_resumed_from_its_checkpointer_is_held(has_checkpointer, state, actions):
+def test_graph_resumed_from_its_checkpointer_is_held(resumes, state, actions):
     pytest.importorskip("langgraph", reason="make test-frameworks")
     from langgraph.checkpoint.memory import InMemorySaver
     from langgraph.graph import START, StateGraph
@@ -69,11 +69,13 @@ def test_graph_resumed_from_its_checkpointer_is_held(has_checkpointer, state, ac
     pack = Mock(side_effect=[tenure.Retry(), None])
     nodes = {"charge": lambda _: act("charge"), "pack": lambda _: pack(), "ship": lambda _: act("ship")}
     builder = StateGraph(dict).add_sequence(list(nodes.items())).add_edge(START, "charge")
-    graph = builder.compile(checkpointer=InMemorySaver() if has_checkpointer else None)
+    graph = builder.compile(checkpointer=InMemorySaver())
 
     def order(run):
-        resumes = has_checkpointer and run.attempt > 1
-        graph.invoke(None if resumes else {"order": 7}, {"configurable": {"thread_id": run.idempotency_key}})
+        if not resumes:
+            graph.checkpointer.delete_thread(run.idempotency_key)
+        start = None if resumes and run.attempt > 1 else {"order": 7}
+        graph.invoke(start, {"configurable": {"thread_id": run.idempotency_key}})
 
     assert (testing.run(order, attempts=2).state, done) == (state, actions)
 

@@ -104,6 +104,18 @@ async def booked(run: tenure.Run) -> None:
 
 
 @tenure.step
+async def log_in(account: dict[str, str]) -> None:
+    account["token"] = "t1"
+
+
+async def hidden(run: tenure.Run) -> None:
+    account: dict[str, str] = {}
+    await log_in(account)
+    stop_halfway()
+    await post(str(account.get("token")))
+
+
+@tenure.step
 async def fail_with(name: str) -> None:
     if IS_FIRST:
         raise getattr(tenure, name)("no")
@@ -164,8 +176,8 @@ async def main() -> None:
             stop_halfway()
             await post("-".join(type(each).__name__ for each in values))
 
-        handlers = (unchanged, reworded, shrunk, approved, caught, merged, booked, keys, classes, pickled, rejected)
-        for handler in handlers:
+        handlers = (unchanged, reworded, shrunk, approved, caught, merged, booked, hidden)
+        for handler in (*handlers, keys, classes, pickled, rejected):
             client.job(handler.__name__)(handler)
         await client.work()
 

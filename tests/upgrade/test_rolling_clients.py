@@ -43,7 +43,12 @@ async def test_occurrence_continues_without_a_hold(first, second, sidecar, worke
 
 @pytest.mark.parametrize(
     ("first", "job", "done"),
-    [("0.6.0", "shrunk", ["mail-di"]), ("0.9.0", "shrunk", ["mail-di"]), ("0.9.0", "booked", [])],
+    [
+        ("0.6.0", "shrunk", ["mail-di"]),
+        ("0.9.0", "shrunk", ["mail-di"]),
+        ("0.9.0", "booked", []),
+        ("0.6.0", "hidden", []),
+    ],
 )
 async def test_inherited_occurrence_is_held_for_a_real_difference(first, job, done, tmp_path):
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
