@@ -2,11 +2,14 @@
 
 const [client, address, version] = process.argv.slice(2);
 const load = require("node:module").createRequire(`${client}/package.json`);
-const { Agent, Permanent, effect, meteredFetch, step } = load("./dist/index.js");
+const { Agent, NotDone, Permanent, effect, meteredFetch, step } = load("./dist/index.js");
 const { durable } = load("./dist/integrations/ai/index.js");
 const { generateText, jsonSchema, stepCountIs } = load("ai");
 
-const agent = new Agent("shopper", { address, logger: { info() {}, warn: console.error, error: console.error } });
+// Release 0.9.0 has today's behaviour only with this option.
+const strict = load("./package.json").version === "0.9.0" ? { strict: true } : {};
+const logger = { info() {}, warn: console.error, error: console.error };
+const agent = new Agent("shopper", { address, logger, ...strict });
 const post = effect("post", (text) => console.log(text));
 const stopHalfway = step("stopHalfway", () => {
   if (version === "first") throw new Permanent("the second version continues here");
@@ -21,6 +24,31 @@ agent.job("journal", async () => {
   await post(`told-${answer}`);
   await stopHalfway();
   await post(`closed-${answer}`);
+});
+
+const mail = effect("mail", ({ to }) => console.log(`mail-${to}`), { key: "to" });
+const refund = effect("refund", (order) => console.log(`refund-${order}`), { approval: true });
+const pay = effect("pay", (card) => {
+  if (card === "visa" && version === "first") throw new NotDone("declined");
+  console.log(`pay-${card}`);
+});
+
+agent.job("keys", async () => {
+  await Promise.all(["ann", "bob"].map((to) => mail({ to, text: version })));
+  await stopHalfway();
+  await mail({ to: "cy", text: version });
+});
+
+agent.job("approved", async () => {
+  await pay("visa").catch(() => pay("amex"));
+  await refund("a1");
+});
+
+agent.job("run_keys", async (run) => {
+  const send = agent.idempotent((to) => console.log(`key-${to}`), { key: (to) => run.key(to) });
+  await send("al");
+  await stopHalfway();
+  await send("bo");
 });
 
 async function doGenerate({ prompt }) {

@@ -90,6 +90,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return modules.parent
 
 
+@pytest.mark.usefixtures("manual")
 def test_guide_program_survives_a_busy_day(project: Path) -> None:
     definition, _, serve = block("guide/typescript.md", 'new Agent("digests"').rpartition("\n")
     loop = block("guide/typescript.md", "durable(generateText")
@@ -104,9 +105,10 @@ def test_guide_program_survives_a_busy_day(project: Path) -> None:
     assert "121 invoices" in output
 
 
+@pytest.mark.usefixtures("manual")
 def test_instrumentation_serves_the_modules_job(project: Path) -> None:
     """Call the hook as Next.js does. The client's reloads.test.ts covers hot reloads."""
-    (project / "lib").mkdir()
+    (project / "lib").mkdir(exist_ok=True)
     mailer = 'const sendMail = async () => "sent";\n'
     (project / "lib/agent.ts").write_text(mailer + block("guide/typescript.md", "// lib/agent.ts"))
     (project / "instrumentation.ts").write_text(block("guide/typescript.md", "// instrumentation.ts"))
@@ -142,6 +144,7 @@ assert.deepEqual([state, images.length, sent], ["succeeded", 1, images]);
 """
 
 
+@pytest.mark.usefixtures("manual")
 def test_large_image_is_generated_once(project: Path) -> None:
     (project / "image.mts").write_text(block("guide/typescript.md", "SHARED_FILES") + SEND_IMAGE)
     subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "image.mts"], cwd=project, check=True)
@@ -154,23 +157,23 @@ import assert from "node:assert/strict";
 import { Agent, RecordUnknown } from "tenure";
 
 const charged = [];
-for (const [strict, id] of [[true, 8], [false, 9]]) {
-  await using agent = new Agent("shop", { strict });
-  const chargeCard = async ({ id }) => charged.push(id) === 1 || JSON.parse("no receipt");
-  EXAMPLE
-  for (const error of [SyntaxError, RecordUnknown]) await assert.rejects(charge({ id }), error);
-}
-assert.deepEqual(charged, [7, 8, 9]);
+await using agent = new Agent("shop");
+const chargeCard = async ({ id }) => charged.push(id) === 1 || JSON.parse("no receipt");
+EXAMPLE
+for (const error of [SyntaxError, RecordUnknown]) await assert.rejects(charge({ id: 8 }), error);
+assert.deepEqual(charged, [7, 8]);
 """
 
 
-def test_idempotent_charge_is_never_repeated(address: str, project: Path) -> None:
+@pytest.mark.usefixtures("manual")
+def test_idempotent_charge_is_never_repeated(project: Path) -> None:
     (project / "charge.mts").write_text(
         CHARGE_TWICE.replace("EXAMPLE", block("guide/typescript.md", "agent.idempotent"))
     )
     subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "charge.mts"], cwd=project, check=True)
-    environment = os.environ | {"TENURE_ADDRESS": address}
-    subprocess.run(["node", "charge.mjs"], cwd=project, env=environment, check=True, timeout=200)
+    with sidecars.running_sync() as sidecar:
+        environment = os.environ | {"TENURE_ADDRESS": sidecar.address}
+        subprocess.run(["node", "charge.mjs"], cwd=project, env=environment, check=True, timeout=200)
 
 
 TOOL_LOOP = """
@@ -194,7 +197,7 @@ const ask = step("ask", (results) => {
   return to && results.length < 6 ? ["notify", { to }, crypto.randomUUID()] : null;
 });
 
-const agent = new Agent("loop", { strict: true });
+const agent = new Agent("loop");
 agent.job(plan.job, async () => {
   const results = [];
   for (let call; (call = await ask(results)); ) results.push(await useTool(...call));

@@ -123,7 +123,7 @@ def test_adapter_works_in_both_module_systems(project: Path, tmp_path: Path) -> 
     assert [run(NODE, name, folder=folder) for name in ("loop.mjs", "loop.cjs")] == ["hello 1\n"] * 2
 
 
-def test_both_module_systems_have_strict_types(project: Path) -> None:
+def test_both_module_systems_pass_the_type_check(project: Path) -> None:
     program = """
         import { Agent, effect, Permanent, type Run, step } from "tenure";
         import { runHandler } from "tenure/testing";
@@ -135,7 +135,7 @@ def test_both_module_systems_have_strict_types(project: Path) -> None:
           // @ts-expect-error A token does not fit into a number.
           const token: number = run.token;
           if (!token) throw new Permanent("no token");
-          return await send({ to: await run.step("word", 4, () => "four") });
+          return await send({ to: await step("word", () => "four")() });
         }
         new Agent("typed").job("typed", handler);
         runHandler(handler).then((ended) => console.log(ended.state, ended.result));
@@ -147,9 +147,18 @@ def test_both_module_systems_have_strict_types(project: Path) -> None:
     assert [run(NODE, name, folder=project) for name in ("typed.mjs", "typed.cjs")] == ["succeeded 4\n"] * 2
 
 
+@pytest.fixture
+def directory(project: Path) -> Iterator[Path]:
+    """Return a directory that has the package, and no cluster of an earlier test."""
+    with tempfile.TemporaryDirectory(prefix="t-") as name:
+        Path(name, "node_modules").symlink_to(project / "node_modules")
+        yield Path(name)
+
+
+@pytest.mark.usefixtures("manual")
 @pytest.mark.parametrize("name", sorted(NEED_NODE))
-async def test_documented_snippets_work(project: Path, name: str) -> None:
-    reader = Reader(ROOT / name, project)
+async def test_documented_snippets_work(directory: Path, name: str) -> None:
+    reader = Reader(ROOT / name, directory)
     reader.environment["PATH"] = f"{Path(NODE).parent}:{reader.environment['PATH']}"
     try:
         for part in parts(reader.page):
@@ -163,19 +172,22 @@ async def test_documented_snippets_work(project: Path, name: str) -> None:
                 closing.push_async_callback(terminal.close)
 
 
-async def test_election_guides_standby_replaces_killed_leader(project: Path, sidecar: sidecars.Process) -> None:
+@pytest.mark.usefixtures("manual")
+async def test_election_guides_standby_replaces_killed_leader(project: Path) -> None:
     (project / "poller.mjs").write_text(block("guide/leader-election.md", "new Agent("))
     reader = Reader(ELECTION, project)
-    reader.environment["TENURE_ADDRESS"] = sidecar.address
     start = ("start", f"{NODE} poller.mjs")
     leads = ("says", r"leading with fencing token \d")
     leader = ("terminal", "leader")
     standby = ("terminal", "standby")
     steps = [leader, start, leads, standby, start, leader, ("key", "^\\"), standby, leads]
-    await reader.work_through(Part(kind, text, 0) for kind, text in steps)
+    with sidecars.running_sync() as sidecar:
+        reader.environment["TENURE_ADDRESS"] = sidecar.address
+        await reader.work_through(Part(kind, text, 0) for kind, text in steps)
 
 
-def test_the_snippets_of_the_manual_have_strict_types(project: Path, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("manual")
+def test_the_snippets_of_the_manual_pass_the_type_check(project: Path, tmp_path: Path) -> None:
     folder = with_libraries(project, tmp_path)
     shutil.copy(Path(__file__).with_name("typed_usage.mts"), folder)
     shutil.copy(EXAMPLES / "tasks.ts", folder / "tasks.mts")
