@@ -39,6 +39,8 @@ SUPPORTING = """
     redis.fence.Command Callback Fault Keys FINISH_TIMEOUT
 """
 COLUMNS = 100
+# An annotation reaches a class of a later part through the wiring, and an error through its private module.
+PRIVATE_PATH = re.compile(r"\b(wiring\.\w+|errors)\.")
 INTRODUCTIONS = {
     "python.md": """\
 # Python API
@@ -94,8 +96,7 @@ def format_signature(name: str, function: griffe.Function) -> str:
     if function.name == "__init__":
         start = f"{name}("
         end = ")"
-    # An annotation reaches a class of a later part through the wiring.
-    end, *parameters = (re.sub(r"\bwiring\.\w+\.", "", each) for each in (end, *parameters))
+    end, *parameters = (PRIVATE_PATH.sub("", each) for each in (end, *parameters))
     line = start + ", ".join(parameters) + end
     return line if len(line) <= COLUMNS else "\n".join([start, *(f"    {each}," for each in parameters), end])
 
@@ -110,6 +111,7 @@ def render_function(name: str, function: griffe.Function) -> Iterator[str]:
 
 def format_attribute(attribute: griffe.Attribute) -> str:
     declaration = f"{attribute.name}: {attribute.annotation}" if attribute.annotation else attribute.name
+    declaration = PRIVATE_PATH.sub("", declaration)
     text = "\n\n".join(render_docstring(attribute))
     if wrapped := re.match(r"_blocking\w*\(Client\.(\w+)", str(attribute.value)):
         owner = "Agent" if attribute.name.endswith("_sync") else "Client"

@@ -17,6 +17,7 @@ KEEPER = Worker(
     ["cost", "key-al", "pickle", "post-NotNow", "post-ok", "post-tried"],
     ["key-bo", "post-Cost-LeaseHeld-RecordState-SwitchState", "post-Cost-NotNow", "post-ended", "post-later"],
 )
+THREADED = Worker("threaded.py", ("keys",), ["key-al", "post-first"], ["key-bo", "post-second"])
 
 
 def find(name):
@@ -28,7 +29,7 @@ async def list_unfinished(nodes):
     return [(each.job, each.held) for each in rows if each.state != job_pb2.OCCURRENCE_STATE_SUCCEEDED]
 
 
-@pytest.mark.parametrize("worker", [BILLER, SHOPPER, KEEPER], ids=["calls", "loops", "names"])
+@pytest.mark.parametrize("worker", [BILLER, SHOPPER, KEEPER, THREADED], ids=["calls", "loops", "names", "threads"])
 @pytest.mark.parametrize("sidecar", ["0.9.0", "today"])
 @pytest.mark.parametrize(("first", "second"), [("0.9.0", "today"), ("today", "0.9.0")])
 async def test_occurrence_continues_without_a_hold(first, second, sidecar, worker, tmp_path):

@@ -14,8 +14,9 @@ from tenure._base.runtime.drivers import run_blocking
 
 from tests.client.durable import support
 from tests.client.durable.failing_effects import ChatError, chat, post, post_with_retry, request, run
-from tests.client.durable.support import fail_first, triggered_by_agent
+from tests.client.durable.support import fail_first, triggered
 from tests.client.failing_servers import Http, serving
+from tests.client.sidecar_helpers import working
 
 pytestmark = pytest.mark.process
 
@@ -196,25 +197,38 @@ async def test_effect_sees_the_write_of_an_idempotent_function(address):
 # ---- the keys of a run -------------------------------------------------------------------------------------------
 
 
+@pytest.fixture
+async def job(address):
+    async with triggered(address, None) as job:
+        yield job
+
+
+def serve(job, handler):
+    job.client.job(job.name)(handler)
+    return working(job.client)
+
+
 @pytest.fixture(params=["begin", "idempotent"])
-def send(request, agent, style, mail):
-    """Return an async function that sends one email under a key of the run."""
+def send(request, job, style, mail):
+    """Return an async function that sends one email under a key of the run, through the client that serves it."""
+
+    def client_for(run):
+        return tenure.SyncClient(job.client) if isinstance(run, tenure.SyncRun) else job.client
 
     async def through_begin(run, to):
-        client = agent.connect_sync() if isinstance(run, tenure.SyncRun) else await agent.connect()
-        begun = await style.done(client.begin(run.key(to)))
+        begun = await style.done(client_for(run).begin(run.key(to)))
         if isinstance(begun, tenure.Attempt | tenure.SyncAttempt):
             mail.send(to)
             await style.done(begun.complete())
 
     async def through_idempotent(run, to):
-        await style.decorate(agent.idempotent(key=run.key), mail.send, {})(to)
+        await style.decorate(client_for(run).idempotent(key=run.key), mail.send, {})(to)
 
     return through_begin if request.param == "begin" else through_idempotent
 
 
 @pytest.mark.parametrize("is_concurrent", [False, True])
-async def test_unchanged_retry_of_run_keys_succeeds(agent, address, style, send, mail, is_concurrent):
+async def test_unchanged_retry_of_run_keys_succeeds(job, style, send, mail, is_concurrent):
     async def handler(run):
         # The second attempt begins new keys too. With concurrent calls, those come first.
         users = ["ann", "bob"] if run.attempt == 1 else ["ann", "bob", "cy", "di"]
@@ -228,19 +242,19 @@ async def test_unchanged_retry_of_run_keys_succeeds(agent, address, style, send,
             await asyncio.gather(*(send(run, to) for to in reversed(users)))
         fail_first(run)
 
-    async with triggered_by_agent(agent, address, style.handler(handler)) as job:
+    async with serve(job, style.handler(handler)):
         ended = await job.reaches("SUCCEEDED")
     assert (ended.attempt, ended.reason, sorted(mail.received)) == (2, "", ["ann", "bob", "cy", "di"])
 
 
 @pytest.mark.parametrize("instead", [[], ["bob"]])
-async def test_retry_that_skips_a_run_key_is_held(agent, address, style, send, mail, instead):
+async def test_retry_that_skips_a_run_key_is_held(job, style, send, mail, instead):
     async def handler(run):
         for to in ["ann"] if run.attempt == 1 else instead:
             await send(run, to)
         fail_first(run)
 
-    async with triggered_by_agent(agent, address, style.handler(handler)) as job:
+    async with serve(job, style.handler(handler)):
         assert "ann" in (await job.doubt()).error
         assert mail.received == ["ann"]
         await job.accept_new_path()
@@ -248,7 +262,7 @@ async def test_retry_that_skips_a_run_key_is_held(agent, address, style, send, m
     assert mail.received == ["ann", *instead]
 
 
-async def test_run_key_inside_a_replayed_step_is_reached(agent, address, style, send, mail):
+async def test_run_key_inside_a_replayed_step_is_reached(job, style, send, mail):
     async def greet(run):
         await send(run, "ann")
 
@@ -260,6 +274,6 @@ async def test_run_key_inside_a_replayed_step_is_reached(agent, address, style, 
         fail_first(run)
         await send(run, "bob")
 
-    async with triggered_by_agent(agent, address, style.handler(handler)) as job:
+    async with serve(job, style.handler(handler)):
         ended = await job.reaches("SUCCEEDED")
     assert (ended.attempt, ended.reason, mail.received) == (2, "", ["ann", "bob"])

@@ -538,8 +538,8 @@ class Client(JobCalls):
         """Begin an attempt at an idempotency key.
 
         Returns an `Attempt` if the caller should do the work and then complete or fail the attempt. Otherwise returns
-        the state of the key: `InProgress`, `Completed`, `Failed` or `UnknownOutcome`. A key from `Run.key` counts as
-        an effect of that run, so the occurrence is held if a later attempt skips it.
+        the state of the key: `InProgress`, `Completed`, `Failed` or `UnknownOutcome`. If this client serves a run,
+        a key from its `Run.key` counts as an effect, so the occurrence is held if a later attempt skips it.
 
         * ``payload``: the request that the key stands for, without the fields named in ``exclude``. Pass
           ``fingerprint`` instead if you compute the hash yourself. Reusing a key for another payload raises
@@ -553,7 +553,7 @@ class Client(JobCalls):
         """
         self._state.need_session()
         return await begin_record(
-            wiring.choose_connection(self._connection, key),
+            self._connection,
             key,
             payload,
             fingerprint=fingerprint,

@@ -442,7 +442,7 @@ class SyncClient:
         self._state.need_session()
         begin = functools.partial(
             begin_record,
-            wiring.choose_connection(self._state.connection, key),
+            self._state.connection,
             key,
             payload,
             fingerprint=fingerprint,

@@ -45,25 +45,10 @@ _MODULES = {
 called_in_run = ContextVar("tenure_called_in_run", default=False)
 
 
-def _find_run() -> active_run.ActiveRun | None:
-    find_run = getattr(sys.modules.get("tenure._jobs.views"), "find_run", None)
-    return None if find_run is None else find_run()
-
-
 def is_in_run() -> bool:
     """Return whether a job's handler has made the current call. This loads nothing."""
-    return called_in_run.get() or _find_run() is not None
-
-
-def choose_connection(own: Connection, key: str) -> Connection:
-    """Return the connection on which to begin a key. The cluster links a run's key to it only in the run's session."""
-    run = _find_run()
-    if run is None or not str(key).startswith(run.message.idempotency_key):
-        return own
-    is_same_store = (
-        run.connection.options.addresses == own.options.addresses and run.message.tenant == own.options.tenant
-    )
-    return run.connection if is_same_store else own
+    find_run = getattr(sys.modules.get("tenure._jobs.views"), "find_run", None)
+    return called_in_run.get() or (find_run is not None and find_run() is not None)
 
 
 def _load(name: str) -> ModuleType:

@@ -69,7 +69,10 @@ class EffectOptions:
             case Failed(error=text) | UnknownOutcome(error=text) if cancelled := cancelled_error(text, where, facts):
                 raise cancelled
             case _:
-                message = f"{where} is in doubt: it may have taken effect. Settle it with `tenure dedup resolve`"
+                message = (
+                    f"{where} is in doubt: it may have taken effect. Settle it with `tenure dedup resolve`. If the "
+                    "work is safe to repeat, pass on_owner_loss='retry' to avoid such doubts"
+                )
                 raise errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=facts)
 
     def _load(self, stored: bytes) -> Any:

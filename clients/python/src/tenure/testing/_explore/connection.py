@@ -104,9 +104,7 @@ class MemoryConnection:
         self.io_thread = InlineIOThread()
         self.owner = forks.Owner()
         self.attempts: set[object] = set()
-        self.options = SimpleNamespace(
-            timeout=CALL_TIMEOUT_S, addresses=(), tenant="default", info=SimpleNamespace(agent="explore")
-        )
+        self.options = SimpleNamespace(timeout=CALL_TIMEOUT_S, tenant="default", info=SimpleNamespace(agent="explore"))
         self.switches = SimpleNamespace(none_in_force=lambda now: True, stops=lambda: False)
         validity = SimpleNamespace(safe_until=math.inf)
         self.session: Any = SimpleNamespace(id="explore", clock=clock.now, validity=validity, ended=None)
