@@ -26,7 +26,7 @@ async function listShown(t: TestContext, ...handlers: Handler[]): Promise<string
   const names: string[] = [];
   for (const handler of handlers) {
     const { name, ended } = await start(t, sidecar, handler);
-    if ((await ended()).held) await settle(t, sidecar, name, "new-path");
+    if ((await ended()).held) await settle(t, sidecar, name, "retry");
     assert.equal((await ended()).state, "succeeded");
     names.push(name);
   }
@@ -46,7 +46,7 @@ test("status shows each kind, and no healthy job", async (t) => {
       await bill(7, 5);
       await bill(7, 5);
     },
-    (run) => bill(run.attempt, 5).then(() => failOnce(run)),
+    (run) => bill(Math.min(run.attempt, 2), 5).then(() => failOnce(run)),
     (run) => bill(7, run.attempt).then(() => failOnce(run)),
     (run) => fill({}).then(() => failOnce(run)),
     () => charge(5).then(() => charge(5)),

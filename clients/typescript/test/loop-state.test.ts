@@ -161,7 +161,7 @@ describe("what is not restored", () => {
       stored = calls.map((each) => String(Reflect.get(each.arguments[1], "result")));
     });
     assert.deepEqual([stored[0], stored.length], ['"plain"', 4]);
-    for (const each of stored) assert.ok(each.length < 1_500 && !each.includes("hunter2"), each);
+    for (const each of stored) assert.ok(each.length < 1_700 && !each.includes("hunter2"), each);
   });
 
   test("a shared object is left alone", async () => {

@@ -27,7 +27,7 @@ const replayOf = () => (currentDurableRun() ?? assert.fail()).state.replay;
 
 async function mailer(t: TestContext, plan?: Parameters<typeof startMailServer>[1]) {
   const server = await startMailServer(t, plan);
-  return { ...server, email: effect("email", server.send, { key: (to) => to }) };
+  return { ...server, email: effect("email", server.send, { key: (to) => to, oneWrite: true }) };
 }
 
 /** Runs at most `size` functions at a time, as p-limit does. */
@@ -110,7 +110,7 @@ describe("a caught error", { concurrency: 4 }, () => {
 
   test("a pool retries all its uncaught errors together", async (t) => {
     const { accepted, send } = await mailer(t, { a: [429], c: [429], e: [429] });
-    const email = effect("email", send);
+    const email = effect("email", send, { oneWrite: true });
     const limit = limiter(2);
     const job = await start(t, sidecar, () => Promise.all([..."abcdefg"].map((to) => limit(() => email(to)))));
     const { state, attempt } = await job.ended();
@@ -142,13 +142,13 @@ describe("a caught error", { concurrency: 4 }, () => {
     assert.equal(state, "held");
   });
 
-  test("a repeated fallback is held", async (t) => {
-    const { email } = await mailer(t, { visa: [429] });
+  test("a fallback stays final across deferrals", async (t) => {
+    const { accepted, email } = await mailer(t, { visa: [429] });
     const state = await outcome(t, sidecar, async (run) => {
       await email("visa").catch(() => email("amex"));
       if (run.attempt < 3) throw new NotNow({ after: 1 });
     });
-    assert.equal(state, "held");
+    assert.deepEqual([state, accepted], ["succeeded", ["amex"]]);
   });
 
   test("retrying a success tries its errors again", async (t) => {
@@ -194,7 +194,7 @@ describe("a caught error", { concurrency: 4 }, () => {
     const { email } = await mailer(t);
     const state = await outcome(t, sidecar, async (run) => {
       for (const to of USERS) await nextIteration().then(() => email(to));
-      await failOnce(run);
+      if (run.attempt === 1) throw new Retry();
       assert.ok(!replayOf().hasPages);
     });
     assert.equal(state, "succeeded");
@@ -260,8 +260,9 @@ describe("order and identical steps", { concurrency: 4 }, () => {
         if (followsStep) await draft("subject");
         await Promise.all(USERS.filter((to) => !accepted.includes(to)).map(async (to) => email(await draft(to))));
       };
-      const { state } = await (await start(t, sidecar, handler, { runTimeout: "1h" })).ended();
-      assert.deepEqual([state, accepted.sort()], ["succeeded", USERS]);
+      const { error } = await (await start(t, sidecar, handler, { runTimeout: "1h" })).ended();
+      assert.deepEqual(accepted.sort(), USERS);
+      assert.match(error, /returned without reaching the earlier effect email/);
     });
   }
 
@@ -279,12 +280,8 @@ describe("order and identical steps", { concurrency: 4 }, () => {
     assert.deepEqual(seen, Array(2).fill([{ status: "fulfilled", value: 2 }, 3]));
   });
 
-  // The second receipt is the limit that the guide states under "Caught errors".
-  for (const [which, laterPurpose, expected, repeats] of [
-    ["different", "receipt", "succeeded", []],
-    ["identical", "letter", "held", ["receipt-1"]],
-  ] as const) {
-    test(`${which} steps on a shared line end as ${expected}`, async (t) => {
+  for (const [which, laterPurpose] of Object.entries({ different: "receipt", identical: "letter" })) {
+    test(`${which} steps on a shared line keep their results after a fallback`, async (t) => {
       const { accepted, send } = await startMailServer(t, { email: [429] });
       let numbers = 0;
       const newNumber = step("number", (_purpose: string) => ++numbers);
@@ -292,14 +289,14 @@ describe("order and identical steps", { concurrency: 4 }, () => {
         await Promise.resolve(); // Until its first `await`, the helper's callers still tell the steps apart.
         return newNumber(purpose);
       };
-      const post = effect("post", send);
+      const post = effect("post", send, { oneWrite: true });
       const state = await outcome(t, sidecar, async (run) => {
         await post("email").catch(() => draw("letter"));
         await post(`receipt-${await draw(laterPurpose)}`);
-        // The second attempt finishes nothing new, so the third tries the email again.
+        // The second attempt finishes nothing new, but the fallback keeps the third from trying the email again.
         if (run.attempt < 3) throw new Retry();
       });
-      assert.deepEqual([state, accepted], [expected, ["receipt-2", "email", ...repeats]]);
+      assert.deepEqual([state, accepted], ["succeeded", ["receipt-2"]]);
     });
   }
 
@@ -372,10 +369,16 @@ describe("lookups and notices", { concurrency: 4 }, () => {
     const charge = effect("charge", (usd: number) => usd);
     const email = effect("email", (_to: string, _text: number) => {}, { key: (to) => to });
     const { name, ended, lines } = await start(t, sidecar, async (run) => {
+      Object.assign(currentRun.getStore()?.context.connection ?? assert.fail(), { quietMs: 100 });
       for (const usd of [10, 25, 10]) await charge(usd);
       await email("ann", run.attempt);
-      if (run.attempt === 1) throw await email("bob", 1).then(() => new Retry());
+      await email(run.attempt === 2 ? "bob" : "eve", 1);
+      if (run.attempt === 2) throw new Retry();
     });
+    for (const why of [/called again with identical arguments/, /has not reached the earlier effect email \(bob/]) {
+      assert.match((await ended()).error, why);
+      await settle(t, sidecar, name, "retry");
+    }
     assert.equal((await ended()).state, "succeeded");
     const page = await sidecar.cli("explain", name, "-o", "wide");
     for (const notice of [/charge.*10.*merged/, /email.*ann.*other arguments/, /email.*bob.*skipped/]) {

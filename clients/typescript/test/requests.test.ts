@@ -30,14 +30,15 @@ describe("the requests of an effect", { concurrency: 4 }, () => {
 
     test(`${name} hides no rejection`, async (t) => {
       const { url, send, accepted } = await startMailServer(t, { refund: [429] });
-      const refund = effect("refund", () => other(url).then(() => send("refund")));
+      const refund = effect("refund", () => other(url).then(() => send("refund")), { oneWrite: true });
       assert.deepEqual([await outcome(t, sidecar, refund), accepted.filter(Boolean)], ["succeeded", ["refund"]]);
     });
   }
 
   for (const [next, expected] of Object.entries({ refund: "succeeded", "another write": "held" })) {
     test(`a lost refund and then ${next} is ${expected}`, async (t) => {
-      const { send } = await startMailServer(t, { refund: ["reset"] });
+      const { url } = await startMailServer(t, { refund: ["reset"] });
+      const send = (body: string) => fetch(url, { method: "POST", body, headers: { "Idempotency-Key": body } });
       const refund = effect("refund", () => send("refund").catch(() => send(next)));
       assert.equal(await outcome(t, sidecar, refund), expected);
     });

@@ -11,7 +11,9 @@ import Anthropic from "@anthropic-ai/sdk";
 import OpenAI from "openai";
 import { Agent, meteredFetch, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
+import { currentRun } from "../src/jobs/current.js";
 import { KEEP_CONNECTIONS } from "./support/http.js";
+import { eventually } from "./support/sidecar.js";
 import { skip } from "./support/skipped-time.js";
 
 const TIMEOUT_S = 70;
@@ -53,7 +55,7 @@ const SDKS = {
 class Provider extends EventEmitter {
   requests = 0;
 
-  /** Returns the options of an SDK's client. Its `fetch` emits "queued". */
+  /** Returns the options of an SDK's client. */
   async start(t: TestContext, respond: (response: ServerResponse) => unknown, record = false): Promise<Client> {
     const server = createServer(KEEP_CONNECTIONS, (request, response) => {
       this.requests++;
@@ -65,21 +67,17 @@ class Provider extends EventEmitter {
     const send: typeof fetch = (input, init) =>
       fetch(input, init).finally(() => setImmediate(() => this.emit("headers")));
     const metered = meteredFetch({ price: { input: 0, output: 100 }, fetch: send, record });
-    const queueing: typeof fetch = (input, init) => {
-      setTimeout(() => this.emit("queued"), LATENCY_MS);
-      return metered(input, init);
-    };
     const baseURL = `http://127.0.0.1:${(server.address() as AddressInfo).port}/v1`;
-    return { baseURL, apiKey: "none", fetch: queueing, maxRetries: 1 };
+    return { baseURL, apiKey: "none", fetch: metered, maxRetries: 1 };
   }
 
   /** Runs `ask` in a handler whose cap another reservation fills for `seconds`. */
   runQueued(ask: () => unknown, seconds = QUEUE_S) {
     const fillCap = step("fillCap", async (run: Run) => {
       const reservation = await run.reserve({ usd: 0.1 });
-      const queued = once(this, "queued");
+      const { waits } = currentRun.getStore()?.context ?? assert.fail();
       this.emit("full");
-      await queued;
+      await eventually(() => waits.hasQueued);
       skip(seconds);
       reservation.free();
     });
