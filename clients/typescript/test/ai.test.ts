@@ -96,7 +96,9 @@ for (const [name, form] of Object.entries(FORMS)) {
     test("outside a run, nothing is recorded", async (t) => {
       const { shop, settings } = await setUp(t, [["email", "note", "ticket"]]);
       assert.deepEqual([await form(settings), await form(settings)], [ANSWER, ANSWER]);
-      assert.deepEqual([shop.done.length, shop.told.slice(0, 2)], [6, ["email done", "note done"]]);
+      // Some versions of the SDK list parallel tools in the order of their ends.
+      const told = shop.told.filter((each) => !each.includes("ticket")).sort();
+      assert.deepEqual([shop.done.length, told], [6, ["email done", "note done"]]);
     });
 
     for (const name of ["email", "refund", "ticket", "note"]) {
