@@ -70,14 +70,11 @@ async def test_unfinished_occurrences_of_the_release_finish(build: Build, tmp_pa
 
 
 @pytest.mark.parametrize("sidecar", ["0.9.0", "today"])
-@pytest.mark.parametrize(
-    ("first", "second", "workers"),
-    [("0.9.0", "today", [SHOPPER, CALLS, RUN_KEYS]), ("today", "0.9.0", [SHOPPER, CALLS])],
-    ids=["upgrade", "rollback"],
-)
+@pytest.mark.parametrize(("first", "second"), [("0.9.0", "today"), ("today", "0.9.0")])
 async def test_rolling_deploy_needs_no_hold(
-    build: Build, first: str, second: str, workers: list[Worker], sidecar: str, tmp_path: Path
+    build: Build, first: str, second: str, sidecar: str, tmp_path: Path
 ) -> None:
+    workers = [SHOPPER, CALLS, RUN_KEYS]
     begins, continues = build(first), build(second)
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await start(nodes, NOW if sidecar == "today" else releases.get(sidecar))
@@ -86,15 +83,3 @@ async def test_rolling_deploy_needs_no_hold(
         await continue_all(nodes)
         assert await work(nodes, continues, "second") == sorted(line for each in workers for line in each.second_half)
         assert await list_states(nodes) == {job_pb2.OCCURRENCE_STATE_SUCCEEDED}
-
-
-async def test_release_holds_a_run_key_without_repeating_it(build: Build, tmp_path: Path) -> None:
-    """Release 0.9.0 does not count an idempotent call as reached, although today's client has put it on the path."""
-    released = build("0.9.0")
-    async with cluster(tmp_path / "c", ["n1"]) as nodes:
-        await start(nodes, NOW)
-        await trigger_all(nodes, RUN_KEYS.jobs)
-        assert await work(nodes, CLIENT, "first") == RUN_KEYS.first_half
-        await continue_all(nodes)
-        assert await work(nodes, released, "second") == RUN_KEYS.second_half
-        assert [row.held for row in await list_occurrences(nodes)] == [True]

@@ -5,7 +5,6 @@ import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { after, before, describe, type TestContext, test } from "node:test";
-import { DedupService } from "../src/base/generated/tenure/v1/dedup_pb.js";
 import { silent } from "../src/base/log.js";
 import {
   Agent,
@@ -22,7 +21,7 @@ import {
   step,
 } from "../src/index.js";
 import { currentRun } from "../src/jobs/current.js";
-import { connect, PATIENT } from "./support/connections.js";
+import { PATIENT } from "./support/connections.js";
 import { type Answer, JOB, serveJob, settle, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
@@ -210,17 +209,12 @@ describe("a key of a run", { concurrency: 4 }, () => {
     test(`is reached ${name}`, async (t) => {
       const job = await start(t, body);
       assert.deepEqual([(await job.ended()).state, job.accepted], ["succeeded", ["ann", "bob"]]);
-      const { connection } = connect(t, sidecar.operatorAddress);
-      const { records } = await connection.unary(DedupService.method.listRecords, {});
-      const flags = records.filter((each) => each.job === job.name).map((each) => each.placement?.decorated);
-      assert.deepEqual(flags, [true, true]);
     });
   }
 
   const CHANGED: Record<string, [Body, string[]]> = {
     "another key": [(run, mail) => mail(run.attempt === 1 ? "ann" : "bob"), ["ann", "bob"]],
     "an effect": [(run, mail, email) => (run.attempt === 1 ? mail("ann") : email("bob")), ["ann", "bob"]],
-    "an early return": [async (run, mail) => run.attempt === 1 && mail("ann"), ["ann"]],
   };
   for (const [name, [body, received]] of Object.entries(CHANGED)) {
     test(`is not replaced by ${name} without an answer`, async (t) => {

@@ -25,7 +25,7 @@ const running = new WeakMap<Connection, Set<Promise<unknown>>>();
 const closing = new WeakSet<Connection>();
 
 export interface IdempotentOptions<A extends unknown[] = never> {
-  /** Returns the idempotency key of a call. A key from `run.key` puts the call on that run's recorded path. */
+  /** Returns the idempotency key of a call. A later attempt must reach a key from `run.key` before any new effect. */
   key: (...args: A) => string;
   /** Returns the data that must be equal in all calls with one key. Defaults to the arguments. */
   payload?: (...args: A) => unknown;

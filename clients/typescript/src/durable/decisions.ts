@@ -341,7 +341,7 @@ function isLeftUndone(facts: Facts, record: Record): boolean {
 
 /** Returns the effects that may have happened, and that the attempt has not reached. */
 export function listSkipped(facts: Facts): Record[] {
-  // An older client has stored some effects without this flag, and a success does not need those.
+  // Older clients and `idempotent` store effects without this flag, and a success does not need those.
   return facts.listPossible().filter((each) => each.placement?.decorated && !isReached(facts, each));
 }
 

@@ -44,7 +44,9 @@ export function followPath<T>(context: RunContext, key: string, name: string, be
     };
     // A hold must end in doubt even if this process dies, whatever the function's own policy is.
     const ownerLoss = hold ? { ownerLoss: OwnerLossPolicy.UNKNOWN } : {};
-    const fields = { ...description, ...ownerLoss, placement: path.place(call, standsFor) };
+    // Release 0.9.0 does not count such a call as reached, and would hold its return if the record were decorated.
+    const placement = { ...path.place(call, standsFor), decorated: Boolean(hold) };
+    const fields = { ...description, ...ownerLoss, placement };
     const value = await begin({ fields, start });
     replay.hasNewEffect ||= !facts.hasOutcome(key);
     facts.finishedEffects.add(key);
