@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import sys
 import threading
 from collections.abc import Iterator
@@ -231,16 +230,3 @@ async def test_agent_works_in_parent_and_child_after_fork(server: Double) -> Non
     )
     output, _ = await program.communicate()
     assert output.decode().split() == ["parent", "1", "child", "1", "child", "2", "parent", "2", "parent", "3"]
-
-
-def test_strict_true_is_accepted(pretended: Cluster) -> None:
-    with tenure.Agent("shop", strict=True).lease("report") as lease, tenure.connect_sync(strict=True) as client:
-        assert client.check("report", lease.token)
-
-
-@pytest.mark.parametrize("value", [False, "false", 1, None])
-@pytest.mark.parametrize("create", [functools.partial(tenure.Agent, "shop"), tenure.connect, tenure.connect_sync])
-def test_other_strict_is_rejected_with_the_upgrade_step(pretended: Cluster, create: Any, value: object) -> None:
-    with pytest.raises(tenure.InvalidArgument, match="Let unfinished occurrences end on the old client") as caught:
-        create(strict=value)
-    assert caught.value.facts == {"field": "strict"}

@@ -95,14 +95,14 @@ class Program:
         self.say("leases", [each async for each in one.list_leases("story/")])
 
     async def records(self, one: tenure.Client, two: tenure.Client) -> None:
-        begun = await one.begin("story/done", {"bill": 7})
+        begun = await one.begin("story/done", {"bill": 7}, on_owner_loss="retry")
         assert isinstance(begun, tenure.Attempt)
         self.say("in progress", await two.begin("story/done", {"bill": 7}))
         self.say("with another payload", await refused(two.begin("story/done", {"bill": 8})))
         await begun.complete(b"paid")
         self.say("replayed", await two.begin("story/done", {"bill": 7}))
         for name, retryable in (("story/again", True), ("story/failed", False)):
-            begun = await one.begin(name)
+            begun = await one.begin(name, on_owner_loss="retry")
             assert isinstance(begun, tenure.Attempt)
             await begun.fail("no", retryable=retryable)
             self.say(name, await one.get_record(name))
@@ -114,7 +114,7 @@ class Program:
         self.say("unknown", unknown)
         self.say("no record", await refused(one.get_record("story/none")))
 
-        @one.idempotent(key=lambda number: f"story/function-{number}")
+        @one.idempotent(key=lambda number: f"story/function-{number}", on_owner_loss="retry")
         async def double(number: int) -> int:
             return 2 * number
 
@@ -207,7 +207,7 @@ async def client(address: str) -> None:
         await program.jobs(one, two)
         await program.switches(one, two)
         await program.watch(two)
-        await one.begin("story/under way")
+        await one.begin("story/under way", on_owner_loss="retry")
         in_line = asyncio.create_task(two.acquire("story/lease", wait=3_600))
         while not (await one.get_lease("story/lease")).waiters:
             pass

@@ -39,6 +39,10 @@ BILLER = Worker(
     ["draft", "mail-ann", "mail-bob", "mail-flo", "mail-gus", "post-Hello"],
     ["mail-cy", "post-Bye", "refund-a1"],
 )
+# Release 0.4.0 stores no caught errors.
+EARLY_BILLER = BILLER._replace(
+    jobs=BILLER.jobs[:-1], first_half=[each for each in BILLER.first_half if "gus" not in each]
+)
 SHOPPER = Worker(
     "shopper.py",
     ("journal", "loop_state", "requests"),
@@ -96,7 +100,9 @@ async def run_until_idle(nodes: Cluster, program: list[str], variables: dict[str
     [("old", True, "new"), ("old", True, "old"), ("old", False, "new"), ("new", False, "old"), ("new", True, "new")],
 )
 @pytest.mark.parametrize(
-    ("release", "worker"), [("0.4.0", BILLER), ("0.5.0", BILLER), ("0.5.0", SHOPPER)], ids=["0.4.0", "0.5.0", "formats"]
+    ("release", "worker"),
+    [("0.4.0", EARLY_BILLER), ("0.5.0", BILLER), ("0.5.0", SHOPPER)],
+    ids=["0.4.0", "0.5.0", "formats"],
 )
 async def test_unfinished_occurrences_of_a_release_finish(
     release: str, worker: Worker, first: str, upgrades: bool, second: str, tmp_path: Path

@@ -49,6 +49,7 @@ async def test_occurrence_continues_without_a_hold(first, second, sidecar, worke
         ("0.9.0", "shrunk", ["mail-di"]),
         ("0.9.0", "booked", []),
         ("0.6.0", "hidden", []),
+        ("0.4.0", "caught", ["mail-gus"]),
     ],
 )
 async def test_inherited_occurrence_is_held_for_a_real_difference(first, job, done, tmp_path):
