@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import pytest
 import tenure
+from tenure._jobs.worker import Worker
 from tenure.testing import Cluster, cluster
 
 from tests.client.double import Double, double, refusal
@@ -230,3 +231,28 @@ async def test_agent_works_in_parent_and_child_after_fork(server: Double) -> Non
     )
     output, _ = await program.communicate()
     assert output.decode().split() == ["parent", "1", "child", "1", "child", "2", "parent", "2", "parent", "3"]
+
+
+@pytest.mark.parametrize("key", [None, "order-7"])
+async def test_trigger_waits_for_the_agents_own_definition(
+    pretended: Cluster, key: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits = threading.Event()
+    define, wait = Worker._send_next_definition, Worker.wait_for_announcement
+
+    async def define_late(worker: Worker) -> None:
+        await eventually(waits.is_set)
+        await define(worker)
+
+    async def note_wait(worker: Worker, timeout: float) -> None:
+        waits.set()
+        await wait(worker, timeout)
+
+    monkeypatch.setattr(Worker, "_send_next_definition", define_late)
+    monkeypatch.setattr(Worker, "wait_for_announcement", note_wait)
+    agent = tenure.Agent("shop")
+    agent.job("remind", schedule="manual", owner="a", runbook_url="https://wiki.example")(lambda run: "sent")
+    async with agent.lifespan():
+        assert await agent.wait_for_result(await agent.trigger_job("remind", key=key)) == "sent"
+        with pytest.raises(tenure.NotFound):
+            await agent.trigger_job("other", key=key)

@@ -72,6 +72,14 @@ class ClientState:
                 self.serving.parts += (self._worker,)
         return self._worker
 
+    async def wait_for_definition(self, job: str, timeout: Seconds | None) -> bool:
+        """Wait for the definitions that are being sent. Return False at once if this client does not define the job."""
+        worker = self._worker
+        if worker is None or not worker.defines(job):
+            return False
+        await self.connection.io_thread.run_async(lambda: worker.wait_for_announcement(self.timeout(timeout)))
+        return True
+
     @property
     def every_replica(self) -> wiring.every_replica.EveryReplica:
         create = wiring.every_replica.EveryReplica

@@ -230,7 +230,7 @@ class Worker(Part):
 
     async def drain(self, deadline: float) -> None:
         """Let the runs finish. Begun effects may outlast a default timeout."""
-        await self._wait_for_announcement(deadline)
+        await self._flush_announcement(deadline)
         await self._wait_for_runs(deadline)
         if self._serving.has_default_timeout:
             self._serving.taking = False
@@ -238,11 +238,14 @@ class Worker(Part):
                 *(begun_effects.cancel_when_overdue(each.run, each.over) for each in self._runs.values())
             )
 
-    async def _wait_for_announcement(self, deadline: float) -> None:
+    async def _flush_announcement(self, deadline: float) -> None:
         """Wait briefly for the cluster to accept a pending announcement. Skip the wait if there is no session."""
+        left = deadline - asyncio.get_running_loop().time()
+        await self.wait_for_announcement(min(max(left, 0), serving.FLUSH_TIMEOUT_S))
+
+    async def wait_for_announcement(self, timeout: float) -> None:
         if self._connection.session.id and self._announcing is not None and not self._announcing.done():
-            left = deadline - asyncio.get_running_loop().time()
-            await asyncio.wait({self._announcing}, timeout=min(max(left, 0), serving.FLUSH_TIMEOUT_S))
+            await asyncio.wait({self._announcing}, timeout=timeout)
 
     async def _wait_for_runs(self, deadline: float) -> None:
         """Wait until every run has been reported, including runs that arrive meanwhile, or until the deadline."""
@@ -264,7 +267,7 @@ class Worker(Part):
 
         # A handler that is still active ignores its cancellation, so its report is not waited for.
         deadline = loop.time() + serving.FLUSH_TIMEOUT_S
-        await self._wait_for_announcement(deadline)
+        await self._flush_announcement(deadline)
         stuck = {running.task for running in self._runs.values() if running.active}
         reports = self._tasks - stuck
         if reports:
@@ -590,11 +593,11 @@ class Worker(Part):
             run.account.settle_lost()
         elif not_started:
             if running.handed_back:  # The cluster must not assign the next attempt to this replica.
-                await self._wait_for_announcement(deadline=float("inf"))
+                await self._flush_announcement(deadline=float("inf"))
             await self._reports.report_not_started(run)
         else:
             if run.stopping.stopped_before:  # The cluster must not assign the next attempt to this replica.
-                await self._wait_for_announcement(deadline=float("inf"))
+                await self._flush_announcement(deadline=float("inf"))
             await self._reports.report_outcome(run, outcome, leftover_names)
 
     def _stop(self, running: _Running) -> None:

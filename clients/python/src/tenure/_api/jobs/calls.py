@@ -499,15 +499,24 @@ class JobCalls:
             "despite_pause": despite_pause,
             "traceparent": current_traceparent(),
         }
-        if key is None:
-            self._state.need_session()
-            request = job_pb2.TriggerJobRequest(**fields)
-            response = await self._connection.call(TRIGGER, lambda: request, timeout=self._state.timeout(timeout))
-        else:
+
+        async def send() -> Any:
+            if key is None:
+                self._state.need_session()
+                request = job_pb2.TriggerJobRequest(**fields)
+                return await self._connection.call(TRIGGER, lambda: request, timeout=self._state.timeout(timeout))
             once = job_pb2.TriggerJobOnceRequest(
                 **fields, tenant=tenant, key=check_key(key), request_id=uuid.uuid4().hex
             )
-            response = await self._ask(job_pb2_grpc.JobServiceStub, once, timeout, read_only=False)
+            return await self._ask(job_pb2_grpc.JobServiceStub, once, timeout, read_only=False)
+
+        try:
+            response = await send()
+        except errors.NotFound:
+            # A program that has just started to serve may still be defining the job.
+            if not await self._state.wait_for_definition(fields["name"], timeout):
+                raise
+            response = await send()
         found = occurrence_info(response.occurrence, repeated=key is not None and response.repeated)
         if found.state in NOT_RUN_STATES:
             message = f"job {found.job!r} was triggered, but will not run: {found.state} ({found.reason})"
