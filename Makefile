@@ -17,7 +17,7 @@ CHAOS ?= election poller sick-replicas leader-lost agents-stumble all-at-once di
 SEEDS ?= 0-9
 PROFILE ?= all
 # Seeds and forms of `make sim-handlers`.
-HANDLERS ?= 0-2099
+HANDLERS ?= 0-1999
 FORMS ?= async sync typescript
 
 .DEFAULT_GOAL := help

@@ -32,7 +32,9 @@ def test_async_handlers_end_as_undisturbed(first: int) -> None:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("seed", [356, 680, 834, 1601, 3440, 3550, 7290, 7295, 7719, 9329, 10879, 13286, 19611, 19918])
+@pytest.mark.parametrize(
+    "seed", [356, 680, 707, 834, 1601, 3440, 3550, 7290, 7295, 7719, 9329, 10879, 13286, 19611, 19918]
+)
 def test_earlier_finding_stays_fixed(seed: int) -> None:
     assert_no_finding(play_async, generate(Random(seed)))
 

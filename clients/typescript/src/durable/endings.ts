@@ -193,9 +193,11 @@ const enclosingCalls = (each: Entry) => each.inside.split("/");
 /** Records the facts for Dropped effect. `asked` tells for each waiting call's id whether it has job scope. */
 function noteUnfinished(journal: Journal, uncaught: Set<Entry>, asked: Map<string, boolean | undefined>): void {
   const own = journal.listOwn();
-  const succeeded = findSucceeded(own);
+  const succeededAt = new Map(own.filter(hasSucceeded).map((each) => [each.group, each.ended]));
   // A bound error is thrown again, so only the others can take the next attempt to another branch.
-  const retried = own.filter((each) => hasFailed(each) && !each.bound && !succeeded.has(each.group));
+  const retried = own.filter(
+    (each) => hasFailed(each) && !each.bound && each.ended > (succeededAt.get(each.group) ?? -1),
+  );
   for (const entry of own) {
     if (asked.has(entry.call)) {
       entry.asked_token = entry.token;
@@ -204,7 +206,8 @@ function noteUnfinished(journal: Journal, uncaught: Set<Entry>, asked: Map<strin
       // An inner call whose error has ended its enclosing call is already marked for a retry.
       entry.uncaught = uncaught.has(entry);
       const before = retried.slice(-FALLBACKS_MAX).filter((each) => entry.uncaught && each.ended < entry.started);
-      entry.after_errors = before.map((each) => each.group).join("/");
+      // If an identical call has succeeded before, only the label can show a later success of the failed one.
+      entry.after_errors = before.map((each) => (succeededAt.has(each.group) ? each.label : each.group)).join("/");
     } else continue;
     journal.amend(entry);
   }
@@ -213,13 +216,13 @@ function noteUnfinished(journal: Journal, uncaught: Set<Entry>, asked: Map<strin
 /** Returns the ids of the calls that followed the error of a call which has since succeeded. */
 function findNeedlessFallbacks(journal: Journal): string[] {
   const entries = [...journal.entries.values()];
-  const succeeded = findSucceeded(entries);
-  const needless = entries.filter((each) => each.after_errors.split("/").some((group) => succeeded.has(group)));
+  const succeeded = new Set(entries.filter(hasSucceeded).flatMap((each) => [each.group, each.label]));
+  const needless = entries.filter((each) => each.after_errors.split("/").some((name) => succeeded.has(name)));
   return needless.map((each) => each.call);
 }
 
-function findSucceeded(entries: Entry[]): Set<string> {
-  return new Set(entries.filter((each) => each.outcome === "result").map((each) => each.group));
+function hasSucceeded(entry: Entry): boolean {
+  return entry.outcome === "result";
 }
 
 /**

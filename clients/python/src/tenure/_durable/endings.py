@@ -285,9 +285,12 @@ def _is_raised_again(replay: Replay, ending: set[Entry]) -> bool:
 def _note_unfinished(journal: Journal, uncaught: Container[Entry], asked: Mapping[str, bool]) -> None:
     """Record the facts for Dropped effect. ``asked`` tells for each waiting call's id whether it has job scope."""
     own = journal.list_own()
-    succeeded = {each.group for each in own if each.outcome == Outcome.RESULT}
+    succeeded_at = {each.group: each.ended for each in own if each.outcome == Outcome.RESULT}
     # A bound error is raised again, so only the others can take the next attempt to another branch.
-    retried = [each for each in own if each.has_failed and not each.bound and each.group not in succeeded]
+    failed = [each for each in own if each.has_failed and not each.bound]
+    retried = [each for each in failed if each.ended > succeeded_at.get(each.group, -1)][-FALLBACKS_MAX:]
+    # If an identical call has succeeded before, only the label can show a later success of the failed one.
+    names = {each: each.label if each.group in succeeded_at else each.group for each in retried}
     for entry in own:
         if entry.call in asked:
             entry.asked_token = journal.token
@@ -295,7 +298,7 @@ def _note_unfinished(journal: Journal, uncaught: Container[Entry], asked: Mappin
         # An inner call whose error has ended its enclosing call is already marked for a retry.
         elif entry.has_failed or entry.outcome == Outcome.RETRY:
             entry.uncaught = entry in uncaught
-            before = (each.group for each in retried[-FALLBACKS_MAX:] if each.ended < entry.started)
+            before = (name for each, name in names.items() if each.ended < entry.started)
             entry.after_errors = "/".join(before) if entry.uncaught else ""
         else:
             continue
@@ -305,5 +308,5 @@ def _note_unfinished(journal: Journal, uncaught: Container[Entry], asked: Mappin
 def _find_needless_fallbacks(journal: Journal) -> set[str]:
     """Return the ids of the calls that followed the error of a call which has since succeeded."""
     entries = journal.entries.values()
-    succeeded = {each.group for each in entries if each.outcome == Outcome.RESULT}
+    succeeded = {name for each in entries if each.outcome == Outcome.RESULT for name in (each.group, each.label)}
     return {each.call for each in entries if not succeeded.isdisjoint(each.after_errors.split("/"))}

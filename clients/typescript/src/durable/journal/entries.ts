@@ -101,7 +101,7 @@ export function newEntry(label: string, group: string) {
     owed: Owed.NO,
     /** True if its error has ended an attempt. */
     uncaught: false,
-    /** If so: the groups of the calls that had failed just before it, separated by "/". */
+    /** If so: the groups or labels of the calls that had failed just before it, separated by "/". */
     after_errors: "",
     /** The last run in which it has asked for an approval, and whether that effect has job scope. */
     asked_token: 0,

@@ -66,7 +66,7 @@ class Entry:
     owed: Owed = Owed.NO
     # These are recorded at the end of an attempt.
     uncaught: bool = False  # True if its error has ended that attempt
-    after_errors: str = ""  # if so: the groups of the calls that had failed just before it, separated by "/"
+    after_errors: str = ""  # if so: the groups or labels of the calls that failed just before it, separated by "/"
     asked_token: int = 0  # the last run in which it has asked for an approval
     job_scope: bool = False  # True if that effect has job scope
 
