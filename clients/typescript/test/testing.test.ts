@@ -232,7 +232,8 @@ test("bad arguments name their remedy", async () => {
 
 test("strict: true is accepted, and any other value names the upgrade step", async () => {
   for (const strict of [true, undefined] as const) await new Agent("reporter", { strict }).close();
-  const message = /^strict: false is no longer supported, .* follow "Action needed" for 0\.10\.0 in CHANGELOG\.md$/;
+  const message =
+    /^strict: false is no longer supported, .* follow "Action needed" for release 0\.10\.0 in CHANGELOG\.md$/;
   for (const strict of [false, null, 0, "true"]) {
     assert.throws(() => new Agent("reporter", { strict } as never), { name: "InvalidArgument", message });
   }

@@ -91,8 +91,8 @@ export class Agent implements AsyncDisposable {
     if (strict !== true) {
       const message =
         "strict: false is no longer supported, because a run could then repeat or lose work and still succeed. " +
-        'Let unfinished occurrences end on the old client, remove the option, and follow "Action needed" for 0.10.0 ' +
-        "in CHANGELOG.md";
+        'Let unfinished occurrences end on the old client, remove the option, and follow "Action needed" for ' +
+        "release 0.10.0 in CHANGELOG.md";
       throw new InvalidArgument(message, { facts: { field: "strict" } });
     }
     if (!Number.isInteger(slots) || slots < 1 || slots > SLOTS_MAX) {

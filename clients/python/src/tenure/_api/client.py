@@ -186,7 +186,7 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions, *
         message = (
             f"strict={options['strict']!r} is no longer supported, because a run could then repeat or lose work and "
             "still succeed. Let unfinished occurrences end on the old client, remove the option, and follow "
-            '"Action needed" for 0.10.0 in CHANGELOG.md'
+            '"Action needed" for release 0.10.0 in CHANGELOG.md'
         )
         raise errors.InvalidArgument(message, facts={"field": "strict"})
     token = _access_token(options.get("token"))
