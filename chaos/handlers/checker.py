@@ -167,6 +167,8 @@ class _Checker:
             return Verdict("limit", f"held before a second path after {cause}")
         if self._has_unknown_changes():
             return Verdict("limit", "held for the unknown changes of a tool")
+        if self._has_denied_a_changed_try():
+            return Verdict("precaution", "held for a killed try whose changed amount was then denied")
         return Verdict("needless hold", f"held {self._find_change() or 'although nothing has changed'}")
 
     def _find_change(self) -> str:
@@ -175,6 +177,14 @@ class _Checker:
         if self._has_other_amount():
             return "after a decided amount has changed"
         return "after the list has shrunk" if self._select("shrunk") else ""
+
+    def _has_denied_a_changed_try(self) -> bool:
+        """Return whether a kill may have cut short a try with another amount, which no later call can look up."""
+        return any(
+            kill.attempt < denial.attempt and self._find_node(denial).amount_in(kill.attempt) != self._amount_of(denial)
+            for denial in self._select("denied")
+            for kill in self._select("killed")
+        )
 
     def _has_other_amount(self) -> bool:
         decisions = self._select("approved", "denied")

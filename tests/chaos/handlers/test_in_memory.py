@@ -58,7 +58,7 @@ def test_agent_loops_end_as_undisturbed(first: int) -> None:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("seed", [156, 178, 217, 371, 385, 397, 533, 681, 1513, 1577])
+@pytest.mark.parametrize("seed", [156, 178, 214, 217, 371, 385, 397, 533, 681, 1513, 1577])
 def test_earlier_finding_in_loops_stays_fixed(seed: int) -> None:
     assert_no_finding(play_async, generate(Random(seed), with_loops=True))
 
