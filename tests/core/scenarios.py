@@ -3,6 +3,7 @@
 ``python -m tests.core.scenarios 0_4 [PATH...]`` runs tests, and records what they apply in a method named ``do``, as
 ``job_world.World`` has one. It stores the logs that reach the highest feature level. Run it once for each release, in a
 checkout of that release. The tests may change afterwards, but the file never does.
+Set ``WITHOUT_TWINS=1``, or the tests of ``World`` are missed.
 
 test_scenarios.py names each addition of the level that no log uses. Write a test with ``World`` for it, at the shipped
 thresholds, and copy that test into the checkout before you record.
