@@ -11,13 +11,9 @@ from pathlib import Path
 
 from sidecar.config.checks import cross_check
 from sidecar.config.settings import (
-    DEFAULT_SOCKET,
-    LOG_FILE,
     PATHS,
     PREFIX,
     SETTINGS,
-    SOCKETS,
-    TWO_SOCKETS,
     Settings,
     flag,
     format_setting,
@@ -26,7 +22,6 @@ from sidecar.config.settings import (
 from sidecar.config.values import (
     format_value,
     is_loopback,
-    is_true,
     split_address,
 )
 from sidecar.text import decoding
@@ -154,11 +149,6 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
 
     problems: list[Problem] = []
     values, sources = _merge_sources(flags, file, problems)
-    names_a_socket = any(name in values for name in SOCKETS)
-    has_own_layout = names_a_socket or values.get("join") or is_true(values.get("single"))
-    if not has_own_layout and _is_from_first_release(values.get("data_dir")):
-        # Release 0.1.0 had one socket for agents and operators, and its clients still expect that one.
-        values["socket"] = DEFAULT_SOCKET
 
     # Check each value alone, and then the values together.
     bad_values = list(_find_shell_syntax(values, sources))
@@ -205,11 +195,9 @@ def _merge_sources(
 def _may_need_dashboard_port(settings: Settings) -> bool:
     """Return True if a node on this machine may need the dashboard's default port for another listener.
 
-    That is possible if release 0.1.0, which had no dashboard, set up this node, if a peer shares the machine, or if one
-    of this node's own listeners has the port. Testing whether the port is free would miss a peer that starts later.
+    That is possible if a peer shares the machine, or if one of this node's own listeners has the port. Testing whether
+    the port is free would miss a peer that starts later.
     """
-    if settings.socket and _is_from_first_release(settings.data_dir):
-        return True
     own_host, _ = split_address(settings.peers[settings.node_id])
     other_hosts = [split_address(settings.peers[peer])[0] for peer in settings.peer_ids]
     shares_machine = any(host == own_host or is_loopback(host) for host in other_hosts)
@@ -218,16 +206,6 @@ def _may_need_dashboard_port(settings: Settings) -> bool:
     own_listeners = filter(None, (settings.peer_bind, settings.grpc_listen, settings.http_listen))
     _, dashboard_port = split_address(settings.page_listen)
     return dashboard_port in {split_address(each)[1] for each in own_listeners}
-
-
-def _is_from_first_release(data_dir: object) -> bool:
-    """Return True if release 0.1.0 created the data directory.
-
-    A node with such a directory defaults to one socket for both agents and operators, as in that release.
-    """
-    directory = str(data_dir or SETTINGS["data_dir"].default)
-    # Use os.path.exists, because Path.exists raises an error if the directory belongs to another user.
-    return os.path.exists(f"{directory}/{LOG_FILE}") and not os.path.exists(f"{directory}/{TWO_SOCKETS}")
 
 
 def invalid_names(wrong: Sequence[Problem]) -> set[str]:

@@ -36,9 +36,9 @@ from sidecar.host.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
 
 PREFIX = "TENURE_"
 DEFAULT_SOCKET = "/run/tenure/tenure.sock"
-# Files in the data directory. A directory with a log but no TWO_SOCKETS marker was created by release 0.1.0.
+# Files in the data directory.
 LOG_FILE = "log.sqlite3"
-TWO_SOCKETS = "two-sockets"
+TWO_SOCKETS = "two-sockets"  # After a rollback, release 0.9.0 gives agents full access unless this marker exists.
 
 
 @dataclass(frozen=True)
@@ -229,7 +229,7 @@ class Settings:
         "how long all nodes must run a new release before its features are enabled permanently",
     )
     feature_level_max: int = _number(
-        0, 0, 1_000, "highest feature level to use; setting it on one node caps the whole cluster; 0 for no limit"
+        0, 0, 1_000, "highest feature level to use, from 9; on one node, it caps the whole cluster; 0 for no limit"
     )
     accept_mismatch: int = _number(
         0,
@@ -300,7 +300,7 @@ class Settings:
     def _add_listener_defaults(given: dict[str, object]) -> dict[str, object]:
         """Add the default settings for the listeners.
 
-        If only ``socket`` is set, agents and operators share that socket, as they did in release 0.1.0.
+        If only ``socket`` is set, agents and operators share that socket.
         """
         if given.get("join"):  # A relay has no data directory to hold an operator socket.
             return given

@@ -218,7 +218,7 @@ class Changes:
         if node not in raft.connected_peers:
             address = raft.roster.addresses[node]
             return ChangeOutcome.LATER, f"the leader cannot reach {node} at {address}. Is it running?"
-        has_applied = progress.applied is None or progress.applied >= pending.commit_index
+        has_applied = progress.applied >= pending.commit_index
         if progress.mismatch and has_applied:
             return ChangeOutcome.REFUSED, (
                 f"the state of {node} differs from the leader's: the checksum of entry {progress.mismatch} does not "
@@ -232,7 +232,7 @@ class Changes:
         progress = self._raft.progress[node]
         if progress.match < pending.commit_index:
             return f"it has {progress.match} of {pending.commit_index} entries"
-        if progress.applied is not None and progress.applied < pending.commit_index:
+        if progress.applied < pending.commit_index:
             return f"it has applied {progress.applied} of {pending.commit_index} entries"
         if progress.standing is not VotingStatus.VOTER:
             return "it has all entries, but a node that started empty must wait a few seconds before it may vote"

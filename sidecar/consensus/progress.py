@@ -112,7 +112,7 @@ class Progress:
         # the next commit index without delay.
         self.awaits_commit = False
         self.standing: VotingStatus | None = None  # from the follower's last response in this term, if any
-        self.applied: int | None = None  # like ``mismatch``, from the follower's last ``Appended``
+        self.applied = 0  # like ``mismatch``, from the follower's last ``Appended``
         self.mismatch = 0
         self.echoed_round = 0
         self.answered_s: float | None = None

@@ -522,9 +522,7 @@ class TcpPeerTransport:
         link.current = connection
         link.failure = ""
         link.seen = connection.nonce
-        # Older releases send no incarnation, which reads as 0.
-        is_new_incarnation = connection.incarnation not in (0, self.met.get(link.peer))
-        if is_new_incarnation:
+        if connection.incarnation != self.met.get(link.peer):
             self.met[link.peer] = connection.incarnation
             self.on_met(link.peer, connection.incarnation)
         link.idle.clear()

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 import grpc
 from tenure.v1 import access_pb2, access_pb2_grpc
 
-from sidecar.core.kernel.levels import Feature
 from sidecar.dev.errors import DevError
 from sidecar.link_tokens import generate_link_name
 
@@ -36,7 +35,7 @@ async def announce_dashboard(cluster: DevCluster, seen: Observed) -> None:
     )
     try:
         # A new cluster is ready before it supports access tokens, if its last voter starts late.
-        await node.until_ready(Feature.ACCESS_CONTROL)
+        await node.until_ready()
         async with grpc.aio.insecure_channel(node.address) as channel:
             await access_pb2_grpc.AccessServiceStub(channel).CreateToken(request, timeout=CALL_S)
     except (DevError, grpc.aio.AioRpcError) as error:

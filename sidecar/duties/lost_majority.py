@@ -5,8 +5,7 @@ voters are no majority, that leader never comes. The diagnosis rests on the node
 
 1. Only a node that has entries from a leader decides. Without such entries, the cluster may be on its first start.
 2. It does not decide if a peer is ready or knows a later membership, because it may then count the wrong voters.
-3. Only connected voters count as lost, and only if they say so again after the first suspicion. Releases before 0.4.0
-   never say so.
+3. Only connected voters count as lost, and only if they say so again after the first suspicion.
 4. The other nodes repeat the diagnosis. An empty node cannot count by itself: its settings may not name all voters.
 """
 

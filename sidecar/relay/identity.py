@@ -63,7 +63,7 @@ class Identity:
         except OSError as error:
             raise CertificateError(f"{error.filename}: {error.strerror or error}") from error
         if named_cluster != self.cluster_id:
-            # Forget the previous cluster's identity and history (rule 4 of cluster.py).
+            # Forget the previous cluster's identity (rule 4 of cluster.py).
             self.cluster = KnownCluster(named_cluster)
         self.credentials = grpc.ssl_channel_credentials(*contents)
         self.tenant = named_tenant

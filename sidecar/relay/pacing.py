@@ -1,7 +1,7 @@
 """Limits how many unary calls of one method a relay forwards at once.
 
 A voter accepts calls one at a time, and cannot see or reject those that wait inside gRPC. Attaches and health checks
-would wait behind them. Clients from 0.9.0 on pace themselves, but older ones do not, and a relay can have many.
+would wait behind them. Each client paces itself, but a relay can have many.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ class GrpcServers:
             default_role = Role.__members__.get(settings.grpc_default_role.upper(), Role.NOBODY)
             server = self._server(CertificateAuthenticator(settings.cluster_id, default_role))
             # The same port also serves relays, which call the services under prefixed names.
-            self.api.add_to(server, RelayAuthenticator(settings.cluster_id, default_role, self._node))
+            self.api.add_to(server, RelayAuthenticator(settings.cluster_id, default_role, self._node.cluster_identity))
             self._tcp = server
             self._bind_tcp(server)
         if settings.socket:

@@ -201,7 +201,7 @@ class Sidecar:
         self._cleanup.push_async_callback(assembly.stop)
         is_new = not (settings.data_dir / LOG_FILE).exists()
         assembly.build(tls)
-        # An existing data directory whose settings still use the single ``socket`` stays unmarked, and so keeps it.
+        # An existing data directory whose settings still use the single ``socket`` stays unmarked.
         if is_new or not settings.socket:
             self._mark_two_sockets()
         assembly.transport.on_displaced = self._on_displaced
@@ -211,10 +211,7 @@ class Sidecar:
         self.runtime.readiness_checks.append(self._why_failed)
 
     def _mark_two_sockets(self) -> None:
-        """Write a marker file, so that this data directory defaults to separate agent and operator sockets.
-
-        A directory without the marker is treated as one from release 0.1.0, which had a single socket.
-        """
+        """Write the marker that keeps agent and operator sockets apart after a rollback."""
         mark = self.settings.data_dir / TWO_SOCKETS
         try:
             mark.touch()

@@ -40,7 +40,7 @@ FLAGS_SHOWN_MAX = 10
 
 
 def open_access(runtime: Runtime) -> str:
-    """Return a warning about listeners that trust every caller, as in release 0.1.0, or "" if there are none."""
+    """Return a warning about listeners that trust every caller, or "" if there are none."""
     settings = runtime.settings
     listeners = [settings.socket] if settings.socket else []
     if settings.grpc_listen and settings.grpc_default_role in ("operator", "admin"):

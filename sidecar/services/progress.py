@@ -76,7 +76,7 @@ class Steps(Resource):
         step = self._machine.steps_of(run).get(key) or self._machine.journal_of(run).get(key)
         if step is not None:
             return job_pb2.GetStepResponse(result=step.result, saved_ms=step.ended_ms, position=step.position)
-        # Below feature level 3, clients store a step as a dedup record whose key is the step's key.
+        # Below feature level 3, clients stored a step as a dedup record whose key is the step's key.
         record = self._machine.record(run.tenant, key)
         if record is not None and record.state is RecordState.COMPLETED and not record.error:
             return job_pb2.GetStepResponse(result=record.result, saved_ms=record.ended_ms)

@@ -39,7 +39,7 @@ class ApiProcess(CoreProcess):
         api = Api(runtime)
         api.add_to(cast(Any, self.server), Authenticator(ANYBODY, socket_id=host.name))
         if host.world.shape.route == "relay":
-            relayed = RelayAuthenticator(runtime.settings.cluster_id, Role.AGENT, self._node)
+            relayed = RelayAuthenticator(runtime.settings.cluster_id, Role.AGENT, self._node.cluster_identity)
             api.add_to(cast(Any, self.server), relayed)
 
     def _draw_identity(self) -> tuple[str, ...]:

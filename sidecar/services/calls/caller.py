@@ -84,8 +84,7 @@ class Peer(msgspec.Struct, frozen=True):
     every call, because it can be revoked while a stream is open.
 
     ``socket_id`` identifies the socket file that accepted the connection, and is empty for TCP. ``relayed`` is true for
-    a relay, ``checks_socket`` if that relay applies the rule of disconnects.py, and ``reports_end`` if it has declared
-    RELAY_REPORTS_END.
+    a relay.
     """
 
     address: str
@@ -93,8 +92,6 @@ class Peer(msgspec.Struct, frozen=True):
     token: bytes = b""
     socket_id: str = ""
     relayed: bool = False
-    checks_socket: bool = False
-    reports_end: bool = False
 
 
 class Caller(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,7 +14,6 @@ from sidecar.core import commands
 from sidecar.core.commands import RequestKey
 from sidecar.core.jobs.jobs import Growth
 from sidecar.core.kernel.identity import Author
-from sidecar.core.kernel.levels import required_level
 from sidecar.core.kernel.results import Rejected
 from sidecar.proposer import Failed, Outcome
 from sidecar.runtime import Runtime
@@ -129,13 +128,12 @@ class Resource:
     def _audit(self, caller: Caller, about: str, note: commands.AuditOperation | None = None) -> None:
         """Audit an operation that changes no state, such as a backup.
 
-        Write a log line. If the feature level supports ``note``, also add it to the replicated audit log.
+        Write a log line, and add ``note`` to the replicated audit log.
         """
         by = caller.author(about)
         note = note or commands.AuditOperation()
         write_audit_line(by, note.tenant, "done", note.actor, note.reason)
-        if self._machine.level >= max(note.LEVEL, required_level(note)):
-            self._proposer.submit(note, lambda _: None, timeout_ms=AUDIT_TIMEOUT_MS, by=by)
+        self._proposer.submit(note, lambda _: None, timeout_ms=AUDIT_TIMEOUT_MS, by=by)
 
     def _read(
         self, request: Any, caller: Caller, answer: Answer, produce: Callable[[lease_pb2.ReadInfo], Message]

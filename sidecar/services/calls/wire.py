@@ -2,24 +2,15 @@
 
 from __future__ import annotations
 
-# Relays call methods under this prefix, as in /relayed.tenure.v1.LeaseService/GetLease. The prefix prevents a sidecar
-# of release 0.1.0 from serving a relay, because that release does not know these names. Serving a relay would be
-# unsafe: release 0.1.0 has no roles, and it shortens a session's deadline when a TCP connection breaks.
+# Relays call methods under this prefix, as in /relayed.tenure.v1.LeaseService/GetLease.
 RELAYED = "relayed."
 # The metadata key in which a relay names the tenant that the agent's socket belongs to.
 RELAYED_TENANT = "tenure-relayed-tenant"
-# The metadata key with which a relay declares that it applies the rule of disconnects.py to its agents. A relay of
-# release 0.2.0 does not, so a voter never shortens the sessions behind it.
-RELAY_CHECKS_SOCKET = "tenure-relay-checks-socket"
-# The metadata key with which a relay declares that an empty request reports the end of its agent's stream. Such a relay
-# drops its agents' own empty requests. Before release 0.8.0, relays forward them, and voters ignore them.
-RELAY_REPORTS_END = "tenure-relay-reports-end"
+# The metadata keys with which a relay declares that it applies the rule of disconnects.py to its agents, and that an
+# empty request reports the end of its agent's stream. A voter rejects a relay that does not declare both.
+RELAY_DECLARATIONS = ("tenure-relay-checks-socket", "tenure-relay-reports-end")
 # The metadata key in which a relay names the identity of its cluster. A voter with another identity rejects the call.
 RELAYED_CLUSTER = "tenure-relayed-cluster"
-# A relay whose cluster has no identity sends these keys instead: the highest commit index that it has seen, and whether
-# it has seen several members. A voter that has always been alone rejects the call if they rule out its own history.
-RELAYED_COMMIT_INDEX = "tenure-relayed-commit-index"
-RELAYED_SEVERAL_MEMBERS = "tenure-relayed-several-members"
 RELAY_REMEDY = (
     "What to do: restart this relay if the cluster was replaced on purpose, or if the relay first used a second "
     "cluster that has since been removed; otherwise see 'tenure status' there"

@@ -84,9 +84,9 @@ class Voter(ProposingHost):
         return DiskSpace(self.free_bytes, 20 << 30, self.free_bytes < self.settings.disk_reserve_bytes)
 
     def cycle(self):
-        before = self.node.last_index()
+        before = self.node.status().last_index
         super().cycle()
-        if self.node.last_index() != before:
+        if self.node.status().last_index != before:
             self.metrics.cycle_done(self.sync_s, self.sync_s)
 
 

@@ -11,9 +11,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha256
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 from urllib.parse import quote, unquote
 
 import grpc
@@ -22,16 +22,7 @@ from sidecar.core.kernel.identity import Role
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls.caller import Access, Peer
 from sidecar.services.calls.errors import error_from_failure
-from sidecar.services.calls.wire import (
-    RELAY_CHECKS_SOCKET,
-    RELAY_REMEDY,
-    RELAY_REPORTS_END,
-    RELAYED,
-    RELAYED_CLUSTER,
-    RELAYED_COMMIT_INDEX,
-    RELAYED_SEVERAL_MEMBERS,
-    RELAYED_TENANT,
-)
+from sidecar.services.calls.wire import RELAY_DECLARATIONS, RELAYED, RELAYED_CLUSTER, RELAYED_TENANT
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 
@@ -97,44 +88,28 @@ class CertificateAuthenticator(Authenticator):
         return Access(name, role, "" if tenant == ALL_TENANTS else tenant)
 
 
-class VoterHistory(Protocol):
-    """The part of the consensus node that shows which cluster it belongs to."""
-
-    def cluster_identity(self) -> str: ...
-    def is_alone(self) -> bool: ...
-    def last_index(self) -> int: ...
-
-
 class RelayAuthenticator(CertificateAuthenticator):
     """Identifies calls that a relay forwards.
 
     The relay names the agent's tenant in the call's metadata. That name can narrow the rights of the relay's
     certificate, but never widen them.
 
-    The relay also names its cluster's identity, or describes its history. gRPC reconnects silently, so the relay may
-    not have noticed yet that another cluster has taken over its voter's address.
+    The relay also names its cluster's identity. gRPC reconnects silently, so the relay may not have noticed yet that
+    another cluster has taken over its voter's address.
     """
 
     prefix = RELAYED
 
-    def __init__(self, cluster_id: str, default_role: Role, node: VoterHistory) -> None:
+    def __init__(self, cluster_id: str, default_role: Role, cluster_identity: Callable[[], str]) -> None:
         super().__init__(cluster_id, default_role)
-        self._consensus = node
+        self._cluster_identity = cluster_identity
 
     def _find_objection(self, metadata: Mapping[str, str | bytes]) -> str:
-        """Return why this voter cannot belong to the relay's cluster, or "" if it may."""
-        node = self._consensus
-        if metadata.get(RELAYED_CLUSTER) not in (None, node.cluster_identity()):
+        """Return why this voter must not serve the relay, or "" if it may."""
+        if metadata.get(RELAYED_CLUSTER) not in (None, self._cluster_identity()):
             return "this voter does not have the identity of the relay's cluster"
-        relay_commit_index = str(metadata.get(RELAYED_COMMIT_INDEX, ""))
-        if not re.fullmatch("[0-9]{1,20}", relay_commit_index):
-            return ""  # The relay has not described its cluster's history.
-        if not node.is_alone():
-            return ""  # A voter with peers may only be catching up, so missing entries prove nothing.
-        if RELAYED_SEVERAL_MEMBERS in metadata:
-            return f"this voter has always run alone, but the relay's cluster has had several members. {RELAY_REMEDY}"
-        if node.last_index() < int(relay_commit_index):
-            return f"this voter runs alone, and lacks entries that the relay's cluster has committed. {RELAY_REMEDY}"
+        if not all(key in metadata for key in RELAY_DECLARATIONS):
+            return "this relay is too old for the voter. What to do: start it with the voters' release"
         return ""
 
     def peer(self, context: Context) -> Peer:
@@ -147,12 +122,7 @@ class RelayAuthenticator(CertificateAuthenticator):
         tenant = next((str(value) for key, value in metadata if key == RELAYED_TENANT), "")
         covers_tenant = tenant and verified.tenant in ("", tenant)
         role = min(verified.role, Role.AGENT) if covers_tenant else Role.NOBODY
-        checks_socket = any(key == RELAY_CHECKS_SOCKET for key, _ in metadata)
-        reports_end = any(key == RELAY_REPORTS_END for key, _ in metadata)
-        access = Access(verified.identity, role, tenant)
-        return Peer(
-            peer.address, access, peer.token, relayed=True, checks_socket=checks_socket, reports_end=reports_end
-        )
+        return Peer(peer.address, Access(verified.identity, role, tenant), peer.token, relayed=True)
 
 
 def hash_bearer_token(context: Context) -> bytes:
@@ -166,6 +136,6 @@ def hash_bearer_token(context: Context) -> bytes:
     return b""
 
 
-# Unrestricted access, as in release 0.1.0: anyone who can connect is an administrator.
+# Unrestricted access: anyone who can connect is an administrator.
 ANYBODY = Access("anybody", Role.ADMIN)
 OPEN = Authenticator(ANYBODY)
