@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import os
 import re
-from bisect import bisect_left
 from collections import Counter
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable
 from hashlib import blake2b
-from itertools import islice, takewhile
 from typing import NamedTuple
 
 from tenure.v1 import job_pb2, overview_pb2
@@ -42,19 +40,6 @@ _SEVERAL = re.compile(r"#(?:[.,:/ ]+#)+")
 _ID_KEY = os.urandom(16)
 
 _RETRYABLE = (JobCause.JOB_CAUSE_HELD, JobCause.JOB_CAUSE_FAILED, JobCause.JOB_CAUSE_MISSED)
-# Two summaries for each cause: the first is used if ``JobHealth.detail`` is set, and the second if it is empty.
-_SUMMARIES: Mapping[JobCause.ValueType, tuple[str, str]] = {
-    JobCause.JOB_CAUSE_HELD: ("held for review: {}", "held for review"),
-    JobCause.JOB_CAUSE_FAILED: ("failed: {}", "failed with the same error"),
-    JobCause.JOB_CAUSE_MISSED: ("missed: {}", "missed"),
-    JobCause.JOB_CAUSE_AUTOMATIC_PAUSE: ("", "paused after repeated failures, with work queued"),
-    JobCause.JOB_CAUSE_BUDGET_MISSING: ("the budget {} does not exist", ""),
-    JobCause.JOB_CAUSE_BUDGET_EXHAUSTED: ("the budget {} is exhausted", ""),
-    JobCause.JOB_CAUSE_NO_WORKER: ("no agent serves them and matches the selector {}", "no agent serves them"),
-    JobCause.JOB_CAUSE_NO_FREE_SLOT: ("{}", "no free slot: start more agents, or give them more slots"),
-    JobCause.JOB_CAUSE_WAITING: ("waiting for more than a minute ({})", "waiting for more than a minute"),
-    JobCause.JOB_CAUSE_OVERDUE: ("", "no success by the expected time"),
-}
 
 
 class Group(NamedTuple):
@@ -67,20 +52,13 @@ class Group(NamedTuple):
     def tenant(self) -> str:
         return self.members[0].job.tenant
 
-    def message(
-        self, example: overview_pb2.JobSummary, scan: Sequence[JobHealth], place: str = "", *, lone_tenant: bool
-    ) -> overview_pb2.JobGroup:
-        """Build the group's message. ``scan`` holds all jobs of the tenant, sorted by name.
-
-        ``place`` is a clause that names the replica on which all failures were.
-        """
+    def message(self, example: overview_pb2.JobSummary, place: str = "", *, lone_tenant: bool) -> overview_pb2.JobGroup:
+        """Build the group's message. ``place`` is a clause that names the replica on which all failures were."""
         first = self.members[0]
         names = [health.job.name for health in self.members]
-        with_detail, without_detail = ("lost {}", "") if first.losses else _SUMMARIES[first.cause]
         message = overview_pb2.JobGroup(
             group_id=self.group_id,
             count=len(names),
-            summary=with_detail.format(first.detail) if first.detail else without_detail,
             sentence=state_problem(self.members, place, lone_tenant=lone_tenant),
             example=example,
             names=names[:NAMES_MAX],
@@ -109,22 +87,19 @@ class Group(NamedTuple):
         is_hold_without_retry = first.cause == JobCause.JOB_CAUSE_HELD and not example.can_retry
         state = _retry_state(first)
         if state is not None and not is_hold_without_retry:
-            self._add_group_retry(message, state, names, scan)
+            self._add_group_retry(message, state)
 
         if first.shortage is not None or first.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
             message.budget = first.detail  # For these causes, the detail is the budget's name.
             message.fleet_budget = first.shortage is not None and not first.shortage.budget.tenant
         return message
 
-    def _add_group_retry(
-        self, message: overview_pb2.JobGroup, state: OccurrenceState, names: list[str], scan: Sequence[JobHealth]
-    ) -> None:
-        """Add the states of the occurrences to retry, and whether a retry by name prefix affects only this group."""
+    def _add_group_retry(self, message: overview_pb2.JobGroup, state: OccurrenceState) -> None:
+        """Add the states of the occurrences to retry."""
         message.retry_state = job_pb2.OccurrenceState.ValueType(state)
         trigger_states = {row.state for health in self.members for row in health.failed_triggers.examples}
         states = sorted({state, *trigger_states})
         message.retry_states.extend(job_pb2.OccurrenceState.ValueType(each) for each in states)
-        message.prefix_is_exact = all(_is_exact(message.job_prefix, set(names), each, scan) for each in states)
 
 
 def group_by_cause(problems: Iterable[JobHealth]) -> Generator[None, None, list[Group]]:
@@ -199,13 +174,3 @@ def _retry_state(health: JobHealth) -> OccurrenceState | None:
     if health.about is None or health.cause not in _RETRYABLE or health.killed:
         return None
     return health.about.state
-
-
-def _is_exact(prefix: str, names: set[str], state: OccurrenceState, scan: Sequence[JobHealth]) -> bool:
-    """Return whether ``names`` are the only jobs with this prefix that have had an occurrence in ``state``."""
-    start = bisect_left(scan, prefix, key=lambda health: health.job.name)
-    from_prefix = (health.job for health in islice(scan, start, None))
-    with_prefix = takewhile(lambda job: job.name.startswith(prefix), from_prefix)
-    counter = state.name.lower()  # A job counts its outcomes in fields such as ``failed``.
-    with_outcome = (job for job in with_prefix if getattr(job, counter))
-    return all(job.name in names for job in with_outcome)

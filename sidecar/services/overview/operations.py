@@ -59,7 +59,6 @@ SUMMARIES_STEP = 50
 HOLDS_STEP = 500
 SHOWN_MAX = 200
 PAGE_MAX = 500
-QUEUES_MAX = 5
 HOLDERS_MAX = 3
 LOST_MAX = 10
 RECENT_MAX = 12
@@ -221,8 +220,6 @@ class Overviews(Resource):
         await asyncio.sleep(0)
         tenants = [tenant for tenant in sorted(caller.tenants) if tenant in self._scans]
         scan = [health for tenant in tenants for health in self._scans[tenant].jobs]
-        # A higher condition is more urgent.
-        troubled = sorted((health for health in scan if health.troubled), key=lambda health: -health.condition)
         groups = [group for tenant in tenants for group in self._scans[tenant].groups]
 
         wanted = _select_jobs(request, scan, groups)
@@ -230,9 +227,8 @@ class Overviews(Resource):
         page = Page(scope, request.page_size, request.page_token)
         rest = _jobs_after(wanted, page.after)
         postponed = [health for health in scan if health.postponed]
-        shown_troubled = [] if request.omit_troubled else troubled[:SHOWN_MAX]
         costliest = self._costliest(scan)
-        shown = {id(each): each for each in (*shown_troubled, *rest[: page.limit], *postponed[:SHOWN_MAX], *costliest)}
+        shown = {id(each): each for each in (*rest[: page.limit], *postponed[:SHOWN_MAX], *costliest)}
         await asyncio.sleep(0)
         summaries: dict[int, overview_pb2.JobSummary] = {}  # by identity, because a job can have several problems
         async for batch in in_batches(list(shown.values()), SUMMARIES_STEP):
@@ -242,8 +238,7 @@ class Overviews(Resource):
             await asyncio.sleep(0)
             place = describe_place(self._machine, group.members)
             example = self._example(group.members[0])
-            jobs = self._scans[group.tenant].jobs
-            shown_groups.append(group.message(example, jobs, place, lone_tenant=len(tenants) == 1))
+            shown_groups.append(group.message(example, place, lone_tenant=len(tenants) == 1))
         await asyncio.sleep(0)
 
         all_switches = self._machine.switches(tenant=None, include_ended=False, after="", limit=sys.maxsize)
@@ -272,8 +267,7 @@ class Overviews(Resource):
         elections = self._leases.select_troubled(tenants)
         leaders = self._leases.select_led(tenants)
         answer = overview_pb2.GetOverviewResponse(
-            troubled=[summaries[id(health)] for health in shown_troubled],
-            troubled_total=len(troubled),
+            troubled_total=sum(health.troubled for health in scan),
             switches=[self._views.switch(row) for row in switches[:SHOWN_MAX]],
             switches_total=len(switches),
             teams=list(self._teams(tenants)),
@@ -286,10 +280,6 @@ class Overviews(Resource):
             nodes=nodes,
             notes=self._nodes.notes(),
             limits=self._nodes.limits(tenants),
-            waited_for=[
-                self._leases.lease_message(row, HOLDERS_MAX)
-                for row in self._machine.longest_queues(tenants, QUEUES_MAX)
-            ],
             leases=[self._leases.lease_message(row, HOLDERS_MAX) for row in leases[:LEASES_MAX]],
             troubled_elections=[self._leases.lease_message(row, HOLDERS_MAX) for row in elections[:ELECTIONS_MAX]],
             more_leases=len(leases) > LEASES_MAX,

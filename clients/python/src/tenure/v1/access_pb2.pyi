@@ -143,7 +143,7 @@ class Token(_message.Message):
     id: _builtins.str
     """Identifies the token. Unlike a name, an id is not reused. It is not a secret."""
     creator_id: _builtins.str
-    """The id of the token that created this one. Empty if the creator used no token, or below feature level 3."""
+    """The id of the token that created this one. Empty if the creator used no token, or if none was recorded."""
     def __init__(
         self,
         *,
@@ -250,12 +250,10 @@ class RevokeTokenRequest(_message.Message):
     request_id: _builtins.str
     cascade: _builtins.bool
     """Also revokes the tokens that this token has created, directly or through others. The token itself may have expired
-    or been revoked already. Needs feature level 3.
+    or been revoked already.
     """
     id: _builtins.str
-    """Selects the token with this name and this id. If empty, the current holder of the name is selected. Needs feature
-    level 3.
-    """
+    """Selects the token with this name and this id. If empty, the current holder of the name is selected."""
     def __init__(
         self,
         *,
@@ -277,8 +275,6 @@ Global___RevokeTokenRequest: _TypeAlias = RevokeTokenRequest  # noqa: Y015
 
 @_typing.final
 class RevokeTokenResponse(_message.Message):
-    """All fields are empty below feature level 3."""
-
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int

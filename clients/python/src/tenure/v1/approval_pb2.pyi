@@ -175,7 +175,7 @@ class Requester(_message.Message):
     WALL_MS_FIELD_NUMBER: _builtins.int
     JOB_REVISION_FIELD_NUMBER: _builtins.int
     identity: _builtins.str
-    """The authenticated identity. Empty for a trigger by a notification, and for requests made below feature level 3."""
+    """The authenticated identity. Empty for a trigger by a notification, or if none was recorded."""
     unverified_actor: _builtins.str
     """The name that the caller has stated."""
     reason: _builtins.str
@@ -275,7 +275,7 @@ class ListApprovalsResponse(_message.Message):
     total: _builtins.int
     """The number of approvals on all pages."""
     next_page_token: _builtins.str
-    """Empty on the last page. A sidecar older than 0.4.0 returns only the first page, which `total` reveals."""
+    """Empty on the last page."""
     @_builtins.property
     def approvals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Approval]:
         """One page of at most 500 approvals, earliest deadline first."""
@@ -499,8 +499,8 @@ class TrustApprovalTargetRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
-    """A name, or from feature level 5 on a prefix followed by "*". A pattern covers each job that has the address as its
-    `approval.notify`, now or later.
+    """A name, or a prefix followed by "*". A pattern covers each job that has the address as its `approval.notify`, now
+    or later.
     """
     notify: _builtins.str
     """The address to trust. For a name, the call fails with APPROVAL_TARGET_MISMATCH unless it is the job's

@@ -82,7 +82,7 @@ class ApprovalServiceServicer:
 
     def TrustApprovalTarget(self, request, context):
         """Lets a job's `approval.notify` receive approval links and payloads, although no operator is known to have set it.
-        Requires feature level 3. Audited.
+        Audited.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -44,7 +44,7 @@ class ApprovalServiceStub:
     """Decides an approval. The link authorizes the call, so no role is required. Audited."""
     TrustApprovalTarget: _grpc.UnaryUnaryMultiCallable[_approval_pb2.TrustApprovalTargetRequest, _approval_pb2.TrustApprovalTargetResponse]
     """Lets a job's `approval.notify` receive approval links and payloads, although no operator is known to have set it.
-    Requires feature level 3. Audited.
+    Audited.
     """
 
 @_typing.type_check_only
@@ -63,7 +63,7 @@ class ApprovalServiceAsyncStub(ApprovalServiceStub):
     """Decides an approval. The link authorizes the call, so no role is required. Audited."""
     TrustApprovalTarget: _aio.UnaryUnaryMultiCallable[_approval_pb2.TrustApprovalTargetRequest, _approval_pb2.TrustApprovalTargetResponse]  # type: ignore[assignment]
     """Lets a job's `approval.notify` receive approval links and payloads, although no operator is known to have set it.
-    Requires feature level 3. Audited.
+    Audited.
     """
 
 class ApprovalServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -115,7 +115,7 @@ class ApprovalServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_approval_pb2.TrustApprovalTargetResponse, _abc.Awaitable[_approval_pb2.TrustApprovalTargetResponse]]:
         """Lets a job's `approval.notify` receive approval links and payloads, although no operator is known to have set it.
-        Requires feature level 3. Audited.
+        Audited.
         """
 
 def add_ApprovalServiceServicer_to_server(servicer: ApprovalServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -133,9 +133,9 @@ class BudgetSpec(_message.Message):
     runbook_url: _builtins.str
     notify: _builtins.str
     """The target that is asked to approve overspending with WHEN_SPENT_ASK: a webhook URL, or a job in the tenant of the
-    waiting job. If it is set, the job's own `approval.notify` gets no approval link. Requires feature level 3.
-    It is also notified when a cap reaches 80 % and 100 %, except for a job on a fleet budget.
-    The overview omits it, and callers of one tenant do not see it on a fleet budget.
+    waiting job. If it is set, the job's own `approval.notify` gets no approval link. It is also notified when a cap
+    reaches 80 % and 100 %, except for a job on a fleet budget. The overview omits it, and callers of one tenant do not
+    see it on a fleet budget.
     """
     @_builtins.property
     def caps(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetCap]:
@@ -214,7 +214,7 @@ class BudgetUse(_message.Message):
 
     @_builtins.property
     def causes(self) -> _containers.RepeatedCompositeFieldContainer[_job_pb2.CostCause]:
-        """Why `in_doubt` is unconfirmed. Set from feature level 4 on."""
+        """Why `in_doubt` is unconfirmed. Empty if no cause was recorded."""
 
     def __init__(
         self,
@@ -932,8 +932,7 @@ class ExtendShareRequest(_message.Message):
     @_builtins.property
     def in_doubt(self) -> _job_pb2.Cost:
         """The part of `spent` that may not have been billed, such as the reservation of a call that got no answer. It counts
-        as spent until an operator settles the run, but not toward the job's estimate. It must not exceed `spent`. Send it
-        only if Run.feature_level is not 0. Below feature level 3 it is ignored.
+        as spent until an operator settles the run, but not toward the job's estimate. It must not exceed `spent`.
         """
 
     @_builtins.property
@@ -1036,9 +1035,7 @@ class SettleRunRequest(_message.Message):
 
     @_builtins.property
     def exact(self) -> Global___ExactCost:
-        """For operators, instead of `spent`: the exact total in each unit that is set. The other unit does not change. Below
-        feature level 3 it is treated as `spent`.
-        """
+        """For operators, instead of `spent`: the exact total in each unit that is set. The other unit does not change."""
 
     def __init__(
         self,
@@ -1100,7 +1097,7 @@ class SettleRunResponse(_message.Message):
     revision: _builtins.int
     @_builtins.property
     def before(self) -> _job_pb2.Cost:
-        """The run's total before and after an operator's correction. Set from feature level 3 on."""
+        """The run's total before and after an operator's correction."""
 
     @_builtins.property
     def after(self) -> _job_pb2.Cost: ...

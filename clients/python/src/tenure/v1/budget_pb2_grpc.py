@@ -86,8 +86,8 @@ class BudgetServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SettleRun(self, request, context):
-        """Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
-        operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
+        """Reports the real cost of an ended run. The session that lost a run can do so once. An operator can correct any run
+        in the history, up or down and repeatedly. Only the windows that were charged change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

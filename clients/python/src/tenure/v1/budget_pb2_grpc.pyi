@@ -45,8 +45,8 @@ class BudgetServiceStub:
     ExtendShare: _grpc.UnaryUnaryMultiCallable[_budget_pb2.ExtendShareRequest, _budget_pb2.ExtendShareResponse]
     """Reports what a run has spent, and requests a larger allowance (Share). The holder of the run calls this method."""
     SettleRun: _grpc.UnaryUnaryMultiCallable[_budget_pb2.SettleRunRequest, _budget_pb2.SettleRunResponse]
-    """Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
-    operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
+    """Reports the real cost of an ended run. The session that lost a run can do so once. An operator can correct any run
+    in the history, up or down and repeatedly. Only the windows that were charged change.
     """
     ListUnsettledRuns: _grpc.UnaryUnaryMultiCallable[_budget_pb2.ListUnsettledRunsRequest, _budget_pb2.ListUnsettledRunsResponse]
     """Lists the runs that have an unconfirmed cost, with or without a budget."""
@@ -68,8 +68,8 @@ class BudgetServiceAsyncStub(BudgetServiceStub):
     ExtendShare: _aio.UnaryUnaryMultiCallable[_budget_pb2.ExtendShareRequest, _budget_pb2.ExtendShareResponse]  # type: ignore[assignment]
     """Reports what a run has spent, and requests a larger allowance (Share). The holder of the run calls this method."""
     SettleRun: _aio.UnaryUnaryMultiCallable[_budget_pb2.SettleRunRequest, _budget_pb2.SettleRunResponse]  # type: ignore[assignment]
-    """Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
-    operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
+    """Reports the real cost of an ended run. The session that lost a run can do so once. An operator can correct any run
+    in the history, up or down and repeatedly. Only the windows that were charged change.
     """
     ListUnsettledRuns: _aio.UnaryUnaryMultiCallable[_budget_pb2.ListUnsettledRunsRequest, _budget_pb2.ListUnsettledRunsResponse]  # type: ignore[assignment]
     """Lists the runs that have an unconfirmed cost, with or without a budget."""
@@ -124,8 +124,8 @@ class BudgetServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _budget_pb2.SettleRunRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_budget_pb2.SettleRunResponse, _abc.Awaitable[_budget_pb2.SettleRunResponse]]:
-        """Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
-        operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
+        """Reports the real cost of an ended run. The session that lost a run can do so once. An operator can correct any run
+        in the history, up or down and repeatedly. Only the windows that were charged change.
         """
 
     @_abc_1.abstractmethod

@@ -138,7 +138,8 @@ Global___VoterVersion: _TypeAlias = VoterVersion  # noqa: Y015
 @_typing.final
 class FeatureLevel(_message.Message):
     """The feature level determines which features the cluster uses. All nodes enable the features of a new release at the
-    same log entry.
+    same log entry. This API describes level 9 and later. A client must do no work in a cluster below level 9, whose
+    sidecars may ignore fields. A node that is not ready may not know its cluster's level yet.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -287,7 +288,7 @@ class GetStatusResponse(_message.Message):
     """
     cluster_identity: _builtins.str
     """A random value that distinguishes clusters with the same `cluster_id`. A restored cluster gets a new one. Empty
-    below feature level 3, and until this node has caught up.
+    until this node has caught up.
     """
     second_cluster: _builtins.bool
     """True if this node runs alone, although another cluster with the same `cluster_id` counts it as a member."""
@@ -318,9 +319,7 @@ class GetStatusResponse(_message.Message):
         """
 
     @_builtins.property
-    def dashboard(self) -> Global___Dashboard:
-        """Unset on sidecars of release 0.2.0 and earlier."""
-
+    def dashboard(self) -> Global___Dashboard: ...
     def __init__(
         self,
         *,

@@ -95,9 +95,9 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ChangeMember(self, request, context):
-        """Adds, promotes, removes or moves one member, and returns when the change is committed. Requires feature level 2. A
-        change that would leave the cluster without a quorum is rejected. If the call fails with MEMBERS_BUSY, retry it.
-        Repeating a successful call has no effect, except that a repeated removal fails with NODE_NOT_FOUND.
+        """Adds, promotes, removes or moves one member, and returns when the change is committed. A change that would leave
+        the cluster without a quorum is rejected. If the call fails with MEMBERS_BUSY, retry it. Repeating a successful
+        call has no effect, except that a repeated removal fails with NODE_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

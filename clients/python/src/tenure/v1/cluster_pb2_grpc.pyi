@@ -50,9 +50,9 @@ class ClusterServiceStub:
     rejected until every voter supports the level. Repeating the call has no effect.
     """
     ChangeMember: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ChangeMemberRequest, _cluster_pb2.ChangeMemberResponse]
-    """Adds, promotes, removes or moves one member, and returns when the change is committed. Requires feature level 2. A
-    change that would leave the cluster without a quorum is rejected. If the call fails with MEMBERS_BUSY, retry it.
-    Repeating a successful call has no effect, except that a repeated removal fails with NODE_NOT_FOUND.
+    """Adds, promotes, removes or moves one member, and returns when the change is committed. A change that would leave
+    the cluster without a quorum is rejected. If the call fails with MEMBERS_BUSY, retry it. Repeating a successful
+    call has no effect, except that a repeated removal fails with NODE_NOT_FOUND.
     """
 
 @_typing.type_check_only
@@ -77,9 +77,9 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     rejected until every voter supports the level. Repeating the call has no effect.
     """
     ChangeMember: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ChangeMemberRequest, _cluster_pb2.ChangeMemberResponse]  # type: ignore[assignment]
-    """Adds, promotes, removes or moves one member, and returns when the change is committed. Requires feature level 2. A
-    change that would leave the cluster without a quorum is rejected. If the call fails with MEMBERS_BUSY, retry it.
-    Repeating a successful call has no effect, except that a repeated removal fails with NODE_NOT_FOUND.
+    """Adds, promotes, removes or moves one member, and returns when the change is committed. A change that would leave
+    the cluster without a quorum is rejected. If the call fails with MEMBERS_BUSY, retry it. Repeating a successful
+    call has no effect, except that a repeated removal fails with NODE_NOT_FOUND.
     """
 
 class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -143,9 +143,9 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.ChangeMemberRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ChangeMemberResponse, _abc.Awaitable[_cluster_pb2.ChangeMemberResponse]]:
-        """Adds, promotes, removes or moves one member, and returns when the change is committed. Requires feature level 2. A
-        change that would leave the cluster without a quorum is rejected. If the call fails with MEMBERS_BUSY, retry it.
-        Repeating a successful call has no effect, except that a repeated removal fails with NODE_NOT_FOUND.
+        """Adds, promotes, removes or moves one member, and returns when the change is committed. A change that would leave
+        the cluster without a quorum is rejected. If the call fails with MEMBERS_BUSY, retry it. Repeating a successful
+        call has no effect, except that a repeated removal fails with NODE_NOT_FOUND.
         """
 
 def add_ClusterServiceServicer_to_server(servicer: ClusterServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -114,8 +114,8 @@ class _ResolutionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Resolution
     RESOLUTION_RETRY: _Resolution.ValueType  # 3
     """Allows a retry. The next BeginRecord starts a new attempt."""
     RESOLUTION_FORGET: _Resolution.ValueType  # 4
-    """Removes the record. The next BeginRecord starts again at attempt 1. From feature level 5, this fails with
-    RUN_ACTIVE for a completed effect with `Placement.decorated` while a later run of its occurrence is active.
+    """Removes the record. The next BeginRecord starts again at attempt 1. This fails with RUN_ACTIVE for a completed
+    effect with `Placement.decorated` while a later run of its occurrence is active.
     """
 
 class Resolution(_Resolution, metaclass=_ResolutionEnumTypeWrapper): ...
@@ -126,8 +126,8 @@ RESOLUTION_FAILED: Resolution.ValueType  # 2
 RESOLUTION_RETRY: Resolution.ValueType  # 3
 """Allows a retry. The next BeginRecord starts a new attempt."""
 RESOLUTION_FORGET: Resolution.ValueType  # 4
-"""Removes the record. The next BeginRecord starts again at attempt 1. From feature level 5, this fails with
-RUN_ACTIVE for a completed effect with `Placement.decorated` while a later run of its occurrence is active.
+"""Removes the record. The next BeginRecord starts again at attempt 1. This fails with RUN_ACTIVE for a completed
+effect with `Placement.decorated` while a later run of its occurrence is active.
 """
 Global___Resolution: _TypeAlias = Resolution  # noqa: Y015
 
@@ -187,10 +187,7 @@ class Placement(_message.Message):
     of that effect. Resolving it for a retry lets it start. The field stays set until it does.
     """
     arguments: _builtins.str
-    """Set the remaining fields only if `Run.feature_level` is at least 5.
-
-    Digests of the call's arguments, separated by ".". At most 128 bytes. Hidden from viewers.
-    """
+    """Digests of the call's arguments, separated by ".". At most 128 bytes. Hidden from viewers."""
     after_loss: _builtins.bool
     """True if a step that finished before this effect has lost its result. Later attempts must then reach the effect with
     the same arguments. The cluster sets this after an eviction or a drop, and a client if it cannot store a step.
@@ -290,7 +287,7 @@ class Record(_message.Message):
     run_token: _builtins.int
     """The fencing token of the last run that began this effect, or that tried to while the effect had no outcome."""
     ended_revision: _builtins.int
-    """The revision at which the owner's last attempt at this effect ended. 0 while it runs, and below feature level 4."""
+    """The revision at which the owner's last attempt at this effect ended. 0 while it runs, or if none was recorded."""
     rejected: _builtins.bool
     """The value from FailRecordRequest, until the record is begun again or resolved."""
     cleared: _builtins.bool
@@ -383,8 +380,7 @@ class BeginRecordRequest(_message.Message):
     """The time to wait for the outcome if another attempt is running, in milliseconds. Limited by the call's deadline."""
     name: _builtins.str
     """A description of an occurrence's effect for operators. `name` is the action, such as "email" (at most 128 bytes).
-    `detail` is its target, such as "ann" (at most 256 bytes). Set these fields only if `Run.feature_level` is at least
-    3.
+    `detail` is its target, such as "ann" (at most 256 bytes).
     """
     detail: _builtins.str
     peek: _builtins.bool
@@ -392,9 +388,7 @@ class BeginRecordRequest(_message.Message):
     @_builtins.property
     def fence(self) -> Global___Fence: ...
     @_builtins.property
-    def placement(self) -> Global___Placement:
-        """Set this field only if `Run.feature_level` is at least 4."""
-
+    def placement(self) -> Global___Placement: ...
     def __init__(
         self,
         *,
@@ -483,7 +477,7 @@ class CompleteRecordRequest(_message.Message):
     lost_session_id: _builtins.str
     """Set for a late outcome: the caller's earlier session, which began the attempt and was lost before it could report.
     The call is rejected if the record has been resolved or begun again since, or if the cluster has been restored. An
-    occurrence that was held because of the record continues. Requires feature level 5.
+    occurrence that was held because of the record continues.
     """
     def __init__(
         self,
@@ -556,13 +550,10 @@ class FailRecordRequest(_message.Message):
     """
     in_doubt: _builtins.bool
     """Set if the effect may have happened, for example after a timeout. The record becomes RECORD_STATE_UNKNOWN. Leave
-    `retryable` false when you set this field. A cluster below feature level 3 then marks the record as permanently
-    failed, which also keeps the effect from being repeated.
+    `retryable` false when you set this field.
     """
     rejected: _builtins.bool
-    """Set together with `retryable` if no attempt at this effect can have happened. Set this field only if
-    `Run.feature_level` is at least 4.
-    """
+    """Set together with `retryable` if no attempt at this effect can have happened."""
     lost_session_id: _builtins.str
     """See CompleteRecordRequest.lost_session_id. If that session never got the response to BeginRecord, and so did not
     start the work, set `retryable` and leave `attempt` 0. The cluster then decides `rejected`.
@@ -640,7 +631,7 @@ class ResolveRecordRequest(_message.Message):
     """
     stopped_before: _builtins.bool
     """With RESOLUTION_RETRY, after a restore: the old cluster stopped before this effect. The effects that its occurrence
-    has not begun yet then run without being in doubt. Other doubts stay open. Needs feature level 5.
+    has not begun yet then run without being in doubt. Other doubts stay open.
     """
     def __init__(
         self,
@@ -701,7 +692,7 @@ class GetRecordRequest(_message.Message):
     consistency: _lease_pb2.Consistency.ValueType
     @_builtins.property
     def page_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The keys of at most 256 further records to return. Sidecars before 0.5.0 reject this field."""
+        """The keys of at most 256 further records to return."""
 
     def __init__(
         self,

@@ -272,13 +272,11 @@ class Election(_message.Message):
     failed_terms: _builtins.int
     """The number of terms in a row that have failed."""
     forgotten_wall_ms: _builtins.int
-    """The time at which the cluster forgets the election, or 0 while it has a candidate or a checkpoint. From
-    feature level 7 on, it is also 0 with an owner.
-    """
+    """The time at which the cluster forgets the election, or 0 while it has a candidate, a checkpoint or an owner."""
     checkpoint_bytes: _builtins.int
     """The size of the checkpoint, if one is stored. Only a holder of the lease receives its content."""
     cause: _builtins.str
-    """`explanation` without its advice. Empty from sidecars before 0.7.0, like the next field."""
+    """`explanation` without its advice."""
     brief_cause: _builtins.str
     """The cause without the session and the progress of a recovery. It follows "In election NAME,"."""
     @_builtins.property
@@ -350,7 +348,7 @@ class SickReplica(_message.Message):
     died: _builtins.bool
     """True if the agent's replicas keep dying. `job` is then a job that the latest one was running."""
     brief_explanation: _builtins.str
-    """`explanation` with the process id in place of the session. Empty from sidecars before 0.7.0."""
+    """`explanation` with the process id in place of the session."""
     @_builtins.property
     def replica(self) -> Global___Replica: ...
     @_builtins.property

@@ -511,12 +511,10 @@ class _CallNoticeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallNotice
     CALL_NOTICE_STATE_NOT_RESTORED: _CallNotice.ValueType  # 5
     """The call has changed data that a replay does not restore."""
     CALL_NOTICE_IN_TRANSACTION: _CallNotice.ValueType  # 6
-    """The effect has ended inside an open transaction. Below feature level 7, and in the calls of a story, this is
-    STATE_NOT_RESTORED.
-    """
+    """The effect has ended inside an open transaction. In the calls of a story, this is STATE_NOT_RESTORED."""
     CALL_NOTICE_LEFTOVER_PROCESS: _CallNotice.ValueType  # 7
-    """A process has outlived its command, and had to be killed. `detail` names its program. Set this only from feature
-    level 7 on. A story has it only in `notices`.
+    """A process has outlived its command, and had to be killed. `detail` names its program. A story has it only in
+    `notices`.
     """
 
 class CallNotice(_CallNotice, metaclass=_CallNoticeEnumTypeWrapper):
@@ -534,12 +532,10 @@ CALL_NOTICE_OTHER_PROMPT: CallNotice.ValueType  # 4
 CALL_NOTICE_STATE_NOT_RESTORED: CallNotice.ValueType  # 5
 """The call has changed data that a replay does not restore."""
 CALL_NOTICE_IN_TRANSACTION: CallNotice.ValueType  # 6
-"""The effect has ended inside an open transaction. Below feature level 7, and in the calls of a story, this is
-STATE_NOT_RESTORED.
-"""
+"""The effect has ended inside an open transaction. In the calls of a story, this is STATE_NOT_RESTORED."""
 CALL_NOTICE_LEFTOVER_PROCESS: CallNotice.ValueType  # 7
-"""A process has outlived its command, and had to be killed. `detail` names its program. Set this only from feature
-level 7 on. A story has it only in `notices`.
+"""A process has outlived its command, and had to be killed. `detail` names its program. A story has it only in
+`notices`.
 """
 Global___CallNotice: _TypeAlias = CallNotice  # noqa: Y015
 
@@ -691,8 +687,8 @@ class RetryPolicy(_message.Message):
     ON_FAILURE_FIELD_NUMBER: _builtins.int
     ON_TIMEOUT_FIELD_NUMBER: _builtins.int
     attempts_max: _builtins.int
-    """The maximum number of attempts, from 1 to 100. It includes the first attempt. From feature level 2 on, an attempt
-    that was deferred or whose holder was lost does not count. Defaults to 3, or to 1 for at-most-once jobs.
+    """The maximum number of attempts, from 1 to 100. It includes the first attempt. An attempt that was deferred or whose
+    holder was lost does not count. Defaults to 3, or to 1 for at-most-once jobs.
     """
     initial_ms: _builtins.int
     """The backoff before the second attempt (default 1,000), and the factor by which each further backoff grows (default
@@ -817,8 +813,8 @@ class Cost(_message.Message):
     tokens: _builtins.int
     @_builtins.property
     def causes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CostCause]:
-        """Only in fields named `in_doubt`: why the amount is unconfirmed. In a report, the counts are totals for the run. Send
-        at most 64 causes, and only if Run.feature_level is 4 or higher.
+        """Only in fields named `in_doubt`: why the amount is unconfirmed. In a report, the counts are totals for the run.
+        Send at most 64 causes.
         """
 
     def __init__(
@@ -1091,8 +1087,8 @@ class JobSpec(_message.Message):
     catch_up_window_ms: _builtins.int
     """Defaults to 3,600,000."""
     starting_deadline_ms: _builtins.int
-    """Defaults to 3,600,000, or from feature level 7 to `catch_up_window_ms` if that is longer. A definition from before
-    that level keeps its deadline until it changes.
+    """Defaults to 3,600,000, or to `catch_up_window_ms` if that is longer. A definition that was stored before feature
+    level 7 keeps its deadline until it changes.
     """
     overlap_policy: Global___OverlapPolicy.ValueType
     buffer_max: _builtins.int
@@ -1142,27 +1138,25 @@ class JobSpec(_message.Message):
     cost. `estimated_cost_micros` is the corresponding amount of money.
     """
     free: _builtins.bool
-    """If true, the job's runs are expected to cost nothing. They reserve nothing, and start even if a budget is exhausted.
-    A cost that they report still counts. A free job cannot have an estimate. Only an operator can set it.
-    Requires feature level 3.
+    """If true, the job's runs are expected to cost nothing. They reserve nothing, and start even if a budget is
+    exhausted. A cost that they report still counts. A free job cannot have an estimate. Only an operator can set it.
     """
     max_cost_micros: _builtins.int
     """The most that one occurrence may cost, over all its attempts. 0 means no cap. The cap limits each run's allowance,
-    with or without a budget, and an occurrence that reaches it fails. Requires feature level 3.
+    with or without a budget, and an occurrence that reaches it fails.
     """
     max_tokens: _builtins.int
     protected: _builtins.bool
-    """If true, agents run and trigger the job, but only an operator can change, delete, pause, drain or kill it, or trigger
-    it with another payload. Only an operator can set it, and not with `from_code`. Requires feature level 3.
+    """If true, agents run and trigger the job, but only an operator can change, delete, pause, drain or kill it, or
+    trigger it with another payload. Only an operator can set it, and not with `from_code`.
     """
     enabled: _builtins.bool
     """If false, the job has no due times and is never late, and enabling it catches up on nothing. Triggers still run.
-    Unset keeps the stored value, which is true for a new job. False requires feature level 8.
-    Responses leave it unset for an enabled job.
+    Unset keeps the stored value, which is true for a new job. Responses leave it unset for an enabled job.
     """
     replica_backoff: _builtins.bool
     """If false, no failing replica is held back from the job, and the job's failures count against no replica. Retries
-    still prefer another free replica. Unset means true, also in responses. False requires feature level 9.
+    still prefer another free replica. Unset means true, also in responses.
     """
     @_builtins.property
     def schedule(self) -> Global___Schedule: ...
@@ -1393,7 +1387,7 @@ class Job(_message.Message):
     expected_wall_ms: _builtins.int
     """The deadline for the job's next success. The job is late if this time is in the past. 0 if there is no deadline."""
     changed_identity: _builtins.str
-    """The authenticated identity behind the unverified `changed_by`. Empty if none was recorded, as below feature level 3."""
+    """The authenticated identity behind the unverified `changed_by`. Empty if none was recorded."""
     served: _builtins.bool
     """Whether any session serves the job. Unlike `workers`, this includes one that takes no runs at the moment."""
     caveat: _builtins.str
@@ -1501,7 +1495,7 @@ class OccurrenceStep(_message.Message):
     reason: _builtins.str
     cluster_ms: _builtins.int
     identity: _builtins.str
-    """The authenticated identity behind the unverified `actor`. Empty if none was recorded, as below feature level 3."""
+    """The authenticated identity behind the unverified `actor`. Empty if none was recorded."""
     pid: _builtins.int
     """The process to which an attempt was assigned, or 0 if that is unknown."""
     def __init__(
@@ -1563,7 +1557,7 @@ class ProgressEntry(_message.Message):
     """Truncated to 200 characters, except for the first 20 entries in doubt. Hidden from viewers."""
     lacks_result: _builtins.bool
     """True if the effect was settled as completed without a result, or its result could not be stored.
-    DedupService.ResolveRecord can still add one, from feature level 4 on.
+    DedupService.ResolveRecord can still add one.
     """
     whole_path: _builtins.bool
     """True if the entry is no effect, but a hold of the whole path or of one call (Placement.whole_path)."""
@@ -1611,7 +1605,7 @@ class DoubtKind(_message.Message):
     """Empty for effects without a name."""
     cause: Global___DoubtCause.ValueType
     call_hold: Global___DoubtCause.ValueType
-    """The cause of a hold of one call. It overrides `cause`, which is then LEFT_PATH, a value that older callers know."""
+    """The cause of a hold of one call. It overrides `cause`, which is then LEFT_PATH."""
     def __init__(
         self,
         *,
@@ -1747,14 +1741,14 @@ class Occurrence(_message.Message):
     capped_by_unconfirmed: _builtins.bool
     """Set if the job's cap has ended the occurrence. True if the cap would have sufficed without the unconfirmed cost."""
     waits_for_budget: _builtins.bool
-    """True while the occurrence waits for a budget. Unset by sidecars before 0.5.0."""
+    """True while the occurrence waits for a budget."""
     approval_id: _builtins.str
     """The approval that the occurrence is waiting for, if any. Of several actions, the first that is undecided."""
     can_retry: _builtins.bool
     """True if RetryOccurrence can continue the occurrence now. It may need the operator role, or `repeat_at_most_once`."""
     may_have_started: _builtins.bool
     """False only if the work is known not to have started: here, in another occurrence of its due time, or before a
-    restore. A retry then needs no `repeat_at_most_once`. Unset by sidecars before 0.7.0; treat that as true.
+    restore. A retry then needs no `repeat_at_most_once`.
     """
     why_no_retry: _builtins.str
     """The reason why an occurrence that ended without success cannot be retried. Empty otherwise."""
@@ -1888,7 +1882,7 @@ class RememberedKey(_message.Message):
     in_history: _builtins.bool
     """True while the occurrence itself is kept. Of the following fields, only `state` and `ended_wall_ms` are then set."""
     state: Global___OccurrenceState.ValueType
-    """UNSPECIFIED if the occurrence left the history before feature level 7."""
+    """UNSPECIFIED if none was recorded when the occurrence left the history."""
     ended_wall_ms: _builtins.int
     reason: _builtins.str
     """The keyword of the occurrence's reason, such as "killed"."""
@@ -2013,15 +2007,15 @@ class Run(_message.Message):
     apply its own sampler for new traces to that trace id, and record less than the sidecars.
     """
     slash_keys: _builtins.bool
-    """True if an earlier attempt at this occurrence used a 0.1.0 client. That client built the key of an effect by
-    joining `idempotency_key` and the effect's name with a slash. This attempt must build its keys the same way.
+    """True if this attempt must build the key of an effect by joining `idempotency_key` and the effect's name with "/"
+    instead of "-". A session without `ServeJobsRequest.plain_keys` has run the occurrence, or may continue it.
     """
     may_overlap: _builtins.bool
     """True if other runs of the job may be active at the same time. Do not check the fencing tokens of such runs against
     each other, because that check would reject the writes of the older run.
     """
     feature_level: _builtins.int
-    """The cluster's feature level, or 0 if the sidecar is older than 0.3.0. SaveStep and GetStep require level 3."""
+    """The cluster's feature level."""
     may_have_steps: _builtins.bool
     """An earlier attempt may have stored steps. If false, the holder need not call GetStep."""
     retries: _builtins.int
@@ -2034,7 +2028,7 @@ class Run(_message.Message):
     """True if the occurrence has effects, and true if one of them is `Placement.decorated` (requirement 17)."""
     has_path: _builtins.bool
     checkpoint_revision: _builtins.int
-    """The revision at which `checkpoint` got its present content. 0 below feature level 4."""
+    """The revision at which `checkpoint` got its present content. 0 if none was recorded."""
     succeeded_token: _builtins.int
     """Set if the occurrence had succeeded with effects not done, and was retried: a fencing token that is at least that of
     the run that succeeded, and below those of later runs. The errors that were caught until then are tried again.
@@ -2136,7 +2130,7 @@ class ActionRequest(_message.Message):
     arguments: _builtins.str
     """The exact arguments, as JSON."""
     effect: _builtins.str
-    """The key of the effect's record, and its `Placement.job_scope`. Set these only if `Run.feature_level` is at least 5."""
+    """The key of the effect's record, and its `Placement.job_scope`."""
     job_scope: _builtins.bool
     def __init__(
         self,
@@ -2369,18 +2363,16 @@ class DeleteJobRequest(_message.Message):
     reason: _builtins.str
     request_id: _builtins.str
     dry_run: _builtins.bool
-    """If true, the call runs all checks and reports the counts of a real deletion, but deletes nothing. A 0.1.0 sidecar
-    ignores this field and deletes the job, so check the sidecar's version first.
-    """
+    """If true, the call runs all checks and reports the counts of a real deletion, but deletes nothing."""
     block_definitions: _builtins.bool
     """If true, agents cannot re-create the job by resending a definition that they have already sent (`from_code`). A
     changed definition still creates the job, and so does ApplyJobs without `from_code`. This field is ignored unless
-    the caller has at least the operator role and the feature level is at least 3.
+    the caller has at least the operator role.
     """
     erase: _builtins.bool
     """If true, the job's content is erased too: its history, steps, calls and effect records, and the arguments in the
     audit log. The job may already be deleted. The call fails while a run is active or an effect is in doubt. Requires
-    the operator role and feature level 8.
+    the operator role.
     """
     def __init__(
         self,
@@ -2412,9 +2404,7 @@ class DeleteJobResponse(_message.Message):
     DEFINITIONS_BLOCKED_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     cancelled: _builtins.int
-    """The number of waiting occurrences that were cancelled, and of runs that were interrupted. Below feature level 3,
-    only a dry run sets them.
-    """
+    """The number of waiting occurrences that were cancelled, and of runs that were interrupted."""
     interrupted: _builtins.int
     definitions_blocked: _builtins.bool
     """True if agent code had defined the job, and its definitions can no longer re-create it (see `block_definitions`)."""
@@ -2460,9 +2450,7 @@ class RollbackJobRequest(_message.Message):
     reason: _builtins.str
     request_id: _builtins.str
     dry_run: _builtins.bool
-    """If true, the call runs all checks, changes nothing, and returns the job as it is. A 0.1.0 sidecar ignores this
-    field and rolls the job back, so check the sidecar's version first.
-    """
+    """If true, the call runs all checks, changes nothing, and returns the job as it is."""
     def __init__(
         self,
         *,
@@ -2639,7 +2627,7 @@ class JobRevision(_message.Message):
     rolled_back_to: _builtins.int
     """If a rollback created this revision, the revision that it restored. Otherwise 0."""
     identity: _builtins.str
-    """The authenticated identity behind the unverified `actor`. Empty if none was recorded, as below feature level 3."""
+    """The authenticated identity behind the unverified `actor`. Empty if none was recorded."""
     @_builtins.property
     def spec(self) -> Global___JobSpec: ...
     def __init__(
@@ -2772,7 +2760,7 @@ class DueTime(_message.Message):
     clock_change: _builtins.str
     """Describes how a clock change affects this due time. Usually empty."""
     moved_from_gap: _builtins.bool
-    """True if it stands for a local time that a clock change skips. Unset by sidecars before 0.7.0."""
+    """True if it stands for a local time that a clock change skips."""
     def __init__(
         self,
         *,
@@ -2920,8 +2908,8 @@ class TriggerJobOnceRequest(_message.Message):
     reason: _builtins.str
     request_id: _builtins.str
     payload: _builtins.bytes
-    """A repeat must have the same bytes, or it fails with RECORD_MISMATCH. Defaults to the job's current payload.
-    From feature level 5 on, a JSON object or array may differ in its spacing and in the order of its keys.
+    """A repeat must have the same bytes, or it fails with RECORD_MISMATCH. Defaults to the job's current payload. A JSON
+    object or array may differ in its spacing and in the order of its keys.
     """
     despite_pause: _builtins.bool
     traceparent: _builtins.str
@@ -3194,12 +3182,12 @@ class RetryOccurrenceRequest(_message.Message):
     """
     drop_from_step: _builtins.str
     """The key of a stored step. That step and all steps that were saved after it are dropped, so they run again. Effects
-    are kept. Needs the operator role and feature level 4.
+    are kept. Needs the operator role.
     """
     wake: _builtins.bool
     """Instead of a retry, ends the delay of a deferral. During a run, the handler's own deferral at its end then has no
-    delay. Any other occurrence is left unchanged, without an error. Agents may wake. Needs feature level 9, and
-    excludes the three fields above. It ignores `attempt`: send -1, which every sidecar rejects in a plain retry.
+    delay. Any other occurrence is left unchanged, without an error. Agents may wake. Excludes the three fields above,
+    and ignores `attempt`.
     """
     def __init__(
         self,
@@ -3300,12 +3288,12 @@ class ListOccurrencesRequest(_message.Message):
     """Lists only occurrences that ended at or after this UTC wall time in milliseconds. 0 means no bound."""
     trigger_key: _builtins.str
     """Lists only the occurrences that TriggerJobOnce has created for this key. Unless the caller is a viewer, whole
-    consecutive words or numbers of a key match too, in any case, if it was used at feature level 5 or later.
+    consecutive words or numbers of a key match too, in any case, unless it was stored before feature level 5.
     """
     newest_first: _builtins.bool
     """Orders by due time across jobs and tenants, and not by tenant and job."""
     omit_plain_successes: _builtins.bool
-    """Leaves out the successes that have no effects not done and were never retried by command. Since 0.7.0."""
+    """Leaves out the successes that have no effects not done and were never retried by command."""
     @_builtins.property
     def doubt(self) -> Global___DoubtKind:
         """Lists only held occurrences that have such effects in doubt, and only those effects."""
@@ -3421,9 +3409,9 @@ class ExplainOccurrenceResponse(_message.Message):
     """The due times before and after the requested one, or 0 if there is none."""
     next_due_wall_ms: _builtins.int
     brief_explanation: _builtins.str
-    """`explanation` without what the occurrence's state, error and attempts show. Unset by sidecars before 0.7.0."""
+    """`explanation` without what the occurrence's state, error and attempts show."""
     waits_for_slot: _builtins.bool
-    """True if the explained occurrence, or the one that blocks it, lacks a free slot. Unset by sidecars before 0.7.0."""
+    """True if the explained occurrence, or the one that blocks it, lacks a free slot."""
     @_builtins.property
     def occurrences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Occurrence]:
         """All occurrences with that due time, starting with the scheduled one. May be empty."""
@@ -3549,10 +3537,22 @@ class ServeJobsRequest(_message.Message):
     """The maximum number of concurrent runs, from 0 to 1,000. With 0, active runs continue but no new run is assigned."""
     request_id: _builtins.str
     plain_keys: _builtins.bool
-    """Set if the client honours `Run.slash_keys`."""
+    """A new client sets this in every request, and builds the key of an effect as `Run.idempotency_key` + "-" + the
+    effect's name. It uses "/" instead of "-" if `Run.slash_keys` is set, or if the idempotency key contains a "/".
+
+    Unset means that the client always uses "/", as release 0.1.0 did. Occurrences that start while such a session
+    serves their job get `slash_keys`, on every worker. The session is never assigned an occurrence that has started
+    with "-", because it would repeat its effects. That occurrence waits for another session until its starting
+    deadline, and is then held for review.
+    """
     follows_paths: _builtins.bool
-    """Set if the client meets requirement 17, and `SwitchesChanged.feature_level` is at least 4. This also covers the
-    runs that the session obtains with ClaimRun.
+    """Set this in every request if the client meets requirement 17 in docs/reference/protocol.md, and never otherwise. It
+    also covers the runs that the session obtains with ClaimRun, so a client that only claims calls ServeJobs with 0
+    slots first.
+
+    Unset means that the client ignores recorded paths. The session then gets no occurrence that has one, as after an
+    effect with `Placement.decorated` or a request to approve an action. That occurrence waits for another session
+    until its starting deadline, and is then held for review.
     """
     @_builtins.property
     def jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -3751,7 +3751,7 @@ class SaveStepRequest(_message.Message):
     journal_page: _builtins.int
     """If set, `result` is this page of the occurrence's journal (requirement 17), counted from 1. GetStep finds it under
     `key`. A page is not listed as a step, is no progress, and is evicted but never dropped. Page 1 with new content
-    replaces all pages. Set this field only if `Run.feature_level` is at least 5.
+    replaces all pages.
     """
     def __init__(
         self,
@@ -3811,7 +3811,7 @@ class GetStepRequest(_message.Message):
     consistency: _lease_pb2.Consistency.ValueType
     page_start: _builtins.int
     """Also return a page of the occurrence's steps, oldest first, after skipping this many. If `key` is in the journal,
-    `page` and `step_count` cover the journal instead. Set this field only if `Run.feature_level` is at least 5.
+    `page` and `step_count` cover the journal instead.
     """
     def __init__(
         self,
@@ -3880,7 +3880,7 @@ class GetStepResponse(_message.Message):
     saved_ms: _builtins.int
     """When the step was saved, in milliseconds of cluster time, even if its result is not kept. 0 if it was never saved."""
     position: _builtins.int
-    """The number of steps that the occurrence had saved before this one. 0 below feature level 4."""
+    """The number of steps that the occurrence had saved before this one. 0 if none was recorded."""
     step_count: _builtins.int
     """With `page_start`: the number of steps that the occurrence has."""
     @_builtins.property
@@ -3959,9 +3959,8 @@ class Call(_message.Message):
     has_result: _builtins.bool
     """Set by the sidecar if StoryService.GetStoredValue has a result under `key`."""
     notice: Global___CallNotice.ValueType
-    """Set this field only if `Run.feature_level` is at least 5."""
     keyed: _builtins.bool
-    """With CALL_NOTICE_MERGED: the effect's author has given it a key. Set this only from feature level 7 on."""
+    """With CALL_NOTICE_MERGED: the effect's author has given it a key."""
     @_builtins.property
     def cost(self) -> Global___Cost:
         """The cost of the call, without that of the calls inside it."""
@@ -4076,7 +4075,6 @@ class CompleteRunRequest(_message.Message):
     not_kept: _builtins.str
     """If the work produced a result that cannot be stored, the reason why. At most 256 bytes."""
     result_type: Global___ResultType.ValueType
-    """Set this only if `Run.feature_level` is at least 4."""
     @_builtins.property
     def spent(self) -> Global___Cost:
         """The total cost of this run. If unset, the run's whole allowance counts as spent."""
@@ -4088,7 +4086,7 @@ class CompleteRunRequest(_message.Message):
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Call]:
         """Repeats up to 30 calls that have a notice, in case their own report is lost or late. Their texts have at most
-        30,000 bytes. Set this only if `Run.feature_level` is at least 7.
+        30,000 bytes.
         """
 
     def __init__(
@@ -4185,19 +4183,17 @@ class FailRunRequest(_message.Message):
     """
     replayed_errors: _builtins.bool
     """Set if the attempt has only replayed, and the next one will do the work, such as trying caught errors again. The
-    attempt does not count, and the next one starts at once. Set this field only if `Run.feature_level` is at least 5.
-    It is ignored after 25 such attempts in a row, and for the first attempt of an at-most-once occurrence.
+    attempt does not count, and the next one starts at once. It is ignored after 25 such attempts in a row, and for the
+    first attempt of an at-most-once occurrence.
     """
     handed_over: _builtins.bool
-    """Set together with `worker_stopped` and `retryable` if a stopping worker has ended the attempt between two calls. The
-    attempt counts against no limit and costs only `spent`. The next one starts at once. First call ServeJobs with no
-    slots: the field is ignored while the session takes runs, and for an at-most-once job.
-    Set this field only if `Run.feature_level` is at least 5.
+    """Set together with `worker_stopped` and `retryable` if a stopping worker has ended the attempt between two calls.
+    The attempt counts against no limit and costs only `spent`. The next one starts at once. First call ServeJobs with
+    no slots: the field is ignored while the session takes runs, and for an at-most-once job.
     """
     provider_failed: _builtins.bool
     """Set together with `not_now` if a model provider has failed, which the request itself may have caused. Once such
     deferrals have lasted for the job's starting deadline, the report is an ordinary failure.
-    Set this field only if `Run.feature_level` is at least 5.
     """
     @_builtins.property
     def spent(self) -> Global___Cost:
@@ -4217,8 +4213,8 @@ class FailRunRequest(_message.Message):
     @_builtins.property
     def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ActionRequest]:
         """If set, the occurrence waits until all these actions are decided, and the attempt does not count. At most 1,000
-        actions and 800,000 bytes, keys and functions included. An occurrence can ask for 5,000 actions in all. Decided keys
-        are not asked again. If no other key remains, or below feature level 4, the report is an ordinary failure.
+        actions and 800,000 bytes, keys and functions included. An occurrence can ask for 5,000 actions in all. Decided
+        keys are not asked again. If no other key remains, the report is an ordinary failure.
         """
 
     def __init__(
@@ -4362,10 +4358,10 @@ class InterruptRunRequest(_message.Message):
     reason: _builtins.str
     request_id: _builtins.str
     job: _builtins.str
-    """Instead of `run_id`: the occurrence to cancel, whether it runs or waits. Its approval requests are withdrawn, and an
-    effect that has started may finish within `interrupt_grace_ms`. With an effect in doubt, the occurrence is held, and
-    ends cancelled once the doubt is settled. A finished occurrence is returned as it is. Requires feature level 8.
-    A hold for an unknown outcome, as after a restore, stays until an operator resolves it.
+    """Instead of `run_id`: the occurrence to cancel, whether it runs or waits. Its approval requests are withdrawn, and
+    an effect that has started may finish within `interrupt_grace_ms`. With an effect in doubt, the occurrence is held,
+    and ends cancelled once the doubt is settled. A finished occurrence is returned as it is. A hold for an unknown
+    outcome, as after a restore, stays until an operator resolves it.
     """
     due_wall_ms: _builtins.int
     sequence: _builtins.int

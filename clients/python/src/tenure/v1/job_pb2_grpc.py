@@ -186,8 +186,7 @@ class JobServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TriggerJobOnce(self, request, context):
-        """Triggers a job unless the key has already done so. Requires feature level 4. This is a method of its own because
-        release 0.1.0 would ignore a key in TriggerJobRequest.
+        """Triggers a job unless the key has already done so.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -210,7 +209,7 @@ class JobServiceServicer:
     def RetryOccurrence(self, request, context):
         """Gives new attempts to an occurrence that ended without success. The occurrence keeps its idempotency key, payload,
         checkpoint, steps and effects. Agents may retry failed and missed occurrences. Retrying an occurrence in any other
-        state needs the operator role. Requires feature level 3, and level 5 for a success with effects not done. Audited.
+        state needs the operator role. Audited.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -260,8 +259,7 @@ class JobServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SaveStep(self, request, context):
-        """Stores the result of a step for later attempts at the same occurrence. The first stored result wins. Requires
-        feature level 3.
+        """Stores the result of a step for later attempts at the same occurrence. The first stored result wins.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -275,8 +273,7 @@ class JobServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReportCalls(self, request, context):
-        """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs. Requires
-        feature level 4.
+        """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

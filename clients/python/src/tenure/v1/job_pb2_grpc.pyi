@@ -49,9 +49,7 @@ class JobServiceStub:
     TriggerJob: _grpc.UnaryUnaryMultiCallable[_job_pb2.TriggerJobRequest, _job_pb2.TriggerJobResponse]
     """Runs a job now, subject to its overlap policy."""
     TriggerJobOnce: _grpc.UnaryUnaryMultiCallable[_job_pb2.TriggerJobOnceRequest, _job_pb2.TriggerJobOnceResponse]
-    """Triggers a job unless the key has already done so. Requires feature level 4. This is a method of its own because
-    release 0.1.0 would ignore a key in TriggerJobRequest.
-    """
+    """Triggers a job unless the key has already done so."""
     GetOccurrence: _grpc.UnaryUnaryMultiCallable[_job_pb2.GetOccurrenceRequest, _job_pb2.GetOccurrenceResponse]
     """Returns one occurrence with its result, and can wait for its outcome. Requires the agent role, but no session."""
     BackfillJob: _grpc.UnaryUnaryMultiCallable[_job_pb2.BackfillJobRequest, _job_pb2.BackfillJobResponse]
@@ -59,7 +57,7 @@ class JobServiceStub:
     RetryOccurrence: _grpc.UnaryUnaryMultiCallable[_job_pb2.RetryOccurrenceRequest, _job_pb2.RetryOccurrenceResponse]
     """Gives new attempts to an occurrence that ended without success. The occurrence keeps its idempotency key, payload,
     checkpoint, steps and effects. Agents may retry failed and missed occurrences. Retrying an occurrence in any other
-    state needs the operator role. Requires feature level 3, and level 5 for a success with effects not done. Audited.
+    state needs the operator role. Audited.
     """
     ListOccurrences: _grpc.UnaryUnaryMultiCallable[_job_pb2.ListOccurrencesRequest, _job_pb2.ListOccurrencesResponse]
     ExplainOccurrence: _grpc.UnaryUnaryMultiCallable[_job_pb2.ExplainOccurrenceRequest, _job_pb2.ExplainOccurrenceResponse]
@@ -77,15 +75,11 @@ class JobServiceStub:
     CheckpointRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.CheckpointRunRequest, _job_pb2.CheckpointRunResponse]
     """Stores the state of a run. The next attempt receives it as `Run.checkpoint`."""
     SaveStep: _grpc.UnaryUnaryMultiCallable[_job_pb2.SaveStepRequest, _job_pb2.SaveStepResponse]
-    """Stores the result of a step for later attempts at the same occurrence. The first stored result wins. Requires
-    feature level 3.
-    """
+    """Stores the result of a step for later attempts at the same occurrence. The first stored result wins."""
     GetStep: _grpc.UnaryUnaryMultiCallable[_job_pb2.GetStepRequest, _job_pb2.GetStepResponse]
     """Returns the stored result of a step of the run's occurrence."""
     ReportCalls: _grpc.UnaryUnaryMultiCallable[_job_pb2.ReportCallsRequest, _job_pb2.ReportCallsResponse]
-    """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs. Requires
-    feature level 4.
-    """
+    """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs."""
     CompleteRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.CompleteRunRequest, _job_pb2.CompleteRunResponse]
     FailRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.FailRunRequest, _job_pb2.FailRunResponse]
     AcknowledgeInterrupt: _grpc.UnaryUnaryMultiCallable[_job_pb2.AcknowledgeInterruptRequest, _job_pb2.AcknowledgeInterruptResponse]
@@ -116,9 +110,7 @@ class JobServiceAsyncStub(JobServiceStub):
     TriggerJob: _aio.UnaryUnaryMultiCallable[_job_pb2.TriggerJobRequest, _job_pb2.TriggerJobResponse]  # type: ignore[assignment]
     """Runs a job now, subject to its overlap policy."""
     TriggerJobOnce: _aio.UnaryUnaryMultiCallable[_job_pb2.TriggerJobOnceRequest, _job_pb2.TriggerJobOnceResponse]  # type: ignore[assignment]
-    """Triggers a job unless the key has already done so. Requires feature level 4. This is a method of its own because
-    release 0.1.0 would ignore a key in TriggerJobRequest.
-    """
+    """Triggers a job unless the key has already done so."""
     GetOccurrence: _aio.UnaryUnaryMultiCallable[_job_pb2.GetOccurrenceRequest, _job_pb2.GetOccurrenceResponse]  # type: ignore[assignment]
     """Returns one occurrence with its result, and can wait for its outcome. Requires the agent role, but no session."""
     BackfillJob: _aio.UnaryUnaryMultiCallable[_job_pb2.BackfillJobRequest, _job_pb2.BackfillJobResponse]  # type: ignore[assignment]
@@ -126,7 +118,7 @@ class JobServiceAsyncStub(JobServiceStub):
     RetryOccurrence: _aio.UnaryUnaryMultiCallable[_job_pb2.RetryOccurrenceRequest, _job_pb2.RetryOccurrenceResponse]  # type: ignore[assignment]
     """Gives new attempts to an occurrence that ended without success. The occurrence keeps its idempotency key, payload,
     checkpoint, steps and effects. Agents may retry failed and missed occurrences. Retrying an occurrence in any other
-    state needs the operator role. Requires feature level 3, and level 5 for a success with effects not done. Audited.
+    state needs the operator role. Audited.
     """
     ListOccurrences: _aio.UnaryUnaryMultiCallable[_job_pb2.ListOccurrencesRequest, _job_pb2.ListOccurrencesResponse]  # type: ignore[assignment]
     ExplainOccurrence: _aio.UnaryUnaryMultiCallable[_job_pb2.ExplainOccurrenceRequest, _job_pb2.ExplainOccurrenceResponse]  # type: ignore[assignment]
@@ -144,15 +136,11 @@ class JobServiceAsyncStub(JobServiceStub):
     CheckpointRun: _aio.UnaryUnaryMultiCallable[_job_pb2.CheckpointRunRequest, _job_pb2.CheckpointRunResponse]  # type: ignore[assignment]
     """Stores the state of a run. The next attempt receives it as `Run.checkpoint`."""
     SaveStep: _aio.UnaryUnaryMultiCallable[_job_pb2.SaveStepRequest, _job_pb2.SaveStepResponse]  # type: ignore[assignment]
-    """Stores the result of a step for later attempts at the same occurrence. The first stored result wins. Requires
-    feature level 3.
-    """
+    """Stores the result of a step for later attempts at the same occurrence. The first stored result wins."""
     GetStep: _aio.UnaryUnaryMultiCallable[_job_pb2.GetStepRequest, _job_pb2.GetStepResponse]  # type: ignore[assignment]
     """Returns the stored result of a step of the run's occurrence."""
     ReportCalls: _aio.UnaryUnaryMultiCallable[_job_pb2.ReportCallsRequest, _job_pb2.ReportCallsResponse]  # type: ignore[assignment]
-    """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs. Requires
-    feature level 4.
-    """
+    """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs."""
     CompleteRun: _aio.UnaryUnaryMultiCallable[_job_pb2.CompleteRunRequest, _job_pb2.CompleteRunResponse]  # type: ignore[assignment]
     FailRun: _aio.UnaryUnaryMultiCallable[_job_pb2.FailRunRequest, _job_pb2.FailRunResponse]  # type: ignore[assignment]
     AcknowledgeInterrupt: _aio.UnaryUnaryMultiCallable[_job_pb2.AcknowledgeInterruptRequest, _job_pb2.AcknowledgeInterruptResponse]  # type: ignore[assignment]
@@ -234,9 +222,7 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _job_pb2.TriggerJobOnceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_job_pb2.TriggerJobOnceResponse, _abc.Awaitable[_job_pb2.TriggerJobOnceResponse]]:
-        """Triggers a job unless the key has already done so. Requires feature level 4. This is a method of its own because
-        release 0.1.0 would ignore a key in TriggerJobRequest.
-        """
+        """Triggers a job unless the key has already done so."""
 
     @_abc_1.abstractmethod
     def GetOccurrence(
@@ -262,7 +248,7 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_job_pb2.RetryOccurrenceResponse, _abc.Awaitable[_job_pb2.RetryOccurrenceResponse]]:
         """Gives new attempts to an occurrence that ended without success. The occurrence keeps its idempotency key, payload,
         checkpoint, steps and effects. Agents may retry failed and missed occurrences. Retrying an occurrence in any other
-        state needs the operator role. Requires feature level 3, and level 5 for a success with effects not done. Audited.
+        state needs the operator role. Audited.
         """
 
     @_abc_1.abstractmethod
@@ -322,9 +308,7 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _job_pb2.SaveStepRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_job_pb2.SaveStepResponse, _abc.Awaitable[_job_pb2.SaveStepResponse]]:
-        """Stores the result of a step for later attempts at the same occurrence. The first stored result wins. Requires
-        feature level 3.
-        """
+        """Stores the result of a step for later attempts at the same occurrence. The first stored result wins."""
 
     @_abc_1.abstractmethod
     def GetStep(
@@ -340,9 +324,7 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _job_pb2.ReportCallsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_job_pb2.ReportCallsResponse, _abc.Awaitable[_job_pb2.ReportCallsResponse]]:
-        """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs. Requires
-        feature level 4.
-        """
+        """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs."""
 
     @_abc_1.abstractmethod
     def CompleteRun(

@@ -303,8 +303,6 @@ class AcquireLeaseRequest(_message.Message):
     def election(self) -> _election_pb2.ElectionSpec:
         """Declares an election, also if the session already holds the lease. The lease stays a plain one if its capacity is
         not 1, or if the cluster has too many elections.
-
-        This field and the next have no effect below feature level 6, and sidecars before 0.6.0 reject them.
         """
 
     def __init__(
@@ -364,8 +362,8 @@ class AcquireLeaseResponse(_message.Message):
     """
     @_builtins.property
     def checkpoint(self) -> Global___LeaseCheckpoint:
-        """Unset if the checkpoint is UNKNOWN: for a plain lease, and below feature level 7. Do not start from the beginning
-        then. A holder that got its lease without this response acquires it again to read the checkpoint.
+        """Unset if the checkpoint is UNKNOWN, as for a plain lease. Do not start from the beginning then. A holder that got
+        its lease without this response acquires it again to read the checkpoint.
         """
 
     def __init__(
@@ -488,9 +486,7 @@ class ReleaseLeaseRequest(_message.Message):
     actor: _builtins.str
     reason: _builtins.str
     end: _election_pb2.TermEnd.ValueType
-    """For the holder of an election: why its term ended, and at most 1,024 bytes of its error. Sidecars before 0.6.0
-    reject both fields, and those before 0.7.0 reject TERM_END_SESSION_EXPIRED.
-    """
+    """For the holder of an election: why its term ended, and at most 1,024 bytes of its error."""
     error: _builtins.str
     def __init__(
         self,
@@ -556,8 +552,7 @@ class TransferLeaseRequest(_message.Message):
     reason: _builtins.str
     stop_timeout_ms: _builtins.int
     """If the holder has set `steps_down`, ask it to stop, and transfer when it releases the lease or after this long. The
-    call returns then. At most 3,600,000. A holder's own transfer ignores it, and so does a cluster below feature
-    level 6. Sidecars before 0.6.0 reject this field.
+    call returns then. At most 3,600,000. A holder's own transfer ignores it.
     """
     def __init__(
         self,

@@ -89,7 +89,7 @@ class LeaseServiceServicer:
 
     def CheckpointLease(self, request, context):
         """Stores the state of an election's leader, such as an offset. Each later grant delivers it. Requires the current
-        fencing token, and feature level 7. Fails with ELECTION_NOT_FOUND for a plain lease.
+        fencing token. Fails with ELECTION_NOT_FOUND for a plain lease.
 
         An election with a checkpoint keeps the capacity 1, and stays until it is retired.
         """

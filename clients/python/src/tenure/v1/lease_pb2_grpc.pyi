@@ -49,7 +49,7 @@ class LeaseServiceStub:
     """
     CheckpointLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.CheckpointLeaseRequest, _lease_pb2.CheckpointLeaseResponse]
     """Stores the state of an election's leader, such as an offset. Each later grant delivers it. Requires the current
-    fencing token, and feature level 7. Fails with ELECTION_NOT_FOUND for a plain lease.
+    fencing token. Fails with ELECTION_NOT_FOUND for a plain lease.
 
     An election with a checkpoint keeps the capacity 1, and stays until it is retired.
     """
@@ -86,7 +86,7 @@ class LeaseServiceAsyncStub(LeaseServiceStub):
     """
     CheckpointLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.CheckpointLeaseRequest, _lease_pb2.CheckpointLeaseResponse]  # type: ignore[assignment]
     """Stores the state of an election's leader, such as an offset. Each later grant delivers it. Requires the current
-    fencing token, and feature level 7. Fails with ELECTION_NOT_FOUND for a plain lease.
+    fencing token. Fails with ELECTION_NOT_FOUND for a plain lease.
 
     An election with a checkpoint keeps the capacity 1, and stays until it is retired.
     """
@@ -144,7 +144,7 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_lease_pb2.CheckpointLeaseResponse, _abc.Awaitable[_lease_pb2.CheckpointLeaseResponse]]:
         """Stores the state of an election's leader, such as an offset. Each later grant delivers it. Requires the current
-        fencing token, and feature level 7. Fails with ELECTION_NOT_FOUND for a plain lease.
+        fencing token. Fails with ELECTION_NOT_FOUND for a plain lease.
 
         An election with a checkpoint keeps the capacity 1, and stays until it is retired.
         """

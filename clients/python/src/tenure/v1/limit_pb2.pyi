@@ -82,7 +82,7 @@ class Limit(_message.Message):
     source: _builtins.str
     """The job file that defines the limit."""
     held_identity: _builtins.str
-    """The authenticated identity behind the unverified `held_by`. Empty if none was recorded, as below feature level 3."""
+    """The authenticated identity behind the unverified `held_by`. Empty if none was recorded."""
     @_builtins.property
     def bounds(self) -> Global___Bounds: ...
     @_builtins.property

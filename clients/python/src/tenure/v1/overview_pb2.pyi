@@ -320,13 +320,11 @@ class JobGroup(_message.Message):
 
     GROUP_ID_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
-    SUMMARY_FIELD_NUMBER: _builtins.int
     EXAMPLE_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     JOB_PREFIX_FIELD_NUMBER: _builtins.int
     SINCE_WALL_MS_FIELD_NUMBER: _builtins.int
     RETRY_STATE_FIELD_NUMBER: _builtins.int
-    PREFIX_IS_EXACT_FIELD_NUMBER: _builtins.int
     BUDGET_FIELD_NUMBER: _builtins.int
     FLEET_BUDGET_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
@@ -342,18 +340,12 @@ class JobGroup(_message.Message):
     group_id: _builtins.str
     """Selects the group in GetOverviewRequest. It is valid on the responding node until that node restarts."""
     count: _builtins.int
-    summary: _builtins.str
-    """A human-readable description of the cause. It contains no error text."""
     job_prefix: _builtins.str
     """The longest prefix that all job names share."""
     since_wall_ms: _builtins.int
     """The time at which the first of these jobs began to need attention, or 0 if that time is unknown."""
     retry_state: _job_pb2.OccurrenceState.ValueType
     """The state of the occurrences that RetryOccurrence would continue. Unspecified if a retry would not fix the problem."""
-    prefix_is_exact: _builtins.bool
-    """True if `job_prefix` and `retry_states` together select only this group's jobs. That is the case if no other job
-    whose name starts with `job_prefix` has had an occurrence in one of those states.
-    """
     budget: _builtins.str
     """The budget that blocks the jobs, if any, and whether it is a budget of the fleet."""
     fleet_budget: _builtins.bool
@@ -396,13 +388,11 @@ class JobGroup(_message.Message):
         *,
         group_id: _builtins.str = ...,
         count: _builtins.int = ...,
-        summary: _builtins.str = ...,
         example: Global___JobSummary | None = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
         job_prefix: _builtins.str = ...,
         since_wall_ms: _builtins.int = ...,
         retry_state: _job_pb2.OccurrenceState.ValueType = ...,
-        prefix_is_exact: _builtins.bool = ...,
         budget: _builtins.str = ...,
         fleet_budget: _builtins.bool = ...,
         owners: _builtins.int = ...,
@@ -418,7 +408,7 @@ class JobGroup(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "example", b"example", "question", b"question"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief_error", b"brief_error", "budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "example_detail", b"example_detail", "example_error", b"example_error", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "headline", b"headline", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "question", b"question", "retry_state", b"retry_state", "retry_states", b"retry_states", "sentence", b"sentence", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief_error", b"brief_error", "budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "example_detail", b"example_detail", "example_error", b"example_error", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "headline", b"headline", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "question", b"question", "retry_state", b"retry_state", "retry_states", b"retry_states", "sentence", b"sentence", "since_wall_ms", b"since_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -800,7 +790,7 @@ class GetOverviewRequest(_message.Message):
     group_id: _builtins.str
     """Return only the jobs of this group."""
     omit_troubled: _builtins.bool
-    """If true, `troubled` is left empty. `groups` describes the same jobs in less space."""
+    """Has no effect. The command line and the dashboard of release 0.9.0 set it."""
     @_builtins.property
     def conditions(self) -> _containers.RepeatedScalarFieldContainer[Global___JobCondition.ValueType]:
         """Return only jobs in one of these conditions."""
@@ -828,7 +818,6 @@ Global___GetOverviewRequest: _TypeAlias = GetOverviewRequest  # noqa: Y015
 class GetOverviewResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    TROUBLED_FIELD_NUMBER: _builtins.int
     TROUBLED_TOTAL_FIELD_NUMBER: _builtins.int
     SWITCHES_FIELD_NUMBER: _builtins.int
     TEAMS_FIELD_NUMBER: _builtins.int
@@ -841,7 +830,6 @@ class GetOverviewResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
-    WAITED_FOR_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
     POSTPONED_FIELD_NUMBER: _builtins.int
     BUDGETS_FIELD_NUMBER: _builtins.int
@@ -867,6 +855,7 @@ class GetOverviewResponse(_message.Message):
     LEADERS_TOTAL_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     troubled_total: _builtins.int
+    """The number of jobs that need attention."""
     jobs_total: _builtins.int
     next_page_token: _builtins.str
     wall_ms: _builtins.int
@@ -879,10 +868,6 @@ class GetOverviewResponse(_message.Message):
     shared_limits_total: _builtins.int
     more_leases: _builtins.bool
     leaders_total: _builtins.int
-    @_builtins.property
-    def troubled(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobSummary]:
-        """At most 200 jobs that need attention, most severe first."""
-
     @_builtins.property
     def switches(self) -> _containers.RepeatedCompositeFieldContainer[_switch_pb2.Switch]:
         """At most 200 active switches, newest first."""
@@ -912,10 +897,6 @@ class GetOverviewResponse(_message.Message):
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitUse]:
         """The 3 fullest limits and all that are over 80% full, fullest first."""
-
-    @_builtins.property
-    def waited_for(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
-        """At most 5 leases with the longest queues."""
 
     @_builtins.property
     def lost(self) -> _containers.RepeatedCompositeFieldContainer[Global___LostAgent]:
@@ -974,21 +955,18 @@ class GetOverviewResponse(_message.Message):
         """Unset if there are none. They do not count as needing attention."""
 
     @_builtins.property
-    def verdict(self) -> Global___Verdict:
-        """Unset before release 0.7.0."""
-
+    def verdict(self) -> Global___Verdict: ...
     @_builtins.property
     def leaders(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
         """The first 5 elections that have a leader, sorted by tenant and name."""
 
     @_builtins.property
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
-        """What needs a person, in the order in which to handle it, as far as the lists above show it. Empty before 0.8.0."""
+        """What needs a person, in the order in which to handle it, as far as the lists above show it."""
 
     def __init__(
         self,
         *,
-        troubled: _abc.Iterable[Global___JobSummary] | None = ...,
         troubled_total: _builtins.int = ...,
         switches: _abc.Iterable[_switch_pb2.Switch] | None = ...,
         teams: _abc.Iterable[Global___Team] | None = ...,
@@ -1001,7 +979,6 @@ class GetOverviewResponse(_message.Message):
         nodes: _abc.Iterable[Global___NodeSummary] | None = ...,
         notes: _abc.Iterable[Global___ClusterNote] | None = ...,
         limits: _abc.Iterable[Global___LimitUse] | None = ...,
-        waited_for: _abc.Iterable[_lease_pb2.Lease] | None = ...,
         lost: _abc.Iterable[Global___LostAgent] | None = ...,
         postponed: _abc.Iterable[Global___JobSummary] | None = ...,
         budgets: _abc.Iterable[_budget_pb2.Budget] | None = ...,
@@ -1029,7 +1006,7 @@ class GetOverviewResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["doubtful_successes", b"doubtful_successes", "status", b"status", "verdict", b"verdict"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "doubtful_successes", b"doubtful_successes", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "leaders", b"leaders", "leaders_total", b"leaders_total", "leases", b"leases", "limits", b"limits", "lost", b"lost", "more_leases", b"more_leases", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "problems", b"problems", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "sick_replicas", b"sick_replicas", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_elections", b"troubled_elections", "troubled_total", b"troubled_total", "verdict", b"verdict", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "doubtful_successes", b"doubtful_successes", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "leaders", b"leaders", "leaders_total", b"leaders_total", "leases", b"leases", "limits", b"limits", "lost", b"lost", "more_leases", b"more_leases", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "problems", b"problems", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "sick_replicas", b"sick_replicas", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled_elections", b"troubled_elections", "troubled_total", b"troubled_total", "verdict", b"verdict", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1185,9 +1162,7 @@ Global___Verdict: _TypeAlias = Verdict  # noqa: Y015
 
 @_typing.final
 class DoubtfulSuccesses(_message.Message):
-    """The jobs that have succeeded in the last 24 hours with a notice that work may be missing. They are recorded from
-    feature level 7 on.
-    """
+    """The jobs that have succeeded in the last 24 hours with a notice that work may be missing."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

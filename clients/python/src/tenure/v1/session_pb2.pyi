@@ -33,7 +33,6 @@ class _DisconnectRule:
 class _DisconnectRuleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DisconnectRule.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     DISCONNECT_RULE_UNSPECIFIED: _DisconnectRule.ValueType  # 0
-    """The sidecar runs release 0.1.0 or 0.2.0, and may shorten the session without being asked."""
     DISCONNECT_RULE_TTL: _DisconnectRule.ValueType  # 1
     """The session keeps its TTL."""
     DISCONNECT_RULE_GRACE: _DisconnectRule.ValueType  # 2
@@ -45,7 +44,6 @@ class DisconnectRule(_DisconnectRule, metaclass=_DisconnectRuleEnumTypeWrapper):
     """The effect that the end of a stream has on its session."""
 
 DISCONNECT_RULE_UNSPECIFIED: DisconnectRule.ValueType  # 0
-"""The sidecar runs release 0.1.0 or 0.2.0, and may shorten the session without being asked."""
 DISCONNECT_RULE_TTL: DisconnectRule.ValueType  # 1
 """The session keeps its TTL."""
 DISCONNECT_RULE_GRACE: DisconnectRule.ValueType  # 2
@@ -260,8 +258,8 @@ class RenewSessionResponse(_message.Message):
     (requirement 1).
     """
     told_all: _builtins.bool
-    """False if the lists above may be incomplete, because the sidecar has just started or runs release 0.1.0. In that
-    case, verify your leases and runs with CheckLease and GetRun.
+    """False if the lists above may be incomplete, because the sidecar has just started. In that case, verify your leases
+    and runs with CheckLease and GetRun.
     """
     @_builtins.property
     def interrupted_runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunInterrupted]:
@@ -322,7 +320,7 @@ class CloseSessionRequest(_message.Message):
     request_id: _builtins.str
     expired: _builtins.bool
     """Set if the client has abandoned the session because it could not renew it in time. Its terms then end with
-    TERM_END_SESSION_EXPIRED. No effect below feature level 7, and sidecars before 0.7.0 reject this field.
+    TERM_END_SESSION_EXPIRED.
     """
     def __init__(
         self,
@@ -704,8 +702,8 @@ class Operation(_message.Message):
     def report_calls(self) -> _job_pb2.ReportCallsRequest: ...
     @_builtins.property
     def list_budgets(self) -> _budget_pb2.ListBudgetsRequest:
-        """These two need release 0.9.0, which feature level 9 implies. `list_budgets` requires a `name`. If `set_budget` has
-        a `request_id`, that identifies it instead of the operation's id, so a unary call can repeat it safely.
+        """`list_budgets` requires a `name`. If `set_budget` has a `request_id`, that identifies it instead of the
+        operation's id, so a unary call can repeat it safely.
         """
 
     @_builtins.property
@@ -900,7 +898,7 @@ class KeepAliveAck(_message.Message):
     """
     cluster_ms: _builtins.int
     """When the client SENT this keepalive, cluster time was at most this. Use it to convert the deadlines of runs to the
-    client's clock (requirement 1). 0 if the sidecar is older than 0.3.0.
+    client's clock (requirement 1).
     """
     on_beat: _builtins.bool
     """A hint: send keepalives when cluster time is a multiple of their interval, so that all sessions share one disk write.
@@ -1133,9 +1131,7 @@ class StepDown(_message.Message):
     name: _builtins.str
     token: _builtins.int
     deadline_ms: _builtins.int
-    """The time at which the lease is transferred even if its holder has not stopped, in milliseconds of cluster time. 0 if
-    the sidecar is older than 0.7.0.
-    """
+    """The time at which the lease is transferred even if its holder has not stopped, in milliseconds of cluster time."""
     def __init__(
         self,
         *,
@@ -1196,7 +1192,7 @@ class RunInterrupted(_message.Message):
     switch_id: _builtins.str
     grace_ms: _builtins.int
     deadline_ms: _builtins.int
-    """The end of the grace period, in milliseconds of cluster time. 0 if the sidecar is older than 0.3.0."""
+    """The end of the grace period, in milliseconds of cluster time."""
     def __init__(
         self,
         *,
@@ -1278,7 +1274,7 @@ class SwitchesChanged(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     kill_epoch: _builtins.int
     feature_level: _builtins.int
-    """The cluster's feature level, or 0 if the sidecar is older than 0.4.0. The message is also sent when the level rises."""
+    """The cluster's feature level. The message is also sent when the level rises."""
     @_builtins.property
     def switches(self) -> _containers.RepeatedCompositeFieldContainer[_switch_pb2.Switch]:
         """Widest scope and strongest mode first. After the first 500, a switch has only its id, scope, job, mode and start.

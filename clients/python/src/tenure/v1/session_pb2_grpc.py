@@ -81,7 +81,7 @@ class SessionServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReportStalls(self, request, context):
-        """Replaces the list of the session's stalls, which operators see. It needs feature level 6.
+        """Replaces the list of the session's stalls, which operators see.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -50,7 +50,7 @@ class SessionServiceStub:
     session still has in progress follows its OwnerLossPolicy.
     """
     ReportStalls: _grpc.UnaryUnaryMultiCallable[_session_pb2.ReportStallsRequest, _session_pb2.ReportStallsResponse]
-    """Replaces the list of the session's stalls, which operators see. It needs feature level 6."""
+    """Replaces the list of the session's stalls, which operators see."""
     GetSession: _grpc.UnaryUnaryMultiCallable[_session_pb2.GetSessionRequest, _session_pb2.GetSessionResponse]
     ListSessions: _grpc.UnaryUnaryMultiCallable[_session_pb2.ListSessionsRequest, _session_pb2.ListSessionsResponse]
     Connect: _grpc.StreamStreamMultiCallable[_session_pb2.ConnectRequest, _session_pb2.ConnectResponse]
@@ -88,7 +88,7 @@ class SessionServiceAsyncStub(SessionServiceStub):
     session still has in progress follows its OwnerLossPolicy.
     """
     ReportStalls: _aio.UnaryUnaryMultiCallable[_session_pb2.ReportStallsRequest, _session_pb2.ReportStallsResponse]  # type: ignore[assignment]
-    """Replaces the list of the session's stalls, which operators see. It needs feature level 6."""
+    """Replaces the list of the session's stalls, which operators see."""
     GetSession: _aio.UnaryUnaryMultiCallable[_session_pb2.GetSessionRequest, _session_pb2.GetSessionResponse]  # type: ignore[assignment]
     ListSessions: _aio.UnaryUnaryMultiCallable[_session_pb2.ListSessionsRequest, _session_pb2.ListSessionsResponse]  # type: ignore[assignment]
     Connect: _aio.StreamStreamMultiCallable[_session_pb2.ConnectRequest, _session_pb2.ConnectResponse]  # type: ignore[assignment]
@@ -147,7 +147,7 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _session_pb2.ReportStallsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_session_pb2.ReportStallsResponse, _abc.Awaitable[_session_pb2.ReportStallsResponse]]:
-        """Replaces the list of the session's stalls, which operators see. It needs feature level 6."""
+        """Replaces the list of the session's stalls, which operators see."""
 
     @_abc_1.abstractmethod
     def GetSession(

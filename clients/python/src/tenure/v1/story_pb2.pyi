@@ -498,7 +498,7 @@ class Story(_message.Message):
     brief_explanation: _builtins.str
     """`explanation` without what the occurrence's state, error and attempts show."""
     brief_advice: _builtins.str
-    """`advice` without the retry from a step. Unset by sidecars before 0.7.0, whose stories have no brief forms."""
+    """`advice` without the retry from a step."""
     @_builtins.property
     def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___Period]: ...
     @_builtins.property

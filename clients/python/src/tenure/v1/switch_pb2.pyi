@@ -30,7 +30,7 @@ class _SwitchScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SwitchSco
     SWITCH_SCOPE_FLEET: _SwitchScope.ValueType  # 1
     SWITCH_SCOPE_TENANT: _SwitchScope.ValueType  # 2
     SWITCH_SCOPE_JOB: _SwitchScope.ValueType  # 3
-    """One job. From feature level 5, a name that no job has selects a lease that is in use or was used recently."""
+    """One job. A name that no job has selects a lease that is in use or was used recently."""
 
 class SwitchScope(_SwitchScope, metaclass=_SwitchScopeEnumTypeWrapper): ...
 
@@ -38,7 +38,7 @@ SWITCH_SCOPE_UNSPECIFIED: SwitchScope.ValueType  # 0
 SWITCH_SCOPE_FLEET: SwitchScope.ValueType  # 1
 SWITCH_SCOPE_TENANT: SwitchScope.ValueType  # 2
 SWITCH_SCOPE_JOB: SwitchScope.ValueType  # 3
-"""One job. From feature level 5, a name that no job has selects a lease that is in use or was used recently."""
+"""One job. A name that no job has selects a lease that is in use or was used recently."""
 Global___SwitchScope: _TypeAlias = SwitchScope  # noqa: Y015
 
 class _SwitchMode:
@@ -139,7 +139,7 @@ class Switch(_message.Message):
     continue them later.
     """
     end_identity: _builtins.str
-    """The authenticated identity behind the unverified `end_actor`. Empty if none was recorded, as below feature level 3."""
+    """The authenticated identity behind the unverified `end_actor`. Empty if none was recorded."""
     of_lease: _builtins.bool
     """True if `job` is the name of a lease, and of no job."""
     def __init__(
@@ -207,9 +207,7 @@ class SetSwitchRequest(_message.Message):
     stop any work again.
     """
     dry_run: _builtins.bool
-    """If true, the call runs all checks, changes nothing, and returns only the revision. A 0.1.0 sidecar ignores this
-    field and sets the switch, so check the sidecar's version first.
-    """
+    """If true, the call runs all checks, changes nothing, and returns only the revision."""
     def __init__(
         self,
         *,
@@ -282,9 +280,7 @@ class ClearSwitchRequest(_message.Message):
     tenant: _builtins.str
     """The tenant of the switch. Empty for a fleet switch."""
     dry_run: _builtins.bool
-    """If true, the call runs all checks, changes nothing, and returns only the revision. A 0.1.0 sidecar ignores this
-    field and clears the switch, so check the sidecar's version first.
-    """
+    """If true, the call runs all checks, changes nothing, and returns only the revision."""
     def __init__(
         self,
         *,
@@ -314,7 +310,7 @@ class ClearSwitchResponse(_message.Message):
     WIDER_SWITCH_ID_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     continued: _builtins.int
-    """The number of waiting occurrences in scope that no switch blocks any more. Unset below feature level 3."""
+    """The number of waiting occurrences in scope that no switch blocks any more."""
     queued: _builtins.int
     """The number of occurrences in scope that stay queued because another switch blocks them."""
     wider_switch_id: _builtins.str

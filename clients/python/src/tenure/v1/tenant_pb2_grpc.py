@@ -63,8 +63,8 @@ class TenantServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TestHooks(self, request, context):
-        """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s.
-        The outcome of each message is in the response. Since 0.3.0.
+        """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s. The
+        outcome of each message is in the response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

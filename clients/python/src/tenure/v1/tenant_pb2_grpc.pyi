@@ -46,8 +46,8 @@ class TenantServiceStub:
     empty tenant sets the default for the whole fleet.
     """
     TestHooks: _grpc.UnaryUnaryMultiCallable[_tenant_pb2.TestHooksRequest, _tenant_pb2.TestHooksResponse]
-    """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s.
-    The outcome of each message is in the response. Since 0.3.0.
+    """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s. The
+    outcome of each message is in the response.
     """
 
 @_typing.type_check_only
@@ -68,8 +68,8 @@ class TenantServiceAsyncStub(TenantServiceStub):
     empty tenant sets the default for the whole fleet.
     """
     TestHooks: _aio.UnaryUnaryMultiCallable[_tenant_pb2.TestHooksRequest, _tenant_pb2.TestHooksResponse]  # type: ignore[assignment]
-    """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s.
-    The outcome of each message is in the response. Since 0.3.0.
+    """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s. The
+    outcome of each message is in the response.
     """
 
 class TenantServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -111,8 +111,8 @@ class TenantServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _tenant_pb2.TestHooksRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tenant_pb2.TestHooksResponse, _abc.Awaitable[_tenant_pb2.TestHooksResponse]]:
-        """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s.
-        The outcome of each message is in the response. Since 0.3.0.
+        """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s. The
+        outcome of each message is in the response.
         """
 
 def add_TenantServiceServicer_to_server(servicer: TenantServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

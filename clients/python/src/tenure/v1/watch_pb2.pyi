@@ -158,7 +158,7 @@ class Event(_message.Message):
     run_id: _builtins.str
     count: _builtins.int
     identity: _builtins.str
-    """The authenticated identity behind the unverified `actor`. Empty if none was recorded, as below feature level 3."""
+    """The authenticated identity behind the unverified `actor`. Empty if none was recorded."""
     def __init__(
         self,
         *,

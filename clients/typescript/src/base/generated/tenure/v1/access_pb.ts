@@ -144,7 +144,7 @@ export type Token = Message<"tenure.v1.Token"> & {
   id: string;
 
   /**
-   * The id of the token that created this one. Empty if the creator used no token, or below feature level 3.
+   * The id of the token that created this one. Empty if the creator used no token, or if none was recorded.
    *
    * @generated from field: string creator_id = 8;
    */
@@ -268,15 +268,14 @@ export type RevokeTokenRequest = Message<"tenure.v1.RevokeTokenRequest"> & {
 
   /**
    * Also revokes the tokens that this token has created, directly or through others. The token itself may have expired
-   * or been revoked already. Needs feature level 3.
+   * or been revoked already.
    *
    * @generated from field: bool cascade = 6;
    */
   cascade: boolean;
 
   /**
-   * Selects the token with this name and this id. If empty, the current holder of the name is selected. Needs feature
-   * level 3.
+   * Selects the token with this name and this id. If empty, the current holder of the name is selected.
    *
    * @generated from field: string id = 7;
    */
@@ -291,8 +290,6 @@ export const RevokeTokenRequestSchema: GenMessage<RevokeTokenRequest> = /*@__PUR
   messageDesc(file_tenure_v1_access, 5);
 
 /**
- * All fields are empty below feature level 3.
- *
  * @generated from message tenure.v1.RevokeTokenResponse
  */
 export type RevokeTokenResponse = Message<"tenure.v1.RevokeTokenResponse"> & {

@@ -199,7 +199,7 @@ export const ApprovalSchema: GenMessage<Approval> = /*@__PURE__*/
  */
 export type Requester = Message<"tenure.v1.Requester"> & {
   /**
-   * The authenticated identity. Empty for a trigger by a notification, and for requests made below feature level 3.
+   * The authenticated identity. Empty for a trigger by a notification, or if none was recorded.
    *
    * @generated from field: string identity = 1;
    */
@@ -342,7 +342,7 @@ export type ListApprovalsResponse = Message<"tenure.v1.ListApprovalsResponse"> &
   read?: ReadInfo | undefined;
 
   /**
-   * Empty on the last page. A sidecar older than 0.4.0 returns only the first page, which `total` reveals.
+   * Empty on the last page.
    *
    * @generated from field: string next_page_token = 4;
    */
@@ -560,8 +560,8 @@ export type TrustApprovalTargetRequest = Message<"tenure.v1.TrustApprovalTargetR
   tenant: string;
 
   /**
-   * A name, or from feature level 5 on a prefix followed by "*". A pattern covers each job that has the address as its
-   * `approval.notify`, now or later.
+   * A name, or a prefix followed by "*". A pattern covers each job that has the address as its `approval.notify`, now
+   * or later.
    *
    * @generated from field: string job = 2;
    */
@@ -714,7 +714,7 @@ export const ApprovalService: GenService<{
   },
   /**
    * Lets a job's `approval.notify` receive approval links and payloads, although no operator is known to have set it.
-   * Requires feature level 3. Audited.
+   * Audited.
    *
    * @generated from rpc tenure.v1.ApprovalService.TrustApprovalTarget
    */

@@ -105,9 +105,9 @@ export type BudgetSpec = Message<"tenure.v1.BudgetSpec"> & {
 
   /**
    * The target that is asked to approve overspending with WHEN_SPENT_ASK: a webhook URL, or a job in the tenant of the
-   * waiting job. If it is set, the job's own `approval.notify` gets no approval link. Requires feature level 3.
-   * It is also notified when a cap reaches 80 % and 100 %, except for a job on a fleet budget.
-   * The overview omits it, and callers of one tenant do not see it on a fleet budget.
+   * waiting job. If it is set, the job's own `approval.notify` gets no approval link. It is also notified when a cap
+   * reaches 80 % and 100 %, except for a job on a fleet budget. The overview omits it, and callers of one tenant do not
+   * see it on a fleet budget.
    *
    * @generated from field: string notify = 9;
    */
@@ -191,7 +191,7 @@ export type BudgetUse = Message<"tenure.v1.BudgetUse"> & {
   overruns: TenantOverrun[];
 
   /**
-   * Why `in_doubt` is unconfirmed. Set from feature level 4 on.
+   * Why `in_doubt` is unconfirmed. Empty if no cause was recorded.
    *
    * @generated from field: repeated tenure.v1.CostCause causes = 11;
    */
@@ -1019,8 +1019,7 @@ export type ExtendShareRequest = Message<"tenure.v1.ExtendShareRequest"> & {
 
   /**
    * The part of `spent` that may not have been billed, such as the reservation of a call that got no answer. It counts
-   * as spent until an operator settles the run, but not toward the job's estimate. It must not exceed `spent`. Send it
-   * only if Run.feature_level is not 0. Below feature level 3 it is ignored.
+   * as spent until an operator settles the run, but not toward the job's estimate. It must not exceed `spent`.
    *
    * @generated from field: tenure.v1.Cost in_doubt = 9;
    */
@@ -1148,8 +1147,7 @@ export type SettleRunRequest = Message<"tenure.v1.SettleRunRequest"> & {
   inDoubt?: Cost | undefined;
 
   /**
-   * For operators, instead of `spent`: the exact total in each unit that is set. The other unit does not change. Below
-   * feature level 3 it is treated as `spent`.
+   * For operators, instead of `spent`: the exact total in each unit that is set. The other unit does not change.
    *
    * @generated from field: tenure.v1.ExactCost exact = 9;
    */
@@ -1195,7 +1193,7 @@ export type SettleRunResponse = Message<"tenure.v1.SettleRunResponse"> & {
   revision: bigint;
 
   /**
-   * The run's total before and after an operator's correction. Set from feature level 3 on.
+   * The run's total before and after an operator's correction.
    *
    * @generated from field: tenure.v1.Cost before = 2;
    */
@@ -1362,8 +1360,8 @@ export const BudgetService: GenService<{
     output: typeof ExtendShareResponseSchema;
   },
   /**
-   * Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
-   * operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
+   * Reports the real cost of an ended run. The session that lost a run can do so once. An operator can correct any run
+   * in the history, up or down and repeatedly. Only the windows that were charged change.
    *
    * @generated from rpc tenure.v1.BudgetService.SettleRun
    */

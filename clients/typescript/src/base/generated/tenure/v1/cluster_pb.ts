@@ -96,7 +96,8 @@ export const VoterVersionSchema: GenMessage<VoterVersion> = /*@__PURE__*/
 
 /**
  * The feature level determines which features the cluster uses. All nodes enable the features of a new release at the
- * same log entry.
+ * same log entry. This API describes level 9 and later. A client must do no work in a cluster below level 9, whose
+ * sidecars may ignore fields. A node that is not ready may not know its cluster's level yet.
  *
  * @generated from message tenure.v1.FeatureLevel
  */
@@ -395,15 +396,13 @@ export type GetStatusResponse = Message<"tenure.v1.GetStatusResponse"> & {
   stale?: StaleState | undefined;
 
   /**
-   * Unset on sidecars of release 0.2.0 and earlier.
-   *
    * @generated from field: tenure.v1.Dashboard dashboard = 47;
    */
   dashboard?: Dashboard | undefined;
 
   /**
    * A random value that distinguishes clusters with the same `cluster_id`. A restored cluster gets a new one. Empty
-   * below feature level 3, and until this node has caught up.
+   * until this node has caught up.
    *
    * @generated from field: string cluster_identity = 48;
    */
@@ -955,9 +954,9 @@ export const ClusterService: GenService<{
     output: typeof RaiseFeatureLevelResponseSchema;
   },
   /**
-   * Adds, promotes, removes or moves one member, and returns when the change is committed. Requires feature level 2. A
-   * change that would leave the cluster without a quorum is rejected. If the call fails with MEMBERS_BUSY, retry it.
-   * Repeating a successful call has no effect, except that a repeated removal fails with NODE_NOT_FOUND.
+   * Adds, promotes, removes or moves one member, and returns when the change is committed. A change that would leave
+   * the cluster without a quorum is rejected. If the call fails with MEMBERS_BUSY, retry it. Repeating a successful
+   * call has no effect, except that a repeated removal fails with NODE_NOT_FOUND.
    *
    * @generated from rpc tenure.v1.ClusterService.ChangeMember
    */

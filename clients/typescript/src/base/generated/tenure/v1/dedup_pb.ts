@@ -78,8 +78,6 @@ export type Placement = Message<"tenure.v1.Placement"> & {
   standsFor: string;
 
   /**
-   * Set the remaining fields only if `Run.feature_level` is at least 5.
-   *
    * Digests of the call's arguments, separated by ".". At most 128 bytes. Hidden from viewers.
    *
    * @generated from field: string arguments = 5;
@@ -247,7 +245,7 @@ export type Record = Message<"tenure.v1.Record"> & {
   runToken: bigint;
 
   /**
-   * The revision at which the owner's last attempt at this effect ended. 0 while it runs, and below feature level 4.
+   * The revision at which the owner's last attempt at this effect ended. 0 while it runs, or if none was recorded.
    *
    * @generated from field: int64 ended_revision = 22;
    */
@@ -357,8 +355,7 @@ export type BeginRecordRequest = Message<"tenure.v1.BeginRecordRequest"> & {
 
   /**
    * A description of an occurrence's effect for operators. `name` is the action, such as "email" (at most 128 bytes).
-   * `detail` is its target, such as "ann" (at most 256 bytes). Set these fields only if `Run.feature_level` is at least
-   * 3.
+   * `detail` is its target, such as "ann" (at most 256 bytes).
    *
    * @generated from field: string name = 10;
    */
@@ -370,8 +367,6 @@ export type BeginRecordRequest = Message<"tenure.v1.BeginRecordRequest"> & {
   detail: string;
 
   /**
-   * Set this field only if `Run.feature_level` is at least 4.
-   *
    * @generated from field: tenure.v1.Placement placement = 12;
    */
   placement?: Placement | undefined;
@@ -468,7 +463,7 @@ export type CompleteRecordRequest = Message<"tenure.v1.CompleteRecordRequest"> &
   /**
    * Set for a late outcome: the caller's earlier session, which began the attempt and was lost before it could report.
    * The call is rejected if the record has been resolved or begun again since, or if the cluster has been restored. An
-   * occurrence that was held because of the record continues. Requires feature level 5.
+   * occurrence that was held because of the record continues.
    *
    * @generated from field: string lost_session_id = 7;
    */
@@ -557,16 +552,14 @@ export type FailRecordRequest = Message<"tenure.v1.FailRecordRequest"> & {
 
   /**
    * Set if the effect may have happened, for example after a timeout. The record becomes RECORD_STATE_UNKNOWN. Leave
-   * `retryable` false when you set this field. A cluster below feature level 3 then marks the record as permanently
-   * failed, which also keeps the effect from being repeated.
+   * `retryable` false when you set this field.
    *
    * @generated from field: bool in_doubt = 9;
    */
   inDoubt: boolean;
 
   /**
-   * Set together with `retryable` if no attempt at this effect can have happened. Set this field only if
-   * `Run.feature_level` is at least 4.
+   * Set together with `retryable` if no attempt at this effect can have happened.
    *
    * @generated from field: bool rejected = 10;
    */
@@ -666,7 +659,7 @@ export type ResolveRecordRequest = Message<"tenure.v1.ResolveRecordRequest"> & {
 
   /**
    * With RESOLUTION_RETRY, after a restore: the old cluster stopped before this effect. The effects that its occurrence
-   * has not begun yet then run without being in doubt. Other doubts stay open. Needs feature level 5.
+   * has not begun yet then run without being in doubt. Other doubts stay open.
    *
    * @generated from field: bool stopped_before = 11;
    */
@@ -722,7 +715,7 @@ export type GetRecordRequest = Message<"tenure.v1.GetRecordRequest"> & {
   consistency: Consistency;
 
   /**
-   * The keys of at most 256 further records to return. Sidecars before 0.5.0 reject this field.
+   * The keys of at most 256 further records to return.
    *
    * @generated from field: repeated string page_keys = 4;
    */
@@ -995,8 +988,8 @@ export enum Resolution {
   RETRY = 3,
 
   /**
-   * Removes the record. The next BeginRecord starts again at attempt 1. From feature level 5, this fails with
-   * RUN_ACTIVE for a completed effect with `Placement.decorated` while a later run of its occurrence is active.
+   * Removes the record. The next BeginRecord starts again at attempt 1. This fails with RUN_ACTIVE for a completed
+   * effect with `Placement.decorated` while a later run of its occurrence is active.
    *
    * @generated from enum value: RESOLUTION_FORGET = 4;
    */

@@ -226,8 +226,7 @@ export type Election = Message<"tenure.v1.Election"> & {
   failedTerms: number;
 
   /**
-   * The time at which the cluster forgets the election, or 0 while it has a candidate or a checkpoint. From
-   * feature level 7 on, it is also 0 with an owner.
+   * The time at which the cluster forgets the election, or 0 while it has a candidate, a checkpoint or an owner.
    *
    * @generated from field: int64 forgotten_wall_ms = 9;
    */
@@ -241,7 +240,7 @@ export type Election = Message<"tenure.v1.Election"> & {
   checkpointBytes?: number | undefined;
 
   /**
-   * `explanation` without its advice. Empty from sidecars before 0.7.0, like the next field.
+   * `explanation` without its advice.
    *
    * @generated from field: string cause = 11;
    */
@@ -332,7 +331,7 @@ export type SickReplica = Message<"tenure.v1.SickReplica"> & {
   died: boolean;
 
   /**
-   * `explanation` with the process id in place of the session. Empty from sidecars before 0.7.0.
+   * `explanation` with the process id in place of the session.
    *
    * @generated from field: string brief_explanation = 11;
    */

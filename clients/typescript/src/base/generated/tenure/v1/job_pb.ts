@@ -152,8 +152,8 @@ export const ScheduleSchema: GenMessage<Schedule> = /*@__PURE__*/
  */
 export type RetryPolicy = Message<"tenure.v1.RetryPolicy"> & {
   /**
-   * The maximum number of attempts, from 1 to 100. It includes the first attempt. From feature level 2 on, an attempt
-   * that was deferred or whose holder was lost does not count. Defaults to 3, or to 1 for at-most-once jobs.
+   * The maximum number of attempts, from 1 to 100. It includes the first attempt. An attempt that was deferred or whose
+   * holder was lost does not count. Defaults to 3, or to 1 for at-most-once jobs.
    *
    * @generated from field: optional int32 attempts_max = 1;
    */
@@ -277,8 +277,8 @@ export type Cost = Message<"tenure.v1.Cost"> & {
   tokens: bigint;
 
   /**
-   * Only in fields named `in_doubt`: why the amount is unconfirmed. In a report, the counts are totals for the run. Send
-   * at most 64 causes, and only if Run.feature_level is 4 or higher.
+   * Only in fields named `in_doubt`: why the amount is unconfirmed. In a report, the counts are totals for the run.
+   * Send at most 64 causes.
    *
    * @generated from field: repeated tenure.v1.CostCause causes = 3;
    */
@@ -525,8 +525,8 @@ export type JobSpec = Message<"tenure.v1.JobSpec"> & {
   catchUpWindowMs?: bigint | undefined;
 
   /**
-   * Defaults to 3,600,000, or from feature level 7 to `catch_up_window_ms` if that is longer. A definition from before
-   * that level keeps its deadline until it changes.
+   * Defaults to 3,600,000, or to `catch_up_window_ms` if that is longer. A definition that was stored before feature
+   * level 7 keeps its deadline until it changes.
    *
    * @generated from field: optional int64 starting_deadline_ms = 9;
    */
@@ -711,9 +711,8 @@ export type JobSpec = Message<"tenure.v1.JobSpec"> & {
   approval?: ApprovalPolicy | undefined;
 
   /**
-   * If true, the job's runs are expected to cost nothing. They reserve nothing, and start even if a budget is exhausted.
-   * A cost that they report still counts. A free job cannot have an estimate. Only an operator can set it.
-   * Requires feature level 3.
+   * If true, the job's runs are expected to cost nothing. They reserve nothing, and start even if a budget is
+   * exhausted. A cost that they report still counts. A free job cannot have an estimate. Only an operator can set it.
    *
    * @generated from field: bool free = 38;
    */
@@ -721,7 +720,7 @@ export type JobSpec = Message<"tenure.v1.JobSpec"> & {
 
   /**
    * The most that one occurrence may cost, over all its attempts. 0 means no cap. The cap limits each run's allowance,
-   * with or without a budget, and an occurrence that reaches it fails. Requires feature level 3.
+   * with or without a budget, and an occurrence that reaches it fails.
    *
    * @generated from field: int64 max_cost_micros = 39;
    */
@@ -733,8 +732,8 @@ export type JobSpec = Message<"tenure.v1.JobSpec"> & {
   maxTokens: bigint;
 
   /**
-   * If true, agents run and trigger the job, but only an operator can change, delete, pause, drain or kill it, or trigger
-   * it with another payload. Only an operator can set it, and not with `from_code`. Requires feature level 3.
+   * If true, agents run and trigger the job, but only an operator can change, delete, pause, drain or kill it, or
+   * trigger it with another payload. Only an operator can set it, and not with `from_code`.
    *
    * @generated from field: bool protected = 41;
    */
@@ -742,8 +741,7 @@ export type JobSpec = Message<"tenure.v1.JobSpec"> & {
 
   /**
    * If false, the job has no due times and is never late, and enabling it catches up on nothing. Triggers still run.
-   * Unset keeps the stored value, which is true for a new job. False requires feature level 8.
-   * Responses leave it unset for an enabled job.
+   * Unset keeps the stored value, which is true for a new job. Responses leave it unset for an enabled job.
    *
    * @generated from field: optional bool enabled = 42;
    */
@@ -751,7 +749,7 @@ export type JobSpec = Message<"tenure.v1.JobSpec"> & {
 
   /**
    * If false, no failing replica is held back from the job, and the job's failures count against no replica. Retries
-   * still prefer another free replica. Unset means true, also in responses. False requires feature level 9.
+   * still prefer another free replica. Unset means true, also in responses.
    *
    * @generated from field: optional bool replica_backoff = 43;
    */
@@ -993,7 +991,7 @@ export type Job = Message<"tenure.v1.Job"> & {
   cost?: JobCost | undefined;
 
   /**
-   * The authenticated identity behind the unverified `changed_by`. Empty if none was recorded, as below feature level 3.
+   * The authenticated identity behind the unverified `changed_by`. Empty if none was recorded.
    *
    * @generated from field: string changed_identity = 32;
    */
@@ -1103,7 +1101,7 @@ export type OccurrenceStep = Message<"tenure.v1.OccurrenceStep"> & {
   clusterMs: bigint;
 
   /**
-   * The authenticated identity behind the unverified `actor`. Empty if none was recorded, as below feature level 3.
+   * The authenticated identity behind the unverified `actor`. Empty if none was recorded.
    *
    * @generated from field: string identity = 12;
    */
@@ -1192,7 +1190,7 @@ export type ProgressEntry = Message<"tenure.v1.ProgressEntry"> & {
 
   /**
    * True if the effect was settled as completed without a result, or its result could not be stored.
-   * DedupService.ResolveRecord can still add one, from feature level 4 on.
+   * DedupService.ResolveRecord can still add one.
    *
    * @generated from field: bool lacks_result = 11;
    */
@@ -1239,7 +1237,7 @@ export type DoubtKind = Message<"tenure.v1.DoubtKind"> & {
   cause: DoubtCause;
 
   /**
-   * The cause of a hold of one call. It overrides `cause`, which is then LEFT_PATH, a value that older callers know.
+   * The cause of a hold of one call. It overrides `cause`, which is then LEFT_PATH.
    *
    * @generated from field: tenure.v1.DoubtCause call_hold = 3;
    */
@@ -1452,7 +1450,7 @@ export type Occurrence = Message<"tenure.v1.Occurrence"> & {
   cappedByUnconfirmed?: boolean | undefined;
 
   /**
-   * True while the occurrence waits for a budget. Unset by sidecars before 0.5.0.
+   * True while the occurrence waits for a budget.
    *
    * @generated from field: optional bool waits_for_budget = 50;
    */
@@ -1481,7 +1479,7 @@ export type Occurrence = Message<"tenure.v1.Occurrence"> & {
 
   /**
    * False only if the work is known not to have started: here, in another occurrence of its due time, or before a
-   * restore. A retry then needs no `repeat_at_most_once`. Unset by sidecars before 0.7.0; treat that as true.
+   * restore. A retry then needs no `repeat_at_most_once`.
    *
    * @generated from field: optional bool may_have_started = 54;
    */
@@ -1604,7 +1602,7 @@ export type RememberedKey = Message<"tenure.v1.RememberedKey"> & {
   inHistory: boolean;
 
   /**
-   * UNSPECIFIED if the occurrence left the history before feature level 7.
+   * UNSPECIFIED if none was recorded when the occurrence left the history.
    *
    * @generated from field: tenure.v1.OccurrenceState state = 6;
    */
@@ -1817,8 +1815,8 @@ export type Run = Message<"tenure.v1.Run"> & {
   sidecarStartedTrace: boolean;
 
   /**
-   * True if an earlier attempt at this occurrence used a 0.1.0 client. That client built the key of an effect by
-   * joining `idempotency_key` and the effect's name with a slash. This attempt must build its keys the same way.
+   * True if this attempt must build the key of an effect by joining `idempotency_key` and the effect's name with "/"
+   * instead of "-". A session without `ServeJobsRequest.plain_keys` has run the occurrence, or may continue it.
    *
    * @generated from field: bool slash_keys = 29;
    */
@@ -1854,7 +1852,7 @@ export type Run = Message<"tenure.v1.Run"> & {
   inDoubt?: Cost | undefined;
 
   /**
-   * The cluster's feature level, or 0 if the sidecar is older than 0.3.0. SaveStep and GetStep require level 3.
+   * The cluster's feature level.
    *
    * @generated from field: int32 feature_level = 33;
    */
@@ -1902,7 +1900,7 @@ export type Run = Message<"tenure.v1.Run"> & {
   hasPath: boolean;
 
   /**
-   * The revision at which `checkpoint` got its present content. 0 below feature level 4.
+   * The revision at which `checkpoint` got its present content. 0 if none was recorded.
    *
    * @generated from field: int64 checkpoint_revision = 41;
    */
@@ -1966,7 +1964,7 @@ export type ActionRequest = Message<"tenure.v1.ActionRequest"> & {
   arguments: string;
 
   /**
-   * The key of the effect's record, and its `Placement.job_scope`. Set these only if `Run.feature_level` is at least 5.
+   * The key of the effect's record, and its `Placement.job_scope`.
    *
    * @generated from field: string effect = 4;
    */
@@ -2244,8 +2242,7 @@ export type DeleteJobRequest = Message<"tenure.v1.DeleteJobRequest"> & {
   requestId: string;
 
   /**
-   * If true, the call runs all checks and reports the counts of a real deletion, but deletes nothing. A 0.1.0 sidecar
-   * ignores this field and deletes the job, so check the sidecar's version first.
+   * If true, the call runs all checks and reports the counts of a real deletion, but deletes nothing.
    *
    * @generated from field: bool dry_run = 6;
    */
@@ -2254,7 +2251,7 @@ export type DeleteJobRequest = Message<"tenure.v1.DeleteJobRequest"> & {
   /**
    * If true, agents cannot re-create the job by resending a definition that they have already sent (`from_code`). A
    * changed definition still creates the job, and so does ApplyJobs without `from_code`. This field is ignored unless
-   * the caller has at least the operator role and the feature level is at least 3.
+   * the caller has at least the operator role.
    *
    * @generated from field: bool block_definitions = 7;
    */
@@ -2263,7 +2260,7 @@ export type DeleteJobRequest = Message<"tenure.v1.DeleteJobRequest"> & {
   /**
    * If true, the job's content is erased too: its history, steps, calls and effect records, and the arguments in the
    * audit log. The job may already be deleted. The call fails while a run is active or an effect is in doubt. Requires
-   * the operator role and feature level 8.
+   * the operator role.
    *
    * @generated from field: bool erase = 8;
    */
@@ -2287,8 +2284,7 @@ export type DeleteJobResponse = Message<"tenure.v1.DeleteJobResponse"> & {
   revision: bigint;
 
   /**
-   * The number of waiting occurrences that were cancelled, and of runs that were interrupted. Below feature level 3,
-   * only a dry run sets them.
+   * The number of waiting occurrences that were cancelled, and of runs that were interrupted.
    *
    * @generated from field: optional int64 cancelled = 2;
    */
@@ -2351,8 +2347,7 @@ export type RollbackJobRequest = Message<"tenure.v1.RollbackJobRequest"> & {
   requestId: string;
 
   /**
-   * If true, the call runs all checks, changes nothing, and returns the job as it is. A 0.1.0 sidecar ignores this
-   * field and rolls the job back, so check the sidecar's version first.
+   * If true, the call runs all checks, changes nothing, and returns the job as it is.
    *
    * @generated from field: bool dry_run = 7;
    */
@@ -2549,7 +2544,7 @@ export type JobRevision = Message<"tenure.v1.JobRevision"> & {
   rolledBackTo: bigint;
 
   /**
-   * The authenticated identity behind the unverified `actor`. Empty if none was recorded, as below feature level 3.
+   * The authenticated identity behind the unverified `actor`. Empty if none was recorded.
    *
    * @generated from field: string identity = 7;
    */
@@ -2698,7 +2693,7 @@ export type DueTime = Message<"tenure.v1.DueTime"> & {
   clockChange: string;
 
   /**
-   * True if it stands for a local time that a clock change skips. Unset by sidecars before 0.7.0.
+   * True if it stands for a local time that a clock change skips.
    *
    * @generated from field: optional bool moved_from_gap = 5;
    */
@@ -2867,8 +2862,8 @@ export type TriggerJobOnceRequest = Message<"tenure.v1.TriggerJobOnceRequest"> &
   requestId: string;
 
   /**
-   * A repeat must have the same bytes, or it fails with RECORD_MISMATCH. Defaults to the job's current payload.
-   * From feature level 5 on, a JSON object or array may differ in its spacing and in the order of its keys.
+   * A repeat must have the same bytes, or it fails with RECORD_MISMATCH. Defaults to the job's current payload. A JSON
+   * object or array may differ in its spacing and in the order of its keys.
    *
    * @generated from field: optional bytes payload = 6;
    */
@@ -3208,7 +3203,7 @@ export type RetryOccurrenceRequest = Message<"tenure.v1.RetryOccurrenceRequest">
 
   /**
    * The key of a stored step. That step and all steps that were saved after it are dropped, so they run again. Effects
-   * are kept. Needs the operator role and feature level 4.
+   * are kept. Needs the operator role.
    *
    * @generated from field: string drop_from_step = 12;
    */
@@ -3216,8 +3211,8 @@ export type RetryOccurrenceRequest = Message<"tenure.v1.RetryOccurrenceRequest">
 
   /**
    * Instead of a retry, ends the delay of a deferral. During a run, the handler's own deferral at its end then has no
-   * delay. Any other occurrence is left unchanged, without an error. Agents may wake. Needs feature level 9, and
-   * excludes the three fields above. It ignores `attempt`: send -1, which every sidecar rejects in a plain retry.
+   * delay. Any other occurrence is left unchanged, without an error. Agents may wake. Excludes the three fields above,
+   * and ignores `attempt`.
    *
    * @generated from field: bool wake = 13;
    */
@@ -3340,7 +3335,7 @@ export type ListOccurrencesRequest = Message<"tenure.v1.ListOccurrencesRequest">
 
   /**
    * Lists only the occurrences that TriggerJobOnce has created for this key. Unless the caller is a viewer, whole
-   * consecutive words or numbers of a key match too, in any case, if it was used at feature level 5 or later.
+   * consecutive words or numbers of a key match too, in any case, unless it was stored before feature level 5.
    *
    * @generated from field: string trigger_key = 11;
    */
@@ -3354,7 +3349,7 @@ export type ListOccurrencesRequest = Message<"tenure.v1.ListOccurrencesRequest">
   newestFirst: boolean;
 
   /**
-   * Leaves out the successes that have no effects not done and were never retried by command. Since 0.7.0.
+   * Leaves out the successes that have no effects not done and were never retried by command.
    *
    * @generated from field: bool omit_plain_successes = 13;
    */
@@ -3481,14 +3476,14 @@ export type ExplainOccurrenceResponse = Message<"tenure.v1.ExplainOccurrenceResp
   read?: ReadInfo | undefined;
 
   /**
-   * `explanation` without what the occurrence's state, error and attempts show. Unset by sidecars before 0.7.0.
+   * `explanation` without what the occurrence's state, error and attempts show.
    *
    * @generated from field: optional string brief_explanation = 7;
    */
   briefExplanation?: string | undefined;
 
   /**
-   * True if the explained occurrence, or the one that blocks it, lacks a free slot. Unset by sidecars before 0.7.0.
+   * True if the explained occurrence, or the one that blocks it, lacks a free slot.
    *
    * @generated from field: optional bool waits_for_slot = 8;
    */
@@ -3627,15 +3622,26 @@ export type ServeJobsRequest = Message<"tenure.v1.ServeJobsRequest"> & {
   requestId: string;
 
   /**
-   * Set if the client honours `Run.slash_keys`.
+   * A new client sets this in every request, and builds the key of an effect as `Run.idempotency_key` + "-" + the
+   * effect's name. It uses "/" instead of "-" if `Run.slash_keys` is set, or if the idempotency key contains a "/".
+   *
+   * Unset means that the client always uses "/", as release 0.1.0 did. Occurrences that start while such a session
+   * serves their job get `slash_keys`, on every worker. The session is never assigned an occurrence that has started
+   * with "-", because it would repeat its effects. That occurrence waits for another session until its starting
+   * deadline, and is then held for review.
    *
    * @generated from field: bool plain_keys = 6;
    */
   plainKeys: boolean;
 
   /**
-   * Set if the client meets requirement 17, and `SwitchesChanged.feature_level` is at least 4. This also covers the
-   * runs that the session obtains with ClaimRun.
+   * Set this in every request if the client meets requirement 17 in docs/reference/protocol.md, and never otherwise. It
+   * also covers the runs that the session obtains with ClaimRun, so a client that only claims calls ServeJobs with 0
+   * slots first.
+   *
+   * Unset means that the client ignores recorded paths. The session then gets no occurrence that has one, as after an
+   * effect with `Placement.decorated` or a request to approve an action. That occurrence waits for another session
+   * until its starting deadline, and is then held for review.
    *
    * @generated from field: bool follows_paths = 7;
    */
@@ -3866,7 +3872,7 @@ export type SaveStepRequest = Message<"tenure.v1.SaveStepRequest"> & {
   /**
    * If set, `result` is this page of the occurrence's journal (requirement 17), counted from 1. GetStep finds it under
    * `key`. A page is not listed as a step, is no progress, and is evicted but never dropped. Page 1 with new content
-   * replaces all pages. Set this field only if `Run.feature_level` is at least 5.
+   * replaces all pages.
    *
    * @generated from field: int32 journal_page = 12;
    */
@@ -3923,7 +3929,7 @@ export type GetStepRequest = Message<"tenure.v1.GetStepRequest"> & {
 
   /**
    * Also return a page of the occurrence's steps, oldest first, after skipping this many. If `key` is in the journal,
-   * `page` and `step_count` cover the journal instead. Set this field only if `Run.feature_level` is at least 5.
+   * `page` and `step_count` cover the journal instead.
    *
    * @generated from field: optional int32 page_start = 5;
    */
@@ -3997,7 +4003,7 @@ export type GetStepResponse = Message<"tenure.v1.GetStepResponse"> & {
   savedMs: bigint;
 
   /**
-   * The number of steps that the occurrence had saved before this one. 0 below feature level 4.
+   * The number of steps that the occurrence had saved before this one. 0 if none was recorded.
    *
    * @generated from field: int64 position = 4;
    */
@@ -4127,14 +4133,12 @@ export type Call = Message<"tenure.v1.Call"> & {
   hasResult: boolean;
 
   /**
-   * Set this field only if `Run.feature_level` is at least 5.
-   *
    * @generated from field: tenure.v1.CallNotice notice = 16;
    */
   notice: CallNotice;
 
   /**
-   * With CALL_NOTICE_MERGED: the effect's author has given it a key. Set this only from feature level 7 on.
+   * With CALL_NOTICE_MERGED: the effect's author has given it a key.
    *
    * @generated from field: bool keyed = 17;
    */
@@ -4267,15 +4271,13 @@ export type CompleteRunRequest = Message<"tenure.v1.CompleteRunRequest"> & {
   inDoubt?: Cost | undefined;
 
   /**
-   * Set this only if `Run.feature_level` is at least 4.
-   *
    * @generated from field: tenure.v1.ResultType result_type = 10;
    */
   resultType: ResultType;
 
   /**
    * Repeats up to 30 calls that have a notice, in case their own report is lost or late. Their texts have at most
-   * 30,000 bytes. Set this only if `Run.feature_level` is at least 7.
+   * 30,000 bytes.
    *
    * @generated from field: repeated tenure.v1.Call calls = 11;
    */
@@ -4413,8 +4415,8 @@ export type FailRunRequest = Message<"tenure.v1.FailRunRequest"> & {
 
   /**
    * If set, the occurrence waits until all these actions are decided, and the attempt does not count. At most 1,000
-   * actions and 800,000 bytes, keys and functions included. An occurrence can ask for 5,000 actions in all. Decided keys
-   * are not asked again. If no other key remains, or below feature level 4, the report is an ordinary failure.
+   * actions and 800,000 bytes, keys and functions included. An occurrence can ask for 5,000 actions in all. Decided
+   * keys are not asked again. If no other key remains, the report is an ordinary failure.
    *
    * @generated from field: repeated tenure.v1.ActionRequest actions = 16;
    */
@@ -4422,18 +4424,17 @@ export type FailRunRequest = Message<"tenure.v1.FailRunRequest"> & {
 
   /**
    * Set if the attempt has only replayed, and the next one will do the work, such as trying caught errors again. The
-   * attempt does not count, and the next one starts at once. Set this field only if `Run.feature_level` is at least 5.
-   * It is ignored after 25 such attempts in a row, and for the first attempt of an at-most-once occurrence.
+   * attempt does not count, and the next one starts at once. It is ignored after 25 such attempts in a row, and for the
+   * first attempt of an at-most-once occurrence.
    *
    * @generated from field: bool replayed_errors = 17;
    */
   replayedErrors: boolean;
 
   /**
-   * Set together with `worker_stopped` and `retryable` if a stopping worker has ended the attempt between two calls. The
-   * attempt counts against no limit and costs only `spent`. The next one starts at once. First call ServeJobs with no
-   * slots: the field is ignored while the session takes runs, and for an at-most-once job.
-   * Set this field only if `Run.feature_level` is at least 5.
+   * Set together with `worker_stopped` and `retryable` if a stopping worker has ended the attempt between two calls.
+   * The attempt counts against no limit and costs only `spent`. The next one starts at once. First call ServeJobs with
+   * no slots: the field is ignored while the session takes runs, and for an at-most-once job.
    *
    * @generated from field: bool handed_over = 18;
    */
@@ -4442,7 +4443,6 @@ export type FailRunRequest = Message<"tenure.v1.FailRunRequest"> & {
   /**
    * Set together with `not_now` if a model provider has failed, which the request itself may have caused. Once such
    * deferrals have lasted for the job's starting deadline, the report is an ordinary failure.
-   * Set this field only if `Run.feature_level` is at least 5.
    *
    * @generated from field: bool provider_failed = 19;
    */
@@ -4590,10 +4590,10 @@ export type InterruptRunRequest = Message<"tenure.v1.InterruptRunRequest"> & {
   requestId: string;
 
   /**
-   * Instead of `run_id`: the occurrence to cancel, whether it runs or waits. Its approval requests are withdrawn, and an
-   * effect that has started may finish within `interrupt_grace_ms`. With an effect in doubt, the occurrence is held, and
-   * ends cancelled once the doubt is settled. A finished occurrence is returned as it is. Requires feature level 8.
-   * A hold for an unknown outcome, as after a restore, stays until an operator resolves it.
+   * Instead of `run_id`: the occurrence to cancel, whether it runs or waits. Its approval requests are withdrawn, and
+   * an effect that has started may finish within `interrupt_grace_ms`. With an effect in doubt, the occurrence is held,
+   * and ends cancelled once the doubt is settled. A finished occurrence is returned as it is. A hold for an unknown
+   * outcome, as after a restore, stays until an operator resolves it.
    *
    * @generated from field: string job = 6;
    */
@@ -5568,16 +5568,15 @@ export enum CallNotice {
   STATE_NOT_RESTORED = 5,
 
   /**
-   * The effect has ended inside an open transaction. Below feature level 7, and in the calls of a story, this is
-   * STATE_NOT_RESTORED.
+   * The effect has ended inside an open transaction. In the calls of a story, this is STATE_NOT_RESTORED.
    *
    * @generated from enum value: CALL_NOTICE_IN_TRANSACTION = 6;
    */
   IN_TRANSACTION = 6,
 
   /**
-   * A process has outlived its command, and had to be killed. `detail` names its program. Set this only from feature
-   * level 7 on. A story has it only in `notices`.
+   * A process has outlived its command, and had to be killed. `detail` names its program. A story has it only in
+   * `notices`.
    *
    * @generated from enum value: CALL_NOTICE_LEFTOVER_PROCESS = 7;
    */
@@ -5711,8 +5710,7 @@ export const JobService: GenService<{
     output: typeof TriggerJobResponseSchema;
   },
   /**
-   * Triggers a job unless the key has already done so. Requires feature level 4. This is a method of its own because
-   * release 0.1.0 would ignore a key in TriggerJobRequest.
+   * Triggers a job unless the key has already done so.
    *
    * @generated from rpc tenure.v1.JobService.TriggerJobOnce
    */
@@ -5744,7 +5742,7 @@ export const JobService: GenService<{
   /**
    * Gives new attempts to an occurrence that ended without success. The occurrence keeps its idempotency key, payload,
    * checkpoint, steps and effects. Agents may retry failed and missed occurrences. Retrying an occurrence in any other
-   * state needs the operator role. Requires feature level 3, and level 5 for a success with effects not done. Audited.
+   * state needs the operator role. Audited.
    *
    * @generated from rpc tenure.v1.JobService.RetryOccurrence
    */
@@ -5814,8 +5812,7 @@ export const JobService: GenService<{
     output: typeof CheckpointRunResponseSchema;
   },
   /**
-   * Stores the result of a step for later attempts at the same occurrence. The first stored result wins. Requires
-   * feature level 3.
+   * Stores the result of a step for later attempts at the same occurrence. The first stored result wins.
    *
    * @generated from rpc tenure.v1.JobService.SaveStep
    */
@@ -5835,8 +5832,7 @@ export const JobService: GenService<{
     output: typeof GetStepResponseSchema;
   },
   /**
-   * Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs. Requires
-   * feature level 4.
+   * Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs.
    *
    * @generated from rpc tenure.v1.JobService.ReportCalls
    */

@@ -328,8 +328,6 @@ export type AcquireLeaseRequest = Message<"tenure.v1.AcquireLeaseRequest"> & {
    * Declares an election, also if the session already holds the lease. The lease stays a plain one if its capacity is
    * not 1, or if the cluster has too many elections.
    *
-   * This field and the next have no effect below feature level 6, and sidecars before 0.6.0 reject them.
-   *
    * @generated from field: tenure.v1.ElectionSpec election = 10;
    */
   election?: ElectionSpec | undefined;
@@ -390,8 +388,8 @@ export type AcquireLeaseResponse = Message<"tenure.v1.AcquireLeaseResponse"> & {
   remainingMs: bigint;
 
   /**
-   * Unset if the checkpoint is UNKNOWN: for a plain lease, and below feature level 7. Do not start from the beginning
-   * then. A holder that got its lease without this response acquires it again to read the checkpoint.
+   * Unset if the checkpoint is UNKNOWN, as for a plain lease. Do not start from the beginning then. A holder that got
+   * its lease without this response acquires it again to read the checkpoint.
    *
    * @generated from field: tenure.v1.LeaseCheckpoint checkpoint = 6;
    */
@@ -533,8 +531,7 @@ export type ReleaseLeaseRequest = Message<"tenure.v1.ReleaseLeaseRequest"> & {
   reason: string;
 
   /**
-   * For the holder of an election: why its term ended, and at most 1,024 bytes of its error. Sidecars before 0.6.0
-   * reject both fields, and those before 0.7.0 reject TERM_END_SESSION_EXPIRED.
+   * For the holder of an election: why its term ended, and at most 1,024 bytes of its error.
    *
    * @generated from field: tenure.v1.TermEnd end = 8;
    */
@@ -618,8 +615,7 @@ export type TransferLeaseRequest = Message<"tenure.v1.TransferLeaseRequest"> & {
 
   /**
    * If the holder has set `steps_down`, ask it to stop, and transfer when it releases the lease or after this long. The
-   * call returns then. At most 3,600,000. A holder's own transfer ignores it, and so does a cluster below feature
-   * level 6. Sidecars before 0.6.0 reject this field.
+   * call returns then. At most 3,600,000. A holder's own transfer ignores it.
    *
    * @generated from field: int64 stop_timeout_ms = 9;
    */
@@ -1059,7 +1055,7 @@ export const LeaseService: GenService<{
   },
   /**
    * Stores the state of an election's leader, such as an offset. Each later grant delivers it. Requires the current
-   * fencing token, and feature level 7. Fails with ELECTION_NOT_FOUND for a plain lease.
+   * fencing token. Fails with ELECTION_NOT_FOUND for a plain lease.
    *
    * An election with a checkpoint keeps the capacity 1, and stays until it is retired.
    *

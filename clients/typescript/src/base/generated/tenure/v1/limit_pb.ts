@@ -125,7 +125,7 @@ export type Limit = Message<"tenure.v1.Limit"> & {
   trustedTenants: string[];
 
   /**
-   * The authenticated identity behind the unverified `held_by`. Empty if none was recorded, as below feature level 3.
+   * The authenticated identity behind the unverified `held_by`. Empty if none was recorded.
    *
    * @generated from field: string held_identity = 13;
    */

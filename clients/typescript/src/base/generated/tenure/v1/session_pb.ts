@@ -258,8 +258,8 @@ export type RenewSessionResponse = Message<"tenure.v1.RenewSessionResponse"> & {
   grantedLeases: LeaseGranted[];
 
   /**
-   * False if the lists above may be incomplete, because the sidecar has just started or runs release 0.1.0. In that
-   * case, verify your leases and runs with CheckLease and GetRun.
+   * False if the lists above may be incomplete, because the sidecar has just started. In that case, verify your leases
+   * and runs with CheckLease and GetRun.
    *
    * @generated from field: bool told_all = 6;
    */
@@ -301,7 +301,7 @@ export type CloseSessionRequest = Message<"tenure.v1.CloseSessionRequest"> & {
 
   /**
    * Set if the client has abandoned the session because it could not renew it in time. Its terms then end with
-   * TERM_END_SESSION_EXPIRED. No effect below feature level 7, and sidecars before 0.7.0 reject this field.
+   * TERM_END_SESSION_EXPIRED.
    *
    * @generated from field: bool expired = 4;
    */
@@ -769,8 +769,8 @@ export type Operation = Message<"tenure.v1.Operation"> & {
     case: "reportCalls";
   } | {
     /**
-     * These two need release 0.9.0, which feature level 9 implies. `list_budgets` requires a `name`. If `set_budget` has
-     * a `request_id`, that identifies it instead of the operation's id, so a unary call can repeat it safely.
+     * `list_budgets` requires a `name`. If `set_budget` has a `request_id`, that identifies it instead of the
+     * operation's id, so a unary call can repeat it safely.
      *
      * @generated from field: tenure.v1.ListBudgetsRequest list_budgets = 52;
      */
@@ -953,7 +953,7 @@ export type KeepAliveAck = Message<"tenure.v1.KeepAliveAck"> & {
 
   /**
    * When the client SENT this keepalive, cluster time was at most this. Use it to convert the deadlines of runs to the
-   * client's clock (requirement 1). 0 if the sidecar is older than 0.3.0.
+   * client's clock (requirement 1).
    *
    * @generated from field: int64 cluster_ms = 3;
    */
@@ -1268,8 +1268,7 @@ export type StepDown = Message<"tenure.v1.StepDown"> & {
   token: bigint;
 
   /**
-   * The time at which the lease is transferred even if its holder has not stopped, in milliseconds of cluster time. 0 if
-   * the sidecar is older than 0.7.0.
+   * The time at which the lease is transferred even if its holder has not stopped, in milliseconds of cluster time.
    *
    * @generated from field: int64 deadline_ms = 3;
    */
@@ -1338,7 +1337,7 @@ export type RunInterrupted = Message<"tenure.v1.RunInterrupted"> & {
   graceMs: bigint;
 
   /**
-   * The end of the grace period, in milliseconds of cluster time. 0 if the sidecar is older than 0.3.0.
+   * The end of the grace period, in milliseconds of cluster time.
    *
    * @generated from field: int64 deadline_ms = 6;
    */
@@ -1424,7 +1423,7 @@ export type SwitchesChanged = Message<"tenure.v1.SwitchesChanged"> & {
   killEpoch: bigint;
 
   /**
-   * The cluster's feature level, or 0 if the sidecar is older than 0.4.0. The message is also sent when the level rises.
+   * The cluster's feature level. The message is also sent when the level rises.
    *
    * @generated from field: int32 feature_level = 3;
    */
@@ -1582,8 +1581,6 @@ export const NodeDrainingSchema: GenMessage<NodeDraining> = /*@__PURE__*/
  */
 export enum DisconnectRule {
   /**
-   * The sidecar runs release 0.1.0 or 0.2.0, and may shorten the session without being asked.
-   *
    * @generated from enum value: DISCONNECT_RULE_UNSPECIFIED = 0;
    */
   UNSPECIFIED = 0,
@@ -1653,7 +1650,7 @@ export const SessionService: GenService<{
     output: typeof CloseSessionResponseSchema;
   },
   /**
-   * Replaces the list of the session's stalls, which operators see. It needs feature level 6.
+   * Replaces the list of the session's stalls, which operators see.
    *
    * @generated from rpc tenure.v1.SessionService.ReportStalls
    */

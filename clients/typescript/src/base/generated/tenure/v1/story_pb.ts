@@ -511,7 +511,7 @@ export type Story = Message<"tenure.v1.Story"> & {
   briefExplanation: string;
 
   /**
-   * `advice` without the retry from a step. Unset by sidecars before 0.7.0, whose stories have no brief forms.
+   * `advice` without the retry from a step.
    *
    * @generated from field: optional string brief_advice = 32;
    */

@@ -159,7 +159,7 @@ export type Switch = Message<"tenure.v1.Switch"> & {
   cancelled: bigint;
 
   /**
-   * The authenticated identity behind the unverified `end_actor`. Empty if none was recorded, as below feature level 3.
+   * The authenticated identity behind the unverified `end_actor`. Empty if none was recorded.
    *
    * @generated from field: string end_identity = 24;
    */
@@ -235,8 +235,7 @@ export type SetSwitchRequest = Message<"tenure.v1.SetSwitchRequest"> & {
   reasonForSwitchId: string;
 
   /**
-   * If true, the call runs all checks, changes nothing, and returns only the revision. A 0.1.0 sidecar ignores this
-   * field and sets the switch, so check the sidecar's version first.
+   * If true, the call runs all checks, changes nothing, and returns only the revision.
    *
    * @generated from field: bool dry_run = 10;
    */
@@ -318,8 +317,7 @@ export type ClearSwitchRequest = Message<"tenure.v1.ClearSwitchRequest"> & {
   tenant: string;
 
   /**
-   * If true, the call runs all checks, changes nothing, and returns only the revision. A 0.1.0 sidecar ignores this
-   * field and clears the switch, so check the sidecar's version first.
+   * If true, the call runs all checks, changes nothing, and returns only the revision.
    *
    * @generated from field: bool dry_run = 6;
    */
@@ -348,7 +346,7 @@ export type ClearSwitchResponse = Message<"tenure.v1.ClearSwitchResponse"> & {
   revision: bigint;
 
   /**
-   * The number of waiting occurrences in scope that no switch blocks any more. Unset below feature level 3.
+   * The number of waiting occurrences in scope that no switch blocks any more.
    *
    * @generated from field: optional int64 continued = 3;
    */
@@ -518,7 +516,7 @@ export enum SwitchScope {
   TENANT = 2,
 
   /**
-   * One job. From feature level 5, a name that no job has selects a lease that is in use or was used recently.
+   * One job. A name that no job has selects a lease that is in use or was used recently.
    *
    * @generated from enum value: SWITCH_SCOPE_JOB = 3;
    */

@@ -518,8 +518,8 @@ export const TenantService: GenService<{
     output: typeof SetTenantHooksResponseSchema;
   },
   /**
-   * Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s.
-   * The outcome of each message is in the response. Since 0.3.0.
+   * Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s. The
+   * outcome of each message is in the response.
    *
    * @generated from rpc tenure.v1.TenantService.TestHooks
    */

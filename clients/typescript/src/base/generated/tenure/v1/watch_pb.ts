@@ -106,7 +106,7 @@ export type Event = Message<"tenure.v1.Event"> & {
   count: bigint;
 
   /**
-   * The authenticated identity behind the unverified `actor`. Empty if none was recorded, as below feature level 3.
+   * The authenticated identity behind the unverified `actor`. Empty if none was recorded.
    *
    * @generated from field: string identity = 17;
    */
