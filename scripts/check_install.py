@@ -4,7 +4,7 @@ Arguments choose among these installations. tests/typescript/test_package.py che
 
 * `readme`: the README's install commands as pasted, with the newest dependencies.
 * `tutorial`: the same, followed by the whole tutorial instead.
-* `upgrade`: the project of release 0.7.0's README, upgraded as the manual says.
+* `upgrade`: the project of release 0.7.0's README, upgraded as the changelog says.
 * `again`, `uv`: the README's commands for pip or for uv, pasted for two projects and once more for the first.
 * `dist`: a rehearsal of `make release` in a clone, which lacks new files until you `git add` them. uv installs its
   wheels with the oldest dependencies, and pip and pipx install the two packages apart, from its tag at a git URL.
@@ -165,7 +165,7 @@ def check_upgrade(home: Path) -> None:
     run(["git", "clone", "--shared", "--no-checkout", ROOT, old], ROOT)
     run(["git", "checkout", RELEASES["0.7.0"]], old)
     install(old, next(part.text for part in parts(old / "README.md") if "pip install" in part.text), {})
-    check(copy_checkout(home), block("reference/mixed-releases.md", "pip uninstall") + " && rm -r .venv/tools", {})
+    check(copy_checkout(home), block("../CHANGELOG.md", "pip uninstall") + " && rm -r .venv/tools", {})
 
 
 def check_two_projects(home: Path, commands: str, environment: Mapping[str, object]) -> None:

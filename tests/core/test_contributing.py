@@ -81,7 +81,7 @@ def test_example_uses_unassigned_tags_and_numbers() -> None:
     assert not numbers(r"tag=(\d+)") & {kind.__struct_config__.tag for kind in get_args(commands.AnyCommand)}
     assert not numbers(r"^\+ +[A-Z]+_[A-Z_]+ = (\d+)") & set(Reason)
     assert numbers(r"Table\((\d+)") == {sum(isinstance(each, Table) for each in Machine().collect_state())}
-    assert numbers(r"STOCKS = (\d+)") == {levels.LEVEL + 1}
+    assert numbers(r"STOCKS = (\d+)") == {levels.LEVEL}
 
 
 @pytest.mark.process

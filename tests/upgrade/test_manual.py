@@ -9,18 +9,18 @@ import sys
 from pathlib import Path
 
 import pytest
-import tenure
 
 from chaos.sim import releases
-from sidecar.core.kernel.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED
 from sidecar.version import VERSION
 from tests.docs.page import block
 from tests.support.waiting import eventually
-from tests.upgrade.cluster import NODES, NOW, STOP_S, cluster
+from tests.upgrade.cluster import NODES, NOW, STOP_S, Cluster, cluster
 
 pytestmark = pytest.mark.process
 
 OLD = releases.LATEST
+JOBS = "jobs:\n  - {name: mail, schedule: manual, owner: tests, runbook_url: 'https://runbooks.test/mail'}\n"
 
 
 async def paste(commands: str, release: releases.Release, directory: Path, address: str = "") -> str:
@@ -40,51 +40,87 @@ async def paste(commands: str, release: releases.Release, directory: Path, addre
     return output.decode()
 
 
-@pytest.mark.parametrize("names", [NODES[:1], NODES], ids=["one", "three"])
-async def test_documented_upgrade_keeps_queued_work(names: tuple[str, ...], tmp_path: Path) -> None:
-    old = releases.get(OLD)
-    installed = dict.fromkeys(names, old)
-    async with cluster(tmp_path / "c", names) as nodes:
+class Operator:
+    """Pastes commands on the nodes, each with the CLI of the release that is installed there."""
 
-        async def run(commands: str, node: str = "n1") -> str:
-            return await paste(commands, installed[node], tmp_path, nodes.address(node))
+    def __init__(self, nodes: Cluster, release: releases.Release, directory: Path) -> None:
+        self.nodes = nodes
+        self.installed = dict.fromkeys(nodes.nodes, release)
+        self._directory = directory
 
-        async def run_on_all(commands: str) -> list[str]:
-            return await asyncio.gather(*(run(commands, node) for node in names))
+    async def run(self, commands: str, node: str = "n1") -> str:
+        return await paste(commands, self.installed[node], self._directory, self.nodes.address(node))
 
-        async def digests_agree() -> bool:
-            return len(set(await run_on_all(block("reference/mixed-releases.md", "cluster digest")))) == 1
+    async def run_on_all(self, commands: str) -> list[str]:
+        return await asyncio.gather(*(self.run(commands, node) for node in self.nodes.nodes))
 
-        async def install(node: str, release: releases.Release) -> None:
-            await nodes.stop(node)
-            await nodes.launch(node, release)
-            installed[node] = release
-            output = await run(block("operate/upgrade.md", "health --ready"), node)
+    async def start_with_queued_work(self) -> None:
+        old = self.installed["n1"]
+        await self.nodes.start_all(old)
+        assert old.name in await self.run("tenure --version")
+
+        async def has_its_level() -> bool:
+            return (await self.nodes.status("n1")).feature_level.level == releases.level_of(old.name)
+
+        await eventually(has_its_level, STOP_S, "the new cluster has raised its level")
+        (self._directory / "jobs.yaml").write_text(JOBS)
+        await self.run("tenure job apply -f jobs.yaml; tenure job trigger mail --key order-1 --reason test")
+
+    async def save(self) -> None:
+        snapshot, backup = block("operate/upgrade.md", "backup save").splitlines()
+        assert all("snapshot of index" in output for output in await self.run_on_all(snapshot))
+        await self.run(backup)
+        await self.run("tenure backup verify before-upgrade.backup")
+
+    async def install(self, names: tuple[str, ...], release: releases.Release) -> None:
+        await asyncio.gather(*map(self.nodes.stop, names))
+        for node in names:
+            await self.nodes.launch(node, release)
+            self.installed[node] = release
+        for node in names:
+            output = await self.run(block("operate/upgrade.md", "health --ready"), node)
             assert [node, release.version] in [line.split()[:2] for line in output.splitlines()], output
 
-        await nodes.start_all(old)
-        assert OLD in await run("tenure --version")
-        async with tenure.connect(nodes.address("n1")) as client:
-            await client.apply_job("mail", owner="tests", runbook_url="https://runbooks.test/mail")
-        await run("tenure job trigger mail --key order-1 --reason test; tenure drain mail --reason test")
+    async def finish(self) -> None:
+        assert f"level     {OLDEST_SERVED}," in await self.run("tenure cluster upgrade")
+        assert f"feature level {LEVEL}," in await self.run(block("operate/upgrade.md", "--finish"))
+        await self.nodes.agree()
+        assert "pending" in (await self.run("tenure job occurrences mail --key order-1 --json")).lower()
 
-        assert "drain" in await run(block("reference/mixed-releases.md", "switch ls").replace("JOB", "mail"))
-        assert "mail" not in await run("tenure switch ls")
-        await eventually(digests_agree, STOP_S, "all nodes print one digest")
-        snapshot, backup = block("operate/upgrade.md", "backup save").splitlines()
-        assert all("snapshot of index" in output for output in await run_on_all(snapshot))
-        await run(backup)
-        await run("tenure backup verify before-upgrade.backup")
 
-        await install("n1", NOW)
-        await run(snapshot)
-        await install("n1", old)
+@pytest.mark.parametrize("names", [NODES[:1], NODES], ids=["one", "three"])
+async def test_rolling_upgrade_keeps_queued_work(names: tuple[str, ...], tmp_path: Path) -> None:
+    old = releases.get(OLD)
+    async with cluster(tmp_path / "c", names) as nodes:
+        operator = Operator(nodes, old, tmp_path)
+        await operator.start_with_queued_work()
+        await operator.save()
+
+        await operator.install(("n1",), NOW)
+        await operator.run("tenure cluster snapshot")
+        await operator.install(("n1",), old)
         for node in names:
-            await install(node, NOW)
-        finish = block("operate/upgrade.md", "--finish")
-        assert f"feature level {LEVEL}," in await run(finish)
-        await nodes.agree()
-        assert "pending" in (await run("tenure job occurrences mail --key order-1 --json")).lower()
+            await operator.install((node,), NOW)
+        await operator.finish()
+
+
+@pytest.mark.parametrize("names", [NODES[:1], NODES], ids=["0.5.0-one", "0.5.0-three"])
+async def test_upgrade_with_all_nodes_stopped_keeps_drained_work(names: tuple[str, ...], tmp_path: Path) -> None:
+    async with cluster(tmp_path / "c", names) as nodes:
+        operator = Operator(nodes, releases.get("0.5.0"), tmp_path)
+        await operator.start_with_queued_work()
+        await operator.run("tenure drain mail --reason test")
+
+        async def digests_agree() -> bool:
+            return len(set(await operator.run_on_all("tenure cluster digest"))) == 1
+
+        assert "drain" in await operator.run(block("operate/upgrade.md", "switch ls").replace("JOB", "mail"))
+        assert "mail" not in await operator.run("tenure switch ls")
+        await eventually(digests_agree, STOP_S, "all nodes print one digest")
+        await operator.save()
+
+        await operator.install(names, NOW)
+        await operator.finish()
 
 
 async def test_documented_edit_changes_only_the_image(tmp_path: Path) -> None:
