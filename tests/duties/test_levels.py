@@ -7,13 +7,14 @@ from typing import NamedTuple
 import pytest
 
 from sidecar.consensus.versions import VoterVersion
-from sidecar.core.commands import OpenSession, SetLevel
-from sidecar.core.kernel.levels import LEVEL, RELEASES
-from sidecar.duties.levels import Levels
+from sidecar.core.commands import SetLevel
+from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED, RELEASES
+from sidecar.duties.levels import BOOTSTRAP_ENTRIES_MAX, Levels
 from tests.support.proposing import ProposingCluster, ProposingHost
 
 DAY_MS = 86_400_000
-NEW = RELEASES[2]
+OLD = VoterVersion(OLDEST_SERVED, RELEASES[OLDEST_SERVED])
+NEW = VoterVersion(LEVEL, RELEASES[LEVEL])
 
 
 class Status(NamedTuple):
@@ -29,12 +30,15 @@ class Told:
 
     def __init__(self, host: ProposingHost) -> None:
         self._host = host
-        self.versions = {"n1": VoterVersion(2, NEW), "n2": VoterVersion(2, NEW), "n3": VoterVersion(2, NEW)}
+        self.versions = dict.fromkeys(host.cluster.names, NEW)
         self.common_for_ms = 0
         self.away: str | None = None
 
     def is_leader(self) -> bool:
         return self._host.node is not None and self._host.node.is_leader()
+
+    def is_current_leader(self) -> bool:
+        return self._host.node is not None and self._host.node.is_current_leader()
 
     def status(self) -> Status:
         assert self._host.node is not None
@@ -49,12 +53,15 @@ class Upgrading:
 
     def __init__(self, *, used: bool = True) -> None:
         self.cluster = ProposingCluster()
-        self.host = self.cluster.lead()
-        if used:  # by a release that knew no levels
+        if used:
             for _ in range(3):
-                self.cluster.await_call(self.host.submit(OpenSession(tenant="default", suffix="a")))
-        self.node = Told(self.host)
-        self.duty = Levels(self.host.proposer, self.node, self.cluster.clock, DAY_MS, identity="a")
+                self.cluster.open_session(self.cluster.lead())
+        self.attach(self.cluster.lead())
+
+    def attach(self, host: ProposingHost) -> None:
+        self.host = host
+        self.node = Told(host)
+        self.duty = Levels(host.proposer, self.node, self.cluster.clock, DAY_MS, "name", identity="a")
         self.duty.attach(lambda when_s: None)
 
     def level(self) -> int:
@@ -71,41 +78,39 @@ def upgrading() -> Upgrading:
 
 def test_level_rises_a_day_after_all_voters_support_it(upgrading: Upgrading) -> None:
     upgrading.node.common_for_ms = DAY_MS - 1
-    assert upgrading.level() == 1
+    assert upgrading.level() == OLD.level
     upgrading.node.common_for_ms = DAY_MS
-    assert upgrading.level() == 2
+    assert upgrading.level() == NEW.level
     feature = upgrading.host.machine.feature
-    assert (feature.release, feature.actor) == (NEW, "the leader") and feature.reason
+    assert (feature.release, feature.actor) == (NEW.release, "the leader") and feature.reason
     upgrading.cluster.agree()
 
 
-def test_an_existing_cluster_gets_its_identity_at_level_three(upgrading: Upgrading) -> None:
-    upgrading.node.common_for_ms = DAY_MS
-    assert (upgrading.level(), upgrading.level(), upgrading.host.machine.cluster_identity) == (2, 2, "")
-    upgrading.node.versions = dict.fromkeys(upgrading.node.versions, VoterVersion(3, "0.3.0"))
-    assert (upgrading.level(), upgrading.level(), upgrading.host.machine.cluster_identity) == (3, 3, "a")
+def test_name_and_identity_do_not_wait_for_the_upgrade(upgrading: Upgrading) -> None:
+    machine = upgrading.host.machine
+    assert (upgrading.level(), machine.is_named, machine.cluster_identity) == (OLD.level, True, "a")
     upgrading.cluster.agree()
 
 
 def test_old_or_silent_voter_blocks_level_increase(upgrading: Upgrading) -> None:
     upgrading.node.common_for_ms = 10 * DAY_MS
     for behind, said in (
-        (VoterVersion(1, ""), "n2 (0.1.0, level 1)"),
+        (OLD, f"n2 ({OLD.release}, level {OLD.level})"),
         (VoterVersion(0, ""), "n2 (not heard yet)"),
     ):
         upgrading.node.versions["n2"] = behind
-        assert upgrading.level() == 1
-        assert upgrading.duty.behind(2) == [said]
-        assert said in upgrading.duty.why_not_enabled(2) and NEW in upgrading.duty.why_not_enabled(2)
+        assert upgrading.level() == OLD.level
+        assert upgrading.duty.behind(LEVEL) == [said]
+        assert said in upgrading.duty.why_not_enabled(LEVEL) and NEW.release in upgrading.duty.why_not_enabled(LEVEL)
 
 
 def test_level_increase_waits_for_unreachable_voter(upgrading: Upgrading) -> None:
     """It may come back with the older release."""
     upgrading.node.common_for_ms = DAY_MS
     upgrading.node.away = next(iter(upgrading.node.status().peers))
-    assert upgrading.level() == 1
+    assert upgrading.level() == OLD.level
     upgrading.node.away = None
-    assert upgrading.level() == 2
+    assert upgrading.level() == NEW.level
 
 
 def test_a_follower_proposes_nothing(upgrading: Upgrading) -> None:
@@ -117,34 +122,58 @@ def test_a_follower_proposes_nothing(upgrading: Upgrading) -> None:
     duty.attach(lambda when_s: None)
     duty.poll()
     upgrading.cluster.run(500)
-    assert follower.machine.level == 1
+    assert follower.machine.level == OLD.level
     told = duty.upgrade()
-    assert told is not None and told.level == 2 and told.finishes_wall_ms > 0
+    assert told is not None and told.level == NEW.level and told.finishes_wall_ms > 0
 
 
 def test_new_cluster_starts_at_highest_level() -> None:
-    assert Upgrading(used=False).level() == 2
+    assert Upgrading(used=False).level() == NEW.level
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("used", "level"), [(False, NEW.level), (True, OLD.level)])
+def test_later_leader_raises_at_once_only_if_unused(used: bool, level: int, restarts: bool) -> None:
+    """The leader changes before the third voter connects. After a restart, its state lags its log at the election."""
+    upgrading = Upgrading(used=False)
+    cluster = upgrading.cluster
+    upgrading.node.away = cluster.follow()[0].name
+    assert upgrading.level() == OLD.level and upgrading.host.raft.last_index() >= BOOTSTRAP_ENTRIES_MAX
+    if used:
+        cluster.open_session(upgrading.host)
+    cluster.run_until(cluster.agree)
+    cluster.crash(upgrading.host.name)
+    duties = {}
+    for host in cluster.running():
+        if restarts:
+            cluster.restart(host.name)
+        upgrading.attach(cluster[host.name])
+        duties[host.name] = upgrading.duty
+    leader = cluster.lead()
+    duties[leader.name].poll()
+    cluster.run(500)
+    assert leader.machine.level == level
 
 
 def test_a_new_cluster_with_an_older_node_is_upgraded_like_any_other() -> None:
     upgrading = Upgrading(used=False)
-    upgrading.node.versions["n3"] = VoterVersion(1, "")
-    assert upgrading.level() == 1
-    upgrading.node.versions["n3"] = VoterVersion(2, NEW)
-    assert upgrading.level() == 1
+    upgrading.node.versions["n3"] = OLD
+    assert upgrading.level() == OLD.level
+    upgrading.node.versions["n3"] = NEW
+    assert upgrading.level() == OLD.level
 
 
 def test_upgrade_status_reports_level_release_and_time(upgrading: Upgrading) -> None:
     upgrading.node.common_for_ms = DAY_MS // 2
     told = upgrading.duty.upgrade()
-    assert told is not None and (told.level, told.release, told.behind) == (2, NEW, [])
+    assert told is not None and (told.level, told.release, told.behind) == (NEW.level, NEW.release, [])
     left_ms = told.finishes_wall_ms - upgrading.cluster.clock.wall_ms()
     assert DAY_MS // 2 - 1_000 <= left_ms <= DAY_MS // 2
     upgrading.node.versions["n3"] = VoterVersion(LEVEL + 1, "9.0.0")  # later than this node knows
-    upgrading.host.submit(SetLevel(level=2, release=NEW, actor="a person"))
+    upgrading.host.submit(SetLevel(level=NEW.level, release=NEW.release, actor="a person"))
     upgrading.cluster.run(500)
     told = upgrading.duty.upgrade()
     assert told is not None and (told.level, told.release, told.finishes_wall_ms) == (LEVEL + 1, "9.0.0", 0)
     assert len(told.behind) == 2
-    upgrading.node.versions["n3"] = VoterVersion(2, NEW)
+    upgrading.node.versions["n3"] = NEW
     assert upgrading.duty.upgrade() is None

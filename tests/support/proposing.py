@@ -8,6 +8,7 @@ from sidecar.consensus.node import Node
 from sidecar.consensus.ports import Clock
 from sidecar.core.commands import AcquireLease, Command, OpenSession, ReleaseLease, RequestKey
 from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.levels import OLDEST_SERVED
 from sidecar.core.kernel.results import LeaseGranted, SessionOpened
 from sidecar.core.machine import Machine
 from sidecar.proposer import Failed, Outcome, Proposer, ProposerSettings
@@ -109,6 +110,7 @@ class ProposingHost(Host):
 class ProposingCluster(Cluster):
     def __init__(self, size: int = 3, *, proposer: ProposerSettings | None = None, **settings: Any) -> None:
         self.proposer_settings = proposer or ProposerSettings()
+        self._has_opened = False
         super().__init__(size, boot=False, **settings)
         self.proposing = {name: ProposingHost(self, name) for name in self.names}
         self.hosts = dict(self.proposing)
@@ -118,6 +120,13 @@ class ProposingCluster(Cluster):
 
     def __getitem__(self, name: str) -> ProposingHost:
         return self.proposing[name]
+
+    def leader(self) -> Host:
+        """Wait for a leader. The first call also waits until every running node has applied the first raise."""
+        if not self._has_opened:
+            self._has_opened = True
+            self.run_until(lambda: all(self[host.name].machine.level >= OLDEST_SERVED for host in self.running()))
+        return super().leader()
 
     def lead(self) -> ProposingHost:
         return self.proposing[self.leader().name]
