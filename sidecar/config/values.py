@@ -69,11 +69,6 @@ def parse_bool(value: object) -> bool:
     return word in _TRUE
 
 
-def is_true(value: object) -> bool:
-    """Return True if ``parse_bool`` does, and False also for an invalid value."""
-    return (value.lower() if isinstance(value, str) else value) in _TRUE
-
-
 def whole_number(value: object) -> int | None:
     """Return the integer in a value such as 5, 5.0 or "5_000", or None if it is not a whole number."""
     if isinstance(value, str):

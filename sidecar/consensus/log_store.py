@@ -115,13 +115,11 @@ class _State(msgspec.Struct, kw_only=True):
     store_id: bytes = b""  # empty in stores from older releases, until they are next opened
     voters: tuple[str, ...] = ()  # voter ids from the settings; also empty in stores from older releases
     met: dict[str, int] = {}  # each peer's incarnation at its most recent connection
-    # The feature level that all voters support, and the wall time (ms) since which they have supported it. Release
-    # 0.1.0 drops this field when it writes the row. That is intended, because a downgrade must reset the time.
+    # The feature level that all voters support, and the wall time (ms) since which they have supported it.
     common: tuple[int, int] = (0, 0)
     origin: Origin | None = None
     cluster_identity: str = ""  # a copy of the identity in the replicated state; empty below feature level 3
     matched_index: int = 0
-    # Releases up to 0.7.0 drop this field when they write the row, which loses evidence but invents none.
     starts: StartRecord = msgspec.field(default_factory=StartRecord)
 
 

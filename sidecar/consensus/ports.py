@@ -302,7 +302,7 @@ class SnapshotStore(Protocol):
 class Introduction(msgspec.Struct, frozen=True, kw_only=True):
     """The version information that a node sends when it connects.
 
-    The defaults describe release 0.1.0, which sends none.
+    The defaults describe release 0.1.0, which sends none. The handshake must still read its Hello to reject it.
     """
 
     level: Annotated[int, msgspec.Meta(ge=1)] = 1  # highest feature level that the sender supports

@@ -21,7 +21,7 @@ from sidecar.consensus.ports import Clock, Introduction, LogStore
 
 class VoterVersion(msgspec.Struct, frozen=True):
     level: int  # highest feature level that the member supports; 0 if it has never connected
-    release: str  # empty if the member has never connected or does not report its release
+    release: str  # empty if the member has never connected
 
 
 # A node stores the time since which all members have supported the common level. It updates the stored time only if the

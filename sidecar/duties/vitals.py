@@ -45,7 +45,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # The wall time at which the "certificate" and the "CA" expire, if that is soon or past. None means unknown.
     expiring: dict[str, int] | None = None
     is_stuck: bool = False  # The node cannot catch up, or its consensus loop has stalled, usually in a disk write.
-    host_warnings_start: int | None = None  # From this index on, ``warnings`` are those of host_warnings.py.
+    host_warnings_start: int = 0  # From this index on, ``warnings`` are those of host_warnings.py.
     address: str = ""  # the node's own entry in its ``peers``
 
 

@@ -226,7 +226,7 @@ class Views:
             steps=() if listed else map(_step, row.steps),
             cost=cost_message(row.cost if run is None else row.cost + run.share.spent),
             in_doubt=unconfirmed_of_occurrence(self._machine, row),
-            capped_by_unconfirmed=is_capped_by_unconfirmed(self._machine, row),
+            capped_by_unconfirmed=is_capped_by_unconfirmed(row),
             waits_for_budget=row.wait is not None and row.wait.budget is not None and row.question is None,
             approval_id=row.question.approval if row.question else "",
             progress=count_progress(self._machine, row),

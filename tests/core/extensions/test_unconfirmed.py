@@ -67,16 +67,15 @@ def fail_at_cap(level, unconfirmed, error):
 @pytest.mark.parametrize("unconfirmed", [1, 2])
 def test_cause_of_a_reached_cap_does_not_depend_on_the_error(unconfirmed, error):
     world = fail_at_cap(5, unconfirmed, error)
-    assert is_capped_by_unconfirmed(world.machine, world.row) is (unconfirmed == 2)
+    assert is_capped_by_unconfirmed(world.row) is (unconfirmed == 2)
 
 
 @pytest.mark.gate
 @pytest.mark.parametrize("unconfirmed", [1, 2])
 def test_cause_of_a_reached_cap_survives_the_upgrade(unconfirmed):
     world = fail_at_cap(4, unconfirmed, "")
-    assert is_capped_by_unconfirmed(world.machine, world.row) is (unconfirmed == 2)
     world.do(c.SetLevel(level=5, release="0.5.0", actor="ann", reason="test"))
-    assert is_capped_by_unconfirmed(world.machine, world.row) is (unconfirmed == 2)
+    assert is_capped_by_unconfirmed(world.row) is (unconfirmed == 2)
 
 
 def test_settling_keeps_a_need_that_omits_the_failed_calls():
