@@ -15,6 +15,7 @@ from sidecar.config.loading import ConfigError, Loaded, effective, load
 from sidecar.config.settings import DEFAULT_SOCKET, SETTINGS, Settings
 from sidecar.config.values import is_loopback, split_address
 from sidecar.core.commands import Limits
+from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED
 
 
 @pytest.fixture(autouse=True)
@@ -299,21 +300,31 @@ def test_new_installations_have_two_sockets(tmp_path: Path) -> None:
     assert settings.grpc_default_role == "none"
 
 
-@pytest.mark.usefixtures("writable_default_sockets")
-def test_first_release_settings_keep_their_meaning(tmp_path: Path) -> None:
+def test_single_socket_setting_keeps_its_meaning(tmp_path: Path) -> None:
     """One socket, and a TCP port that asks for no role."""
     settings = load(flags(tmp_path, grpc_listen="127.0.0.1:1", insecure=True)).settings
     assert (settings.agent_socket, settings.operator_socket, settings.grpc_default_role) == ("", "", "admin")
     both = flags(tmp_path, agent_socket=str(tmp_path / "a"), operator_socket=str(tmp_path / "o"))
     assert load(both).settings.grpc_default_role == "none"
-    # It named no socket, and has data of that release.
-    given = flags(tmp_path, data_dir=str(tmp_path))
-    del given["socket"]
-    (tmp_path / "log.sqlite3").touch()
-    assert load(given).settings.socket == DEFAULT_SOCKET
-    assert load(given | {"agent_socket": str(tmp_path / "a")}).settings.socket == ""
-    (tmp_path / "two-sockets").touch()
-    assert load(given).settings.agent_socket == DEFAULT_SOCKET
+
+
+@pytest.mark.usefixtures("writable_default_sockets")
+def test_directory_of_first_release_gets_separate_sockets(tmp_path: Path) -> None:
+    (tmp_path / "log.sqlite3").touch()  # Release 0.1.0 wrote no marker beside it.
+    settings = load(flags(tmp_path, data_dir=str(tmp_path), socket=None)).settings
+    assert (settings.socket, settings.agent_socket) == ("", DEFAULT_SOCKET)
+    assert (settings.operator_socket, settings.grpc_default_role) == (str(tmp_path / "operator.sock"), "none")
+
+
+@pytest.mark.parametrize("level", range(1, OLDEST_SERVED))
+def test_level_cap_below_the_floor_is_rejected(tmp_path: Path, level: int) -> None:
+    with pytest.raises(ConfigError, match=r"feature-level-max.*must be 0 or at least 9.*docs/operate/upgrade\.md"):
+        load(flags(tmp_path, feature_level_max=level))
+
+
+@pytest.mark.parametrize("level", [0, OLDEST_SERVED, LEVEL + 1])
+def test_level_cap_from_the_floor_is_accepted(tmp_path: Path, level: int) -> None:
+    assert load(flags(tmp_path, feature_level_max=level)).settings.feature_level_max == level
 
 
 @pytest.mark.parametrize(
@@ -334,17 +345,6 @@ def test_the_dashboard_avoids_a_port_that_a_node_may_need(
     (tmp_path / "pem").touch()
     tls = dict.fromkeys(("peer_tls_cert", "peer_tls_key", "peer_tls_ca"), str(tmp_path / "pem"))
     assert load(flags(tmp_path, **tls, **changes)).settings.page_listen == f"127.0.0.1:{port}"
-
-
-@pytest.mark.usefixtures("writable_default_sockets")
-def test_dashboard_takes_no_fixed_port_on_old_installation(tmp_path: Path) -> None:
-    given = flags(tmp_path, data_dir=str(tmp_path))
-    (tmp_path / "log.sqlite3").touch()
-    assert load(given).settings.page_listen == "127.0.0.1:0"
-    assert load(given | {"socket": None}).settings.page_listen == "127.0.0.1:0"
-    assert load(given | {"socket": None, "agent_socket": str(tmp_path / "a")}).settings.page_listen == "127.0.0.1:8322"
-    (tmp_path / "two-sockets").touch()
-    assert load(given).settings.page_listen == "127.0.0.1:8322"
 
 
 def test_clients_without_certificate_need_explicit_default_role(tmp_path: Path) -> None:

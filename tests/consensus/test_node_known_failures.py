@@ -98,6 +98,7 @@ def test_stalled_leader_costs_one_election_and_no_lease() -> None:
     For two seconds, ten times, with work going on at the other nodes.
     """
     cluster = ProposingCluster(3)
+    cluster.leader()
     agents = {host: cluster.open_session(host, host.name) for host in cluster.proposing.values()}
     tokens = {host: cluster.acquire(host, session, host.name) for host, session in agents.items()}
     for stall in range(10):

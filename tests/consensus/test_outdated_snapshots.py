@@ -4,7 +4,7 @@ import pytest
 
 from sidecar.consensus.messages import SnapshotChunk
 from sidecar.core.commands import SetLevel
-from sidecar.core.kernel.levels import LEVEL, RELEASES
+from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED, RELEASES
 from tests.consensus.divergence.test_mismatches import add_learner, damage, is_healthy, start, write
 
 
@@ -15,9 +15,8 @@ def finish_upgrade(cluster):
 
 
 @pytest.mark.parametrize("size", [1, 3])
-@pytest.mark.parametrize("level", [5, 6])
-def test_every_node_takes_one_snapshot_of_a_new_level(size, level):
-    cluster = start(size, level)
+def test_every_node_takes_one_snapshot_of_a_new_level(size):
+    cluster = start(size, OLDEST_SERVED)
     index = finish_upgrade(cluster)
     cluster.run(50)
     for name in cluster.names:
@@ -29,7 +28,7 @@ def test_every_node_takes_one_snapshot_of_a_new_level(size, level):
 
 @pytest.mark.parametrize("size", [1, 3])
 def test_node_killed_before_its_snapshot_takes_it_later(size):
-    cluster = start(size, 6)
+    cluster = start(size, OLDEST_SERVED)
     host = cluster["n1"]
     host.hold_background = True
     index = finish_upgrade(cluster)
@@ -41,7 +40,7 @@ def test_node_killed_before_its_snapshot_takes_it_later(size):
 
 
 def test_failed_snapshot_is_reported_and_retried(caplog):
-    cluster = start(1, 6)
+    cluster = start(1, OLDEST_SERVED)
     host = cluster["n1"]
     host.snapshots.disk.full = True
     index = finish_upgrade(cluster)
@@ -55,7 +54,7 @@ def test_failed_snapshot_is_reported_and_retried(caplog):
 
 def test_wrong_replay_is_not_stored(monkeypatch):
     monkeypatch.setattr("sidecar.consensus.raft.APPLY_ENTRIES_PER_CYCLE", 1)
-    cluster = start(3, 5)
+    cluster = start(3, OLDEST_SERVED)
     host = cluster.follow()[0]
     host.hold_background = True
     index = finish_upgrade(cluster)
@@ -71,10 +70,9 @@ def test_wrong_replay_is_not_stored(monkeypatch):
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("level", [5, LEVEL])
 @pytest.mark.parametrize("is_wiped", [False, True])
-def test_empty_node_gets_a_state_that_no_replay_gives(level, is_wiped):
-    cluster = start(3, level)
+def test_empty_node_gets_a_state_that_no_replay_gives(is_wiped):
+    cluster = start()
     for host in cluster.running():
         damage(host)
     write(cluster)
@@ -101,7 +99,7 @@ def test_leader_with_a_full_disk_sends_its_stored_snapshot():
 
 
 def test_snapshot_of_an_older_level_is_not_sent():
-    cluster = start(3, 5)
+    cluster = start(3, OLDEST_SERVED)
     leader, wiped = cluster.lead(), cluster.follow()[0]
     leader.snapshots.disk.full = True
     finish_upgrade(cluster)

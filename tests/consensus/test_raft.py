@@ -1018,7 +1018,7 @@ def test_large_entries_travel_singly_and_two_at_a_time():
     cluster.release(slow.name, leader.name)
     cluster.run_until(cluster.converged)
     assert max(len(append.entries) for append in cluster.bodies(Append)) == 1
-    assert leader.node.settings.frame_bytes_max() > 4 << 20, "older releases send such frames"
+    assert leader.node.settings.frame_bytes_max() > 4 << 20, "one large entry is sent alone"
 
 
 def test_a_leader_sends_nothing_to_a_disconnected_follower():
@@ -1141,18 +1141,6 @@ def test_many_small_entries_are_sent_within_frame_limit():
     cluster.run(300)
     assert behind.node.frames_malformed == 0
     assert behind.raft.last_index() == leader.raft.last_index()
-
-
-@pytest.mark.parametrize(("idle", "heartbeats"), [(True, 4), (False, 10)])
-def test_a_leader_sends_fewer_heartbeats_only_while_the_cluster_is_idle(idle, heartbeats):
-    cluster = Cluster()
-    leader = cluster.leader()
-    follower = cluster.followers()[0]
-    leader.raft.allows_idle_interval = lambda peer: idle
-    cluster.run(500)
-    cluster.log.clear()
-    cluster.run(1_000, step_ms=1)
-    assert len(cluster.bodies(Append, follower.name)) in (heartbeats - 1, heartbeats)
 
 
 def test_healthy_node_computes_one_digest_per_comparison():

@@ -49,11 +49,13 @@ class Node:
         self.on_frame: Callable[[], None] = lambda: None
         self.tells = Introduction()
         self.told: dict[str, Introduction] = {}
+        self.introduced: dict[str, Introduction] = {}
 
     def introduction(self) -> Introduction:
         return self.tells
 
     def peer_introduced(self, peer: str, about: Introduction) -> str:
+        self.introduced[peer] = about
         return ""
 
     def peer_connected(self, peer: str, about: Introduction = SILENT_RELEASE) -> None:
@@ -522,23 +524,6 @@ def test_duplicate_node_is_rejected_while_first_is_connected(run: Run, caplog: p
     run(scenario())
 
 
-def test_hello_without_store_id_is_accepted(run: Run) -> None:
-    async def scenario() -> None:
-        async with transport(store_id=b"of n1") as (one, node):
-            first = await Raw.dial(one)
-            await first.join(store=b"first")
-            older = await Raw.dial(one)
-            hello = msgspec.msgpack.decode(await older.read())
-            assert hello.pop("store") == b"of n1"
-            older.send(msgspec.msgpack.encode(hello | {"node_id": "n2", "life": older.life, "seen": b""}))
-            assert msgspec.msgpack.decode(await older.read(), type=handshake._Welcome)
-            await heard(node, [("connected", "n2"), ("given up", "n2"), ("connected", "n2")])
-            await first.close()
-            await older.close()
-
-    run(scenario())
-
-
 @pytest.mark.parametrize(("doubled", "peer"), [("n1", "n2"), ("n2", "n1")])
 @pytest.mark.parametrize("secure", [True, False])
 @pytest.mark.gate
@@ -904,20 +889,34 @@ def test_each_side_learns_the_version_of_the_other(run: Run) -> None:
     run(scenario())
 
 
-def test_first_release_handshake_has_no_version(run: Run) -> None:
-    """Its introduction lacks the key, and it ignores ours."""
+@pytest.mark.parametrize("release", ["0.1.0", "0.8.0"])
+def test_peer_below_oldest_level_is_rejected_but_its_history_counts(
+    run: Run, caplog: pytest.LogCaptureFixture, release: str
+) -> None:
+    """Both share a protocol with this node. The Hello of 0.1.0 has no introduction."""
+    older = Introduction(level=8, release="0.8.0", protocols=(1, 4), has_entries=True)
 
     async def scenario() -> None:
-        async with transport() as (one, node):
+        async with transport(oldest_level=9) as (one, node):
+            node.tells = Introduction(level=10, release="0.10.0", protocols=(1, 4))
             raw = await Raw.dial(one)
-            theirs = msgspec.msgpack.decode(await raw.read())
-            assert theirs["version"] == 1
-            del theirs["about"]
-            raw.send(msgspec.msgpack.encode({**theirs, "node_id": "n2", "life": raw.life, "store": b""}))
-            await eventually(lambda: node.told == {"n2": SILENT_RELEASE})
+            hello = msgspec.msgpack.decode(await raw.read()) | {"node_id": "n2", "life": raw.life, "about": older}
+            assert hello["version"] == 1
+            if release == "0.1.0":
+                del hello["about"]
+            raw.send(msgspec.msgpack.encode(hello))
+            await refused(one, "version", 1)
+            assert node.heard == [] and node.introduced == {"n2": hello.get("about", SILENT_RELEASE)}
+            await raw.close()
+
+            raw = await Raw.dial(one)
+            await raw.join(about=msgspec.structs.replace(older, level=9, release="0.9.0"))
+            await heard(node, [("connected", "n2")])
             await raw.close()
 
     run(scenario())
+    assert f"n2 runs {release} at feature level" in caplog.text
+    assert "below 9. What to do: stop all nodes, and follow docs/operate/upgrade.md#" in caplog.text
 
 
 def test_incompatible_releases_reject_each_other_by_name(run: Run, caplog: pytest.LogCaptureFixture) -> None:

@@ -16,6 +16,7 @@ import pytest
 from sidecar.cli.app import run
 from sidecar.core import commands as c
 from sidecar.core.jobs.specification import WebhookTargets
+from sidecar.core.kernel.levels import OLDEST_SERVED
 from sidecar.duties.certificates import CertificateDuty
 from sidecar.duties.vitals import PeerReport, Vitals
 from sidecar.server.cert_reload import CertReload, find_expiring
@@ -34,11 +35,11 @@ URL = "https://hooks.test/a"
 class Cluster(Notifying):
     """The leader n1 and its peers. A node that ``expiring`` lacks sends no reports."""
 
-    def __init__(self, level=6):
+    def __init__(self):
         self.peers = dict.fromkeys(("n2", "n3"))
         self.expiring = {"n1": {}, "n2": {}, "n3": {}}
         self.proposed = 0
-        super().__init__(level=level)
+        super().__init__(OLDEST_SERVED)
 
     def change_leader(self):
         super().change_leader()
@@ -105,13 +106,6 @@ def test_later_webhooks_are_notified_and_the_fleet_takes_precedence():
         cluster.hook(target, tenant)
         cluster.count_after_a_minute()
     assert [each.url for each in cluster.delivered] == [URL, f"{URL}/fleet"]
-
-
-def test_nothing_is_proposed_beside_older_releases():
-    cluster = Cluster(level=5)
-    cluster.hook(URL)
-    cluster.expiring["n1"] = {"certificate": 1}
-    assert cluster.count_after_a_minute() == cluster.proposed == 0
 
 
 def days_ago(days):

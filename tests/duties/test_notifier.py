@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from sidecar.core.commands import ApplyJobs, JobDefinition, SetLevel, TriggerJob
+from sidecar.core.commands import ApplyJobs, JobDefinition, Missed, SettleDue, Settlement, TriggerJob
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.extensions.notifications.webhooks import BY_HOOK
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Schedule, ScheduleKind
@@ -27,7 +27,6 @@ class Telling:
     def __init__(self) -> None:
         self.cluster = ProposingCluster(3)
         self.cluster.leader()
-        self.cluster.await_call(self.cluster.lead().submit(SetLevel(level=2, release="0.2.0", actor="a person")))
         self.duties: dict[object, Notifier] = {}
         self.answers: dict[str, str | None] = {}
         self.sent: list[Notification] = []
@@ -52,14 +51,25 @@ class Telling:
         raise AssertionError("it did not come about")
 
     def apply(self, name: str, schedule: Schedule = MANUAL, tenant: str = "default", **hooks: Any) -> None:
-        spec = JobSpec(owner="team", runbook_url="https://r", schedule=schedule, starting_deadline_ms=1_000, **hooks)
+        spec = JobSpec(owner="team", runbook_url="https://r", schedule=schedule, **hooks)
         job = JobDefinition(tenant=tenant, name=name, spec=spec)
         self.cluster.await_call(self.cluster.lead().submit(ApplyJobs(jobs=(job,), actor="ann")))
 
     def miss(self, name: str, tenant: str = "default") -> None:
-        """Nobody works for it."""
-        command = TriggerJob(tenant=tenant, name=name, actor="ann", reason="now")
-        self.cluster.await_call(self.cluster.lead().submit(command, f"miss {name}"))
+        """Record a missed occurrence, as the scheduler does."""
+        leader = self.cluster.lead()
+        job = leader.machine.job(tenant, name)
+        due_ms = job.settled_ms + 1
+        settlement = Settlement(
+            tenant=tenant,
+            name=name,
+            revision=job.revision,
+            settled_ms=job.settled_ms,
+            through_ms=due_ms,
+            next_due_ms=0,
+            missed=(Missed(due_ms, due_ms, 1, "misfire"),),
+        )
+        self.cluster.await_call(leader.submit(SettleDue(settlements=(settlement,))))
 
     def told(self) -> dict[int, Notification]:
         return dict(self.cluster.lead().machine.notifications)
@@ -139,7 +149,8 @@ def test_leader_change_does_not_trigger_notified_job_twice(first_attempt_rejecte
     telling.apply("j", approval=ApprovalPolicy(notify="pager"))
     if not first_attempt_rejected:
         telling.apply("pager")
-    telling.miss("j")
+    trigger = TriggerJob(tenant="default", name="j", actor="ann", reason="now")
+    telling.cluster.await_call(telling.cluster.lead().submit(trigger))
     (row,) = telling.told().values()
     earlier = TriggerJob(tenant="default", name="pager", actor=BY_HOOK, reason="j", payload=encode_payload(row))
     leader = telling.cluster.lead()

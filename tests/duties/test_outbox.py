@@ -11,6 +11,7 @@ from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Windo
 from sidecar.core.extensions.notifications.notifications import FAILED, NEEDS_APPROVAL, Notification
 from sidecar.core.jobs.specification import ApprovalPolicy
 from sidecar.core.kernel.costs import Unit
+from sidecar.core.kernel.levels import OLDEST_SERVED
 from sidecar.duties.http_client import Response
 from sidecar.duties.outbox import Outbox
 from sidecar.duties.webhook_responses import Attempt, interpret
@@ -57,10 +58,9 @@ def end_all(world, names, error=""):
             world.run(0.25)
 
 
-@pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize("on_recovery", [URL, OTHER])
-def test_recovery_is_ordered_after_failure_per_job(level, on_recovery):
-    world = Notifying(level, on_failure=URL, on_recovery=on_recovery)
+def test_recovery_is_ordered_after_failure_per_job(on_recovery):
+    world = Notifying(on_failure=URL, on_recovery=on_recovery)
     world.define("k", on_failure=URL)
     world.answer = lambda message: DOWN if events([message]) == ["j failed"] else Attempt()
     world.end(error="no")
@@ -74,9 +74,8 @@ def test_recovery_is_ordered_after_failure_per_job(level, on_recovery):
     assert events(world.delivered) == ["k failed", "j failed", "j recovered"]
 
 
-@pytest.mark.parametrize("level", [2, 3])
-def test_retry_after_delays_the_whole_target(level):
-    world = Notifying(level, on_failure=URL, on_recovery=URL)
+def test_retry_after_delays_the_whole_target():
+    world = Notifying(on_failure=URL, on_recovery=URL)
     world.define("k", on_failure=URL)
     world.answer = lambda message: Attempt("the answer was 429", retry_after_ms=20_000)
     world.end(error="no")
@@ -84,33 +83,29 @@ def test_retry_after_delays_the_whole_target(level):
     world.answer = lambda message: Attempt()
     world.end()
     world.end("k", "no")
-    if level == 3:
-        world.change_leader()
+    world.change_leader()
     world.run(19)
     assert len(world.tried) == 1
     world.run(2)
     assert events(world.delivered) == ["j failed", "j recovered", "k failed"]
 
 
-@pytest.mark.parametrize("level", [2, 3])
-def test_a_message_is_not_tried_again_after_a_410_and_stays_visible(level):
-    world = Notifying(level, on_failure=URL, on_recovery=OTHER)
+def test_a_message_is_not_tried_again_after_a_410_and_stays_visible():
+    world = Notifying(on_failure=URL, on_recovery=OTHER)
     world.answer = lambda message: Attempt("the answer was 410", gone=True) if message.url == URL else Attempt()
     world.end(error="no")
     world.end()
     world.run(1)
-    if level == 3:
-        world.change_leader()
+    world.change_leader()
     world.run(600, 5_000)
     assert events(world.tried) == ["j failed", "j recovered"]
     (listed,) = map(describe_failure, list_undelivered(world.machine, "t", "j"))
-    assert "410" in listed and ("will not be retried" in listed) == (level == 3)
+    assert "410" in listed and "will not be retried" in listed
 
 
-@pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize(("on_recovery", "answer"), [(URL, REJECTED), (OTHER, DOWN)])
-def test_undeliverable_message_is_skipped_after_timeout(level, on_recovery, answer):
-    world = Notifying(level, on_failure=URL, on_recovery=on_recovery)
+def test_undeliverable_message_is_skipped_after_timeout(on_recovery, answer):
+    world = Notifying(on_failure=URL, on_recovery=on_recovery)
     world.answer = lambda message: answer if events([message]) == ["j failed"] else Attempt()
     world.end(error="no")
     world.end()
@@ -183,9 +178,8 @@ def test_failure_long_after_mass_outage_opens_its_own_alert():
     assert pager(world).pages[4].startswith("Job t/j failed")
 
 
-@pytest.mark.parametrize("level", [2, 3])
-def test_leader_death_before_recording_delivery_loses_nothing(level):
-    world = Notifying(level)
+def test_leader_death_before_recording_delivery_loses_nothing():
+    world = Notifying()
     names = jobs(world, 10, on_failure=CHAT)
     world.answer = lambda message: None
     end_all(world, names[:5], "no")
@@ -258,7 +252,7 @@ def test_an_alert_from_before_the_upgrade_is_resolved_by_on_recovery():
     world = Notifying(2, on_failure=PAGER, on_recovery=PAGER)
     world.end(error="no")
     world.run(1)
-    world.upgrade()
+    world.upgrade(OLDEST_SERVED)
     world.end()
     world.run(1)
     assert len(pager(world).pages) == 1 and not pager(world).open
@@ -344,7 +338,7 @@ def pages_and_open(world):
 
 
 def test_hold_alert_outlasts_successes_and_hides_no_failure():
-    world = Notifying(5, on_failure=PAGER, on_recovery=URL)
+    world = Notifying(OLDEST_SERVED, on_failure=PAGER, on_recovery=URL)
     holds = [world.end(error="no", hold=True) for _ in range(2)]
     for pages in (2, 3):
         world.end(error="no")
@@ -360,7 +354,7 @@ def test_hold_alert_outlasts_successes_and_hides_no_failure():
 
 
 def test_settled_hold_resolves_at_once_and_next_one_pages():
-    world = Notifying(5, on_failure=PAGER)
+    world = Notifying(OLDEST_SERVED, on_failure=PAGER)
     world.created = world.end(error="no", hold=True)
     assert pages_and_open(world) == (1, 1) and "held for review" in pager(world).pages[0]
     world.settle("send")
@@ -372,7 +366,7 @@ def test_settled_hold_resolves_at_once_and_next_one_pages():
 
 
 def test_settling_holds_is_no_recovery_from_a_failure():
-    world = Notifying(5, on_failure=URL, on_recovery=URL)
+    world = Notifying(OLDEST_SERVED, on_failure=URL, on_recovery=URL)
     held = world.end(error="no", hold=True)
     world.end(error="no")
     give_up(world, held)
@@ -385,10 +379,10 @@ def test_settling_holds_is_no_recovery_from_a_failure():
 
 @pytest.mark.parametrize("change", ["upgrade", "deletion"])
 def test_hold_alert_survives_until_it_is_settled(change):
-    world = Notifying(4 if change == "upgrade" else 5, on_failure=PAGER)
+    world = Notifying(4 if change == "upgrade" else OLDEST_SERVED, on_failure=PAGER)
     held = world.end(error="no", hold=True)
     if change == "upgrade":
-        world.upgrade(5)
+        world.upgrade(OLDEST_SERVED)
         world.end()
     else:
         world.delete()

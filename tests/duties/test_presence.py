@@ -4,22 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import pytest
-
 from sidecar.consensus.messages import Action
-from sidecar.core.commands import SetLevel
 from sidecar.duties.presence import Presence
 from tests.consensus.test_members import ask
 from tests.support.proposing import ProposingCluster
 
 
 class Watched:
-    def __init__(self, level: int = 2) -> None:
+    def __init__(self) -> None:
         self.cluster = ProposingCluster(3)
         self.cluster.leader()
-        if level > 1:
-            command = SetLevel(level=level, release="0.2.0", actor="a person")
-            self.cluster.await_call(self.cluster.lead().submit(command))
         self.duties: dict[object, Presence] = {}
 
     def until(self, condition: Callable[[], bool], milliseconds: int = 10_000) -> None:
@@ -63,11 +57,8 @@ def test_new_leader_marks_only_old_leader_away() -> None:
     assert seen == {(), (lost,)}
 
 
-@pytest.mark.parametrize("level", [1, 2])
-def test_nothing_is_proposed_if_all_present_or_level_too_low(level: int) -> None:
-    watched = Watched(level)
-    if level == 1:
-        watched.cluster.crash(watched.cluster.follow()[0].name)
+def test_nothing_is_proposed_if_all_are_present() -> None:
+    watched = Watched()
     index = watched.cluster.lead().applied_index()
     for _ in range(40):
         watched.pass_time()

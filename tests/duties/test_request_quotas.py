@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sidecar.core.commands import CloseSession, DetachSession, OpenSession, SetLevel, SetQuotas
+from sidecar.core.commands import CloseSession, DetachSession, OpenSession, SetQuotas
 from sidecar.core.kernel.results import Done, Reason, SessionOpened
 from tests.support.proposing import ProposingCluster
 
@@ -19,7 +19,6 @@ def test_zero_request_quota_is_reversible_and_spares_cluster():
     def share(tenant, *most):
         return SetQuotas(tenant=tenant, most=most, actor="ann", reason="fair")
 
-    assert isinstance(ask(SetLevel(level=2, release="0.2.0", actor="ann")), Done)
     for tenant in ("", "other"):
         assert isinstance(ask(share(tenant, ("requests", 0))), Done)
     opening = OpenSession(tenant="other", suffix="s")

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from sidecar.core.commands import ApplyJobs, Command, JobDefinition, SetLevel, SettleDue
+from sidecar.core.commands import ApplyJobs, Command, JobDefinition, SettleDue
 from sidecar.core.jobs.occurrence_rows import OccurrenceState, Origin
 from sidecar.core.jobs.specification import JobSpec, Misfire, Schedule, ScheduleKind
 from sidecar.core.kernel.results import Reason, Rejected
@@ -372,8 +372,6 @@ def test_uncomputable_schedule_blocks_no_other_job(cluster: SchedulingCluster) -
 @pytest.mark.gate
 def test_a_schedule_that_cannot_be_computed_is_reported_once(cluster: SchedulingCluster) -> None:
     cluster.run(500)
-    cluster.leading().proposer.submit(SetLevel(level=3, release="0.3.0", actor="ann"), lambda _: None, timeout_ms=1_000)
-    cluster.run(500)
     unknown = Schedule(kind=ScheduleKind.CRON, cron="* * * * *", zone="Atlantis/Capital")
     cluster.apply("lost", msgspec.structs.replace(every_minute(), schedule=unknown, on_missed="pager"))
     cluster.run(500)
@@ -436,9 +434,9 @@ def test_rejected_scheduling_plan_of_one_job_does_not_block_others(
     assert not any("poison-0" in warning for warning in cluster.leading().scheduler.warnings())
 
 
-def jump_ahead_and_back(by_ms: int, specs: dict[str, JobSpec], level: int = 8) -> SchedulingCluster:
+def jump_ahead_and_back(by_ms: int, specs: dict[str, JobSpec]) -> SchedulingCluster:
     cluster = SchedulingCluster()
-    cluster.await_call(cluster.lead().submit(SetLevel(level=level, release=f"0.{level}.0", actor="ann"), "level"))
+    cluster.leader()
     cluster.clock.wall_offset_ms += by_ms
     cluster.run(2_000)
     jobs = tuple(JobDefinition(tenant="default", name=name, spec=spec) for name, spec in specs.items())
@@ -467,9 +465,8 @@ def test_waiting_schedules_notify_once_in_batches(monkeypatch: pytest.MonkeyPatc
     assert not any(cluster.leading().history(name) for name in specs)
 
 
-@pytest.mark.parametrize(("by_ms", "level"), [(55_000, 8), (60 * MINUTE_MS, 7)])
-def test_small_jump_or_old_level_notifies_nobody(by_ms: int, level: int) -> None:
-    cluster = jump_ahead_and_back(by_ms, {"a": every_minute(on_missed="https://h")}, level)
+def test_small_jump_notifies_nobody() -> None:
+    cluster = jump_ahead_and_back(55_000, {"a": every_minute(on_missed="https://h")})
     cluster.run(7_000)
     assert not list_blocked(cluster)
     assert not cluster.leading().scheduler.warnings()

@@ -9,6 +9,7 @@ import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.jobs.specification import WebhookTargets
+from sidecar.core.kernel.levels import OLDEST_SERVED
 from sidecar.duties.member_health import MemberHealth
 from sidecar.duties.voters import VoterDuty
 from tests.core.job_world import WHO
@@ -24,10 +25,10 @@ STUCK = HEALTHY._replace(not_ready="a disk write hangs", cannot_vote=True)
 
 
 class Cluster(Notifying):
-    def __init__(self, name="generic", level=7):
+    def __init__(self, name="generic"):
         self.members = dict.fromkeys(("n1", "n2", "n3"), HEALTHY)
         self.proposed = 0
-        super().__init__(level=level)
+        super().__init__(OLDEST_SERVED)
         url = f"https://hooks.test/a#format={name}&routing_key={ROUTING_KEY}"
         self.do(c.SetWebhooks(tenant="", hooks=WebhookTargets(url, "", url), **WHO))
 
@@ -113,10 +114,9 @@ def test_long_cause_is_shortened():
     assert Cluster().after(330, n3=LOST._replace(why_unreachable="€" * 3_000))
 
 
-@pytest.mark.parametrize(("level", "health"), [(6, LOST), (7, LOST._replace(is_voter=False))])
-def test_nothing_is_proposed_for_old_levels_or_learners(level, health):
-    cluster = Cluster(level=level)
-    assert not cluster.after(400, n3=health) and not cluster.proposed
+def test_nothing_is_proposed_for_learners():
+    cluster = Cluster()
+    assert not cluster.after(400, n3=LOST._replace(is_voter=False)) and not cluster.proposed
 
 
 @pytest.mark.process

@@ -32,7 +32,7 @@ from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.dev.state_dir import StateDir
 from sidecar.services.calls.access.roles import NEEDED
-from sidecar.services.calls.wire import RELAYED, RELAYED_TENANT
+from sidecar.services.calls.wire import RELAY_DECLARATIONS, RELAYED, RELAYED_TENANT
 from sidecar.tls.issue import write_certificates
 from tests.client.budget_helpers import set_budget
 from tests.client.sidecar_helpers import working
@@ -104,14 +104,6 @@ async def cluster(size):
 async def shared():
     async with cluster(1) as (folder, voters):
         ((address, voter),) = voters.items()
-        stubs = Stubs(voter.address)
-
-        async def has_all_features():
-            status = await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=WAIT_S)
-            return status.feature_level.level >= 2
-
-        async with stubs.channel:
-            await eventually(has_all_features, WAIT_S)
         network = Network(int(address.rpartition(":")[2]))
         await network.start()
         settings = relay_environment(folder, "c", [f"127.0.0.1:{network.port}"])
@@ -253,6 +245,22 @@ async def test_access_token_works_through_relay(one):
     assert (await refused(from_link)).reason == "NOT_ALLOWED"
 
 
+async def check_access_as_relay(shared, tenant, role, stated, declarations=RELAY_DECLARATIONS):
+    authority, own = write_certificates(shared.folder.certificates, "c", {}, clients={role: (tenant, role)})
+    files = (authority.certificate, own.key, own.certificate)
+    credentials = grpc.ssl_channel_credentials(*map(Path.read_bytes, files))
+    metadata = [(RELAYED_TENANT, stated), *((key, "1") for key in declarations)]
+    async with grpc.aio.secure_channel(shared.address, credentials, [("grpc.enable_http_proxy", 0)]) as channel:
+        check = channel.unary_unary(f"/{RELAYED}tenure.v1.AccessService/CheckAccess")
+        return access_pb2.CheckAccessResponse.FromString(await check(b"", timeout=WAIT_S, metadata=metadata))
+
+
+@pytest.mark.parametrize("declarations", [(), RELAY_DECLARATIONS[:1], RELAY_DECLARATIONS[1:]])
+async def test_relay_without_both_declarations_is_rejected(shared, declarations):
+    refusal = await refused(check_access_as_relay(shared, "*", "admin", "default", declarations))
+    assert refusal.reason == "NO_LEADER" and "this relay is too old" in refusal.message
+
+
 @pytest.mark.parametrize(
     ("tenant", "role", "stated", "given"),
     [
@@ -263,13 +271,7 @@ async def test_access_token_works_through_relay(one):
     ],
 )
 async def test_tenant_claimed_by_relay_cannot_widen_its_access(shared, tenant, role, stated, given):
-    authority, own = write_certificates(shared.folder.certificates, "c", {}, clients={role: (tenant, role)})
-    files = (authority.certificate, own.key, own.certificate)
-    credentials = grpc.ssl_channel_credentials(*map(Path.read_bytes, files))
-    async with grpc.aio.secure_channel(shared.address, credentials, [("grpc.enable_http_proxy", 0)]) as channel:
-        check = channel.unary_unary(f"/{RELAYED}tenure.v1.AccessService/CheckAccess")
-        answer = await check(b"", timeout=WAIT_S, metadata=[(RELAYED_TENANT, stated)])
-    access = access_pb2.CheckAccessResponse.FromString(answer)
+    access = await check_access_as_relay(shared, tenant, role, stated)
     assert (access.role, access.of_tenant) == (given, stated)
 
 

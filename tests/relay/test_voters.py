@@ -17,6 +17,10 @@ from sidecar.relay.cluster import KnownCluster
 from tests.support.waiting import eventually
 
 
+def own_status(**fields):
+    return GetStatusResponse(cluster_identity="ours", **fields)
+
+
 class Channel:
     """A channel to a host. Its name lookup outlasts the first ``host.slow_calls`` calls."""
 
@@ -58,7 +62,7 @@ class Channel:
 def hosts(monkeypatch):
     hosts = {
         name: SimpleNamespace(
-            status=GetStatusResponse(node_id=name, ready=True), slow_calls=0, is_down=False, open=set(), closed=0
+            status=own_status(node_id=name, ready=True), slow_calls=0, is_down=False, open=set(), closed=0
         )
         for name in ("a:1", "b:1")
     }
@@ -160,7 +164,7 @@ async def test_renewals_postpone_health_checks_but_not_a_requested_one(hosts, mo
         own = await chooser.wait_for_voter(30)
         own.note_renewal()
         await eventually(lambda: chooser._is_postponed)
-        hosts[own.address].status.CopyFrom(GetStatusResponse(draining=True, not_ready_reason="draining"))
+        hosts[own.address].status.CopyFrom(own_status(draining=True, not_ready_reason="draining"))
         chooser.request_check()
         await eventually(lambda: chooser.moves)
 
@@ -223,10 +227,10 @@ async def test_connected_voter_is_left_only_for_a_ready_one(hosts, monkeypatch):
         own = await chooser.wait_for_voter(30)
         (other,) = (host for name, host in hosts.items() if name != own.address)
         hosts[own.address].is_slow = True
-        other.status.CopyFrom(GetStatusResponse(node_id="other", not_ready_reason="no leader"))
+        other.status.CopyFrom(own_status(node_id="other", not_ready_reason="no leader"))
         await eventually(lambda: chooser.trouble)
         assert (chooser.current, chooser.moves) == (own, 0)
-        other.status.CopyFrom(GetStatusResponse(node_id="other", ready=True))
+        other.status.CopyFrom(own_status(node_id="other", ready=True))
         await eventually(lambda: chooser.moves == 1 and not chooser.trouble)
 
 
@@ -269,6 +273,15 @@ async def test_voter_may_trail_a_growing_log_briefly(hosts, behind, lags):
         return GetStatusResponse(applied_index=latest.applied_index - behind)
 
     assert await lag.lags_behind(own, other) == lags
+
+
+async def test_ready_voter_is_used_only_once_it_has_an_identity(hosts):
+    hosts["a:1"].status.ClearField("cluster_identity")
+    async with choosing(["a:1"]) as chooser:
+        await eventually(lambda: "no identity yet" in chooser.trouble)
+        assert chooser.current is None
+        hosts["a:1"].status.cluster_identity = "ours"
+        assert (await chooser.wait_for_voter(10)).address == "a:1"
 
 
 async def test_lookup_may_outlast_several_searches(hosts):

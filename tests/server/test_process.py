@@ -22,12 +22,12 @@ import pytest
 import tenure
 from tenure.v1 import dedup_pb2, dedup_pb2_grpc, job_pb2, job_pb2_grpc, lease_pb2, session_pb2
 
-from sidecar.config.settings import Settings
+from sidecar.config.settings import TWO_SOCKETS, Settings
 from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.ports import SnapshotMeta
 from sidecar.consensus.versions import VoterVersion
 from sidecar.core.commands import Tick
-from sidecar.core.kernel.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED
 from sidecar.dev.ports import free_ports
 from sidecar.server.assembly import node_settings
 from sidecar.server.listeners import ListenError, UnixSocket
@@ -643,7 +643,27 @@ async def test_follower_applies_pending_entries_before_stopping(folder, monkeypa
         assert await asyncio.wait_for(running, 10) is Status.STOPPED
 
 
-@pytest.mark.parametrize(("bound", "told"), [(0, LEVEL), (1, 1), (LEVEL, LEVEL), (LEVEL + 1, LEVEL)])
+async def test_directory_is_marked_for_two_sockets(folder: Path) -> None:
+    """After a rollback, release 0.9.0 takes a directory without the marker for one of 0.1.0."""
+    shared = settings(folder)
+    marker = shared.data_dir / TWO_SOCKETS
+
+    async def is_marked_by(given: Settings) -> bool:
+        marker.unlink(missing_ok=True)
+        sidecar = Sidecar(given)
+        await sidecar.start()
+        await sidecar.stop()
+        return marker.exists()
+
+    assert await is_marked_by(shared), "a new directory"
+    assert not await is_marked_by(shared), "an existing one that keeps its single socket"
+    sockets = {"agent_socket": str(folder / "a.sock"), "operator_socket": str(folder / "o.sock")}
+    assert await is_marked_by(settings(folder, peers=shared.peers, socket="", **sockets))
+
+
+@pytest.mark.parametrize(
+    ("bound", "told"), [(0, LEVEL), (OLDEST_SERVED, OLDEST_SERVED), (LEVEL, LEVEL), (LEVEL + 1, LEVEL)]
+)
 def test_node_advertises_at_most_its_configured_level(folder: Path, bound: int, told: int) -> None:
     assert node_settings(settings(folder, feature_level_max=bound)).level == told
 

@@ -22,10 +22,7 @@ from tests.services.api import (
     release,
 )
 from tests.services.cluster import Cluster, Stubs
-from tests.services.test_levels import upgraded, voters
 from tests.support.waiting import eventually
-
-__all__ = ["upgraded", "voters"]
 
 in_module_loop = pytest.mark.asyncio(loop_scope="module")
 BY: dict[str, Any] = {"tenant": "default", "actor": "ann", "reason": "test"}
@@ -155,15 +152,6 @@ async def test_stubs_tell_no_checkpoint_from_an_unknown_one(shared: Cluster) -> 
     assert "not current" in (await refused(write(3, b"43"))).message
     assert (await acquire(stubs, successor, "cursor")).checkpoint.state == b"42"
     assert (await get_lease(stubs, "cursor")).election.checkpoint_bytes == 2
-
-
-async def test_new_fields_are_ignored_below_level_six(upgraded: Cluster) -> None:
-    stubs = upgraded.stubs()
-    target = await open_session(stubs)
-    token = (await acquire(stubs, await open_session(stubs), "old", election={"owner": "team"}, steps_down=True)).token
-    moved = await transfer(stubs, "old", token, target)
-    assert not moved.holder_stopped and not (await get_lease(stubs, "old")).HasField("election")
-    await release(stubs, target, "old", moved.token, end="TERM_END_FAILED", error="KeyError")
 
 
 @pytest.mark.gate

@@ -24,13 +24,8 @@ def unused():
     return f"127.0.0.1:{free_ports(1)[0]}"
 
 
-async def at_level_two(cluster):
-    await eventually(lambda: cluster[0].runtime.proposer.machine.level >= 2, DEADLINE_S)
-
-
 async def test_invalid_membership_change_is_rejected_with_cause(tmp_path):
     async with running_cluster(tmp_path) as cluster:
-        await at_level_two(cluster)
         taken = unused()
         assert not cluster[0].assembly.peer_port
         added = await change(cluster, "ADD", "n2", taken)
@@ -56,19 +51,12 @@ async def test_invalid_membership_change_is_rejected_with_cause(tmp_path):
         assert "--join" in (await refused(change(cluster, "ADD", "n9", unused()))).message
 
 
-async def test_membership_is_frozen_until_upgrade_finishes(tmp_path):
-    async with running_cluster(tmp_path, feature_level_max=1) as cluster:
-        assert (await refused(change(cluster, "ADD", "n2", unused()))).reason == "NOT_ENABLED_YET"
-
-
 async def test_node_without_certificate_does_not_open_peer_port(tmp_path):
     async with running_cluster(tmp_path) as cluster:
         await cluster[0].stop()
         cluster[0].settings = dataclasses.replace(cluster[0].settings, insecure=False)
         await cluster[0].start()
         await cluster.ready()
-        raised = cluster_pb2.RaiseFeatureLevelRequest(level=2, actor="ann", reason="why")
-        await cluster.stubs().cluster.RaiseFeatureLevel(raised, timeout=DEADLINE_S)
         assert "tenure certs" in (await refused(change(cluster, "ADD", "n2", unused()))).message
         assert not cluster[0].assembly.peer_port
 
@@ -79,7 +67,6 @@ async def test_separately_bootstrapped_node_cannot_join(tmp_path):
         cluster.sidecars.append(other)
         await other.start()
         await cluster.ready()
-        await at_level_two(cluster)
         assert not other.runtime.prepare_for_peer(unused())
         await change(cluster, "ADD", "n2", unused())
         await change(cluster, "MOVE", "n2", other.settings.peers["n2"])

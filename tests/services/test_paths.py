@@ -1,22 +1,18 @@
-"""The API's fields for recorded paths, before and after feature level 4."""
+"""The API's fields for recorded paths."""
 
 from __future__ import annotations
 
 from typing import Any
 
 import pytest
-from tenure.v1 import cluster_pb2, dedup_pb2, job_pb2
+from tenure.v1 import dedup_pb2, job_pb2
 
-from sidecar.consensus.versions import VoterVersion
-from sidecar.core.kernel.levels import LEVEL, RELEASES
+from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import Agent
-from tests.services.api import DEADLINE_S, agent, open_session, refused
+from tests.services.api import DEADLINE_S, open_session, refused
 from tests.services.cluster import Cluster, Stubs
-from tests.services.test_levels import Voters, upgraded, voters
-from tests.services.work import BY, apply, definition, explain, machine, trigger, wall_ms
+from tests.services.work import apply, definition, explain, machine, trigger, wall_ms
 from tests.support.waiting import eventually
-
-__all__ = ["upgraded", "voters"]
 
 PLACEMENT = dedup_pb2.Placement(decorated=True, key_definition="to", inside="a/b")
 
@@ -34,12 +30,6 @@ async def start_run(stubs: Stubs) -> tuple[Agent, job_pb2.Run, dict[str, Any]]:
 async def stubs(cluster: Cluster) -> Stubs:
     await eventually(lambda: machine(cluster).level == LEVEL)
     return cluster.stubs()
-
-
-async def raise_level(cluster: Cluster, voters: Voters, level: int) -> None:
-    voters.versions = {"n1": VoterVersion(level, RELEASES[level])}
-    request = cluster_pb2.RaiseFeatureLevelRequest(level=level, **BY)
-    await cluster.stubs().cluster.RaiseFeatureLevel(request, timeout=DEADLINE_S)
 
 
 async def test_records_and_runs_report_the_path(stubs: Stubs, cluster: Cluster) -> None:
@@ -88,27 +78,3 @@ async def test_overlong_effect_placement_field_is_named_in_error(stubs: Stubs, f
     request = dedup_pb2.BeginRecordRequest(**effect)
     setattr(request.placement, field, "x" * 1_025)
     assert f"placement.{field}" in (await refused(stubs.dedup.BeginRecord(request, timeout=DEADLINE_S))).message
-
-
-async def test_effect_placement_is_not_enabled_at_feature_level_3(upgraded: Cluster, voters: Voters) -> None:
-    await raise_level(upgraded, voters, 3)
-    stubs = upgraded.stubs()
-    _, _, effect = await start_run(stubs)
-    refusal = await refused(
-        stubs.dedup.BeginRecord(dedup_pb2.BeginRecordRequest(**effect, placement=PLACEMENT), timeout=DEADLINE_S)
-    )
-    assert (refusal.reason, refusal.definite) == ("NOT_ENABLED_YET", True)
-    assert machine(upgraded).record("default", effect["key"]) is None
-
-
-async def test_stream_receives_feature_level_change(upgraded: Cluster, voters: Voters) -> None:
-    await raise_level(upgraded, voters, 3)
-    serve = job_pb2.ServeJobsRequest(jobs=["mail"], slots=1, follows_paths=True)
-    async with agent(upgraded.stubs()) as one:
-        assert one.attached.switches.feature_level == 3
-        await one.do(1, serve_jobs=serve)
-        assert not machine(upgraded).worker(one.session).follows_paths
-        await raise_level(upgraded, voters, 4)
-        assert (await one.push("switches")).feature_level == 4
-        await one.do(2, serve_jobs=serve)
-        assert machine(upgraded).worker(one.session).follows_paths

@@ -12,12 +12,11 @@ from tenure.v1 import dedup_pb2, job_pb2
 from sidecar.services.records import BeginCall
 from tests.cli.agent import Agent
 from tests.services.api import DEADLINE_S, open_session, refused
-from tests.services.cluster import Cluster, Stubs
-from tests.services.test_levels import Voters, upgraded, voters
-from tests.services.test_paths import raise_level, start_run, stubs
+from tests.services.cluster import Stubs
+from tests.services.test_paths import start_run, stubs
 from tests.services.work import apply, definition, last, trigger
 
-__all__ = ["stubs", "upgraded", "voters"]
+__all__ = ["stubs"]
 
 SCOPED = dedup_pb2.Placement(decorated=True, job_scope=True)
 
@@ -92,11 +91,3 @@ async def test_page_is_readable_but_not_listed(stubs: Stubs) -> None:
     assert page.result == b"errors"
     assert (await stubs.job.GetRun(job_pb2.GetRunRequest(**which), timeout=DEADLINE_S)).run.may_have_steps
     assert not (await last(stubs, "mail")).HasField("progress")
-
-
-async def test_scope_and_pages_need_level_5(upgraded: Cluster, voters: Voters) -> None:
-    await raise_level(upgraded, voters, 4)
-    stubs = upgraded.stubs()
-    _, run, effect = await start_run(stubs)
-    for call in (begin(stubs, effect), save_page(stubs, run)):
-        assert (await refused(call)).reason == "NOT_ENABLED_YET"

@@ -7,9 +7,8 @@ from pathlib import Path
 import pytest
 from tenure.v1 import lease_pb2, session_pb2, tenant_pb2
 
-from sidecar.core.commands import Limits, SetQuotas
+from sidecar.core.commands import Limits
 from sidecar.core.kernel.levels import LEVEL
-from sidecar.proposer.proposer import level_of
 from tests.services.api import DEADLINE_S, refused_stream
 from tests.services.cluster import Cluster, running_cluster
 from tests.services.test_tenants import uses
@@ -63,9 +62,3 @@ async def test_observer_quota_rejects_only_its_tenant(cluster: Cluster) -> None:
     held[0].cancel()
     await eventually(lambda: runtime.hub.observers.total == 1)
     assert (await stubs.lease.ObserveLease(requests[0]).read()).lease.name == "leader"
-
-
-def test_quotas_on_watches_observers_and_events_need_level_3() -> None:
-    kinds = ("jobs", "requests", "watches", "observers", "events")
-    commands = [SetQuotas(tenant="a", most=((kind, 1),), actor="ann", reason="fair") for kind in kinds]
-    assert [level_of(command) for command in commands] == [2, 2, 3, 3, 3]

@@ -21,13 +21,10 @@ from sidecar.consensus.messages import (
     StateDigest,
     StateRequest,
     TimeoutNow,
-    first_protocol,
 )
 from sidecar.consensus.node import NodeStatus
 from sidecar.consensus.raft import APPLY_ENTRIES_PER_CYCLE, APPLY_S_PER_CYCLE
 from tests.consensus.harness import COMPARE, CapturedList, Cluster, Host
-
-OLD: dict[str, Any] = {"protocols": (1, 1)}
 
 
 def filled(size: int = 3, **settings: Any) -> Cluster:
@@ -169,21 +166,6 @@ def test_catching_up_node_skips_digest_comparison() -> None:
     cluster.restart(follower.name)
     cluster.run_until(cluster.converged)
     assert not cluster.sent(StateDigest, follower.name)
-
-
-def test_old_release_receives_no_digest_messages() -> None:
-    cluster = Cluster(boot=False)
-    for name, release in (("n1", {}), ("n2", {}), ("n3", OLD)):
-        cluster[name].boot(**release)
-    cluster.connect_all()
-    for number in range(5):
-        cluster.propose(b"%d" % number)
-    compare(cluster)
-    cluster.run(50)
-    assert {target for _, target, _ in cluster.sent(StateDigest)} == {"n1", "n2"}
-    assert all(first_protocol(type(envelope.body)) == 1 for _, target, envelope in cluster.log if target == "n3")
-    assert all(host.node is not None and host.node.frames_malformed == 0 for host in cluster.running())
-    assert differing(cluster) == []
 
 
 # ---- to repair -------------------------------------------------------------------------------------------------------

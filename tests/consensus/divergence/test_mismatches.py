@@ -15,12 +15,12 @@ from sidecar.consensus.messages import (
     ComparisonRequest,
     SnapshotChunk,
     StateDigest,
-    VotingStatus,
 )
 from sidecar.core.commands import Request, SetLevel
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.kernel.results import Reason, SessionOpened
 from sidecar.proposer import ProposerSettings
+from sidecar.proposer.checksums import Checksums
 from tests.consensus.test_members import ask
 from tests.support.proposing import ProposingCluster, ProposingHost, acquire, open_session
 
@@ -34,6 +34,7 @@ def start(size=3, level=LEVEL, **settings):
     cluster.await_call(cluster.lead().submit(SetLevel(level=level, release=RELEASES[level], actor="ann")))
     write(cluster)
     cluster.run_until(cluster.agree)
+    cluster.log.clear()  # The first raise has a comparison of its own.
     return cluster
 
 
@@ -214,7 +215,6 @@ def test_diverged_learner_is_promoted_only_after_a_new_start():
     assert silent(cluster) == ["n4"]
     verdict, reason = ask(cluster, Action.PROMOTE, "n4", cluster.follow()[0])
     assert verdict is ChangeOutcome.REFUSED and "does not match. Start n4 with an empty data directory" in reason
-    assert cluster.lead().raft.progress["n4"].standing is not VotingStatus.VOTER  # all that an older leader checks
 
     cluster.lose_disk("n4")
     cluster.restart("n4", peers=("n1",), bootstrap=False)
@@ -294,20 +294,15 @@ def test_failing_repairs_end_in_an_alert():
     cluster.run_until(lambda: is_healthy(cluster))
 
 
-def test_log_has_no_checksums_below_level_6():
-    cluster = start(level=5)
-    damage(cluster.follow()[0])
-    write(cluster)
-    assert not silent(cluster) and not cluster.bodies(ComparisonRequest)
-
-
-def test_checksums_add_no_message():
-    def count_messages(level):
-        cluster = start(level=level)
+def test_checksums_add_no_message(monkeypatch):
+    def count_messages():
+        cluster = start()
         write(cluster, 20)
         return len(cluster.log)
 
-    assert count_messages(6) == count_messages(5)
+    with_checksums = count_messages()
+    monkeypatch.setattr(Checksums, "latest", lambda _: None)
+    assert count_messages() == with_checksums
 
 
 def strike(cluster, rng):

@@ -170,5 +170,3 @@ def test_portions_have_the_bytes_of_their_levels_release(level: int) -> None:
     captured = snapshot.Captured(empty | {PORTIONS: [row]})
     assert captured.digest() == snapshot.Captured(empty | {PORTIONS: [released]}).digest()
     assert snapshot.Stored(b"".join(captured.encode())).rows(PORTIONS) == [row]
-    assert captured.list_incomparable_levels() == ([4, 5, 6] if level == 3 else [])
-    assert not snapshot.Captured(empty).list_incomparable_levels()

@@ -11,6 +11,7 @@ import pytest
 from sidecar.core import commands
 from sidecar.core.commands import RequestKey, Stamp
 from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.machine import Machine
 from sidecar.proposer import Failed, Failure, Outcome
 from sidecar.services.calls.errors import ApiError
@@ -35,6 +36,7 @@ class Log:
         self.held_back: list[Callable[[], None]] | None = None
         self._subscribers: list[Any] = []
         self._now_ms = 1_000
+        self.apply(commands.SetLevel(level=LEVEL, release="test", actor="a"))
 
     def subscribe(self, events: Any, _: Any = None) -> None:
         self._subscribers.append(events)

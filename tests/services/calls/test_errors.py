@@ -64,7 +64,7 @@ def test_possibly_applied_failure_is_indefinite(failure: Failure, definite: bool
 
 def test_not_enabled_feature_is_rejected_permanently() -> None:
     """A client of a newer version must not take it for a passing fault."""
-    message = "n2 runs 0.1.0"
+    message = "n2 runs 0.9.0"
     error = errors.error_from_outcome(Failed(failure=Failure.NOT_ENABLED, definite=True, message=message))
     assert (error.reason, error.code, error.row.definite) == (
         "NOT_ENABLED_YET",

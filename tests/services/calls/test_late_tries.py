@@ -12,7 +12,6 @@ from tenure.v1 import dedup_pb2, job_pb2
 
 from sidecar.core import commands
 from sidecar.core.coordination.records import RecordState
-from sidecar.core.kernel.levels import LEVEL
 from sidecar.services.calls.errors import ApiError
 from sidecar.services.runs import ClaimCall
 from tests.core.job_specs import SPEC
@@ -28,11 +27,9 @@ CACHES = pytest.mark.parametrize("cached", [True, False], ids=["cached", "forgot
 class Nodes:
     """Two nodes of one cluster. A node's proposals reach the log only on its turns."""
 
-    def __init__(self, level: int = LEVEL) -> None:
+    def __init__(self) -> None:
         self.log = Log()
         self.machine = self.log.machine
-        self.log.apply(commands.SetLevel(level=level, release="test", actor="a"))
-        assert self.machine.level == level
         self.session = self.log.session()
         self.late = self._add_node(0)
         self.retry = self._add_node(100)
@@ -109,14 +106,6 @@ async def test_retry_keeps_its_lease(key: Any, order: str, cached: bool) -> None
     _, answers = nodes.retry.acquire(nodes.session, key(nodes.session))
     await nodes.finish(order, cached=cached)
     assert nodes.tokens() == [answers[0].token]
-
-
-async def test_level_7_lets_the_late_try_undo() -> None:
-    nodes = Nodes(level=7)
-    nodes.abandon_acquire(named("ask"))
-    _, answers = nodes.retry.acquire(nodes.session, named("ask"))
-    await nodes.finish("1")
-    assert answers[0].token and not nodes.tokens()
 
 
 @KEYS

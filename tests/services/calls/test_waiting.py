@@ -14,7 +14,6 @@ from sidecar.core import commands
 from sidecar.core.commands import CancelWait
 from sidecar.core.coordination.records import RecordState
 from sidecar.core.kernel import results
-from sidecar.core.kernel.levels import Feature
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls import waiting
 from tests.services.calls.paused_log import DOUBT, KEYS, Calls, Log, answer_of, named, operation
@@ -143,7 +142,6 @@ async def test_cancel_does_not_undo_grant_reported_to_another_call() -> None:
 async def test_queued_acquire_is_undone_if_its_next_proposal_fails(key, failure, is_cancelled) -> None:
     """Another wait of the session ends just before the grant, so the call proposes its request again."""
     log = Log()
-    log.apply(commands.SetLevel(level=Feature.SHARED_GRANTS, release="test", actor="a"))
     holder = log.session("a")
     session = log.session("b")
     calls = Calls(log)

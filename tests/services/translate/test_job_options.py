@@ -19,7 +19,6 @@ from tenure.v1._job_ranges import RANGES
 
 from sidecar.core.jobs import specification as s
 from sidecar.core.jobs.specification_checks import specification_problem
-from sidecar.core.kernel.levels import required_level
 from sidecar.files.job_fields import words_of
 from sidecar.files.job_files import Reader
 from sidecar.files.job_yaml import file_of
@@ -138,9 +137,5 @@ def test_field_survives_job_file(path: str) -> None:
     assert spec_of(job.definition.spec, "spec") == spec_of(shown, "spec")
 
 
-@pytest.mark.parametrize(("enabled", "level"), [(None, 1), (True, 1), (False, 8)])
-def test_only_disabling_needs_its_feature_level(enabled: bool | None, level: int) -> None:
-    fetched = defaults()
-    assert not fetched.HasField("enabled"), "an older sidecar would reject the field"
-    fetched.MergeFrom(job_pb2.JobSpec(enabled=enabled))
-    assert required_level(spec_of(fetched, "spec", level=7)) == level
+def test_enabled_is_unset_by_default() -> None:
+    assert not defaults().HasField("enabled")

@@ -17,6 +17,7 @@ from sidecar.config.settings import Settings
 from sidecar.core import commands as c
 from sidecar.core.jobs.specification import Schedule, ScheduleKind
 from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.levels import OLDEST_SERVED
 from sidecar.relay.process import Relay
 from sidecar.services.calls import turns
 from sidecar.services.calls.access import authority
@@ -241,33 +242,28 @@ def test_audit_hides_job_name_of_other_tenant():
     assert objects == ["j", world.row.run]
 
 
-async def test_pause_override_and_audit_visibility_are_enforced_below_level_3(monkeypatch):
+async def test_audit_row_from_level_2_is_hidden_from_other_tenants(monkeypatch):
     monkeypatch.setattr(turns, "SLICE_S", math.inf)  # Otherwise a slow call would make the next one wait.
     world = World(level=2)
-    world.do(c.SetSwitch(mode=c.SwitchMode.PAUSE, tenant="t", job="j", **WHO))
     stale = c.JobDefinition(tenant="t", name="new", spec=world.machine.job("t", "j").spec, expected_revision=7)
     world.do(c.ApplyJobs(jobs=(stale,), **WHO), Author("bot", Role.AGENT, "", "ApplyJobs", "j"))
+    world.upgrade(OLDEST_SERVED)
     proposer = Noting()
     proposer.machine = world.machine
     api = api_with(proposer, tenants=("t", "u"))
 
-    def serve(method, role, of_tenant, **fields):
-        operation = api.operations[method]
-        request = build(method, **fields)
+    def list_changes(of_tenant):
+        operation = api.operations["ListChanges"]
+        request = build("ListChanges", tenant="")
         answers = []
-        caller = api.admission.admit(operation, request, Peer("unix:", Access("me", role, of_tenant)), 1_000)
+        caller = api.admission.admit(operation, request, Peer("unix:", Access("me", Role.VIEWER, of_tenant)), 1_000)
         operation.serve(request, caller, answers.append)
-        return answers
+        return answers[0].changes
 
-    with mock.patch.object(Reads, "confirm", lambda _, done, timeout_ms: done(None)):
-        (error,) = serve("TriggerJob", Role.AGENT, "t", tenant="t", name="j", despite_pause=True)
-        assert error.reason == "SWITCH_PROTECTED" and not proposer.commands
-        serve("TriggerJob", Role.OPERATOR, "", tenant="t", name="j", despite_pause=True)
-        assert proposer.commands == [c.TriggerJob(tenant="t", name="j", despite_pause=True, **WHO)]
     with mock.patch.multiple(
         Reads, read=lambda _, caller, respond, answer, **how: respond(), info=lambda *_, **how: None
     ):
-        assert [len(serve("ListChanges", Role.VIEWER, each, tenant="")[0].changes) for each in ("", "u")] == [1, 0]
+        assert [len(list_changes(each)) for each in ("", "u")] == [1, 0]
 
 
 @pytest.mark.parametrize(
@@ -277,7 +273,7 @@ async def test_pause_override_and_audit_visibility_are_enforced_below_level_3(mo
 async def test_preview_compares_only_what_the_caller_can_read(role, tenant, deadlines):
     options = {"catch_up_window_ms": 86_400_000}
     world = World(level=6, payload=b"stored", schedule=Schedule(kind=ScheduleKind.CRON, cron="@daily"), **options)
-    world.upgrade(7)
+    world.upgrade(OLDEST_SERVED)
     proposer = Noting()
     proposer.machine = world.machine
     api = api_with(proposer, tenants=("t", "u"))
