@@ -171,14 +171,12 @@ describe("call reports", { concurrency: 4 }, () => {
   }
 });
 
-test("unsent calls are bounded, and need feature level 4", () => {
-  for (const featureLevel of [3, 4]) {
-    const numbers: number[][] = [];
-    const call = async (_: string, { calls }: { calls: Call[] }) => numbers.push(calls.map((each) => each.number));
-    const log = new CallLog({ message: { featureLevel }, session: { call } } as unknown as ReportedRun, currentRun);
-    for (let count = 0; count < 20_000; count++) log.start({ kind: CallKind.STEP, name: "n".repeat(100) }).end();
-    log.sendLast(true);
-    assert.equal(numbers.flat().at(-1), featureLevel === 4 ? 20_000 : undefined);
-    assert.ok(numbers.length <= 4 && numbers.every((each) => each.length <= 1_000));
-  }
+test("unsent calls are bounded", () => {
+  const numbers: number[][] = [];
+  const call = async (_: string, { calls }: { calls: Call[] }) => numbers.push(calls.map((each) => each.number));
+  const log = new CallLog({ message: {}, session: { call } } as unknown as ReportedRun, currentRun);
+  for (let count = 0; count < 20_000; count++) log.start({ kind: CallKind.STEP, name: "n".repeat(100) }).end();
+  log.sendLast(true);
+  assert.equal(numbers.flat().at(-1), 20_000);
+  assert.ok(numbers.length <= 4 && numbers.every((each) => each.length <= 1_000));
 });

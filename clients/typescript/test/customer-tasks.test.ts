@@ -24,7 +24,7 @@ let sidecar: Sidecar;
 let backend: Agent;
 let jobs = 0;
 before(async () => {
-  sidecar = await startSidecar({ feature_level_max: 8 });
+  sidecar = await startSidecar();
   const token = await sidecar.cli("auth", "token", "create", "backend", "--role", "operator", "--reason", "tests");
   backend = new Agent("backend", { address: sidecar.address, token, logger: silent, ...PATIENT });
 });

@@ -106,22 +106,15 @@ describe("a stored outcome", { concurrency: 4 }, () => {
   const timeOut = () => Promise.reject(new DOMException("no answer", "TimeoutError"));
   const VALUES = [undefined, null, "text", { at: new Date(5), id: 2n ** 63n, file: Buffer.of(1), seen: new Set([1]) }];
 
-  for (const [wrap, level] of [
-    [step, 2],
-    [step, 3],
-    [step, 6],
-    [effect as typeof step, 6],
-  ] as const) {
-    test(`of each ${wrap.name} is the same in a later attempt, at feature level ${level}`, async (t) => {
-      const own = await startSidecar({ feature_level_max: level });
+  for (const wrap of [step, effect as typeof step]) {
+    test(`of each ${wrap.name} is the same in a later attempt`, async (t) => {
       let calls = 0;
       const work = wrap("work", (index: number) => ++calls && VALUES[index]);
       const results: unknown[] = [];
-      const { agent, ended } = await start(t, own, async (run) => {
+      const { ended } = await start(t, sidecar, async (run) => {
         results.push(await Promise.all([...VALUES.keys()].map(work)));
         if (run.attempt === 1) throw new Retry();
       });
-      t.after(() => agent.close().then(own.stop));
       assert.deepEqual([(await ended()).state, results, calls], ["succeeded", [VALUES, VALUES], VALUES.length]);
     });
   }
@@ -435,17 +428,6 @@ test("wrong definitions name their remedy", async () => {
   // @ts-expect-error Text has no property "to".
   const email = effect("email", (_to: string) => assert.fail(), { key: "to" });
   assert.match((await runHandler(() => email("ann"))).error, /key of effect "email" has no value/);
-});
-
-test("below feature level 4, an effect names the upgrade", async (t) => {
-  const older = await startSidecar({ feature_level_max: 3 });
-  const draft = step("draft", () => "hello");
-  const email = effect("email", (_text: string) => assert.fail());
-  const { agent, ended } = await start(t, older, async () => email(await draft()).catch(() => {}));
-  t.after(() => agent.close().then(older.stop));
-  const { state, error } = await ended();
-  assert.equal(state, "failed");
-  assert.match(error, /needs feature level 4.*tenure cluster upgrade/);
 });
 
 test("after a restore, the lookup prevents a repeat", async (t) => {

@@ -23,7 +23,7 @@ const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/a" };
 let sidecar: Sidecar;
 let customers = 0;
 before(async () => {
-  sidecar = await startSidecar({ feature_level_max: 9 });
+  sidecar = await startSidecar();
 });
 after(() => sidecar.stop());
 

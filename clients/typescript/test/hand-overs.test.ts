@@ -30,23 +30,19 @@ async function stopDuring(
 }
 
 describe("a stopping replica", { concurrency: 4 }, () => {
-  for (const level of [4, 5]) {
-    test(`lets an effect outlast the default deadline at level ${level}`, async (t) => {
-      const own = await startSidecar({ feature_level_max: level });
-      t.after(() => own.stop());
-      const { start, receiver, result } = await deploy(t, own, "effects", ["a"]);
-      const first = start({ finishTimeout: null });
-      await receiver.gets("a");
-      await first.stop();
-      await first.says(/delays the shutdown/);
-      receiver.answer("a");
-      await first.exits();
-      assert.match(first.output, level === 5 ? /is handed over/ : /is handed back/);
-      assert.deepEqual(receiver.got, ["a"]);
-      start();
-      assert.deepEqual([await result(), receiver.got.join("")], ["a!,b!,c!", "abc"]);
-    });
-  }
+  test("lets an effect outlast the default deadline", async (t) => {
+    const { start, receiver, result } = await deploy(t, sidecar, "effects", ["a"]);
+    const first = start({ finishTimeout: null });
+    await receiver.gets("a");
+    await first.stop();
+    await first.says(/delays the shutdown/);
+    receiver.answer("a");
+    await first.exits();
+    assert.match(first.output, /is handed over/);
+    assert.deepEqual(receiver.got, ["a"]);
+    start();
+    assert.deepEqual([await result(), receiver.got.join("")], ["a!,b!,c!", "abc"]);
+  });
 
   for (const finishTimeout of [null, "10m"]) {
     test(`lets a short run finish with finishTimeout ${finishTimeout}`, async (t) => {

@@ -5,6 +5,7 @@ import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { after, before, describe, type TestContext, test } from "node:test";
+import { BeginOutcome } from "../src/base/generated/tenure/v1/dedup_pb.js";
 import { silent } from "../src/base/log.js";
 import {
   Agent,
@@ -21,7 +22,8 @@ import {
   step,
 } from "../src/index.js";
 import { currentRun } from "../src/jobs/current.js";
-import { PATIENT } from "./support/connections.js";
+import { replay } from "../src/session/records/records.js";
+import { connect, PATIENT } from "./support/connections.js";
 import { type Answer, JOB, serveJob, settle, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
@@ -40,6 +42,16 @@ function newAgent(t: TestContext): Agent {
 }
 
 const timeOut = () => Promise.reject(new DOMException("no answer", "TimeoutError"));
+
+test("a doubt that an older cluster stored as a failure stays one", async (t) => {
+  const session = await connect(t, sidecar.address).connection.session();
+  const key = randomUUID();
+  const { record } = await session.call("beginRecord", { key });
+  await session.call("failRecord", { key, attempt: record?.attempt, error: "interrupted (TimeoutError)" });
+  const stored = await session.call("beginRecord", { key });
+  assert.equal(stored.outcome, BeginOutcome.FAILED);
+  assert.throws(() => replay(key, stored), RecordUnknown);
+});
 
 test("an idempotent function takes effect once for all agents, and closing waits for it", async (t) => {
   const first = newAgent(t);

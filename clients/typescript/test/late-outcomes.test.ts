@@ -10,8 +10,8 @@ import { settle } from "./support/occurrences.js";
 import { eventually, startSidecar } from "./support/sidecar.js";
 
 /** Kills the sidecar during the effect "a", and waits until the agent has lost its session. */
-async function loseSession(t: TestContext, handler = "effects", settings = {}, finishTimeout?: string) {
-  const sidecar = await startSidecar(settings);
+async function loseSession(t: TestContext, handler = "effects", finishTimeout?: string) {
+  const sidecar = await startSidecar();
   t.after(() => sidecar.stop());
   const job = await deploy(t, sidecar, handler, ["a"]);
   const replica = job.start({ ttl: "9s", finishTimeout });
@@ -42,7 +42,7 @@ describe("after a lost session", { concurrency: 4 }, () => {
 
   test("a stopping agent waits to report", async (t) => {
     // The agent waits until its deadline, and on a busy machine a restart can outlast the default one.
-    const { sidecar, replica, receiver, start, result } = await loseSession(t, "effects", {}, "5m");
+    const { sidecar, replica, receiver, start, result } = await loseSession(t, "effects", "5m");
     await replica.stop();
     receiver.answer("a");
     await sidecar.restart();
@@ -72,14 +72,6 @@ describe("after a lost session", { concurrency: 4 }, () => {
   test("an effect that another replica may repeat is cancelled", async (t) => {
     const { receiver } = await loseSession(t, "repeats");
     await eventually(() => receiver.cancelled.includes("a"));
-  });
-
-  test("an older cluster keeps the doubt", async (t) => {
-    const { sidecar, replica, receiver, outcome } = await loseSession(t, "effects", { feature_level_max: 4 });
-    receiver.answer("a");
-    await sidecar.restart();
-    await replica.says(/succeeded but was not recorded/);
-    assert.deepEqual([await outcome(), receiver.got], ["held", ["a"]]);
   });
 
   test("a recreated cluster is served, while a run with the same id is still active", async (t) => {

@@ -13,7 +13,7 @@ import { KEEP_CONNECTIONS } from "./support/http.js";
 import { eventually } from "./support/sidecar.js";
 
 describe("leaders", { concurrency: 3 }, () => {
-  const cluster = new Elections(7);
+  const cluster = new Elections();
 
   for (const how of ["SIGTERM", "a transfer"]) {
     test(`${how} during a request repeats no message`, async (t) => {
@@ -155,7 +155,7 @@ describe("leaders", { concurrency: 3 }, () => {
 });
 
 describe("an outage", () => {
-  const cluster = new Elections(7);
+  const cluster = new Elections();
 
   test("a term that is lost with its session has expired", async (t) => {
     const one = cluster.candidate(t, "outage", obey, { ttl: "6s" });

@@ -7,7 +7,7 @@ import { Elections, obey } from "./support/elections.js";
 import { eventually } from "./support/sidecar.js";
 
 describe("checkpoints", () => {
-  const cluster = new Elections(7);
+  const cluster = new Elections();
 
   test("each kind of state reaches the next term", async (t) => {
     const one = cluster.candidate(t, "kinds", obey);
@@ -63,18 +63,6 @@ describe("checkpoints", () => {
     await using lease = await cluster.candidate(t, "other").agent.lease("plain");
     assert.throws(() => lease.lastCheckpoint, { reason: "ELECTION_NOT_FOUND" });
     await assert.rejects(lease.checkpoint(1), { reason: "ELECTION_NOT_FOUND" });
-    assert.ok(lease.valid);
-  });
-});
-
-describe("level 6", () => {
-  const cluster = new Elections(6);
-
-  test("reading and writing name the upgrade", async (t) => {
-    const lease = await cluster.candidate(t, "old").term();
-    const expected = { reason: "NOT_ENABLED_YET", message: /tenure cluster upgrade/ };
-    assert.throws(() => lease.lastCheckpoint, expected);
-    await assert.rejects(lease.checkpoint(1), expected);
     assert.ok(lease.valid);
   });
 });

@@ -111,24 +111,15 @@ test("a result that fills a response is sent once", async () => {
   assert.equal(replay.received, 602 * KB);
 });
 
-for (const { name, settings, requests } of [
-  { name: "a sidecar answers a replay with pages", settings: undefined, requests: { getStep: 2, getRecord: 1 } },
-  {
-    name: "an older cluster is asked for each result",
-    settings: { feature_level_max: 4 },
-    requests: { getStep: 10, beginRecord: 10 },
-  },
-]) {
-  test(name, async (t) => {
-    const sidecar = await startSidecar(settings);
-    try {
-      const { first, replay } = await measure(inSequence(10), (handler) => outcome(t, sidecar, handler));
-      // A new turn takes three writes and no read.
-      const writes = { saveStep: 10, beginRecord: 10, completeRecord: 10 };
-      assert.deepEqual(first, { requests: writes, sent: 40 * KB, received: 0 });
-      assert.deepEqual(replay, { requests, sent: 0, received: 40 * KB });
-    } finally {
-      t.after(() => sidecar.stop()); // This follows the hook that closes the agent.
-    }
-  });
-}
+test("a sidecar answers a replay with pages", async (t) => {
+  const sidecar = await startSidecar();
+  try {
+    const { first, replay } = await measure(inSequence(10), (handler) => outcome(t, sidecar, handler));
+    // A new turn takes three writes and no read.
+    const writes = { saveStep: 10, beginRecord: 10, completeRecord: 10 };
+    assert.deepEqual(first, { requests: writes, sent: 40 * KB, received: 0 });
+    assert.deepEqual(replay, { requests: { getStep: 2, getRecord: 1 }, sent: 0, received: 40 * KB });
+  } finally {
+    t.after(() => sidecar.stop()); // This follows the hook that closes the agent.
+  }
+});

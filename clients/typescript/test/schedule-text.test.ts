@@ -15,7 +15,7 @@ const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/a" };
 
 async function open(t: TestContext, where: string) {
   const logged: string[] = [];
-  const sidecar = where === "real" ? await startSidecar({ feature_level_max: 8 }) : undefined;
+  const sidecar = where === "real" ? await startSidecar() : undefined;
   const address = sidecar?.operatorAddress ?? `unix:${__dirname}/absent.sock`;
   const logger = { ...silent, warn: (message: string) => void logged.push(message) };
   const agent = new Agent("backend", { address, logger, ...PATIENT });

@@ -64,14 +64,3 @@ test("a scope needs a key and a known name", () => {
   assert.throws(() => effect("pay", () => {}, { scope: "job" }), /needs a key/);
   assert.throws(() => effect("pay", () => {}, { scope: "fleet" as never }), /occurrence.*job/);
 });
-
-test("below feature level 5, only a scope names the upgrade", async (t) => {
-  const older = await startSidecar({ feature_level_max: 4 });
-  const { accepted, send } = await startMailServer(t);
-  const email = effect("email", send);
-  const pay = effect("pay", send, SCOPED);
-  const { agent, ended } = await start(t, older, () => Promise.all([email("ann"), email("ann"), pay("a")]));
-  t.after(() => agent.close().then(older.stop));
-  assert.match((await ended()).error, /needs feature level 5/);
-  assert.deepEqual(accepted, ["ann"]);
-});

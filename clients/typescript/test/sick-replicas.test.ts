@@ -21,9 +21,9 @@ const OWNED = { owner: "team-a", runbookUrl: "https://wiki.example/a" };
 let sidecar: Sidecar;
 let admin: Connection;
 
-function useSidecar(settings: { feature_level_max: number }): void {
+function useSidecar(): void {
   before(async () => {
-    sidecar = await startSidecar(settings);
+    sidecar = await startSidecar();
     admin = createConnection("tests", { address: sidecar.operatorAddress, ...PATIENT }, console);
   });
   after(async () => {
@@ -114,122 +114,117 @@ async function outlastStalledLeader(t: TestContext, name: string, heartbeatTimeo
   await candidate(t, name).term(0);
 }
 
-for (const level of [5, 6]) {
-  const isVisible = level >= 6;
+describe("sick replicas", { concurrency: 4 }, () => {
+  useSidecar();
 
-  describe(`sick replicas at level ${level}`, { concurrency: 4 }, () => {
-    useSidecar({ feature_level_max: level });
-
-    test("a hung leader loses only its lease, once a standby waits", async (t) => {
-      const one = candidate(t, "hung", "hangs", { heartbeatTimeout: "100ms" });
-      const lease = await one.term(0);
-      const other = await one.agent.lease("other");
-      await outlastStalledLeader(t, "hung-later", "1s");
-      assert.equal(causeOf(lease), "stalled");
-      assert.equal((await show("hung"))?.holders[0]?.token, lease.token);
-      await candidate(t, "hung").term(0);
-      if (isVisible)
-        await Promise.all([hasTerm("hung", TermEnd.STALLED), showsStall("hung", StallCause.MISSED_HEARTBEAT)]);
-      assert.equal((await show("hung"))?.waiterCount, 0);
-      assert.ok(other.valid);
-      one.recover();
-      await Promise.all([hasStandby("hung"), showsStall("hung", undefined)]);
-    });
-
-    test("heartbeats keep the lease, and a shutdown needs none", async (t) => {
-      const beating = candidate(t, "beating", obey, { heartbeatTimeout: "3s" });
-      const timer = setInterval((await beating.term(0)).heartbeat, 50);
-      t.after(() => clearInterval(timer));
-      const closing = candidate(t, "closing", "hangs", { heartbeatTimeout: "3s" });
-      await closing.term(0);
-      closing.stop.abort();
-      const standby = candidate(t, "closing");
-      await outlastStalledLeader(t, "closing-later", "5s");
-      const lease = await beating.term(0);
-      assert.deepEqual([lease.valid, causeOf(lease)], [true, undefined]);
-      await showsStall("closing", undefined);
-      assert.equal(standby.terms.length, 0);
-      closing.recover();
-      await standby.term(0);
-      if (isVisible) await hasTerm("closing", TermEnd.SHUTDOWN);
-    });
-
-    test("a blocked leader with a heartbeat is replaced meanwhile", async (t) => {
-      const one = await startProcess(t, "blocked", { heartbeatTimeout: "3s" });
-      await one.says("leads with");
-      await one.block();
-      await candidate(t, "blocked").term(0);
-      await one.says("so its lease passes on");
-      one.recover();
-      await Promise.all([one.says("steps down: stalled"), hasStandby("blocked")]);
-    });
-
-    test("a blocked loop keeps its lease, and hands new runs back", async (t) => {
-      const one = await startProcess(t, "kept");
-      await one.says("leads with");
-      const standby = candidate(t, "kept");
-      await one.block();
-      const occurrence = await standby.agent.triggerJob("kept-job");
-      await one.says("the event loop has been blocked");
-      await outlastStalledLeader(t, "kept-later", "100ms");
-      if (isVisible) await showsStall("kept", StallCause.BLOCKED_LOOP);
-      const healthy = replica(t);
-      healthy.agent.job("kept-job", () => "healthy");
-      healthy.run();
-      assert.equal(await standby.agent.waitForResult(occurrence), "healthy");
-      await healthy.agent.close();
-      one.recover();
-      assert.equal(await standby.agent.waitForResult(await standby.agent.triggerJob("kept-job")), "sick");
-      await showsStall("kept", undefined);
-      assert.equal(standby.terms.length, 0);
-    });
-
-    test("a blocked standby passes its grant on, and never uses it", async (t) => {
-      const held = await replica(t).agent.lease("unstarted");
-      const one = await startProcess(t, "unstarted");
-      await hasStandby("unstarted");
-      await one.block();
-      await held.release();
-      await candidate(t, "unstarted").term(0);
-      if (isVisible) await hasTerm("unstarted", TermEnd.NOT_STARTED);
-      one.recover();
-      await hasStandby("unstarted");
-      assert.doesNotMatch(one.output(), /leads with/);
-    });
-
-    test("a blocked standby leaves the queue until it recovers", async (t) => {
-      const held = await replica(t).agent.lease("queued");
-      const one = await startProcess(t, "queued");
-      await hasStandby("queued");
-      await one.block();
-      await eventually(async () => (await show("queued"))?.waiterCount === 0);
-      one.recover();
-      await held.release();
-      await one.says("leads with");
-    });
-
-    test("a stuck handler and its retries leave the only slot usable", async (t) => {
-      const { agent, hang, recover, run, says } = replica(t);
-      let attempts = 0;
-      const hasty = { runTimeout: "2s", interruptGrace: "1s", retryInitial: "100ms", attemptsMax: 3 };
-      await agent.applyJob("stuck", { ...OWNED, ...hasty });
-      await agent.applyJob("sound", OWNED);
-      agent.job("stuck", () => ++attempts && hang());
-      agent.job("sound", () => "done");
-      run();
-      await agent.triggerJob("stuck");
-      await says("earlier attempts have ignored their stop");
-      assert.equal(attempts, 2);
-      assert.equal(await agent.waitForResult(await agent.triggerJob("sound")), "done");
-      if (isVisible) await showsStall("stuck", StallCause.IGNORED_STOP);
-      recover();
-      await showsStall("stuck", undefined);
-    });
+  test("a hung leader loses only its lease, once a standby waits", async (t) => {
+    const one = candidate(t, "hung", "hangs", { heartbeatTimeout: "100ms" });
+    const lease = await one.term(0);
+    const other = await one.agent.lease("other");
+    await outlastStalledLeader(t, "hung-later", "1s");
+    assert.equal(causeOf(lease), "stalled");
+    assert.equal((await show("hung"))?.holders[0]?.token, lease.token);
+    await candidate(t, "hung").term(0);
+    await Promise.all([hasTerm("hung", TermEnd.STALLED), showsStall("hung", StallCause.MISSED_HEARTBEAT)]);
+    assert.equal((await show("hung"))?.waiterCount, 0);
+    assert.ok(other.valid);
+    one.recover();
+    await Promise.all([hasStandby("hung"), showsStall("hung", undefined)]);
   });
-}
+
+  test("heartbeats keep the lease, and a shutdown needs none", async (t) => {
+    const beating = candidate(t, "beating", obey, { heartbeatTimeout: "3s" });
+    const timer = setInterval((await beating.term(0)).heartbeat, 50);
+    t.after(() => clearInterval(timer));
+    const closing = candidate(t, "closing", "hangs", { heartbeatTimeout: "3s" });
+    await closing.term(0);
+    closing.stop.abort();
+    const standby = candidate(t, "closing");
+    await outlastStalledLeader(t, "closing-later", "5s");
+    const lease = await beating.term(0);
+    assert.deepEqual([lease.valid, causeOf(lease)], [true, undefined]);
+    await showsStall("closing", undefined);
+    assert.equal(standby.terms.length, 0);
+    closing.recover();
+    await standby.term(0);
+    await hasTerm("closing", TermEnd.SHUTDOWN);
+  });
+
+  test("a blocked leader with a heartbeat is replaced meanwhile", async (t) => {
+    const one = await startProcess(t, "blocked", { heartbeatTimeout: "3s" });
+    await one.says("leads with");
+    await one.block();
+    await candidate(t, "blocked").term(0);
+    await one.says("so its lease passes on");
+    one.recover();
+    await Promise.all([one.says("steps down: stalled"), hasStandby("blocked")]);
+  });
+
+  test("a blocked loop keeps its lease, and hands new runs back", async (t) => {
+    const one = await startProcess(t, "kept");
+    await one.says("leads with");
+    const standby = candidate(t, "kept");
+    await one.block();
+    const occurrence = await standby.agent.triggerJob("kept-job");
+    await one.says("the event loop has been blocked");
+    await outlastStalledLeader(t, "kept-later", "100ms");
+    await showsStall("kept", StallCause.BLOCKED_LOOP);
+    const healthy = replica(t);
+    healthy.agent.job("kept-job", () => "healthy");
+    healthy.run();
+    assert.equal(await standby.agent.waitForResult(occurrence), "healthy");
+    await healthy.agent.close();
+    one.recover();
+    assert.equal(await standby.agent.waitForResult(await standby.agent.triggerJob("kept-job")), "sick");
+    await showsStall("kept", undefined);
+    assert.equal(standby.terms.length, 0);
+  });
+
+  test("a blocked standby passes its grant on, and never uses it", async (t) => {
+    const held = await replica(t).agent.lease("unstarted");
+    const one = await startProcess(t, "unstarted");
+    await hasStandby("unstarted");
+    await one.block();
+    await held.release();
+    await candidate(t, "unstarted").term(0);
+    await hasTerm("unstarted", TermEnd.NOT_STARTED);
+    one.recover();
+    await hasStandby("unstarted");
+    assert.doesNotMatch(one.output(), /leads with/);
+  });
+
+  test("a blocked standby leaves the queue until it recovers", async (t) => {
+    const held = await replica(t).agent.lease("queued");
+    const one = await startProcess(t, "queued");
+    await hasStandby("queued");
+    await one.block();
+    await eventually(async () => (await show("queued"))?.waiterCount === 0);
+    one.recover();
+    await held.release();
+    await one.says("leads with");
+  });
+
+  test("a stuck handler and its retries leave the only slot usable", async (t) => {
+    const { agent, hang, recover, run, says } = replica(t);
+    let attempts = 0;
+    const hasty = { runTimeout: "2s", interruptGrace: "1s", retryInitial: "100ms", attemptsMax: 3 };
+    await agent.applyJob("stuck", { ...OWNED, ...hasty });
+    await agent.applyJob("sound", OWNED);
+    agent.job("stuck", () => ++attempts && hang());
+    agent.job("sound", () => "done");
+    run();
+    await agent.triggerJob("stuck");
+    await says("earlier attempts have ignored their stop");
+    assert.equal(attempts, 2);
+    assert.equal(await agent.waitForResult(await agent.triggerJob("sound")), "done");
+    await showsStall("stuck", StallCause.IGNORED_STOP);
+    recover();
+    await showsStall("stuck", undefined);
+  });
+});
 
 describe("elections", { concurrency: 4 }, () => {
-  useSidecar({ feature_level_max: 6 });
+  useSidecar();
 
   test("failing terms show with their owner and error", async (t) => {
     candidate(t, "failing", () => Promise.reject(new Error(`no disk\n${"€".repeat(2_000)}`)), OWNED);
@@ -273,31 +268,5 @@ describe("elections", { concurrency: 4 }, () => {
     assert.ok((await transfer).holderStopped);
     await hasTerm("moved", TermEnd.TRANSFERRED);
     await two.term(0);
-  });
-});
-
-describe("an upgrade", () => {
-  const settings = { feature_level_max: 5 };
-  useSidecar(settings);
-
-  test("leaders and standbys declare their elections, and terms continue", async (t) => {
-    const options = { address: sidecar.address, ...PATIENT, logger: { info() {}, warn() {}, error() {} } };
-    const agent = new Agent("tests", options);
-    const holder = new Agent("tests", options);
-    t.after(() => Promise.all([agent.close(), holder.close()]));
-    await holder.lease("awaited");
-    const terms: Lease[] = [];
-    for (const name of ["held", "awaited"]) agent.leader(name, OWNED, (lease) => terms.push(lease) && obey(lease));
-    void agent.run({ handleSignals: false });
-    await Promise.all([eventually(() => terms[0]), hasStandby("awaited")]);
-    settings.feature_level_max = 6;
-    await sidecar.restart();
-    await sidecar.cli("cluster", "upgrade", "--finish", "--reason", "a test");
-    for (const name of ["held", "awaited"]) {
-      await eventually(async () => (await show(name))?.election?.spec?.owner === OWNED.owner);
-    }
-    assert.ok(terms[0]?.valid);
-    await agent.close();
-    await hasTerm("held", TermEnd.SHUTDOWN);
   });
 });

@@ -8,7 +8,7 @@ import { type TestContext, test } from "node:test";
 import { promisify } from "node:util";
 import { create, fromBinary, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import { anyPack } from "@bufbuild/protobuf/wkt";
-import { Metadata, Server, ServerCredentials, type ServerDuplexStream, status } from "@grpc/grpc-js";
+import { Metadata, ServerCredentials, type ServerDuplexStream, status } from "@grpc/grpc-js";
 import { ErrorDetailSchema, RichStatusSchema } from "../src/base/generated/tenure/v1/error_pb.js";
 import { LeaseService } from "../src/base/generated/tenure/v1/lease_pb.js";
 import {
@@ -18,6 +18,7 @@ import {
   DisconnectRule,
 } from "../src/base/generated/tenure/v1/session_pb.js";
 import { connect } from "./support/connections.js";
+import { createServer } from "./support/scripted-server.js";
 import { eventually } from "./support/sidecar.js";
 
 type Response = MessageInitShape<typeof ConnectResponseSchema>;
@@ -29,7 +30,7 @@ async function listen(t: TestContext) {
   const directory = mkdtempSync(`${tmpdir()}/tn-`);
   const address = `unix:${directory}/s`;
   const streams: { call: Call; received: ConnectRequest[] }[] = [];
-  const server = new Server();
+  const server = createServer();
   const accept = (call: Call) => {
     const received: ConnectRequest[] = [];
     call.on("data", (request) => received.push(request)).once("data", () => streams.push({ call, received }));
@@ -53,13 +54,13 @@ async function listen(t: TestContext) {
   };
 }
 
-async function open(t: TestContext, featureLevel: number) {
+async function open(t: TestContext) {
   const near = await listen(t);
   const far = await listen(t);
   const opening = connect(t, `${near.address},${far.address}`, { ttl: "10m" }).connection.session();
   const first = await near.stream(0);
   const row = { sessionId: "s", ttlMs: 600_000n, disconnectGraceMs: BigInt(GRACE_MS) };
-  first.call.write({ attached: { session: row, switches: { featureLevel }, disconnectRule: DisconnectRule.GRACE } });
+  first.call.write({ attached: { session: row, disconnectRule: DisconnectRule.GRACE } });
   const session = await opening;
   const startReplacement = () => {
     first.call.write({ pushes: [{ kind: { case: "draining", value: {} } }] });
@@ -76,37 +77,33 @@ function end(call: Call, code: status, reason = ""): void {
   call.emit("error", { code, metadata });
 }
 
-for (const level of [0, 2, 3]) {
-  const outcome = `${level < 3 ? "starts the" : "starts no"} grace period at level ${level}`;
+test("an unanswered attach starts no grace period", async (t) => {
+  const { far, session, startReplacement, isCut } = await open(t);
+  const unused = await startReplacement();
+  session.call("getLease", { name: "a" }).catch(() => {});
+  end(unused.call, status.UNAVAILABLE);
+  await far.stream(1);
+  assert.deepEqual([isCut(), unused.received.length], [false, 1]);
+});
 
-  test(`an unanswered attach ${outcome}`, async (t) => {
-    const { far, session, startReplacement, isCut } = await open(t, level);
-    const unused = await startReplacement();
-    session.call("getLease", { name: "a" }).catch(() => {});
-    end(unused.call, status.UNAVAILABLE);
-    await far.stream(1);
-    assert.deepEqual([isCut(), unused.received.length], [level < 3, 1]);
-  });
-
-  test(`a takeover by the client's own attach ${outcome}`, async (t) => {
-    const { near, first, startReplacement, isCut } = await open(t, level);
-    const unused = await startReplacement();
-    end(first.call, status.ABORTED, "SESSION_TAKEN_OVER");
-    end(unused.call, status.UNAVAILABLE, "NO_LEADER");
-    await near.stream(1);
-    assert.equal(isCut(), level < 3);
-  });
-}
+test("a takeover by the client's own attach starts no grace period", async (t) => {
+  const { near, first, startReplacement, isCut } = await open(t);
+  const unused = await startReplacement();
+  end(first.call, status.ABORTED, "SESSION_TAKEN_OVER");
+  end(unused.call, status.UNAVAILABLE, "NO_LEADER");
+  await near.stream(1);
+  assert.ok(!isCut());
+});
 
 test("the end of a used stream starts the grace period during a slow attach", async (t) => {
-  const { first, startReplacement, isCut } = await open(t, 7);
+  const { first, startReplacement, isCut } = await open(t);
   await startReplacement();
   end(first.call, status.UNAVAILABLE);
   await eventually(isCut);
 });
 
 test("a sidecar's exit is noticed during a slow attach elsewhere", async (t) => {
-  const { near, far, startReplacement, isCut } = await open(t, 7);
+  const { near, far, startReplacement, isCut } = await open(t);
   await startReplacement();
   near.server.forceShutdown();
   await far.stream(1);
@@ -120,7 +117,7 @@ for (const rule of ["GRACE", "TTL"] as const)
     const first = await near.stream(0);
     // The granted TTL outlasts the test, while the requested one makes the keepalives frequent.
     const row = { sessionId: "s", ttlMs: 600_000n, disconnectGraceMs: BigInt(GRACE_MS) };
-    const attached = { session: row, switches: { featureLevel: 7 }, disconnectRule: DisconnectRule[rule] };
+    const attached = { session: row, disconnectRule: DisconnectRule[rule] };
     first.call.write({ attached });
     await opening;
     end((await near.stream(1)).call, status.UNAVAILABLE, "NO_LEADER");
@@ -131,7 +128,7 @@ for (const rule of ["GRACE", "TTL"] as const)
   });
 
 test("large requests take turns, and keepalives pass between them", async (t) => {
-  const { first, session } = await open(t, 7);
+  const { first, session } = await open(t);
   for (const key of "abc") session.call("saveStep", { key, result: new Uint8Array(800_000) }).catch(() => {});
   const sent = () => first.received.flatMap(({ operations }) => operations.map(({ id }) => id));
   await eventually(() => sent().length && first.received.at(-1)?.keepAlive);
@@ -141,7 +138,7 @@ test("large requests take turns, and keepalives pass between them", async (t) =>
 });
 
 test("the end of a session leaves only sent calls in doubt", async (t) => {
-  const { first, session } = await open(t, 7);
+  const { first, session } = await open(t);
   const save = (key: string) => session.call("saveStep", { key, result: new Uint8Array(800_000) }).catch((e) => e.name);
   const calls = [save("sent"), save("waiting")];
   // Calls time out in the session's thread, so it then has the earlier ones too.

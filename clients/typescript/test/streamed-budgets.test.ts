@@ -6,18 +6,17 @@ import { Indefinite, SessionLost } from "../src/base/errors.js";
 import { deleteBudget, getBudget, setBudget } from "../src/jobs/client/budgets.js";
 import type { ThreadSession } from "../src/session/connection/session.js";
 import { connect } from "./support/connections.js";
-import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
+import { type Sidecar, startSidecar } from "./support/sidecar.js";
 
 let sidecar: Sidecar;
 before(async () => {
-  sidecar = await startSidecar({ feature_level_max: 9 });
+  sidecar = await startSidecar();
 });
 after(() => sidecar.stop());
 
 async function attach(t: TestContext, address = sidecar.operatorAddress) {
   const { connection } = connect(t, address);
   const session = (await connection.session()) as ThreadSession;
-  await eventually(() => session.switches.featureLevel);
   const send = session.call.bind(session) as (...args: unknown[]) => Promise<unknown>;
   const { mock } = t.mock.method(session, "call");
   return { connection, session, send, mock, streamed: () => mock.calls.map((each) => each.arguments[0]) };
@@ -35,15 +34,6 @@ test("an agent's stream cannot change a budget", async (t) => {
   const { connection, streamed } = await attach(t, sidecar.address);
   await assert.rejects(setBudget(connection, "own", { usd: "5/day" }), { name: "PermissionDenied" });
   assert.deepEqual(streamed(), ["listBudgets", "setBudget"]);
-});
-
-test("an older cluster gets unary calls", async (t) => {
-  const older = await startSidecar({ feature_level_max: 8 });
-  const { connection, streamed } = await attach(t, older.operatorAddress);
-  t.after(() => older.stop());
-  await setBudget(connection, "older", { tokens: "5/day" });
-  assert.equal((await getBudget(connection, "older")).cap.tokens, 5);
-  assert.deepEqual(streamed(), []);
 });
 
 test("a call needs no session", async (t) => {

@@ -10,7 +10,7 @@ import { BeginOutcome } from "../src/base/generated/tenure/v1/dedup_pb.js";
 import { TermEnd } from "../src/base/generated/tenure/v1/election_pb.js";
 import { SwitchMode } from "../src/base/generated/tenure/v1/switch_pb.js";
 import { silent } from "../src/base/log.js";
-import { InvalidArgument, type Lease, TenureError } from "../src/index.js";
+import { type Lease, TenureError } from "../src/index.js";
 import type { Connection } from "../src/session/connection/types.js";
 import { Replica } from "../src/session/replica.js";
 import { causeOf, gate } from "./support/elections.js";
@@ -22,7 +22,7 @@ async function settle(): Promise<void> {
 }
 
 /** Starts the leaders "busy", which has a key open until `key.open()`, and "idle". Both last until `end.open()`. */
-async function lead(t: TestContext, { finishMs = 20_000, featureLevel = 7, answers = {} as Answers } = {}) {
+async function lead(t: TestContext, { finishMs = 20_000, answers = {} as Answers } = {}) {
   t.mock.timers.enable({ apis: ["setTimeout", "setInterval"] });
   const time = process.hrtime.bigint();
   t.mock.method(process.hrtime, "bigint", () => time);
@@ -32,11 +32,11 @@ async function lead(t: TestContext, { finishMs = 20_000, featureLevel = 7, answe
   const session = {
     signal: new AbortController().signal,
     remainingMs: () => 60_000,
-    localTime: (clusterMs: bigint): number | undefined => now() + Number(clusterMs),
+    localTime: (clusterMs: bigint) => now() + Number(clusterMs),
     call: async (name: string, request: object) => answers[name]?.(request) ?? usual,
     subscribe(listener: (event: unknown) => void) {
       listeners.add(listener);
-      listener({ case: "switches", value: { featureLevel, switches: [] } });
+      listener({ case: "switches", value: { switches: [] } });
       return () => listeners.delete(listener);
     },
   };
@@ -103,13 +103,6 @@ for (const [waitMs, ...deadlines] of [
   });
 }
 
-test("a transfer does not wait without the cluster's time", async (t) => {
-  const { push, busy, session } = await lead(t);
-  session.localTime = () => undefined;
-  push("stepDown", { deadlineMs: 30_000n });
-  assertWaits(t, busy, 0, "transferring");
-});
-
 for (const cause of ["lost", "killed", "expiring", "closing"]) {
   test(`the wait ends early: ${cause}`, async (t) => {
     const { push, busy, session, replica } = await lead(t);
@@ -135,23 +128,15 @@ test("the wait outlasts the function, and ends with the last key", async (t) => 
   assert.equal(causeOf(busy), "closing");
 });
 
-for (const featureLevel of [6, 7]) {
-  test(`an expiring term is released through an older relay at level ${featureLevel}`, async (t) => {
-    const ends = new Set<TermEnd | undefined>();
-    const answers: Answers = {
-      releaseLease({ end }) {
-        ends.add(end);
-        if (end) throw new InvalidArgument("not an end that a holder reports");
-      },
-    };
-    const { session, end } = await lead(t, { featureLevel, answers });
-    session.remainingMs = () => 100;
-    t.mock.timers.tick(200);
-    end.open();
-    await settle();
-    assert.deepEqual([...ends], featureLevel === 7 ? [TermEnd.SESSION_EXPIRED, undefined] : [undefined]);
-  });
-}
+test("an expiring term is released with that cause", async (t) => {
+  const ends = new Set<TermEnd | undefined>();
+  const { session, end } = await lead(t, { answers: { releaseLease: ({ end }) => void ends.add(end) } });
+  session.remainingMs = () => 100;
+  t.mock.timers.tick(200);
+  end.open();
+  await settle();
+  assert.deepEqual([...ends], [TermEnd.SESSION_EXPIRED]);
+});
 
 test("an undelivered checkpoint throws until a write, and never goes back", async (t) => {
   const { opened, open } = gate();

@@ -5,12 +5,13 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { type TestContext, test } from "node:test";
 import { promisify } from "node:util";
-import { Server, ServerCredentials, type sendUnaryData } from "@grpc/grpc-js";
+import { ServerCredentials, type sendUnaryData } from "@grpc/grpc-js";
 import * as clock from "../src/base/clock.js";
 import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
 import { retryDelayMs } from "../src/session/connection/failures.js";
 import { Turns } from "../src/session/connection/turns.js";
 import { connect } from "./support/connections.js";
+import { createServer } from "./support/scripted-server.js";
 import { eventually } from "./support/sidecar.js";
 
 /** Returns turns that are all taken, and a function that lets time pass. */
@@ -62,7 +63,7 @@ test("an aborted call gives up its place", async (t) => {
 test("an interrupt passes waiting triggers, which a close fails definitely", async (t) => {
   const directory = mkdtempSync(`${tmpdir()}/tn-`);
   const address = `unix:${directory}/s`;
-  const server = new Server();
+  const server = createServer();
   t.after(() => {
     server.forceShutdown();
     rmSync(directory, { recursive: true, force: true });

@@ -4,7 +4,7 @@ import { create } from "@bufbuild/protobuf";
 import { RunSchema } from "../src/base/generated/tenure/v1/job_pb.js";
 import { takeBaton, WaitingRuns } from "../src/session/connection/waiting-runs.js";
 
-const run = (runId: string, attempt = 1) => create(RunSchema, { runId, attempt, token: 7n, featureLevel: 5 });
+const run = (runId: string, attempt = 1) => create(RunSchema, { runId, attempt, token: 7n });
 
 test("a run starts or is handed back, never both", () => {
   const runs = new WaitingRuns();

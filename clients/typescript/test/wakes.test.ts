@@ -2,11 +2,9 @@
 
 import assert from "node:assert/strict";
 import { after, before, type TestContext, test } from "node:test";
-import { TenureError } from "../src/base/errors.js";
 import { silent } from "../src/base/log.js";
 import { Agent, type Handler, NotNow, type Occurrence, Permanent } from "../src/index.js";
 import { fakeJobs } from "../src/integrations/testing/index.js";
-import { retryJob } from "../src/jobs/client/calls.js";
 import { PATIENT } from "./support/connections.js";
 import { serveJob } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
@@ -16,7 +14,7 @@ const WAKE = { wake: true };
 let sidecar: Sidecar;
 let jobs = 0;
 before(async () => {
-  sidecar = await startSidecar({ feature_level_max: 9 });
+  sidecar = await startSidecar();
 });
 after(() => sidecar.stop());
 
@@ -72,12 +70,3 @@ for (const where of ["fake", "real"]) {
     await assert.rejects(agent.retryJob(failed, { ...WAKE, repeatAtMostOnce: true }), { name: "InvalidArgument" });
   });
 }
-
-test("an older sidecar's rejection names the level", async () => {
-  const unary = async (_: unknown, request: { attempt: number }) => {
-    assert.equal(request.attempt, -1);
-    throw new TenureError("unknown field", { reason: "UNKNOWN_FIELD" });
-  };
-  const sent = retryJob({ tenant: "default", unary } as never, "collect@1.1", WAKE);
-  await assert.rejects(sent, { reason: "NOT_ENABLED_YET", message: /feature level 9/ });
-});

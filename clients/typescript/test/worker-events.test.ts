@@ -8,12 +8,8 @@ import { create } from "@bufbuild/protobuf";
 import { serveJobs } from "../src/api/wiring.js";
 import { now } from "../src/base/clock.js";
 import { DelaySource, RunSchema } from "../src/base/generated/tenure/v1/job_pb.js";
-import {
-  AttachedSchema,
-  NodeDrainingSchema,
-  SwitchesChangedSchema,
-} from "../src/base/generated/tenure/v1/session_pb.js";
-import { type Handler, Indefinite, InvalidArgument, NotNow, patient, RunEnded, Unavailable } from "../src/index.js";
+import { AttachedSchema, NodeDrainingSchema } from "../src/base/generated/tenure/v1/session_pb.js";
+import { type Handler, Indefinite, NotNow, patient, RunEnded, Unavailable } from "../src/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import type { Connection, Session, SessionEvent } from "../src/session/connection/types.js";
 import { Replica } from "../src/session/replica.js";
@@ -66,7 +62,7 @@ async function serve(t: TestContext, handler: Handler, errors: Error[] = [], ear
   });
   await eventually(() => listeners.size);
   const attach = (...runs: Fields[]): void => {
-    const common = { job: "report", remainingMs: HOUR_MS, deadlineMs: HOUR_MS, featureLevel: 3 };
+    const common = { job: "report", remainingMs: HOUR_MS, deadlineMs: HOUR_MS };
     const value = create(AttachedSchema, { runs: runs.map((run) => ({ ...common, ...run })) });
     for (const listener of [...listeners]) listener({ case: "attached", value });
   };
@@ -84,22 +80,16 @@ for (const stopsInMs of [15_000n, 0n]) {
     const value = create(NodeDrainingSchema, { stopsInMs });
     const { announced, attach, replica, sent } = await serve(t, handler, [], { case: "draining", value });
     await eventually(() => announced.length);
-    attach({ runId: "r1", featureLevel: 5 });
+    attach({ runId: "r1" });
     await sent("completeRun");
     assert.equal(handsOver, stopsInMs > 0n);
   });
 }
 
-test("a worker announces paths once the level has risen", async (t) => {
-  const { announced, listeners } = await serve(t, () => {});
-  await eventually(() => announced.length);
-  const value = create(SwitchesChangedSchema, { featureLevel: 4 });
-  for (const listener of listeners) listener({ case: "switches", value });
-  await eventually(() => announced.length > 1);
-  assert.deepEqual(
-    announced.map((each) => each.followsPaths),
-    [false, true],
-  );
+test("a worker announces plain keys and paths", async (t) => {
+  const { announced } = await serve(t, () => {});
+  const { plainKeys, followsPaths } = await eventually(() => announced[0]);
+  assert.deepEqual([plainKeys, followsPaths], [true, true]);
 });
 
 test("after an attach, a new run starts, a known one continues, and a missing one stops without a report", async (t) => {
@@ -139,23 +129,23 @@ test("an old run starts only if the cluster confirms it, and an interrupted one 
   assert.deepEqual(started, ["alive"]);
 });
 
-test("a report is repeated with its cost, and without the fields that an older sidecar rejects", async (t) => {
+test("a report is repeated with its cost", async (t) => {
   const errors: Error[] = [];
   const { attach, calls } = await serve(
     t,
     (run) => {
       run.spend({ tokens: 5 });
-      errors.push(new Unavailable("away"), new Indefinite("?"), new InvalidArgument("", { reason: "UNKNOWN_FIELD" }));
+      errors.push(new Unavailable("away"), new Indefinite("?"));
       throw new NotNow({ nothingDone: true });
     },
     errors,
   );
   attach({ runId: "r1" });
   const reports = () => calls.filter(([name]) => name === "failRun").map(([, request]) => request);
-  await eventually(() => reports().length === 4);
+  await eventually(() => reports().length === 3);
   assert.deepEqual(
     reports().map((each) => [each.nothingDone, (each.spent as Fields).tokens]),
-    [true, true, true, undefined].map((nothingDone) => [nothingDone, 5n]),
+    Array(3).fill([true, 5n]),
   );
 });
 

@@ -396,7 +396,7 @@ export class Agent implements AsyncDisposable {
 
   /** Returns the open approval requests of the tenant, a job or a pattern, earliest deadline first. */
   listApprovals(job?: string, options?: { signal?: AbortSignal }): Promise<approvals.ApprovalRequest[]> {
-    return jobs().listApprovals(this.#connection, this.#log, job, options);
+    return jobs().listApprovals(this.#connection, job, options);
   }
 
   /** Decides a request, or the one with this ID. It needs the operator role. Rejects with `NotFound` unless it is open. */

@@ -16,7 +16,6 @@ import type { ActionDecision } from "../base/generated/tenure/v1/job_pb.js";
 import { WAITING } from "../base/suspensions.js";
 import type { RunContext } from "../jobs/context.js";
 import type { Action } from "../jobs/extensions.js";
-import { supports } from "../session/older-sidecars.js";
 import { AWAITS_APPROVAL } from "../session/records/evidence.js";
 import type { RequestLog } from "../session/records/observed-requests.js";
 import { decideApproval, decideBesideRequests, needsApproval } from "./decisions.js";
@@ -164,10 +163,8 @@ export class Approvals {
 
   /** Adds a request to this attempt's report. If the report is full, a later attempt files it. */
   #addRequest({ name, key, hasJobScope }: Site, action: Action): void {
-    if (supports(this.context.message, "jobScope")) {
-      action.effect = key;
-      action.jobScope = hasJobScope;
-    }
+    action.effect = key;
+    action.jobScope = hasJobScope;
     const bytes = Buffer.byteLength(Object.values(action).join("")) + 24; // with the framing of the fields
     if (bytes > BYTES_MAX) {
       const problem = `the arguments of ${quoted(name)} have ${bytes} bytes, and an approver can be shown ${BYTES_MAX} (a fixed limit)`;

@@ -16,7 +16,6 @@ import { ApprovalRejected, RecordInProgress, RecordUnknown, ResultNotKept, Tenur
 import { BeginOutcome, OwnerLossPolicy, type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { throwAsRunEnded } from "../jobs/context.js";
-import { effectsNotEnabled, supports } from "../session/older-sidecars.js";
 import { mayAwaitApproval } from "../session/records/evidence.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
@@ -114,17 +113,14 @@ class Effect<T> {
     }
   }
 
-  /** Throws if the effect cannot be called in this place or in this cluster. */
+  /** Throws if the effect cannot be called in this place. */
   #checkCall(): void {
     const { state, call, key } = this;
-    const { message } = state.context;
-    const { inside, hasJobScope } = this.#effect;
+    const { inside } = this.#effect;
     const name = quoted(call.name);
     if (inside.some((id) => state.abandoned.has(id))) {
       throw invalid("fn", `effect ${name} has not started, because its tool has already failed`);
     }
-    const feature = hasJobScope ? "jobScope" : "paths";
-    if (!supports(message, feature)) throw effectsNotEnabled(name, message.featureLevel, feature);
     if (inside.includes(callId(key))) {
       throw invalid("key", `effect ${name} calls itself, and would wait forever. Give the calls other keys`);
     }

@@ -64,7 +64,7 @@ export async function closeJournal(
 ): Promise<boolean> {
   const { replay } = state;
   const { journal } = replay;
-  if (!replay.isOn || state.context.remainingMs() <= 0) return false;
+  if (state.context.remainingMs() <= 0) return false;
 
   const described = failure && describeFailure(state, failure.error, providers);
   const ending = decideEnding(describeAttempt(state), described);
@@ -233,7 +233,7 @@ function hasSucceeded(entry: Entry): boolean {
 export function chooseRequests({ approvals, replay }: RunState): Action[] {
   const { journal } = replay;
   const requests = [...approvals.requests.values()];
-  if (!requests.length || !replay.whyUnreplayable || !replay.isOn) return requests;
+  if (!requests.length || !replay.whyUnreplayable) return requests;
   const repeated = requests.filter((each) => journal.lastPage?.withheld?.includes(callId(each.key)));
   if (!repeated.length) {
     journal.withheld = requests.map((each) => callId(each.key));

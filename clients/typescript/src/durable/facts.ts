@@ -377,7 +377,7 @@ function questionOf(record: Record): Question {
 }
 
 function clearsPath(record: Record): boolean {
-  // An older sidecar also reports the hold of one call as cleared.
+  // Accepting the hold of one call accepts no new path.
   return record.cleared && questionOf(record) === "path";
 }
 

@@ -28,8 +28,7 @@ export async function holdPath(
   const isFirst = state.facts.claimHold(why);
   state.stopEffects(why);
   state.reject(Symbol(), error);
-  // A cluster without the journal cannot store the question, so the attempt only fails.
-  if (isFirst && state.replay.isOn) {
+  if (isFirst) {
     const key = runKey(context.message, `${question}-${context.message.token}`);
     const placement = { decorated: true, standsFor: about.key, wholePath: true };
     await putInDoubt(context, { ...about, key, placement }, why);

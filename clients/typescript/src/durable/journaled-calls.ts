@@ -240,7 +240,7 @@ export class JournaledCall implements OpenCall {
 
     // `#failAgain` has set `#replaysError` if it has thrown the recorded error.
     const outcome = this.#replaysError ? entry.outcome : this.#classify(ending);
-    const isNewError = outcome === "error" && !this.#replaysError && this.#replay.isOn;
+    const isNewError = outcome === "error" && !this.#replaysError;
     let encodedError = "";
     if (isNewError && "error" in ending) {
       // This can wait for I/O, so it precedes the delivery, in which nothing may be awaited.

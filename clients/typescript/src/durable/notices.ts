@@ -3,7 +3,6 @@
 import { quoted } from "../base/descriptions.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../jobs/context.js";
-import { supports } from "../session/older-sidecars.js";
 import { show } from "./facts.js";
 
 const TEXTS = {
@@ -47,12 +46,11 @@ export class Notices {
     this.#keys.set(notice, keys.add(key));
     const text = `${SUBJECTS[notice] ?? "effect"} ${quoted(show({ name, detail }))} ${TEXTS[notice]}`;
     if (keys.size <= LOGGED_MAX) log.warn(`run ${message.runId} of ${quoted(message.job)}: ${text}`);
-    if (!supports(message, "notices")) return;
     const kind = KINDS[notice];
     const isSeparate = kind || (call.notice && call.notice !== notice); // An entry has only one notice.
     const entry = isSeparate ? callLog.start({ kind: kind ?? call.shown.kind, key, name, detail }, call) : call;
     entry.notice = notice;
-    entry.keyed = notice === CallNotice.MERGED && Boolean(keyDefinition) && supports(message, "doubtfulSuccesses");
+    entry.keyed = notice === CallNotice.MERGED && Boolean(keyDefinition);
     if (isSeparate) {
       entry.state = CallState.REUSED;
       entry.end();

@@ -16,7 +16,6 @@ import { OccurrenceOrigin } from "../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../jobs/context.js";
 import { persistInRun } from "../jobs/context.js";
 import { addToCounts } from "../jobs/waits.js";
-import { supports } from "../session/older-sidecars.js";
 import { reloadListeners } from "../session/reloads.js";
 import { decideEffect, decideLostTurn } from "./decisions.js";
 import { type EffectCall, Facts, mayHaveHappened, type Named } from "./facts.js";
@@ -136,9 +135,15 @@ export class Path {
     // A step that was not stored may answer differently in a later attempt, which must then reach this effect.
     // Recording the effect without a key definition enforces that.
     const keyDefinition = this.stepNotStored ? "" : call.keyDefinition;
-    const placement = { decorated: true, keyDefinition, inside: call.inside.join("/"), standsFor };
-    if (!supports(this.context.message, "journal")) return placement;
-    return { ...placement, arguments: call.digests, afterLoss: this.stepNotStored, jobScope: call.hasJobScope };
+    return {
+      decorated: true,
+      keyDefinition,
+      inside: call.inside.join("/"),
+      standsFor,
+      arguments: call.digests,
+      afterLoss: this.stepNotStored,
+      jobScope: call.hasJobScope,
+    };
   }
 
   /** Returns a hold if a turn that has no stored response was followed by effects. `lostMs` is 0 if it is unknown. */

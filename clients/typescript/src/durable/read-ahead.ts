@@ -16,7 +16,6 @@ import { type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.j
 import type { SavedStep } from "../base/generated/tenure/v1/job_pb.js";
 import { persistInRun, type RunContext } from "../jobs/context.js";
 import type { Connection } from "../session/connection/types.js";
-import { supports } from "../session/older-sidecars.js";
 
 const BUFFER_BYTES_MAX = 8 * 2 ** 20;
 const RESULT_OVERHEAD_BYTES = 512;
@@ -121,11 +120,6 @@ export class StepScan extends Scan {
   readonly #seenKeys = new Set<string>();
   #hasSeenAll = false;
 
-  get isOn(): boolean {
-    const { message } = this.context;
-    return message.mayHaveSteps && supports(message, "readAhead");
-  }
-
   /** Returns true once the scan has shown that no earlier attempt has saved this step. */
   isAbsent(key: string): boolean {
     return this.#hasSeenAll && !this.#seenKeys.has(key);
@@ -150,7 +144,6 @@ export class EffectScan extends Scan {
 
   /** Sets the list from the effects of the earlier attempts. */
   expect(records: Record[]): void {
-    if (!supports(this.context.message, "readAhead")) return;
     const final = records.filter((each) => this.#isFinal(each));
     final.sort((one, other) => Number(one.endedRevision - other.endedRevision));
     this.#keys = final.map((each) => each.key);

@@ -2,7 +2,6 @@
 
 import { InvalidArgument, LimitReached } from "../base/errors.js";
 import type { RunContext } from "../jobs/context.js";
-import { supports } from "../session/older-sidecars.js";
 import { listBypassed } from "./decisions.js";
 import type { Seen } from "./fallbacks.js";
 import { type Entry, hasFailed } from "./journal/entries.js";
@@ -12,7 +11,6 @@ import { Order } from "./order.js";
 import type { Path } from "./path.js";
 
 export class Replay {
-  readonly isOn: boolean;
   readonly journal: Journal;
   readonly order: Order;
   /** When each open call started, oldest first. */
@@ -43,7 +41,6 @@ export class Replay {
     private readonly context: RunContext,
     private readonly path: Path,
   ) {
-    this.isOn = supports(context.message, "journal");
     this.journal = new Journal(Number(context.message.token));
     this.order = new Order(context, path, this.journal);
     this.#pages = new JournalPages(context);
@@ -65,7 +62,7 @@ export class Replay {
 
   /** Commits what a replay would need to come to this point. Returns false if the cluster has no space for it. */
   async save(): Promise<boolean> {
-    if (this.isOn && (this.journal.needsSaving || this.#pages.unsent.length)) {
+    if (this.journal.needsSaving || this.#pages.unsent.length) {
       const save = () => this.#save();
       // Saves run one at a time, whether or not the one before has failed.
       this.#saving = this.#saving.then(save, save);
@@ -94,7 +91,7 @@ export class Replay {
     const { journal, path } = this;
     const { facts } = path;
     const { mayHaveSteps, hasPath } = this.context.message;
-    const pages = this.isOn && mayHaveSteps ? await this.#pages.load() : [];
+    const pages = mayHaveSteps ? await this.#pages.load() : [];
     const needsEffects = pages.length > 0 || hasPath;
     const happened = needsEffects ? await path.listHappened() : new Map();
     journal.restore(pages, happened);

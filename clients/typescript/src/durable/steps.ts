@@ -8,13 +8,11 @@
 import { callId, runKey, stepSuffix } from "../base/codec/keys.js";
 import { readChanges, readResult, storeResult } from "../base/codec/results.js";
 import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
-import { NotFound, RecordUnknown, RunEnded } from "../base/errors.js";
-import { BeginOutcome, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
+import { RecordUnknown, RunEnded } from "../base/errors.js";
 import { CallKind, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { persistInRun, type RunContext } from "../jobs/context.js";
 import { awaitUserFunction } from "../jobs/races.js";
 import { isUnanswered } from "../session/connection/resending.js";
-import { supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import { type Call, type RunUserCode, TakenNumbers } from "./calls.js";
 import { decideStep, decideStepResult } from "./decisions.js";
@@ -147,7 +145,7 @@ class Step<T> {
     if (replay.outdatedErrors.size) state.throwIfStopped(quoted(call.name));
     // The journal must say whose step this is before its result is stored.
     if (journaled?.mayBeSwapped) {
-      const isSaved = (await replay.save()) && replay.isOn;
+      const isSaved = await replay.save();
       this.#lacksPlace = journaled.entry.stamp !== "" && !isSaved;
     }
     if (!call.isWrapper) await journaled?.changes?.catchUp();
@@ -236,48 +234,21 @@ class Step<T> {
 /** Reads a step, unless no attempt can have stored it. Pass `peek` if the step's own call will read it again. */
 export async function loadStep(state: RunState, key: string, { peek = false } = {}): Promise<Stored> {
   const { context, storedSteps, stepScan, replay } = state;
-  const { message } = context;
-  if (stepScan.isOn) return replay.order.pauseDuring(stepScan.get(key, { peek }));
-  const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || storedSteps.has(key);
-  if (!mayBeStored) return {};
-  return replay.order.pauseDuring(persistInRun(context, () => load(context, key)));
-}
-
-function load(context: RunContext, key: string): Promise<Stored> {
   const { session, message } = context;
-  return supports(message, "steps")
-    ? session.call("getStep", { runId: message.runId, key })
-    : loadFromRecord(context, key);
+  if (message.mayHaveSteps) return replay.order.pauseDuring(stepScan.get(key, { peek }));
+  if (!storedSteps.has(key)) return {};
+  return replay.order.pauseDuring(persistInRun(context, () => session.call("getStep", { runId: message.runId, key })));
 }
 
 /** Stores a step. Returns "", or the reason why the cluster has rejected it. */
 async function save(context: RunContext, step: { key: string; result?: Uint8Array; notStored?: string }) {
   const { session, message } = context;
   try {
-    if (supports(message, "steps")) {
-      const request = { runId: message.runId, token: message.token, ...step };
-      await context.track(persistInRun(context, () => session.call("saveStep", request)));
-    } else if (step.result) await saveAsRecord(context, step.key, step.result);
+    const request = { runId: message.runId, token: message.token, ...step };
+    await context.track(persistInRun(context, () => session.call("saveStep", request)));
     return "";
   } catch (error) {
     if (error instanceof RunEnded || isUnanswered(error)) throw error;
     return errorText(error);
   }
-}
-
-/** Loads a step from a cluster that lacks the feature "steps", and so stores it as an idempotency record. */
-async function loadFromRecord({ session }: RunContext, key: string): Promise<{ result?: Uint8Array }> {
-  try {
-    const { record } = await session.call("getRecord", { key });
-    return record?.state === RecordState.COMPLETED && !record.error ? { result: record.result } : {};
-  } catch (error) {
-    if (error instanceof NotFound) return {};
-    throw error;
-  }
-}
-
-async function saveAsRecord(context: RunContext, key: string, result: Uint8Array): Promise<void> {
-  const { outcome, record } = await persistInRun(context, () => context.session.call("beginRecord", { key }));
-  const complete = () => context.session.call("completeRecord", { key, attempt: record?.attempt, result });
-  if (outcome === BeginOutcome.NEW) await context.track(persistInRun(context, complete));
 }

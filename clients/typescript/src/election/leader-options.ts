@@ -39,7 +39,7 @@ export function leaderName(given: unknown): string {
   throw wrongValue("name", allowed, given);
 }
 
-/** Applies the cluster's limits too. A mistake would otherwise stay unnoticed until the cluster is upgraded. */
+/** Applies the cluster's limits too. A rejected campaign would only be logged and repeated. */
 export function toLeaderSettings(options: LeaderOptions): LeaderSettings {
   checkOptions(options, "leader", { heartbeatTimeout: "any", owner: "string", runbookUrl: "string" });
   const { heartbeatTimeout, owner = "", runbookUrl = "" } = options;

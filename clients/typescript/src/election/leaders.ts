@@ -17,8 +17,7 @@ import type { Connection, Session } from "../session/connection/types.js";
 import type { Declaration, HeldLease, Lease } from "../session/leases/lease.js";
 import { acquireLease, isOutage } from "../session/leases/leases.js";
 import { pause, withAny } from "../session/leases/signals.js";
-import { supports } from "../session/older-sidecars.js";
-import { featureLevelOf, kills, switchedOff, watchElectionSupport, watchSwitches } from "../session/switches.js";
+import { kills, switchedOff, watchSwitches } from "../session/switches.js";
 import type { LeaderSettings } from "./leader-options.js";
 import { KEYS_WAIT_MS, OpenKeys } from "./open-keys.js";
 import { TermStreaks } from "./term-streaks.js";
@@ -62,7 +61,7 @@ export class Leader {
   /** The latest message about waiting or a switch since the last term. */
   #status = "";
   #streaks = new TermStreaks();
-  /** The settings with which the latest campaign or term has declared the election, if it has. */
+  /** The settings with which the latest campaign has declared the election. */
   #declared: LeaderSettings | undefined;
 
   constructor(
@@ -168,15 +167,9 @@ export class Leader {
       wasOffAtStart ??= Boolean(error);
       if (wasOffAtStart !== Boolean(error)) over.abort(error);
     });
-    let declares: boolean | undefined;
-    const unwatch = watchElectionSupport(session, (isSupported) => {
-      declares ??= isSupported;
-      // The next campaign declares the election.
-      if (isSupported && !declares) over.abort();
-    });
-    this.#declared = declares ? this.settings : undefined;
+    this.#declared = this.settings;
     try {
-      const leader = declares ? toDeclaration(this.settings) : {};
+      const leader = toDeclaration(this.settings);
       const options = { wait: Infinity, signal };
       if (!wasOffAtStart) return await acquireLease(this.connection, this.name, options, undefined, leader);
       if (!signal.aborted) await once(signal, "abort");
@@ -184,7 +177,6 @@ export class Leader {
       if (error !== signal.reason) throw error;
     } finally {
       unsubscribe();
-      unwatch();
     }
     return undefined;
   }
@@ -198,21 +190,15 @@ export class Leader {
       if (applying.some(kills)) lease.lose("killed");
     });
     if (!lease.term?.advance("granted", "running")) lease.lose("not_started");
-    let hasElections = false;
-    const unwatch = watchElectionSupport(session, (isSupported) => {
-      hasElections = isSupported;
-      if (isSupported) void this.#declare(lease);
-    });
+    // The options may have been replaced since the campaign began.
+    if (this.#declared !== this.settings) lease.declare(toDeclaration(this.settings));
     this.#logged.clear();
     this.#status = "";
     const startedAt = now();
     const ending = lease.valid ? await this.#callFunction(lease, stop) : endingAfterStop(lease);
     lease.term?.end();
     unsubscribe();
-    unwatch();
-    const isKnownEnd =
-      ending.end !== TermEnd.SESSION_EXPIRED || supports({ featureLevel: featureLevelOf(session) }, "expiredTerms");
-    if (hasElections && isKnownEnd) lease.ending = ending;
+    lease.ending = ending;
     // The name stays taken in this agent until the release is confirmed, so a shutdown need not wait for a sidecar.
     void lease[Symbol.asyncDispose]();
     const isByChoice = causeOf(lease) === "released";
@@ -221,12 +207,6 @@ export class Leader {
     this.#streaks.add(ending.end, termMs);
     if (this.#streaks.keepsReturning) this.#warnOfReturns();
     return isByChoice || ending.end === TermEnd.STALLED ? this.#streaks.backoffMs(termMs) : RETRY_MS;
-  }
-
-  /** Declares the election during a term, if the feature level or the options have changed since the campaign began. */
-  async #declare(lease: HeldLease): Promise<void> {
-    const { settings } = this;
-    if (this.#declared !== settings && (await lease.declare(toDeclaration(settings)))) this.#declared = settings;
   }
 
   /** Calls the leader's function. Logs an error if it fails, or keeps running after the lease is lost. */

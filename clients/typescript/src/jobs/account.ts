@@ -24,7 +24,6 @@ import {
 } from "../base/errors.js";
 import { BudgetService, type ExtendShareResponse } from "../base/generated/tenure/v1/budget_pb.js";
 import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from "../base/generated/tenure/v1/job_pb.js";
-import { isUnknownField, supports } from "../session/older-sidecars.js";
 import { beforeRequest } from "../session/records/observed-requests.js";
 import { BudgetQueue } from "./budget-queue.js";
 import { Claim } from "./claims.js";
@@ -107,14 +106,12 @@ export class Account implements Costs {
   #timer?: NodeJS.Timeout;
   #isReporting = false;
   #hasWarned = false;
-  #reportsUnconfirmed: boolean;
   #finalReport?: CostReport;
 
   constructor(context: RunContext) {
     const { message, session } = context;
     this.#context = context;
     this.#allowance = message.share ?? create(ShareSchema);
-    this.#reportsUnconfirmed = supports(message, "detailedReports");
     const adoptOwnShare = (runs: { runId: string; share?: Share }[]): void => {
       const share = runs.find((run) => run.runId === message.runId)?.share;
       if (share?.version) this.#adoptAllowance(share);
@@ -363,20 +360,17 @@ export class Account implements Costs {
     for (const pauseMs of SETTLE_AFTER_MS) {
       if (pauseMs) await sleep(pauseMs, undefined, { ref: false });
       try {
-        await connection.unary(BudgetService.method.settleRun, { ...request });
+        await connection.unary(BudgetService.method.settleRun, request);
         return;
       } catch (error) {
         log.info(`the cost of the lost run ${message.runId} of ${message.job} is not settled: ${error}`);
         if (error instanceof AgentClosed) return;
-        // An older sidecar does not know unconfirmed amounts.
-        if (isUnknownField(error)) request.inDoubt = undefined;
       }
     }
   }
 
   /** Counts one more call whose cost is unconfirmed for this cause. */
   #countCause(cause: string): void {
-    if (!supports(this.#context.message, "costCauses")) return;
     this.#causes.set(cause, (this.#causes.get(cause) ?? 0) + 1);
   }
 
@@ -397,8 +391,7 @@ export class Account implements Costs {
   }
 
   #toReport(spent: Amount, inDoubt: Amount): CostReport {
-    const hasDoubt = this.#reportsUnconfirmed && (inDoubt.micros || inDoubt.tokens);
-    if (!hasDoubt) return { spent: toMessage(spent) };
+    if (!inDoubt.micros && !inDoubt.tokens) return { spent: toMessage(spent) };
     const causes = [...this.#causes].slice(0, CAUSES_MAX).map(([code, count]) => ({ code, count: BigInt(count) }));
     return { spent: toMessage(spent), inDoubt: toMessage(inDoubt, causes) };
   }
@@ -463,18 +456,11 @@ export class Account implements Costs {
       ...this.#toReport(spent, this.#unconfirmed),
       ...acknowledgement,
     };
-    try {
-      const answer = await session.call("extendShare", request, { signal: this.#finished.signal });
-      this.#lastReport = { spent, version };
-      this.#adoptAllowance(answer.share ?? create(ShareSchema));
-      if (extend && !answer.refusedBy) this.#rejection = undefined;
-      return answer;
-    } catch (error) {
-      const isDoubtUnsupported = request.inDoubt && isUnknownField(error);
-      if (!isDoubtUnsupported) throw error;
-      this.#reportsUnconfirmed = false; // the session has moved to an older sidecar
-      return this.#sendRequest(needed, extend);
-    }
+    const answer = await session.call("extendShare", request, { signal: this.#finished.signal });
+    this.#lastReport = { spent, version };
+    this.#adoptAllowance(answer.share ?? create(ShareSchema));
+    if (extend && !answer.refusedBy) this.#rejection = undefined;
+    return answer;
   }
 
   /** Returns whether the allowance is exceeded, or has a new version that no report has acknowledged. */

@@ -13,7 +13,6 @@ import { JobService, type Run as RunMessage } from "../base/generated/tenure/v1/
 import type { Logger } from "../base/log.js";
 import { HANDED_OVER, WAITING } from "../base/suspensions.js";
 import type { Connection, Session } from "../session/connection/types.js";
-import { supports } from "../session/older-sidecars.js";
 import { Account } from "./account.js";
 import type { RunContext } from "./context.js";
 import { currentRun } from "./current.js";
@@ -88,8 +87,7 @@ export class Attempt implements RunContext {
     this.callLog = new CallLog(this, currentRun);
     setMaxListeners(0, this.signal, this.cancellation); // A handler may pass it to any number of calls at once.
     const latest = this.receivedAt + Number(message.remainingMs);
-    // Without cluster time, the run counts as expired until `confirm` has fetched its deadline.
-    this.#deadline = Math.min(latest, this.#toLocal(message.deadlineMs) ?? Number.NEGATIVE_INFINITY);
+    this.#deadline = Math.min(latest, session.localTime(message.deadlineMs));
     this.#setTimer(latest + DEADLINE_SLACK_MS, () => this.abort("timeout"));
     this.costs = new Account(this);
   }
@@ -151,17 +149,14 @@ export class Attempt implements RunContext {
 
     for (let tries = 1; !this.signal.aborted; tries++) {
       const sentAt = now();
-      const answered = await this.#refresh(this.signal);
+      const answered = await this.#refresh();
       // The loop may have been blocked again, so an answer can be old too.
       if (answered && (now() - sentAt <= FRESH_MS || tries >= CONFIRMATIONS_MAX)) return;
-      if (tries >= CONFIRMATIONS_MAX) {
+      if (tries >= CONFIRMATIONS_MAX && !this.interrupted) {
         // GetRun keeps failing.
         // The stream has delivered any interrupt by now, so use the deadline of the run's message.
-        const local = this.#toLocal(deadlineMs);
-        if (local !== undefined && !this.interrupted) {
-          this.#deadline = local;
-          return;
-        }
+        this.#deadline = this.session.localTime(deadlineMs);
+        return;
       }
       if (!answered) await sleep(CONFIRM_RETRY_MS);
     }
@@ -173,10 +168,7 @@ export class Attempt implements RunContext {
     this.interrupted = true;
     // The message may be old, so the grace period may end before `latest`.
     const latest = now() + Number(graceMs);
-    const local = this.#toLocal(deadlineMs);
-    // An older sidecar sends no cluster time. The run then has no grace period until `#refresh` has read its deadline.
-    this.#deadline = Math.min(latest, local ?? now());
-    if (local === undefined) void this.#refresh();
+    this.#deadline = Math.min(latest, this.session.localTime(deadlineMs));
     this.abort(cause, reason);
     this.cause = cause; // The sidecar's cause replaces that of an earlier, local abort.
     this.#setTimer(this.#deadline - Math.min(ACKNOWLEDGE_MS, Number(graceMs) / 2), () => {
@@ -196,7 +188,7 @@ export class Attempt implements RunContext {
 
   handOver(): void {
     this.waits.stop();
-    this.shouldHandOver = supports(this.message, "handOvers") && !this.message.atMostOnce;
+    this.shouldHandOver = !this.message.atMostOnce;
   }
 
   /** Aborts the handler at the default deadline of a shutdown, but never inside an effect. */
@@ -246,10 +238,10 @@ export class Attempt implements RunContext {
   }
 
   /** Reads the run from the cluster and applies its state. Returns whether the cluster has answered. */
-  async #refresh(signal?: AbortSignal): Promise<boolean> {
+  async #refresh(): Promise<boolean> {
     const sentAt = now();
     try {
-      const options = { timeoutMs: CONFIRM_TIMEOUT_MS, signal };
+      const options = { timeoutMs: CONFIRM_TIMEOUT_MS, signal: this.signal };
       const { run } = await this.connection.unary(JobService.method.getRun, { runId: this.message.runId }, options);
       if (!run) return false;
       if (run.interrupted) this.interrupt(run.interruptCause, run.interruptReason, run.remainingMs, run.deadlineMs);
@@ -261,11 +253,6 @@ export class Attempt implements RunContext {
       if (error instanceof RunEnded && !this.interrupted) this.lose("lost");
       return error instanceof RunEnded;
     }
-  }
-
-  /** Converts a cluster time to this process's clock. Returns undefined if the sidecar has sent none. */
-  #toLocal(clusterMs: bigint): number | undefined {
-    return clusterMs ? this.session.localTime(clusterMs) : undefined;
   }
 
   /**

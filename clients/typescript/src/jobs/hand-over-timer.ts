@@ -50,7 +50,7 @@ export class HandOverTimer {
 
   noteDrain(stopsInMs: number): void {
     const now = performance.now();
-    // After a reconnect, an older sidecar announces its whole drain timeout again.
+    // After a reconnect, another sidecar may announce a later end. The earlier one still counts.
     this.#drainEndsAt = this.#drainEndsAt > now ? Math.min(this.#drainEndsAt, now + stopsInMs) : now + stopsInMs;
     if (this.isStarted) this.start(stopsInMs - HAND_OVER_MS);
   }

@@ -23,7 +23,6 @@ import { DelaySource, ResultType } from "../base/generated/tenure/v1/job_pb.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
 import { STORE_ELSEWHERE } from "../base/remedies.js";
 import { withStack } from "../base/stacks.js";
-import { isUnknownField, supports, withoutDetails } from "../session/older-sidecars.js";
 import type { Attempt } from "./attempt.js";
 import type { Action, CostReport } from "./extensions.js";
 import { isDeferral, unwrap } from "./failures.js";
@@ -89,8 +88,7 @@ export class Report {
     try {
       const result = encodeJobValue(value, "result");
       // Bytes need their type stated, or they could be read back as text or JSON. `encodeJobValue` returns them unchanged.
-      const isBytes = result === value && supports(this.attempt.message, "resultTypes");
-      const report = { result, resultType: isBytes ? ResultType.BYTES : undefined };
+      const report = { result, resultType: result === value ? ResultType.BYTES : undefined };
       if (result.length <= VALUE_BYTES_MAX) return await this.#send("completeRun", report, "has succeeded");
       problem = `it has ${result.length} bytes, at most ${VALUE_BYTES_MAX} are kept. ${STORE_ELSEWHERE}`;
     } catch (error) {
@@ -189,8 +187,7 @@ export class Report {
     const nothingDone = errors.every((each) => each instanceof NotNow && each.nothingDone);
     const repeat = needed && this.attempt.durable?.oversizedRepeat;
     const text = ((errors[0] as Error).message || "not now") + (repeat ? `; ${repeat}` : "");
-    const isOutage = !needed && deferrals.some((each) => this.attempt.providers.isOutage(each));
-    const providerFailed = isOutage && supports(this.attempt.message, "outages");
+    const providerFailed = !needed && deferrals.some((each) => this.attempt.providers.isOutage(each));
     await this.#fail(text, { ...failure, notNow: true, needed, nothingDone, delaySource, providerFailed });
   }
 
@@ -220,8 +217,7 @@ export class Report {
     const text = [cause, this.attempt.durable?.keptError].filter(Boolean).join("; ");
     const request = { error: shortenError(text), retryable: true, ...failure };
     const how = `${describeEnding(failure)} (${JSON.stringify(shorten(text, 500))})`;
-    const hasDetails = supports(this.attempt.message, "detailedReports");
-    return this.#send("failRun", hasDetails ? request : withoutDetails(request), how);
+    return this.#send("failRun", request, how);
   }
 
   #acknowledge(detail: string): Promise<void> {
@@ -234,7 +230,7 @@ export class Report {
    */
   async #send(name: Name, fields: Fields, how: string): Promise<void> {
     const { session, message, log, label, receivedAt } = this.attempt;
-    let request: Fields = {
+    const request: Fields = {
       ...fields,
       ...this.attempt.costs.finish(name === "completeRun"),
       ...(name === "completeRun" && { calls: this.attempt.callLog.sampleNotices() }),
@@ -242,7 +238,6 @@ export class Report {
       token: message.token,
     };
     let mayHaveArrived = false;
-    let hasDroppedDetails = false;
     for (;;) {
       try {
         this.attempt.callLog.sendLast(name === "completeRun");
@@ -258,11 +253,7 @@ export class Report {
         }
         // `success` then reports again, without the result.
         if (reason.endsWith("TOO_LARGE") && "result" in request) throw error;
-        if (isUnknownField(error) && !hasDroppedDetails) {
-          // The session has moved to an older sidecar.
-          request = withoutDetails(request);
-          hasDroppedDetails = true;
-        } else if (error instanceof Indefinite) mayHaveArrived = true;
+        if (error instanceof Indefinite) mayHaveArrived = true;
         else if (error instanceof Unavailable) log.warn(`could not report ${label}, retrying: ${error.message}`);
         else return log.error(`the report of ${label} was rejected: ${describe(error)}`);
       }

@@ -12,7 +12,6 @@ import type { SwitchesChanged } from "../base/generated/tenure/v1/session_pb.js"
 import { withStack } from "../base/stacks.js";
 import { persist } from "../session/connection/resending.js";
 import type { OperationRequest, Session, SessionEvent } from "../session/connection/types.js";
-import { supports } from "../session/older-sidecars.js";
 import { FLUSH_MS, type Replica, type RunTaker, TIMER_MAX_MS } from "../session/replica.js";
 import { appliesTo, kills } from "../session/switches.js";
 import { Attempt, CANCELLED } from "./attempt.js";
@@ -40,8 +39,6 @@ export class Worker implements RunTaker {
   readonly #checkedJobNames = new Set<string>();
   readonly #handOverTimer = new HandOverTimer(() => this.#startHandOvers());
   readonly #durations = new EffectDurations(() => this.#handOverTimer.timeLeftMs());
-  /** True once the cluster knows recorded paths. An older one rejects the field. */
-  #followsPaths = false;
   #session: Session | undefined;
   readonly #slots: Slots;
   #announcement: OperationRequest<"serveJobs"> | undefined;
@@ -103,7 +100,6 @@ export class Worker implements RunTaker {
 
       const names = jobs.map(([name]) => name);
       const slots = this.#slots.count();
-      const followsPaths = this.#followsPaths;
       await session.call("serveJobs", this.#prepareAnnouncement(names, slots), { signal });
       const hasChanged = slots !== loggedSlots || jobs.some(([, job]) => !deployed.has(job));
       loggedSlots = slots;
@@ -112,15 +108,13 @@ export class Worker implements RunTaker {
 
       deployed = new Set(jobs.map(([, job]) => job));
       const hasNewJob = (): boolean => [...this.jobs.values()].some((job) => !deployed.has(job));
-      await this.replica.until(
-        () => isOver() || hasNewJob() || this.#slots.count() !== slots || this.#followsPaths !== followsPaths,
-      );
+      await this.replica.until(() => isOver() || hasNewJob() || this.#slots.count() !== slots);
     }
   }
 
   /** Returns the request, and leaves it with the watchdog, which repeats it after a blocked loop. */
   #prepareAnnouncement(jobs: string[], slots: number): OperationRequest<"serveJobs"> {
-    this.#announcement = { jobs, slots, plainKeys: true, followsPaths: this.#followsPaths };
+    this.#announcement = { jobs, slots, plainKeys: true, followsPaths: true };
     this.#updateWatchdog();
     return this.#announcement;
   }
@@ -186,7 +180,6 @@ export class Worker implements RunTaker {
   }
 
   #onSwitches(message: SwitchesChanged): void {
-    this.#followsPaths = supports(message, "paths");
     // The cluster cannot interrupt a lost or cancelled run, whose effect may still be running.
     const finishing = [...this.runs].filter((each) => each.lost || each.cause === CANCELLED);
     for (const attempt of finishing) {

@@ -5,6 +5,7 @@ import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { AgentClosed, Indefinite, SessionLost, Unavailable } from "../base/errors.js";
 import type { Logger } from "../base/log.js";
+import { isTooOld } from "./connection/failures.js";
 import type { Connection, Session } from "./connection/types.js";
 
 const RETRY_MS = 200;
@@ -140,6 +141,7 @@ export class Replica {
   async #connectUntilStopped(): Promise<void> {
     const { signal } = this.#stopping;
     let warnedAt = Number.NEGATIVE_INFINITY;
+    let wasTooOld = false;
     this.log.info("connecting to a sidecar");
     while (!signal.aborted) {
       try {
@@ -159,8 +161,9 @@ export class Replica {
         const lost = error instanceof SessionLost && error.reason !== "CLIENT_FAILED";
         const isTransient = lost || error instanceof Unavailable || error instanceof Indefinite;
         if (!isTransient) throw error;
-        if (performance.now() - warnedAt >= WARN_AGAIN_MS) {
+        if (performance.now() - warnedAt >= WARN_AGAIN_MS || (isTooOld(error) && !wasTooOld)) {
           warnedAt = performance.now();
+          wasTooOld = isTooOld(error);
           this.log.warn(`cannot ${this.worker ? "serve jobs" : "campaign"} yet, retrying: ${error.message}`);
         }
         await sleep(RETRY_MS, undefined, { signal }).catch(() => {});

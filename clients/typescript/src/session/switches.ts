@@ -5,7 +5,6 @@ import { AgentClosed, SwitchedOff } from "../base/errors.js";
 import type { SwitchesChanged } from "../base/generated/tenure/v1/session_pb.js";
 import { type Switch, SwitchMode, SwitchScope } from "../base/generated/tenure/v1/switch_pb.js";
 import type { Connection, Session } from "./connection/types.js";
-import { supports } from "./older-sidecars.js";
 
 /** The protection of work outside a run by the kill switches. `agent.guard` creates it. */
 export interface Guard extends AsyncDisposable {
@@ -29,28 +28,10 @@ export const appliesTo = (each: Switch, job?: string): boolean => each.scope !==
 
 /** Calls `listener` with the switches that apply to a name, at once and after each change. Returns an unsubscribe. */
 export function watchSwitches(session: Session, name: string | undefined, listener: (applying: Switch[]) => void) {
-  return watchLists(session, (list) => listener(list.switches.filter((each) => appliesTo(each, name))));
-}
-
-/** Calls `listener` with whether the cluster has elections, at once and with each list of switches. */
-export function watchElectionSupport(session: Session, listener: (isSupported: boolean) => void) {
-  return watchLists(session, (list) => listener(supports(list, "elections")));
-}
-
-/** Returns the latest feature level that the session has seen. */
-export function featureLevelOf(session: Session): number {
-  let level = 0;
-  const unsubscribe = watchLists(session, (list) => {
-    level = list.featureLevel;
-  });
-  unsubscribe();
-  return level;
-}
-
-function watchLists(session: Session, listener: (list: SwitchesChanged) => void) {
+  const notify = ({ switches }: SwitchesChanged) => listener(switches.filter((each) => appliesTo(each, name)));
   return session.subscribe((event) => {
-    if (event.case === "switches") listener(event.value);
-    else if (event.case === "attached" && event.value.switches) listener(event.value.switches);
+    if (event.case === "switches") notify(event.value);
+    else if (event.case === "attached" && event.value.switches) notify(event.value.switches);
   });
 }
 

@@ -30,9 +30,9 @@ export class Elections {
   sidecar!: Sidecar;
   admin!: Connection;
 
-  constructor(level: number) {
+  constructor() {
     before(async () => {
-      this.sidecar = await startSidecar({ feature_level_max: level });
+      this.sidecar = await startSidecar();
       this.admin = createConnection("tests", { address: this.sidecar.operatorAddress, ...PATIENT }, console);
     });
     after(async () => {

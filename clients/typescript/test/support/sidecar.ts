@@ -13,7 +13,6 @@ import { Client, credentials } from "@grpc/grpc-js";
 import { GetStatusResponseSchema } from "../../src/base/generated/tenure/v1/cluster_pb.js";
 
 const PATIENCE_MS = 60_000;
-const FEATURE_LEVEL = 6;
 export const TENURE = process.env.TENURE_BIN ?? resolve(__dirname, "../../../../../.venv/bin/tenure");
 const ENVIRONMENT = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("TENURE_")));
 
@@ -67,7 +66,7 @@ export function tieToThisProcess(child: ChildProcess): void {
 }
 
 /**
- * Starts a sidecar. `settings` are those of docs/reference/settings.md, such as `{ feature_level_max: 2 }`.
+ * Starts a sidecar. `settings` are those of docs/reference/settings.md, such as `{ feature_level_max: 9 }`.
  * `backup` is a file to restore first.
  */
 export async function startSidecar(
@@ -82,7 +81,6 @@ export async function startSidecar(
   const operatorAddress = relay ? address : `unix:${directory}/operator.sock`;
   const voter = { bootstrap: true, data_dir: `${directory}/data`, operator_socket: `${directory}/operator.sock` };
   const common = { node_id: "n1", cluster_id: "tests", insecure: true, http_listen: "", page_listen: "" };
-  const level = Number(settings.feature_level_max) || FEATURE_LEVEL;
   let child: ChildProcess;
   let exited: Promise<unknown>;
 
@@ -106,7 +104,7 @@ export async function startSidecar(
     tieToThisProcess(child);
     await eventually(async () => {
       if (child.exitCode !== null) throw new Error(`the sidecar did not start: ${readFileSync(log, "utf8")}`);
-      return isReady(operatorAddress, level);
+      return isReady(operatorAddress);
     });
   }
 
@@ -133,7 +131,7 @@ export async function startSidecar(
   };
 }
 
-async function isReady(address: string, level: number): Promise<boolean> {
+async function isReady(address: string): Promise<boolean> {
   // A gRPC client that has failed to connect tries once more after its backoff, even if it is closed by then.
   // It would leave a socket behind, which tests that count sockets would take for a leak.
   const socket = connect(address.slice("unix:".length));
@@ -148,7 +146,7 @@ async function isReady(address: string, level: number): Promise<boolean> {
       (bytes) => fromBinary(GetStatusResponseSchema, bytes),
       {},
       { deadline: Date.now() + 5_000 },
-      (_, status) => done(status?.ready === true && (status.featureLevel?.level ?? 0) >= level),
+      (_, status) => done(status?.ready === true),
     );
   }).finally(() => client.close());
 }

@@ -4,7 +4,6 @@ import { callId } from "../../base/codec/keys.js";
 import { describeCall } from "../../base/descriptions.js";
 import { OwnerLossPolicy, RecordState } from "../../base/generated/tenure/v1/dedup_pb.js";
 import type { RunContext } from "../../jobs/context.js";
-import { supports } from "../../session/older-sidecars.js";
 import type { Attempt } from "../../session/records/records.js";
 import { attach } from "../attachment.js";
 import { isEarlierDoubt } from "../decisions.js";
@@ -19,8 +18,7 @@ export interface Place {
 }
 
 /** Reaches the effect with this key, and calls `begin` once it may start or has to be held. */
-export function followPath<T>(context: RunContext, key: string, name: string, begin: (place?: Place) => Promise<T>) {
-  if (!supports(context.message, "paths")) return begin();
+export function followPath<T>(context: RunContext, key: string, name: string, begin: (place: Place) => Promise<T>) {
   const state = attach(context);
   const { facts, path, replay } = state;
   const description = describeCall(name, undefined, key.slice(context.message.idempotencyKey.length + 1));

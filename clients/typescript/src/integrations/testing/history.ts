@@ -12,7 +12,6 @@ import {
   type Run as RunMessage,
   RunSchema,
 } from "../../base/generated/tenure/v1/job_pb.js";
-import { LATEST_LEVEL } from "../../session/older-sidecars.js";
 import { decideOutcome, type End, type Outcome } from "./lifecycle.js";
 import { RunCap } from "./run-cap.js";
 import type { Store } from "./store.js";
@@ -44,7 +43,6 @@ export class History {
       idempotencyKey: `test-${randomUUID()}`,
       remainingMs: spec.timeoutMs ?? TIMEOUT_MS,
       deadlineMs: spec.timeoutMs ?? TIMEOUT_MS,
-      featureLevel: LATEST_LEVEL,
       mayHaveSteps: true,
       ...fields,
     });

@@ -244,7 +244,7 @@ export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>)
     waitForResult: (...args) => client.waitForResult(connection, ...args) as Promise<never>,
     applyJob: (name, options) => client.applyJob(connection, name, options),
     editJob: (...args) => client.editJob(connection, standardError, ...args),
-    listApprovals: (...args) => client.listApprovals(connection, silent, ...args),
+    listApprovals: (...args) => client.listApprovals(connection, ...args),
     decideApproval: (...args) => client.decideApproval(connection, ...args),
     getJob: (...args) => client.getJob(connection, ...args),
     listJobs: (...args) => client.listJobs(connection, ...args),

@@ -9,7 +9,6 @@ import type { DecideApprovalRequest } from "../../base/generated/tenure/v1/appro
 import type { SetBudgetRequest } from "../../base/generated/tenure/v1/budget_pb.js";
 import * as pb from "../../base/generated/tenure/v1/job_pb.js";
 import type { CallOptions, Connection } from "../../session/connection/types.js";
-import { LATEST_LEVEL } from "../../session/older-sidecars.js";
 import { Budget, sum } from "./budget.js";
 import { checkName, checkSize, checkSpec, withDefaults } from "./definitions.js";
 import { History } from "./history.js";
@@ -77,10 +76,6 @@ export class JobSidecar {
       return create(output, structuredClone(await answer.call(this, create(input, request), options)));
     };
     const session = {
-      subscribe(listener: (event: object) => void) {
-        listener({ case: "switches", value: { featureLevel: LATEST_LEVEL } });
-        return () => {};
-      },
       call: (name: "applyJobs", request: never, options?: CallOptions) =>
         unary(pb.JobService.method[name], request, options),
     };

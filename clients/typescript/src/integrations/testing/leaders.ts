@@ -13,7 +13,6 @@ import { currentTerm, isStop, Leader } from "../../election/leaders.js";
 import type { Connection, Session, SessionEvent } from "../../session/connection/types.js";
 import { encodeState } from "../../session/leases/checkpoints.js";
 import type { Lease } from "../../session/leases/lease.js";
-import { LATEST_LEVEL } from "../../session/older-sidecars.js";
 
 /** Twice this fits into the 5 s that Jest and Vitest allow a test. */
 const TIMEOUT_MS = 2_000;
@@ -142,11 +141,11 @@ function connect(name: string, token: bigint, checkpoints: unknown[]): { connect
     id: "test",
     signal: new AbortController().signal,
     remainingMs: () => Number.POSITIVE_INFINITY,
-    localTime: () => undefined,
+    localTime: () => Number.NEGATIVE_INFINITY,
     call: call as Session["call"],
     subscribe: (listener) => {
       listeners.add(listener);
-      listener({ case: "switches", value: create(SwitchesChangedSchema, { featureLevel: LATEST_LEVEL }) });
+      listener({ case: "switches", value: create(SwitchesChangedSchema) });
       return () => void listeners.delete(listener);
     },
     close,

@@ -4,9 +4,7 @@ import { checkOptions, flag, jobName, text } from "../../base/arguments.js";
 import { NotFound } from "../../base/errors.js";
 import { type Approval, ApprovalCause, ApprovalService } from "../../base/generated/tenure/v1/approval_pb.js";
 import { Decision } from "../../base/generated/tenure/v1/job_pb.js";
-import type { Logger } from "../../base/log.js";
 import type { Connection } from "../../session/connection/types.js";
-import { sendWithFallback } from "../../session/older-sidecars.js";
 import { defaultActor } from "../definitions/definitions.js";
 import { CHANGE_OPTIONS, type ChangeOptions } from "./calls.js";
 import { matches } from "./listing.js";
@@ -34,7 +32,6 @@ export interface DecideOptions extends ChangeOptions {
 
 export async function listApprovals(
   connection: Connection,
-  log: Logger,
   job = "*",
   options: { signal?: AbortSignal } = {},
 ): Promise<ApprovalRequest[]> {
@@ -43,19 +40,15 @@ export async function listApprovals(
   const list = async (which: object): Promise<Approval[]> => {
     const fetch = (pageToken: string) =>
       connection.unary(ApprovalService.method.listApprovals, { tenant, ...which, pageToken }, options);
-    const all = [];
-    for await (const page of pages(fetch)) all.push(page);
-    // A sidecar without paging returns one page, whose total can exceed its content.
-    const onlyPage = all.length === 1 ? all[0] : undefined;
-    const more = onlyPage ? Number(onlyPage.total) - onlyPage.approvals.length : 0;
-    if (more > 0) log.warn(`${more} more approvals are pending, which this sidecar is too old to list`);
-    return all.flatMap((page) => page.approvals);
+    const all: Approval[] = [];
+    for await (const page of pages(fetch)) all.push(...page.approvals);
+    return all;
   };
 
   const own = jobName(job, tenant);
-  const listed = own.includes("*") ? sendWithFallback(list, {}, { jobPrefix: own.split("*")[0] }) : list({ job: own });
+  const jobs = own.includes("*") ? { jobPrefix: own.split("*")[0] } : { job: own };
   const found: Approval[] = [];
-  for (const each of await listed) {
+  for (const each of await list(jobs)) {
     if (!matches(each.job, own)) continue;
     try {
       // A list shortens large requests. An approver needs the exact arguments, so those are fetched one by one.

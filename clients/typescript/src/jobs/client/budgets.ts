@@ -6,7 +6,6 @@ import { checkOptions, invalid, text, wrongValue } from "../../base/arguments.js
 import { NotFound } from "../../base/errors.js";
 import * as pb from "../../base/generated/tenure/v1/budget_pb.js";
 import type { Connection } from "../../session/connection/types.js";
-import { sendWithFallback } from "../../session/older-sidecars.js";
 import { audit, CHANGE_OPTIONS, type ChangeOptions } from "./calls.js";
 
 /** A budget's current window. Each unit shows its first cap, or 0 in all three amounts if it has none. */
@@ -49,8 +48,8 @@ function parseCap(unit: keyof typeof UNITS, given: string): pb.BudgetCap {
 /** Returns the tenant's own budget. The fleet may have another of that name. */
 async function findBudget(connection: Connection, given: string, signal?: AbortSignal) {
   const name = text(given, "name").normalize();
-  const send = (request: object) => connection.unary(pb.BudgetService.method.listBudgets, request, { signal });
-  const { budgets } = await sendWithFallback(send, {}, { name });
+  const { budgets } = await connection.unary(pb.BudgetService.method.listBudgets, { name }, { signal });
+  // An empty name lists all budgets.
   return budgets.find((each) => each.tenant && each.name === name);
 }
 

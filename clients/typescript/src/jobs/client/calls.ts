@@ -4,11 +4,9 @@ import { checkOptions, entries, jobName, text, time, whole } from "../../base/ar
 import { now } from "../../base/clock.js";
 import { encodeJobValue } from "../../base/codec/values.js";
 import { InvalidArgument, NotFound, Skipped, TenureError } from "../../base/errors.js";
-import { BudgetService } from "../../base/generated/tenure/v1/budget_pb.js";
 import { JobService, type Occurrence as OccurrenceMessage } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, standardError } from "../../base/log.js";
 import type { Connection } from "../../session/connection/types.js";
-import { needsLevel } from "../../session/older-sidecars.js";
 import { applyDefinition, defaultActor } from "../definitions/definitions.js";
 import { editSpec, warnOfBlanks } from "../definitions/edits.js";
 import type { AppliedOptions } from "../definitions/options.js";
@@ -226,27 +224,9 @@ async function wake(connection: Connection, occurrence: Occurrence | string, opt
     throw new InvalidArgument("wake excludes due, repeatAtMostOnce and nothingSinceBackup: leave them out");
   }
   const which = select(occurrence, undefined, connection.tenant, "wake needs one occurrence, as triggerJob returns it");
-  // No sidecar accepts this attempt in a plain retry.
-  const request = { ...which, wake: true, attempt: -1, dryRun, ...audit(options, "woken") };
-  const response = await connection.unary(JobService.method.retryOccurrence, request, { signal }).catch((error) => {
-    throw isTooOld(error) ? needsLevel(9, "wake: true") : error;
-  });
+  const request = { ...which, wake: true, dryRun, ...audit(options, "woken") };
+  const response = await connection.unary(JobService.method.retryOccurrence, request, { signal });
   return toOccurrence(response.occurrence as OccurrenceMessage);
-}
-
-function isTooOld(error: unknown): boolean {
-  return error instanceof TenureError && ["UNIMPLEMENTED", "UNKNOWN_FIELD"].includes(error.reason);
-}
-
-/** Sends a request that has a field of release 0.8.0, unless the sidecar is older. */
-async function sendAtLevel8<T>(connection: Connection, subject: string, send: () => Promise<T>, signal?: AbortSignal) {
-  try {
-    // A sidecar of 0.1.0 would ignore the field. It has no budgets, so it fails this cheap read.
-    await connection.unary(BudgetService.method.listBudgets, { name: "any" }, { signal });
-    return await send();
-  } catch (error) {
-    throw isTooOld(error) ? needsLevel(8, subject) : error;
-  }
 }
 
 export async function cancelOccurrence(
@@ -256,8 +236,7 @@ export async function cancelOccurrence(
 ): Promise<Occurrence> {
   checkOptions(options, "cancelOccurrence", CHANGE_OPTIONS);
   const request = { ...select(occurrence, undefined, connection.tenant), ...audit(options, "changed") };
-  const send = () => connection.unary(JobService.method.interruptRun, request, { signal: options.signal });
-  const response = await sendAtLevel8(connection, "cancelOccurrence", send, options.signal);
+  const response = await connection.unary(JobService.method.interruptRun, request, { signal: options.signal });
   return toOccurrence(response.occurrence as OccurrenceMessage);
 }
 
@@ -266,6 +245,5 @@ export async function deleteJob(connection: Connection, name: string, options: D
   checkOptions(options, "deleteJob", { erase: "boolean", ...CHANGE_OPTIONS });
   const { erase, signal } = options;
   const request = { name: jobName(name, connection.tenant), erase, ...audit(options, "deleted") };
-  const send = () => connection.unary(JobService.method.deleteJob, request, { signal });
-  await (erase ? sendAtLevel8(connection, "erase: true", send, signal) : send());
+  await connection.unary(JobService.method.deleteJob, request, { signal });
 }

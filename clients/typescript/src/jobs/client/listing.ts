@@ -1,4 +1,4 @@
-/** Paged listing of jobs and occurrences. Filters are applied here too, because older sidecars ignore some. */
+/** Paged listing of jobs and occurrences. */
 
 import { checkOptions, jobName, time, wrongValue } from "../../base/arguments.js";
 import { type Duration, toMs } from "../../base/durations.js";
@@ -46,7 +46,7 @@ export interface Occurrence {
   readonly lostSteps: string;
   /** True if `triggerJob` started nothing, because an earlier call with the same key created this occurrence. */
   readonly repeated: boolean;
-  /** The latest state of `run.checkpoint`. Only `getOccurrence` sets it, with sidecars from 0.8.0 on. */
+  /** The latest state of `run.checkpoint`. Only `getOccurrence` sets it. */
   readonly checkpoint?: unknown;
 }
 
@@ -210,7 +210,7 @@ export async function* occurrences(
     connection.unary(pb.JobService.method.listOccurrences, { ...request, pageToken }, { signal: filter.signal });
   for await (const page of pages(fetch)) {
     yield* page.occurrences
-      .filter((each) => matches(each.job, own) && each.endedWallMs >= request.endedSinceWallMs)
+      .filter((each) => matches(each.job, own))
       .filter((each) => !states.length || states.includes(each.state))
       .map(toOccurrence);
   }

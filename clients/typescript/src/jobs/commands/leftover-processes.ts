@@ -3,7 +3,6 @@
 import { readdir, readFile } from "node:fs/promises";
 import { shorten } from "../../base/descriptions.js";
 import { CallKind, CallNotice } from "../../base/generated/tenure/v1/job_pb.js";
-import { supports } from "../../session/older-sidecars.js";
 import type { Attempt } from "../attempt.js";
 
 const REPORTED_MAX = 10;
@@ -11,7 +10,6 @@ const COMMAND_BYTES_MAX = 100;
 
 /** Gives a notice for each process of a group that is about to be killed. */
 export async function showLeftovers(attempt: Attempt, group: number, isWanted: () => boolean): Promise<void> {
-  if (!supports(attempt.message, "doubtfulSuccesses")) return;
   for (const [pid, command] of await listRunning(group, isWanted)) {
     const detail = shorten(command, COMMAND_BYTES_MAX);
     const key = `process ${pid}`;

@@ -6,8 +6,6 @@ import { InvalidArgument, LimitReached, PermissionDenied, TenureError } from "..
 import type { AppliedJob, JobSpec } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, warnOnce } from "../../base/log.js";
 import type { CallOptions, Connection, Session } from "../../session/connection/types.js";
-import { isUnknownField, needsLevel } from "../../session/older-sidecars.js";
-import { featureLevelOf } from "../../session/switches.js";
 import type { AppliedOptions, JobOptions } from "./options.js";
 import { LOOKS_LIKE_CRON, unreadable } from "./schedule-text.js";
 import { buildSpec, inOptionTerms, rewordWarning } from "./spec.js";
@@ -51,20 +49,8 @@ export async function applyDefinition(
   options?: CallOptions,
   others: readonly Definition[] = [],
 ): Promise<AppliedJob> {
-  const { enabled, replicaBackoff } = job.spec;
-  let ifTooOld = enabled === false && needsLevel(8, "enabled: false");
-  if (replicaBackoff === false) ifTooOld = needsLevel(9, "replicaBackoff: false");
-  // Unset means true, which an older sidecar understands.
-  const wanted = replicaBackoff ? { ...job.spec, replicaBackoff: undefined } : job.spec;
-  // A sidecar that states no feature level may be of 0.1.0, which ignores unknown fields.
-  if (ifTooOld && !featureLevelOf(session)) throw ifTooOld;
-  const send = (spec: JobSpec) => session.call("applyJobs", { jobs: [{ ...job, spec }], ...origin }, options);
   try {
-    const response = await send(wanted).catch((error) => {
-      if (!isUnknownField(error)) throw error;
-      if (ifTooOld || !enabled) throw ifTooOld || error;
-      return send({ ...wanted, enabled: undefined }); // All jobs of an older sidecar are enabled.
-    });
+    const response = await session.call("applyJobs", { jobs: [job], ...origin }, options);
     const applied = response.jobs[0] as AppliedJob;
     for (const warning of applied.warnings) {
       if (others.some(({ name }) => warning.endsWith(`: there is no job ${name} yet`))) continue;

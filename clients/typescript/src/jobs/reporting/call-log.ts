@@ -15,7 +15,6 @@ import { CallKind, CallNotice, CallState } from "../../base/generated/tenure/v1/
 import { formatStack, listCauses, type Site } from "../../base/stacks.js";
 import { isHandedOver, isWaiting } from "../../base/suspensions.js";
 import type { Session } from "../../session/connection/types.js";
-import { supports } from "../../session/older-sidecars.js";
 import { inCallSpan } from "./tracing.js";
 
 const isRejection = (error: unknown): boolean => error instanceof ApprovalRejected;
@@ -130,14 +129,12 @@ export class CallLog {
   #count = 0;
   #fatal: Entry | undefined;
   #timer: NodeJS.Timeout | undefined;
-  #isOn: boolean;
+  #isClosed = false;
 
   constructor(
     private readonly context: ReportedRun,
     private readonly storage: CallStorage,
-  ) {
-    this.#isOn = supports(context.message, "callReports");
-  }
+  ) {}
 
   /** The innermost call of the calling code. */
   get current(): Entry {
@@ -211,7 +208,7 @@ export class CallLog {
   /** Queues the present state of a call. */
   publish(entry: Entry): void {
     // The handler's own entry has no number until `blame` gives it one.
-    if (!this.#isOn || !entry.number) return;
+    if (this.#isClosed || !entry.number) return;
     if (entry.notice && (entry.state === CallState.DONE || entry.state === CallState.REUSED)) {
       this.#samples.set(`${entry.notice}/${entry.state}/${entry.keyed}`, entry);
     }
@@ -301,12 +298,11 @@ export class CallLog {
 
   /** Returns the calls that a success repeats. If their own report is lost, the cluster would reject a later one. */
   sampleNotices() {
-    if (!supports(this.context.message, "doubtfulSuccesses")) return [];
     return [...this.#samples.values()].filter((each) => !each.failure.error).map((each) => this.#toMessage(each));
   }
 
   close(): void {
-    this.#isOn = false;
+    this.#isClosed = true;
     this.#unsent.clear();
     clearTimeout(this.#timer);
   }

@@ -1,10 +1,12 @@
-/** Opens a gRPC channel to one address, or explains why that failed. */
+/** Opens a gRPC channel to one address, or explains why that failed, and makes single calls on it. */
 
 import { statSync } from "node:fs";
 import { connect, isIP, type LookupFunction } from "node:net";
 import { checkServerIdentity } from "node:tls";
+import type { DescMethodUnary } from "@bufbuild/protobuf";
 import { type ChannelOptions, Client, connectivityState, credentials, Metadata } from "@grpc/grpc-js";
-import type { Failure } from "./failures.js";
+import { now } from "../../base/clock.js";
+import { type Failure, fromStatus, isReadOnly } from "./failures.js";
 import { lookUp } from "./lookups.js";
 import type { Address, Settings } from "./options.js";
 
@@ -135,6 +137,39 @@ export async function openChannel(
   if (state === connectivityState.READY && !signal.aborted) return client;
   close();
   return explainHandshake(address, settings, state);
+}
+
+/** What ends the wait for a call. `expiresAt` is a value of `now()`. */
+export interface Limits {
+  readonly signal: AbortSignal;
+  readonly expiresAt: number;
+}
+
+/** Makes one unary call, and returns its response or its failure. */
+export function sendUnary(
+  client: Client,
+  method: DescMethodUnary,
+  request: Buffer,
+  settings: Settings,
+  { signal, expiresAt }: Limits,
+): Promise<Buffer | Failure> {
+  return new Promise((resolve) => {
+    const cancel = () => call.cancel();
+    const call = client.makeUnaryRequest(
+      `/${method.parent.typeName}/${method.name}`,
+      (bytes: Buffer) => bytes,
+      (bytes) => bytes,
+      request,
+      metadataOf(settings),
+      { deadline: Date.now() + Math.ceil(expiresAt - now()) },
+      (error, response) => {
+        signal.removeEventListener("abort", cancel);
+        resolve(error ? fromStatus(error, isReadOnly(method.localName)) : (response as Buffer));
+      },
+    );
+    signal.addEventListener("abort", cancel);
+    if (signal.aborted) cancel();
+  });
 }
 
 function explainHandshake(address: Address, settings: Settings, state: connectivityState): Unreachable {

@@ -5,7 +5,6 @@ import { now } from "../../base/clock.js";
 import { AgentClosed, Indefinite, Unavailable } from "../../base/errors.js";
 import { SessionService } from "../../base/generated/tenure/v1/session_pb.js";
 import type { Logger } from "../../base/log.js";
-import { sendWithFallback } from "../older-sidecars.js";
 import { LateOutcomes } from "./late-outcomes.js";
 import { type ConnectionOptions, requireSupported, type Settings, toSettings } from "./options.js";
 import { timeoutOf } from "./requests.js";
@@ -116,7 +115,7 @@ export class SidecarConnection implements Connection, SessionHost {
     if (this.closing) this.lateOutcomes.giveUp(closed().message);
     if (!this.lateOutcomes.size) return;
     // If a session is still being opened, `attached` calls this again.
-    if (this.current?.remainingMs()) this.lateOutcomes.sendIn(this.current, this.current.switches);
+    if (this.current?.remainingMs()) this.lateOutcomes.sendIn(this.current);
     else if (this.current?.signal.aborted) this.current = new ThreadSession(this);
   }
 
@@ -124,11 +123,11 @@ export class SidecarConnection implements Connection, SessionHost {
   async retire(sessionId: string, expired: boolean): Promise<void> {
     if (this.finished) return;
     this.unclosed.delete(sessionId);
-    const request = { sessionId, requestId: `close-${sessionId}` };
-    const send = (fields: object) =>
-      this.calls.call(SessionService.method.closeSession, fields, { timeoutMs: CLOSE_TIMEOUT_MS });
-    await sendWithFallback(send, request, { expired }).catch((error) => {
-      if (error instanceof Unavailable || error instanceof Indefinite) this.unclosed.set(sessionId, expired);
-    });
+    const request = { sessionId, requestId: `close-${sessionId}`, expired };
+    await this.calls
+      .call(SessionService.method.closeSession, request, { timeoutMs: CLOSE_TIMEOUT_MS })
+      .catch((error) => {
+        if (error instanceof Unavailable || error instanceof Indefinite) this.unclosed.set(sessionId, expired);
+      });
   }
 }

@@ -52,6 +52,26 @@ export const isReadOnly = (call: string): boolean => /^(get|list|check|preview|e
 
 export const isOverload = ({ reason }: Failure): boolean => /^(OVERLOADED|STREAM_OPERATIONS_FULL)$/.test(reason);
 
+export const isTooOld = (failure?: { reason: string }): boolean => failure?.reason === "NOT_ENABLED_YET";
+
+/** Returns the error for a wait that has ended without a connection. A cluster that is too old has answered. */
+export function notConnected(what: string, problem?: { message: string; reason: string }): errors.Unavailable {
+  const cause = problem?.message ?? "no answer";
+  const message = isTooOld(problem) ? cause : `${what}: ${cause}`;
+  return new errors.Unavailable(message, { reason: problem?.reason || "NO_SIDECAR" });
+}
+
+/** The latest failure of each address, so that an unreachable sidecar does not hide that the cluster is too old. */
+export class LatestFailures {
+  readonly #byIndex = new Map<number, Failure>();
+
+  /** Returns the failure to report. */
+  add(index: number, failure: Failure): Failure {
+    this.#byIndex.set(index, failure);
+    return (failure.kind === "Unavailable" && [...this.#byIndex.values()].find(isTooOld)) || failure;
+  }
+}
+
 export function toError({ kind, message, reason, facts, retryDelayMs }: Failure): errors.TenureError {
   // biome-ignore lint/performance/noDynamicNamespaceImportAccess: every class is exported by the package anyway
   return new errors[kind](message, { reason, facts, retryDelayMs });

@@ -3,7 +3,6 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { Indefinite, SessionLost, Unavailable } from "../../base/errors.js";
 import type { Logger } from "../../base/log.js";
-import { supports } from "../older-sidecars.js";
 import type { LateOutcome, Session } from "./types.js";
 
 const RETRY_MS = 200;
@@ -29,8 +28,7 @@ export class LateOutcomes {
   }
 
   /** Starts sending each outcome in `session`, unless that session is already sending it. */
-  sendIn(session: Session, cluster: { featureLevel: number }): void {
-    if (!supports(cluster, "lateOutcomes")) this.giveUp("its session has ended");
+  sendIn(session: Session): void {
     for (const [outcome, sender] of this.#unsent) {
       this.#unsent.set(outcome, session);
       if (sender !== session) void this.#send(outcome, session);

@@ -10,10 +10,9 @@ import { BeginOutcome } from "../../base/generated/tenure/v1/dedup_pb.js";
 import type { Run } from "../../base/generated/tenure/v1/job_pb.js";
 import { OperationSchema, SwitchesChangedSchema } from "../../base/generated/tenure/v1/session_pb.js";
 import type { Logger } from "../../base/log.js";
-import { supports } from "../older-sidecars.js";
 import { PENDING_MAX } from "./backlog.js";
 import { Begins } from "./begins.js";
-import { type Failure, isReadOnly, toError } from "./failures.js";
+import { type Failure, isReadOnly, notConnected, toError } from "./failures.js";
 import type { FromThread, ThreadData, ToThread } from "./messages.js";
 import type { Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
@@ -58,7 +57,7 @@ export interface SessionHost {
 
 export class ThreadSession implements Session {
   id = "";
-  switches = create(SwitchesChangedSchema);
+  private switches = create(SwitchesChangedSchema);
   private readonly ending = new AbortController();
   readonly signal: AbortSignal = this.ending.signal;
   private readonly safeUntil = new BigInt64Array(new SharedArrayBuffer(8));
@@ -106,10 +105,7 @@ export class ThreadSession implements Session {
     if (this.id) return;
     const timeoutMs = timeoutOf(options, this.host.settings);
     const call = ++this.lastCall;
-    const giveUp = () => {
-      const message = `no sidecar within ${timeoutMs} ms: ${this.problem?.message ?? "no answer"}`;
-      this.takeCaller(call)?.reject(new Unavailable(message, { reason: this.problem?.reason || "NO_SIDECAR" }));
-    };
+    const giveUp = () => this.takeCaller(call)?.reject(notConnected(`no sidecar within ${timeoutMs} ms`, this.problem));
     // After a blocked loop, timers run before the thread's messages are read.
     const timer = setTimeout(() => setImmediate(giveUp), timeoutMs);
     await this.waitForAnswer(call, { name: "open" }, options.signal).finally(() => clearTimeout(timer));
@@ -125,13 +121,12 @@ export class ThreadSession implements Session {
 
   /** Whether the stream can send a call about a budget right now. */
   get takesBudgets(): boolean {
-    const isFree = !this.problem && this.callers.size < PENDING_MAX;
-    return isFree && supports(this.switches, "streamedBudgets") && this.remainingMs() > 0;
+    return !this.problem && this.callers.size < PENDING_MAX && this.remainingMs() > 0;
   }
 
-  localTime(clusterMs: bigint): number | undefined {
+  localTime(clusterMs: bigint): number {
     const { clockBound } = this;
-    if (!clockBound) return undefined;
+    if (!clockBound) return Number.NEGATIVE_INFINITY;
     const driftMs = (now() - clockBound.sentAt) * DRIFT;
     return clockBound.sentAt + Number(clusterMs - clockBound.clusterMs) - driftMs;
   }
@@ -233,7 +228,7 @@ export class ThreadSession implements Session {
         this.problem = message.failure;
         break;
       case "clock":
-        if (this.isTighterBound(message)) this.clockBound = message;
+        if (message.sentAt >= this.localTime(message.clusterMs)) this.clockBound = message;
         break;
       case "event":
         this.dispatch(message);
@@ -253,12 +248,6 @@ export class ThreadSession implements Session {
       case "ended":
         this.end(toError(message.failure), { retire: message.needsClosing }, message.unsent);
     }
-  }
-
-  /** Returns whether an observation bounds cluster time at least as tightly as the last one. */
-  private isTighterBound({ sentAt, clusterMs }: FromThread & { type: "clock" }): boolean {
-    if (clusterMs <= 0n) return false; // An older sidecar sends no cluster time.
-    return sentAt >= (this.localTime(clusterMs) ?? 0);
   }
 
   private dispatch({ event, baton }: FromThread & { type: "event" }): void {
@@ -316,8 +305,7 @@ export class ThreadSession implements Session {
     this.closing = Promise.resolve().then(async () => {
       // Without a sidecar, `close` does not wait for one. The session then expires.
       const isLeftToExpire = closed && this.problem !== undefined;
-      const expired = !closed && supports(this.switches, "expiredTerms");
-      const retiring = retire && this.id && !isLeftToExpire ? this.host.retire(this.id, expired) : undefined;
+      const retiring = retire && this.id && !isLeftToExpire ? this.host.retire(this.id, !closed) : undefined;
       if (closed) await retiring;
       await this.thread.terminate();
     });

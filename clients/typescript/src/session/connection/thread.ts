@@ -3,7 +3,7 @@
  *
  * A stream that breaks is replaced at once. A stream that stalls or drains stays open until its successor has attached,
  * because closing it could cut the session to its grace period. Until then the successor carries nothing but its attach,
- * so from feature level 3 its end cuts nothing. On one direct socket, it is dialed once per stall, after half the TTL.
+ * so its end cuts nothing. On one direct socket, it is dialed once per stall, after half the TTL.
  *
  * To *attach* binds the session to a stream, and the *link* is the stream that carries it now. Each attach has a higher
  * *generation*. A sidecar that sees a stream end may *cut* the session: shorten it from its TTL to a grace period.
@@ -15,10 +15,10 @@ import { workerData } from "node:worker_threads";
 import { Client } from "@grpc/grpc-js";
 import { now } from "../../base/clock.js";
 import { type Attached, type ConnectResponse, DisconnectRule } from "../../base/generated/tenure/v1/session_pb.js";
-import { supports } from "../older-sidecars.js";
 import { Beat } from "./beat.js";
 import { dialTimeoutMs, metadataOf, openChannel, probe, socketId, unreachable } from "./channel.js";
-import { type Failure, retryDelayMs } from "./failures.js";
+import { type Failure, LatestFailures, retryDelayMs } from "./failures.js";
+import { checkLevel } from "./level.js";
 import type { Answer, Post, ThreadData, ToThread } from "./messages.js";
 import { Operations } from "./operations.js";
 import type { Address } from "./options.js";
@@ -85,8 +85,6 @@ class Keeper {
   private link: Link | undefined;
   private nextIndex = addressIndex;
   private dialing = false;
-  /** Whether an unanswered attach may cut the session. A feature level never falls while a session lives. */
-  private attachMayCut = true;
   /** The time of the warning that no sidecar answers, until one does. */
   private outageWarnedAt: number | undefined;
   private timer: NodeJS.Timeout | undefined;
@@ -201,13 +199,14 @@ class Keeper {
   /** Dials the addresses in turn until no new stream is needed. The delay grows after each round. */
   private async reattach(): Promise<void> {
     this.dialing = true;
+    const failures = new LatestFailures();
     for (let tries = 0; this.checkAlive() && this.needsStream(); tries++) {
       // Skip the sidecar whose stream is stalled or draining.
       if (this.nextIndex === this.link?.index) this.nextIndex = (this.nextIndex + 1) % addresses.length;
       const failure = await this.dial(this.nextIndex);
       if (!failure) break;
+      this.dialFailed(failures.add(this.nextIndex, failure));
       this.nextIndex = (this.nextIndex + 1) % addresses.length;
-      this.dialFailed(failure);
       await sleep(retryDelayMs(failure, Math.floor(tries / addresses.length)));
     }
     this.dialing = false;
@@ -252,6 +251,12 @@ class Keeper {
     const id = socketId(address);
     const client = await openChannel(address, settings, this.ended.signal, keepsWaiting);
     if (!(client instanceof Client)) return client;
+    // A cluster's level never falls, so resuming a session needs no check.
+    if (!this.sessionId) {
+      const limits = { signal: this.ended.signal, expiresAt: now() + dialTimeoutMs(settings) };
+      const checked = await checkLevel(client, address, settings, limits);
+      if (!(checked instanceof Client)) return checked;
+    }
 
     const stream = new Stream(client, metadataOf(settings));
     const open = this.sessionId ? undefined : { tenant, requestId: this.openingId, info, ttlMs: BigInt(ttlMs) };
@@ -284,9 +289,6 @@ class Keeper {
       const fail = (failure: Failure) => {
         clearInterval(timer);
         stream.close();
-        // An unanswered attach may have moved the session to this stream, and an old sidecar cuts it at its end.
-        const isUnanswered = failure.reason === "" || failure.reason === "NO_SIDECAR";
-        if (this.sessionId && isUnanswered && this.attachMayCut) this.assumeCut();
         resolve(failure.reason ? failure : { ...failure, message: `${address.text}: ${failure.message}` });
       };
       const giveUp = () => fail(unreachable(address, "connected, but the sidecar did not attach the session"));
@@ -322,7 +324,6 @@ class Keeper {
     this.validity.attached(sentAt, Number(session.ttlMs), Number(session.disconnectGraceMs));
     this.operations.resend();
     for (const run of attached.runs) this.watchdog.runs.remember(run);
-    this.noteLevel(attached.switches?.featureLevel ?? 0);
 
     if (this.outageWarnedAt !== undefined) {
       const after = ((now() - this.outageWarnedAt) / 1_000).toFixed(1);
@@ -338,11 +339,6 @@ class Keeper {
     post({ type: "attached", sessionId: session.sessionId, addressIndex: index });
   }
 
-  private noteLevel(featureLevel: number): void {
-    this.watchdog.featureLevel = featureLevel;
-    if (supports({ featureLevel }, "harmlessAttaches")) this.attachMayCut = false;
-  }
-
   /** Handles pushes first, because a pushed loss is never newer than a result in the same message. */
   private receive({ pushes, keepAliveAcks, results }: ConnectResponse): void {
     const { link } = this;
@@ -354,7 +350,6 @@ class Keeper {
         const run = kind.case === "runAssigned" ? kind.value.run : undefined;
         post({ type: "event", event: kind, baton: run && this.watchdog.runs.add(run) });
       }
-      if (kind.case === "switches") this.noteLevel(kind.value.featureLevel);
       if (kind.case === "draining") link.draining = true;
     }
     for (const ack of keepAliveAcks) {
@@ -379,31 +374,19 @@ class Keeper {
   /** Decides whether the end of a stream ends the session or starts its grace period. */
   private streamEnded(link: Link, failure: Failure): void {
     this.link = undefined;
-    const takenOver = failure.reason === "SESSION_TAKEN_OVER";
     if (failure.kind === "SessionLost") {
       this.lose("the cluster has ended it", { needsClosing: false });
-    } else if (takenOver && link.generation === this.generation) {
-      this.lose("another process has taken it over", { needsClosing: false });
-    } else if (takenOver) {
-      // This thread has sent a newer attach, which may itself have taken the session from this stream.
-      if (this.attachMayCut) this.assumeCut();
+    } else if (failure.reason === "SESSION_TAKEN_OVER") {
+      // If this thread has sent a newer attach, that may itself have taken the session from this stream.
+      if (link.generation === this.generation) this.lose("another process has taken it over", { needsClosing: false });
     } else if (failure.kind === "InvalidArgument" || failure.kind === "NotFound") {
       this.lose(failure.message, { needsClosing: true });
-    } else if (link.rule !== DisconnectRule.TTL) {
-      // The sidecar may cut the session: its rule is GRACE, or it is too old to state a rule.
-      const at = this.assumeCut();
-      if (link.rule === DisconnectRule.GRACE) void this.watchForExit(addresses[link.index] as Address, at);
+    } else if (link.rule === DisconnectRule.GRACE) {
+      void this.watchForExit(addresses[link.index] as Address, this.validity.disconnected());
       // Dial the same sidecar first, because it has answered last.
       if (!this.dialing) this.nextIndex = link.index;
     }
     this.wake();
-  }
-
-  /** Starts the grace period, and returns its start. An open stream gets a keepalive at once, to end that period. */
-  private assumeCut(): number {
-    if (this.link) this.link.keptAliveAt = LONG_AGO;
-    this.wake();
-    return this.validity.disconnected();
   }
 
   private lose(cause: string, { needsClosing }: Ending): void {

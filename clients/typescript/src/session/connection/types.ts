@@ -44,8 +44,8 @@ export interface Session {
   readonly signal: AbortSignal;
   /** Returns how long the session is certain to last. This reads the clock, so it is right after a blocked loop. */
   remainingMs(): number;
-  /** Returns the earliest `now()` at which cluster time can reach `clusterMs`, if the sidecar reports its time. */
-  localTime(clusterMs: bigint): number | undefined;
+  /** Returns the earliest `now()` at which cluster time can reach `clusterMs`. */
+  localTime(clusterMs: bigint): number;
   /**
    * Sends an operation, and repeats it while that is safe. Rejects with a `TenureError` or the signal's reason.
    *

@@ -16,8 +16,9 @@ import {
 import { Client, connectivityState } from "@grpc/grpc-js";
 import { now } from "../../base/clock.js";
 import { AgentClosed, Indefinite, SessionLost, Unavailable } from "../../base/errors.js";
-import { metadataOf, openChannel, unreachable } from "./channel.js";
-import { type Failure, fromStatus, isOverload, isReadOnly, retryDelayMs, timedOut, toError } from "./failures.js";
+import { type Limits, metadataOf, openChannel, sendUnary, unreachable } from "./channel.js";
+import { type Failure, isOverload, isReadOnly, LatestFailures, retryDelayMs, timedOut, toError } from "./failures.js";
+import { checkLevel } from "./level.js";
 import type { Address, Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
 import { Turns, takesTurns } from "./turns.js";
@@ -37,7 +38,7 @@ const fitsStream = ({ localName }: DescMethod, { name, tenant }: Record<string, 
 export class UnaryCalls {
   private index = 0;
   private client: Client | undefined;
-  private dialing: Promise<unknown> | undefined;
+  private dialing: Promise<Client | Failure> | undefined;
   private readonly running = new Set<AbortController>();
   private readonly turns = new Map<string, Turns>();
 
@@ -79,21 +80,23 @@ export class UnaryCalls {
     const expiresAt = now() + leftMs;
     const timer = setTimeout(abort, leftMs);
 
+    const failures = new LatestFailures();
     let inDoubt = false;
     let cause = leftMs ? undefined : turns?.problem;
     try {
       for (let tries = 0; leftMs && !stop.signal.aborted; tries++) {
+        const { index } = this;
         const session = !tries && isOnStream && this.findSession();
         const answer = await (session
           ? this.tryOnStream(session, method, bytes, { timeoutMs: leftMs, signal: stop.signal })
-          : this.tryOnce(method, bytes, expiresAt, stop.signal, tries));
+          : this.tryOnce(method, bytes, { signal: stop.signal, expiresAt }, tries));
         if (Buffer.isBuffer(answer) || !isTransient(answer)) turns?.noteAnswer();
         else if (turns && answer.kind === "Unavailable") turns.problem = answer;
         if (Buffer.isBuffer(answer)) return fromBinary(method.output, answer);
         inDoubt ||= answer.kind === "Indefinite";
         if (stop.signal.aborted) break;
         if (!isTransient(answer)) throw toError(answer);
-        cause = answer;
+        cause = failures.add(index, answer);
         // The delay grows only after each round through all addresses.
         const delayMs = retryDelayMs(answer, Math.floor(tries / this.settings.addresses.length));
         if (now() + delayMs >= expiresAt) break;
@@ -181,25 +184,24 @@ export class UnaryCalls {
   }
 
   /** Makes one try, and returns the response or the failure. If the sidecar fails, later tries use the next address. */
-  private async tryOnce(
-    method: DescMethodUnary,
-    request: Buffer,
-    expiresAt: number,
-    signal: AbortSignal,
-    tries: number,
-  ) {
+  private async tryOnce(method: DescMethodUnary, request: Buffer, limits: Limits, tries: number) {
+    const { signal } = limits;
     // Share a connection that is being opened. A thousand calls that start together would otherwise open one each.
-    if (this.dialing) await Promise.race([this.dialing, once(signal, "abort")]);
+    if (this.dialing) {
+      const shared = await Promise.race([this.dialing, once(signal, "abort").then(() => undefined)]);
+      // If the sidecar has answered, they would all get the same answer.
+      if (shared && !(shared instanceof Client) && shared.reason !== "NO_SIDECAR") return shared;
+    }
     const { index, settings } = this;
     // A channel that has lost its connection is replaced, so that a failure to connect is never in doubt.
     if (this.client?.getChannel().getConnectivityState(false) !== connectivityState.READY) this.dropClient();
     // This is a client, or the failure to connect.
-    const opened = this.client ?? (await this.dial(settings.addresses[index] as Address, signal));
+    const opened = this.client ?? (await this.dial(settings.addresses[index] as Address, limits));
     let answer: Buffer | Failure;
     if (opened instanceof Client) {
       // A new channel is kept only if calls still go to its address, and no other call has opened one first.
       if (index === this.index && !signal.aborted) this.client ??= opened;
-      answer = await this.send(opened, method, request, expiresAt, signal);
+      answer = await sendUnary(opened, method, request, settings, limits);
       if (opened !== this.client) opened.close();
     } else {
       answer = opened;
@@ -212,33 +214,16 @@ export class UnaryCalls {
     return answer;
   }
 
-  private dial(address: Address, signal: AbortSignal) {
+  private dial(address: Address, limits: Limits) {
+    const { signal } = limits;
     if (signal.aborted) return unreachable(address, "no answer to a connection attempt");
-    const dialing = openChannel(address, this.settings, signal).finally(() => {
-      if (this.dialing === dialing) this.dialing = undefined;
-    });
+    const dialing = openChannel(address, this.settings, signal)
+      .then((opened) => (opened instanceof Client ? checkLevel(opened, address, this.settings, limits) : opened))
+      .finally(() => {
+        if (this.dialing === dialing) this.dialing = undefined;
+      });
     this.dialing = dialing;
     return dialing;
-  }
-
-  private send(client: Client, method: DescMethodUnary, request: Buffer, expiresAt: number, signal: AbortSignal) {
-    return new Promise<Buffer | Failure>((resolve) => {
-      const cancel = () => call.cancel();
-      const call = client.makeUnaryRequest(
-        `/${method.parent.typeName}/${method.name}`,
-        (bytes: Buffer) => bytes,
-        (bytes) => bytes,
-        request,
-        metadataOf(this.settings),
-        { deadline: Date.now() + Math.ceil(expiresAt - now()) },
-        (error, response) => {
-          signal.removeEventListener("abort", cancel);
-          resolve(error ? fromStatus(error, isReadOnly(method.localName)) : (response as Buffer));
-        },
-      );
-      signal.addEventListener("abort", cancel);
-      if (signal.aborted) cancel();
-    });
   }
 
   dropClient(): void {

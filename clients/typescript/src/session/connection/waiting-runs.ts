@@ -5,7 +5,6 @@
  */
 
 import type { Run } from "../../base/generated/tenure/v1/job_pb.js";
-import { supports } from "../older-sidecars.js";
 
 const SEEN_MAX = 4_096;
 /** The cluster fails an occurrence that is handed back ten times in a row, so later attempts wait for the loop. */
@@ -22,7 +21,7 @@ export class WaitingRuns {
   add(run: Run): Int32Array | undefined {
     const isNew = !this.#seen.has(run.runId);
     this.remember(run);
-    if (!isNew || run.attempt > HAND_BACK_ATTEMPTS_MAX || !supports(run, "detailedReports")) return undefined;
+    if (!isNew || run.attempt > HAND_BACK_ATTEMPTS_MAX) return undefined;
     const baton = new Int32Array(new SharedArrayBuffer(4));
     this.#seen.set(run.runId, { token: run.token, baton });
     return baton;

@@ -8,7 +8,6 @@ import { writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../../base/clock.js";
 import { TermEnd } from "../../base/generated/tenure/v1/election_pb.js";
-import { sendWithFallback, supports } from "../older-sidecars.js";
 import type { Post } from "./messages.js";
 import { isUnanswered } from "./resending.js";
 import { listStalls } from "./stalls.js";
@@ -32,7 +31,6 @@ const HAND_BACK = {
 const formatSince = (time: number): string => `${((now() - time) / 1_000).toFixed(1)} s`;
 
 export class Watchdog {
-  featureLevel = 0;
   readonly runs = new WaitingRuns();
   #work: Work[] = [];
   #isStarted = false;
@@ -92,8 +90,7 @@ export class Watchdog {
   }
 
   async #release(name: string, token: bigint, end: TermEnd): Promise<void> {
-    const send = (request: object) => this.call("releaseLease", request);
-    await untilAnswered(() => sendWithFallback(send, { name, token }, supports(this, "elections") ? { end } : {}));
+    await untilAnswered(() => this.call("releaseLease", { name, token, end }));
   }
 
   #checkLoop(): void {
@@ -117,7 +114,6 @@ export class Watchdog {
   }
 
   async #reportStalls(): Promise<void> {
-    if (!supports(this, "stalls")) return;
     const found = listStalls(this.#work, this.#blockedSince(this.ttlMs), this.ttlMs);
     const text = JSON.stringify(found);
     if (text === this.#reported) return;

@@ -4,8 +4,6 @@ import { decodeValue, encodeValue } from "../../base/codec/values.js";
 import { InvalidArgument, TenureError } from "../../base/errors.js";
 import type { LeaseCheckpoint } from "../../base/generated/tenure/v1/lease_pb.js";
 import type { Session } from "../connection/types.js";
-import { notEnabled, supports } from "../older-sidecars.js";
-import { featureLevelOf } from "../switches.js";
 
 const STATE_BYTES_MAX = 16_384;
 
@@ -25,15 +23,12 @@ export class Checkpoints {
   /** Unset while the checkpoint is unknown. Without a `state`, none is stored. */
   #known: { state: Uint8Array | undefined; sequence: bigint } | undefined;
   readonly #writes = new Set<Promise<unknown>>();
-  readonly #atGrant: { featureLevel: number };
 
   constructor(
     private readonly session: Session,
     private readonly name: string,
     private readonly token: bigint,
-  ) {
-    this.#atGrant = { featureLevel: featureLevelOf(session) };
-  }
+  ) {}
 
   /** Takes the checkpoint from the answer to an acquire, unless it is known already. */
   receive(delivered: LeaseCheckpoint | undefined): void {
@@ -42,7 +37,6 @@ export class Checkpoints {
 
   read(): unknown {
     if (!this.#known) {
-      this.#requireSupport(this.#atGrant);
       const problem = `the checkpoint of lease ${JSON.stringify(this.name)} did not come with its grant, so it is unknown`;
       const remedy = "Only elections have one: use agent.leader, and check `tenure status` for the cap on elections";
       throw new TenureError(`${problem}. ${remedy}`, { reason: "ELECTION_NOT_FOUND" });
@@ -52,7 +46,6 @@ export class Checkpoints {
 
   async write(state: Uint8Array): Promise<void> {
     const { session, name, token } = this;
-    this.#requireSupport({ featureLevel: featureLevelOf(session) });
     const sequence = ++lastSequence;
     const write = session.call("checkpointLease", { name, token, sequence, state });
     this.#writes.add(write);
@@ -74,10 +67,5 @@ export class Checkpoints {
   /** Waits for the writes that have started so far. */
   settled(): Promise<unknown> {
     return Promise.allSettled(this.#writes);
-  }
-
-  #requireSupport(cluster: { featureLevel: number }): void {
-    if (supports(cluster, "leaseCheckpoints")) return;
-    throw notEnabled(`the checkpoint of lease ${JSON.stringify(this.name)}`, cluster.featureLevel, "leaseCheckpoints");
   }
 }

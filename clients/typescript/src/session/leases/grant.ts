@@ -3,7 +3,6 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { TermState } from "../connection/term-state.js";
 import type { CallOptions, OperationRequest, Session } from "../connection/types.js";
-import { sendWithFallback } from "../older-sidecars.js";
 import { appliesTo, kills } from "../switches.js";
 import { type Declaration, HeldLease, retryOrGiveUp } from "./lease.js";
 
@@ -39,12 +38,12 @@ export async function requestLease(
   });
 
   let term: TermState | undefined;
-  const send = (fields: object) => {
+  const fields: object = { ...request, ...leader };
+  const acquire = () => {
     term?.end();
     term = leader && new TermState();
     return session.call("acquireLease", fields, { ...options, term: term?.shared });
   };
-  const acquire = () => sendWithFallback(send, request, leader ?? {});
 
   try {
     let grant = await acquire();

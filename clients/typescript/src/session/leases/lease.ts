@@ -1,15 +1,7 @@
 /** The handle of a lease. */
 
 import { now } from "../../base/clock.js";
-import {
-  Indefinite,
-  InvalidArgument,
-  LeaseLost,
-  SessionLost,
-  SwitchedOff,
-  TenureError,
-  Unavailable,
-} from "../../base/errors.js";
+import { Indefinite, LeaseLost, SessionLost, SwitchedOff, TenureError, Unavailable } from "../../base/errors.js";
 import type { TermState } from "../connection/term-state.js";
 import type { OperationRequest, Session } from "../connection/types.js";
 import { Checkpoints, encodeState } from "./checkpoints.js";
@@ -28,7 +20,7 @@ export interface Lease extends AsyncDisposable {
   heartbeat(): void;
   /**
    * The last state that this or an earlier leader has stored with `checkpoint`, or undefined if there is none.
-   * Throws if that is unknown, as for a lease that is no election, or during an unfinished upgrade.
+   * Throws if that is unknown, as for a lease that is no election.
    *
    * It is decoded as a run's is, so a small bigint, or bytes that spell a number, return as a number.
    */
@@ -138,10 +130,9 @@ export class HeldLease implements Lease {
     throw this.#toError(this.#lostBy ?? "lost", { cause: this.signal.reason });
   };
 
-  /** Handles the request to stop for a transfer. Its deadline is in cluster time, or 0 if it is unknown. */
+  /** Handles the request to stop for a transfer. Its deadline is in cluster time. */
   stepDown(deadlineMs: bigint): void {
-    const deadline = deadlineMs ? this.#session.localTime(deadlineMs) : undefined;
-    this.onTransfer(deadline === undefined ? 0 : deadline - now());
+    this.onTransfer(Math.max(this.#session.localTime(deadlineMs) - now(), 0));
   }
 
   /** Expects heartbeats from now on, or none for 0. */
@@ -150,23 +141,20 @@ export class HeldLease implements Lease {
     this.heartbeat();
   }
 
-  /** Declares an election by acquiring again. Returns whether that has succeeded. */
-  declare(declaration: Declaration): Promise<boolean> {
+  /** Declares an election by acquiring again. */
+  declare(declaration: Declaration): void {
     const { name } = this;
     const session = this.#session;
-    const declared = this.#declaring.then(async () => {
-      if (!this.valid) return false;
+    this.#declaring = this.#declaring.then(async () => {
+      if (!this.valid) return;
       // The release must follow the answer, so only the end of the session ends this wait.
       const acquire = () => session.call("acquireLease", { name, waitMs: 0n, ...declaration }, { timeoutMs: Infinity });
       const { token, checkpoint } = (await acquire().catch(() => undefined)) ?? {};
       if (token === this.token) this.checkpoints.receive(checkpoint);
-      if (token === undefined || token === this.token) return token === this.token;
+      if (token === undefined || token === this.token) return;
       this.lose("lost");
       await retryOrGiveUp(session, () => session.call("releaseLease", { name, token }));
-      return false;
     });
-    this.#declaring = declared;
-    return declared;
   }
 
   /** Polls the session's remaining time, and stops the holder a margin before the TTL or a grace period ends. */
@@ -203,10 +191,7 @@ export class HeldLease implements Lease {
       // The request is deferred, so that `lose` below stops the holder before the cluster can pass the lease on.
       // It follows any declaration, which could otherwise acquire the lease again, and any checkpoint.
       void Promise.all([this.#declaring, this.checkpoints.settled()]).then(async () => {
-        const send = (ending = {}) => this.#session.call("releaseLease", { name, token, ...ending });
-        // An older sidecar may reject the ending's fields, or only its value.
-        const release = () =>
-          send(this.ending).catch((error) => (error instanceof InvalidArgument ? send() : Promise.reject(error)));
+        const release = () => this.#session.call("releaseLease", { name, token, ...this.ending });
         const answer = await retryOrGiveUp(this.#session, release, onDelay);
         // The cluster confirms a release even after a kill.
         // So the lease was held only if this agent itself has ended it.

@@ -6,6 +6,7 @@ import { now } from "../../base/clock.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import { AgentClosed, Indefinite, LeaseHeld, LeaseLost, SessionLost, Unavailable } from "../../base/errors.js";
 import type { Logger } from "../../base/log.js";
+import { notConnected } from "../connection/failures.js";
 import type { Connection, OperationRequest, Session } from "../connection/types.js";
 import { requestLease, untilUndone } from "./grant.js";
 import { type Declaration, type HeldLease, type Lease, MARGIN_MAX_MS } from "./lease.js";
@@ -72,10 +73,7 @@ export async function stopLeases(connection: Connection): Promise<void> {
   state.isStopping = false;
 }
 
-/**
- * Implements `agent.lease`. `log` receives a warning while the wait finds no sidecar. A leader's campaign sets
- * `leader`, which is empty while the cluster has no elections.
- */
+/** Implements `agent.lease`. `log` receives a warning while the wait finds no sidecar. A campaign sets `leader`. */
 export async function acquireLease(
   connection: Connection,
   name: string,
@@ -103,8 +101,7 @@ export async function acquireLease(
     const endIfUnreachable = (): void => {
       const { problem } = connection;
       if (!problem || now() < deadline) return;
-      const message = `the wait for lease ${JSON.stringify(name)} has ended without a sidecar: ${problem.message}`;
-      wait.abort(new Unavailable(message, { reason: problem.reason || "NO_SIDECAR" }));
+      wait.abort(notConnected(`the wait for lease ${JSON.stringify(name)} has ended without a sidecar`, problem));
     };
     const timer = waitMs && waitMs < Infinity ? setInterval(endIfUnreachable, RETRY_MS) : undefined;
     waits.add(wait);

@@ -68,8 +68,8 @@ async function confirm(connection: SidecarConnection, name: string, log: Logger,
 /**
  * Yields the state of a lease, and then each different one.
  *
- * The stream of a frozen sidecar, or of an older one that is partitioned, just stays silent. So every state comes from
- * a linearizable read, which moves on or fails, and the stream only shortens the wait for the next read.
+ * The stream of a frozen sidecar just stays silent. So every state comes from a linearizable read, which moves on or
+ * fails, and the stream only shortens the wait for the next read.
  */
 export async function* observe(connection: SidecarConnection, name: string, log: Logger, options: ObserveOptions = {}) {
   checkOptions(options, "observe", { signal: "signal", onOutage: "any" });

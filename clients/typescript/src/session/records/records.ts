@@ -14,10 +14,9 @@ import {
 } from "../../base/errors.js";
 import { BeginOutcome, type BeginRecordResponse, RecordState } from "../../base/generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../../base/log.js";
-import { isMarkedAsDoubt, markAsDoubt } from "../../base/older-formats.js";
+import { isMarkedAsDoubt } from "../../base/older-formats.js";
 import { persist } from "../connection/resending.js";
 import type { Session } from "../connection/types.js";
-import { sendWithFallback } from "../older-sidecars.js";
 import type { ErrorOutcome } from "./error-outcomes.js";
 import { failureIn, findEvidence, isFromApproval, ResponseError, raisesDoubt } from "./evidence.js";
 import { RequestLog } from "./observed-requests.js";
@@ -100,7 +99,7 @@ function applyOwnRule(policy: Policy, error: unknown): ErrorOutcome | undefined 
 export class Attempt {
   /** The name of the effect, if this is one. */
   name = "";
-  /** True if no earlier try can have happened, and the cluster can record that. */
+  /** True if no earlier try can have happened. */
   untried = false;
   /** True if the work is known to do nothing before the approval of a nested call. */
   mayAwaitApproval = false;
@@ -198,7 +197,7 @@ export class Attempt {
       if (!stored.bytes) return this.sendWithoutResult(send, stored.whyNot);
       result ??= this.attach(stored.bytes);
       return send("completeRecord", { result }).catch((error: unknown) => {
-        // A cluster that is full, or runs an older release, may reject a result within the client's limit.
+        // A cluster that is full may reject a result within the client's limit.
         if (error instanceof InvalidArgument || error instanceof LimitReached)
           return this.sendWithoutResult(send, error.message);
         throw error;
@@ -222,14 +221,13 @@ export class Attempt {
     const inDoubt = outcome === "inDoubt" || outcome === "held";
     const which = this.name ? `effect ${quoted(this.name)}: ${this}` : this;
     if (inDoubt) this.log.warn(`${which} is in doubt, and is not repeated until that is settled: ${quoted(text)}`);
-    const error = shorten(outcome === "inDoubt" ? markAsDoubt(text) : text, ERROR_BYTES_MAX);
-    const request = { error, retryable: outcome === "notDone" };
+    const retryable = outcome === "notDone";
     // `rejected` states that no try has happened, so later attempts need not reach the effect.
-    const rejected = request.retryable && certain && this.untried;
+    const rejected = retryable && certain && this.untried;
     this.isInDoubt = inDoubt;
-    this.isUncertain = inDoubt || (request.retryable && !rejected);
+    this.isUncertain = inDoubt || (retryable && !rejected);
     await this.report(
-      (send) => sendWithFallback((fields) => send("failRecord", fields), request, { inDoubt, rejected }),
+      (send) => send("failRecord", { error: shorten(text, ERROR_BYTES_MAX), retryable, inDoubt, rejected }),
       (why) => this.log.warn(`${this} could not be ended: ${why}`),
     );
   }
