@@ -88,6 +88,7 @@ def connection(folder, clock):
     made = Connection(dataclasses.replace(options, clock=clock))
     forks.clients.discard(made)
     made.session = attached_session(clock)
+    made._carried = made.session
     made.switches.update(made.session, session_pb2.SwitchesChanged())
     yield made
     # A task on the shared I/O thread would otherwise keep retrying during later tests.

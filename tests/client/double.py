@@ -26,11 +26,6 @@ class Double(PretendSidecar):
     def _spec(self, name: str) -> job_pb2.JobSpec:
         return self.jobs.get(name, job_pb2.JobSpec())
 
-    def _apply_jobs(self, session: Any, number: int, request: job_pb2.ApplyJobsRequest) -> Any:
-        """Answer like a sidecar of release 0.1.0, which does not know definitions from code."""
-        plain = job_pb2.ApplyJobsRequest(jobs=request.jobs)
-        return super()._apply_jobs(session, number, plain)
-
     def _dispatch(self) -> None:
         """Leave triggered occurrences pending."""
 

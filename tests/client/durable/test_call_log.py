@@ -274,16 +274,15 @@ async def test_run_without_calls_or_errors_sends_nothing(start, sent):
     assert not sent
 
 
-@pytest.mark.parametrize(("level", "reports"), [(3, False), (4, True)])
-async def test_unsent_calls_are_bounded_and_need_level_4(connection, sent, level, reports, monkeypatch):
+async def test_unsent_calls_are_bounded(connection, sent, monkeypatch):
     monkeypatch.setattr(call_log, "INTERVAL_S", 3_600)  # The timer would send a part during the loop.
-    log = call_log.CallLog(connection, connection.session, job_pb2.Run(feature_level=level))
+    log = call_log.CallLog(connection, connection.session, job_pb2.Run())
     for _ in range(20_000):
         log.start(job_pb2.CALL_KIND_STEP, "n" * 100).end()
     log.send()
     log.close()
-    assert bool(sent) == reports and sum(each.ByteSize() for each in sent) <= 800_000
-    assert all(len(each.calls) <= 1_000 for each in sent) and (not sent or sent[-1].calls[-1].number == 20_000)
+    assert sum(each.ByteSize() for each in sent) <= 800_000
+    assert all(len(each.calls) <= 1_000 for each in sent) and sent[-1].calls[-1].number == 20_000
 
 
 def test_long_arguments_stay_json():

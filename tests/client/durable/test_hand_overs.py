@@ -83,7 +83,7 @@ async def test_hand_over_excuses_no_item_that_left_the_list(start, act, acts):
     assert acts == [(1, "a"), (3, "b")]
 
 
-@pytest.mark.parametrize("why", ["unstored", "lost error", "full store", "level 4", "inside an effect"])
+@pytest.mark.parametrize("why", ["unstored", "lost error", "full store", "inside an effect"])
 async def test_run_that_cannot_move_finishes(start, style, act, acts, why, monkeypatch):
     @style.effect
     async def outer():
@@ -102,10 +102,8 @@ async def test_run_that_cannot_move_finishes(start, style, act, acts, why, monke
             monkeypatch.setattr("tenure._durable.hand_overs.decode_error", lambda _: None)
             with contextlib.suppress(ValueError):
                 await style.step(lambda: int("x"), name="parse")()
-        elif why == "full store":
-            monkeypatch.setattr(JournalPages, "send", reject)
         else:
-            state_of(run).message.feature_level = 4
+            monkeypatch.setattr(JournalPages, "send", reject)
         stop_replica(run)
         return await act("a")
 

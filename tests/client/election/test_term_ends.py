@@ -69,16 +69,14 @@ async def test_end_of_the_event_loop_is_a_shutdown(server, pause_s):
     assert ends(server) == [pb.TERM_END_SHUTDOWN]
 
 
-@pytest.mark.parametrize(("level", "end"), [(6, pb.TERM_END_UNSPECIFIED), (7, pb.TERM_END_SESSION_EXPIRED)])
-async def test_imminent_expiry_is_reported_from_level_seven(server, monkeypatch, level, end):
-    server.switches.feature_level = level
+async def test_imminent_expiry_is_reported(server, monkeypatch):
     monkeypatch.setattr("tenure._session.connection.connection.TICK_INTERVAL_MAX_S", 0.01)
     replica = Replica("plain", server.address)
     async with replica.agent.lifespan():
         await eventually(lambda: replica.leads)
         monkeypatch.setattr(Validity, "cancel_at", 0)
         await eventually(lambda: ends(server))
-    assert ends(server)[0] == end
+    assert ends(server)[0] == pb.TERM_END_SESSION_EXPIRED
 
 
 @pytest.fixture

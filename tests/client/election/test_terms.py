@@ -141,16 +141,12 @@ async def test_step_down_can_overtake_its_grant(server):
     assert standby.tokens[0] > held.token + 1
 
 
-async def test_election_is_declared_when_the_level_rises(server):
-    server.switches.feature_level = 5
+async def test_election_is_declared_with_the_acquire(server):
     hung = HungLeader("plain", server.address, owner="team-a")
     async with in_own_loop(hung.agent, hung.cure):
         await eventually(lambda: hung.leases)
-        assert not any(each.HasField("election") or each.steps_down for each in requests(server, "acquire_lease"))
-        server._replace_switches([])
-        await eventually(lambda: requests(server, "acquire_lease")[-1].steps_down)
-        assert requests(server, "acquire_lease")[-1].election.owner == "team-a"
-        assert hung.leases[0].valid
+        (request,) = requests(server, "acquire_lease")
+        assert request.steps_down and request.election.owner == "team-a"
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ import tenure
 from tenure.v1 import election_pb2 as pb
 from tenure.v1 import lease_pb2
 
+from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED
 from tests.client.election.test_leaders import Replica
 from tests.client.election.test_leaders_sidecar import terminate, until_counts
 from tests.client.jobs.sick import HANG_S, HungLeader, check_hung_leader_is_replaced, in_own_loop
@@ -43,7 +44,7 @@ agent.run(finish_timeout=0.2)
 """
 
 
-@pytest.mark.parametrize("level", [5, 6])
+@pytest.mark.parametrize("level", [OLDEST_SERVED, LEVEL])
 async def test_hung_leader_is_replaced_at_each_level(folder, level):
     node = one(folder, feature_level_max=level)
     node.start()
@@ -57,7 +58,7 @@ async def test_hung_leader_is_replaced_at_each_level(folder, level):
     finally:
         node.kill()
     ends = [term.end for term in found.lease.election.terms][-2:]
-    assert ends == ([pb.TERM_END_SHUTDOWN, pb.TERM_END_STALLED] if level == 6 else [])
+    assert ends == [pb.TERM_END_SHUTDOWN, pb.TERM_END_STALLED]
 
 
 async def test_transfer_waits_for_the_cleanup(sidecar):

@@ -20,7 +20,7 @@ class Cluster:
 
     closed = False
 
-    def __init__(self, share=None, level=3):
+    def __init__(self, share=None):
         self.reports = []
         self.answers = []
         self.tasks = []
@@ -28,7 +28,7 @@ class Cluster:
         self.io_thread = self.options = self
         self.timeout = 1
         self.clock = time.monotonic
-        self.account = Account(self, self, job_pb2.Run(share=share, feature_level=level))
+        self.account = Account(self, self, job_pb2.Run(share=share))
 
     def post(self, function):
         function()
@@ -77,6 +77,8 @@ async def test_short_run_sends_only_final_cost():
     cluster.account.close(final)
     assert await cluster.totals() == []
     # The open reservation is in doubt, and so is the allowance of the unit that was never reported.
+    assert [each.code for each in final.in_doubt.causes] == ["unsettled", "unreported"]
+    final.in_doubt.ClearField("causes")
     assert (final.spent, final.in_doubt) == tuple(job_pb2.Cost(usd_micros=7, tokens=each) for each in (33, 23))
 
 
@@ -115,7 +117,7 @@ async def test_a_report_is_repeated_through_an_outage(caplog, tokens, warnings):
 
 @pytest.mark.parametrize("error", [tenure.RunEnded("lost"), tenure.InvalidArgument("unknown", reason="FIELD_REQUIRED")])
 async def test_a_rejected_report_is_not_repeated_every_second(error):
-    cluster = Cluster(level=0)
+    cluster = Cluster()
     cluster.answers.append(error)
     cluster.account.charge(None, 1)
     await eventually(lambda: cluster.reports)
@@ -125,17 +127,6 @@ async def test_a_rejected_report_is_not_repeated_every_second(error):
     await other.totals()
     cluster.tasks[0].cancel()
     assert (len(cluster.reports), len(cluster.tasks)) == (1, 1)
-
-
-@pytest.mark.parametrize(("level", "expected"), [(0, [(5, 0), (6, 0)]), (2, [(5, 5), (5, 0), (6, 0)])])
-async def test_older_sidecar_gets_total_without_unconfirmed_cost(level, expected):
-    cluster = Cluster(level=level)
-    if level:
-        cluster.answers.append(tenure.InvalidArgument("unknown", reason="UNKNOWN_FIELD"))
-    for tokens in (5, 1):
-        cluster.account.charge(None, tokens, in_doubt=True)
-        await cluster.totals()
-    assert await cluster.totals() == expected
 
 
 async def test_the_fake_cluster_accepts_a_report_within_the_allowance():

@@ -11,6 +11,7 @@ import tenure
 from tenure._jobs import account
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2, session_pb2
 
+from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED
 from tests.client.budget_helpers import metric, serving, set_budget
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import running_cluster
@@ -39,7 +40,7 @@ def short_interval(monkeypatch):
 
 
 @asynccontextmanager
-async def triggered(folder, *, level=3, budget="lab"):
+async def triggered(folder, *, level=LEVEL, budget="lab"):
     async with running_cluster(folder, feature_level_max=level) as cluster:
         await eventually(lambda: cluster[0].runtime.proposer.machine.level == level)
         if budget:
@@ -71,7 +72,8 @@ async def lose(cluster, run):
 
 @pytest.mark.gate
 @pytest.mark.parametrize(
-    ("level", "budget", "expected"), [(3, "lab", (30, 20, 70)), (2, "lab", (30, 0, 70)), (3, "", (0, 0, 0))]
+    ("level", "budget", "expected"),
+    [(LEVEL, "lab", (30, 20, 70)), (OLDEST_SERVED, "lab", (30, 20, 70)), (LEVEL, "", (0, 0, 0))],
 )
 async def test_the_cost_shows_while_the_run_continues_and_is_counted_once(folder, level, budget, expected):
     finish = asyncio.Event()
@@ -90,7 +92,7 @@ async def test_the_cost_shows_while_the_run_continues_and_is_counted_once(folder
         assert booked(cluster) == (*expected[:2], 0)
         cost = (await get_job(stubs, "ask")).cost
         assert cost.total.tokens == (await last(stubs, "ask")).cost.tokens == 30
-        assert cost.estimate.tokens == (10 if level == 3 else 30)
+        assert cost.estimate.tokens == 10
 
 
 @pytest.mark.gate

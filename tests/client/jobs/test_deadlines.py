@@ -63,19 +63,13 @@ def test_run_needs_confirmation_if_process_froze_after_it_arrived(connection, cl
 
 
 @pytest.mark.parametrize(
-    ("cause", "deadline_ms", "paused", "left_s"),
-    [
-        ("killed", CLUSTER_MS + 6_000, False, 1.96),
-        ("killed", 0, False, 5),
-        ("killed", 0, True, 1),
-        ("timeout", 0, True, 3),
-    ],
-    ids=["cluster time", "released sidecar", "released sidecar after a pause", "timeout after a pause"],
+    ("cause", "deadline_ms", "left_s"),
+    [("killed", CLUSTER_MS + 6_000, 1.96), ("timeout", CLUSTER_MS + 7_000, 3), ("killed", 0, 5)],
+    ids=["kill", "timeout", "fake sidecar"],
 )
-def test_late_interrupt_does_not_extend_grace_period(connection, clock, began, cause, deadline_ms, paused, left_s):
+def test_late_interrupt_does_not_extend_grace_period(connection, clock, began, cause, deadline_ms, left_s):
     run = assigned(connection, 2_000)
     clock.now += 4
-    connection._tick_due_at = began if paused else clock()
     deadlines.interrupt(run, session_pb2.RunInterrupted(cause=cause, grace_ms=5_000, deadline_ms=deadline_ms))
     assert run.remaining() == pytest.approx(left_s)
 

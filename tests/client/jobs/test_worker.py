@@ -119,8 +119,8 @@ async def test_slot_count_is_announced_again_after_lost_response(
         serve = worker._serve
         build = worker._build_announcement
 
-        async def lose_the_first_answer(session: Any, jobs: tuple[str, ...], slots: int, paths: bool) -> None:
-            await serve(session, jobs, slots, paths)
+        async def lose_the_first_answer(session: Any, jobs: tuple[str, ...], slots: int) -> None:
+            await serve(session, jobs, slots)
             announced.append(slots)
             if len(announced) == 1:
                 raise tenure.OperationTimeout("no answer", reason="CLIENT_TIMEOUT")
@@ -131,7 +131,7 @@ async def test_slot_count_is_announced_again_after_lost_response(
             monkeypatch.setattr(
                 worker,
                 "_build_announcement",
-                lambda session: build(session) if announced else build(session)._replace(slots=0, follows_paths=False),
+                lambda session: build(session) if announced else build(session)._replace(slots=0),
             )
             client._connection.io_thread.post(worker._announce)
             await eventually(lambda: len(announced) == 2)
@@ -1422,11 +1422,12 @@ async def test_a_job_is_created_with_its_handler(server: Double, caplog: pytest.
 
     await asyncio.gather(*(one(**DEFINED) for _ in range(12)))
     assert server.jobs["digest"].owner == "team"
-    # A sidecar that does not know yet which definition is newer keeps what it has.
+    async with connected(server) as operator:
+        await operator.apply_job("digest", **DEFINED | {"schedule": "@weekly"})
     other = {**DEFINED, "schedule": "@daily"}
     await one(**other)
     assert "job 'digest' has another specification in the cluster, which applies" in caplog.text
-    assert server.jobs["digest"].schedule.cron == "@hourly"
+    assert server.jobs["digest"].schedule.cron == "@weekly"
     await one(**other, replace=True)
     assert server.jobs["digest"].schedule.cron == "@daily"
 

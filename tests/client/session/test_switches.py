@@ -117,20 +117,6 @@ async def test_unknown_switch_mode_or_scope_counts_as_kill(server: Double) -> No
         assert switch_info(switch).scope == "99"
 
 
-async def test_state_is_unknown_if_sidecar_sends_no_switches(server: Double) -> None:
-    server.switches = None
-    async with connected(server) as client:
-        assert client.switch_state() is tenure.SwitchState.UNKNOWN
-        server.switches = session_pb2.SwitchesChanged()
-        server.break_streams()
-        await eventually(lambda: len(server.attaches) == 2 and client.node_id)
-        assert client.switch_state() is tenure.SwitchState.ACTIVE
-        server.switches = None
-        server.break_streams()
-        await eventually(lambda: len(server.attaches) == 3 and client.node_id)
-        assert client.switch_state() is tenure.SwitchState.UNKNOWN
-
-
 async def test_switch_set_while_disconnected_is_seen_on_reconnect(server: Double) -> None:
     async with connected(server) as client:
         await server.stop()

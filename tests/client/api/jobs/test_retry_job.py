@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import grpc.aio
 import pytest
 import tenure
 
@@ -99,17 +98,3 @@ async def test_the_synchronous_client_lists_and_retries(address: str, client: te
         assert await asyncio.to_thread(repair) == ["sync-ann"]
         await until_ended(client, "sync-ann", state="succeeded")
     assert shop.requests["email ann"] == 1
-
-
-async def test_an_old_sidecar_rejects_a_retry_definitely(folder: Path) -> None:
-    address = f"unix:{folder}/old.sock"
-    server = grpc.aio.server()  # like an old sidecar, it does not know the call
-    server.add_insecure_port(address)
-    await server.start()
-    failed = tenure.OccurrenceInfo("report", 1, 0, "failed", "", 1, "", "", b"", 2, 1, False)
-    try:
-        async with tenure.connect(address, session=False) as client:
-            with pytest.raises(tenure.Definite, match="too old to retry"):
-                await client.retry_job(failed)
-    finally:
-        await server.stop(None)

@@ -13,7 +13,6 @@ import tenure
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import BACKOFF_MAX, DEATH_NOTICED_WITHIN, TAKEN_OVER
 from tenure._session.connection.jitter import positive_jitter
-from tenure._session.connection.stream import Stream
 from tenure.v1 import session_pb2
 
 from tests.client.timed import connected
@@ -149,29 +148,11 @@ def test_full_ttl_is_restored_only_if_sidecar_death_caused_disconnect(connection
     assert session.validity.cut == cut
 
 
-@pytest.mark.parametrize(
-    ("direct", "reason", "cut"),
-    [(True, "DISCONNECTED", False), (False, "DISCONNECTED", True), (True, "NO_ANSWER", True)],
-)
-async def test_refused_connection_restores_ttl_only_if_sidecar_ended_attach(
-    connection, monkeypatch, direct, reason, cut
-):
-    async def dial(*arguments):
-        arguments[-1]()  # The attach request has been sent.
-        raise tenure.ConnectError("failed", reason=reason)
-
-    monkeypatch.setattr(Stream, "dial", dial)
-    session = connection.session
-    address = connection.options.addresses[0]
-    with pytest.raises(tenure.ConnectError):
-        await connection._attach(address, session, Mock(), None, direct=direct)
-    connection._note_death(address, session, Mock(gone=True))
-    assert session.validity.cut == cut
-
-
 @pytest.mark.parametrize(("reason", "cut"), [("DISCONNECTED", False), (TAKEN_OVER, True)])
 def test_stream_loses_ttl_guarantee_when_session_is_taken_over(connection, reason, cut):
-    stream = connection._stream = Mock(keeps_ttl=True, error=tenure.ConnectError("ended", reason=reason))
+    stream = connection._stream = Mock(
+        direct=False, generation=connection.session.streams, error=tenure.ConnectError("ended", reason=reason)
+    )
     connection._carried = connection.session
     connection._on_stream_end(stream)
     assert connection.session.validity.cut == cut

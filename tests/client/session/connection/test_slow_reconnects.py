@@ -9,24 +9,15 @@ import tenure
 from tenure._session.connection import connection as connection_module
 from tenure._session.connection.connection import TAKEN_OVER, Connection
 from tenure._session.connection.stream import Stream
-from tenure.v1 import session_pb2
 
 from tests.client.double import double
 from tests.client.timed import connected, settle
 from tests.support.waiting import eventually
 
 
-def report_level(session, level):
-    session.on_message(session_pb2.ConnectResponse(pushes=[{"switches": {"feature_level": level}}]))
-
-
-@pytest.mark.parametrize(
-    ("level", "rule", "cut"),
-    [(0, "TTL", True), (2, "TTL", True), (3, "TTL", False), (3, "GRACE", True), (3, "UNSPECIFIED", True)],
-)
-async def test_unanswered_attach_is_harmless_from_level_three(server, clock, monkeypatch, level, rule, cut):
+@pytest.mark.parametrize(("rule", "cut"), [("TTL", False), ("GRACE", True)])
+async def test_unanswered_attach_is_harmless(server, clock, monkeypatch, rule, cut):
     """The end of the used stream still follows its own rule."""
-    server.switches.feature_level = level
     server.disconnect_rule = f"DISCONNECT_RULE_{rule}"
     async with connected(server, clock) as client:
         lease = await client.acquire("report")
@@ -39,20 +30,13 @@ async def test_unanswered_attach_is_harmless_from_level_three(server, clock, mon
         server.mute = False
 
 
-@pytest.mark.parametrize(("level", "dialed", "cut"), [(3, 2, False), (2, 2, True), (3, 1, True)])
-def test_only_own_unused_stream_takes_over_harmlessly(connection, level, dialed, cut):
+@pytest.mark.parametrize(("dialed", "cut"), [(2, False), (1, True)])
+def test_only_own_unused_stream_takes_over_harmlessly(connection, dialed, cut):
     session = connection._carried = connection.session
-    report_level(session, level)
     session.streams = dialed
     stream = connection._stream = Mock(generation=1, error=tenure.ConnectError("ended", reason=TAKEN_OVER))
     connection._on_stream_end(stream)
     assert session.validity.cut == cut
-
-
-def test_next_session_does_not_inherit_the_level(connection):
-    report_level(connection.session, 3)
-    assert not connection.session.attach_may_shorten
-    assert connection._new_session().attach_may_shorten
 
 
 async def test_end_of_superseded_stream_is_ignored(server, clock, monkeypatch):

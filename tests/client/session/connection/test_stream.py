@@ -551,7 +551,7 @@ async def test_an_attach_with_an_unknown_outcome_reports_the_sidecars_reason(ser
 
     monkeypatch.setattr(Stream, "_attach", attach)
     with pytest.raises(tenure.ConnectError, match="did not attach the session: this relay cannot reach a voter"):
-        await Stream.dial(parse_addresses(server.address)[0], None, session_pb2.Attach(), None, Clock(), lambda: None)
+        await Stream.dial(parse_addresses(server.address)[0], None, session_pb2.Attach(), None, Clock(), False)
 
 
 async def test_retry_after_session_loss_is_indefinite(server: Double) -> None:
@@ -725,24 +725,11 @@ async def test_non_grpc_socket_raises_connect_error(folder: Path) -> None:
             loop.remove_reader(other)
 
 
-async def test_failed_connect_reports_whether_attach_request_was_sent(folder: Path, server: Double) -> None:
-    """Only the second may have attached a session, and cut it when it was given up."""
-    left: list[str] = []
-
-    async def dial(address: str) -> str:
-        (where,) = parse_addresses(address)
-        with pytest.raises(tenure.ConnectError) as refused:
-            await Stream.dial(where, None, session_pb2.Attach(), 0.3, tenure.now, lambda: left.append(address))
-        return refused.value.reason
-
-    with socket.socket(socket.AF_UNIX) as hung:
-        hung.bind(f"{folder}/hung.sock")
-        hung.listen()
-        await dial(f"unix:{folder}/hung.sock")
-    assert not left
+async def test_unanswered_attach_raises_no_answer(server: Double) -> None:
     server.mute = True
-    assert await dial(server.address) == "NO_ANSWER"
-    assert left == [server.address]
+    with pytest.raises(tenure.ConnectError) as raised:
+        await Stream.dial(parse_addresses(server.address)[0], None, session_pb2.Attach(), 0.3, tenure.now, False)
+    assert raised.value.reason == "NO_ANSWER"
 
 
 async def test_connect_waits_for_slow_sidecar_start(folder: Path) -> None:

@@ -7,7 +7,6 @@ import grpc
 import pytest
 import tenure
 from tenure.testing.pretend import refusal
-from tenure.v1 import session_pb2
 
 from tests.client.timed import connected
 from tests.support.waiting import eventually
@@ -26,18 +25,6 @@ async def test_budget_calls_use_the_stream(server, unary_writes):
         await client.delete_budget("b199")
     assert len(server.operations("list_budgets")) == len(server.operations("set_budget")) == 201
     assert not unary_writes.called
-
-
-async def test_older_cluster_gets_unary_calls_until_its_level_rises(server, unary_writes):
-    server.switches.feature_level = 8
-    async with connected(server) as client:
-        await client.set_budget("b", tokens="5/day")
-        assert not server.operations("list_budgets") and not server.operations("set_budget")
-        server.switches.feature_level = 9
-        server.push(session_pb2.Push(switches=server.switches))
-        await eventually(client._connection._takes_budgets)
-        await client.set_budget("b", tokens="6/day")
-    assert len(server.operations("set_budget")) == unary_writes.call_count == 1
 
 
 async def test_full_stream_does_not_block_a_budget(server, unary_writes):

@@ -168,6 +168,7 @@ def connect(address: str | Sequence[str] | None = None, **options: Unpack[Connec
     the environment variable ``TENURE_ADDRESS``, or else the default socket. `ConnectOptions` describes the options.
 
     Raises ValueError for invalid options, and ConnectError if no sidecar responds within ``connect_timeout`` seconds.
+    The error's reason is NOT_ENABLED_YET if the cluster is too old for this client. Without a session, calls raise it.
     """
     return Connecting(read_options(address, options), options.get("session", True))
 

@@ -30,7 +30,6 @@ from tenure._inspection.databases.lazy_values import NotLoadable
 from tenure._inspection.identity.message_ids import MessageIds
 from tenure._jobs.active_run import has_active_runs
 from tenure._jobs.unawaited import as_coroutine_function
-from tenure._session.older_sidecars import Feature, effects_not_enabled, scope_not_enabled
 from tenure._session.records.dedup import InDoubt
 
 __all__ = ["effect", "step"]
@@ -214,10 +213,6 @@ def effect(
             message = f"{declared.name} uses tenure.effect, but was called outside a run, so it did nothing"
             remedy = "In a test, use tenure.testing.run. Elsewhere, use agent.idempotent(key=...)"
             raise RuntimeError(f"{message}. {_IN_THREADS}. {remedy}")
-        if not Feature.PATHS.is_in(run.message):
-            raise run.reject(effects_not_enabled(declared.name))
-        if scope == "job" and not Feature.JOB_SCOPE.is_in(run.message):
-            raise run.reject(scope_not_enabled(declared.name))
 
         # Identify the call. If an older release has recorded it, it keeps that release's identity.
         definition = await choose_effect(run, driver, declared, (args, kwargs))

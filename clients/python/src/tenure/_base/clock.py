@@ -71,10 +71,6 @@ class ClusterClock:
         # The most precise observation: when the request was sent, and the cluster time in its response.
         self._best: tuple[float, int] | None = None
 
-    @property
-    def known(self) -> bool:
-        return self._best is not None
-
     def observe(self, sent_at: float, cluster_ms: int) -> None:
         """Record that cluster time was at most ``cluster_ms`` at ``sent_at``. Ignore 0, which means unknown."""
         if cluster_ms <= 0:

@@ -29,7 +29,6 @@ from tenure._durable.state import RunState
 from tenure._inspection.identity.arguments import digest, exactly
 from tenure._inspection.identity.instances import plain_data, public_attributes
 from tenure._inspection.identity.older_approvals import released_action_key
-from tenure._session.older_sidecars import Feature
 from tenure.v1 import job_pb2
 
 __all__ = ["Approval"]
@@ -158,10 +157,9 @@ class Approval:
         call = self._call
         self._check_nothing_written()
 
-        request = job_pb2.ActionRequest(key=key, function=call.name, arguments=arguments)
-        if Feature.JOB_SCOPE.is_in(run.message):
-            request.effect = call.key
-            request.job_scope = call.has_job_scope
+        request = job_pb2.ActionRequest(
+            key=key, function=call.name, arguments=arguments, effect=call.key, job_scope=call.has_job_scope
+        )
         if request.ByteSize() > REQUEST_BYTES_MAX:
             message = (
                 f"the arguments of {call.name} have {request.ByteSize():,} bytes, and an approver can be shown "

@@ -48,7 +48,6 @@ from tenure._durable.state import RunState
 from tenure._inspection.changes.stored import detach
 from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._jobs.waits import check_not_closing
-from tenure._session.older_sidecars import Feature
 from tenure._session.records import records
 from tenure._session.records.attempts import AttemptState, current_owner
 from tenure._session.records.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
@@ -350,30 +349,24 @@ class Effect:
     async def _begin(self, admission: Admission, *, peek: bool = False) -> BeginResult:
         """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""
         state = self._state
-        name = ""
-        detail = ""
-        if Feature.EFFECT_NAMES.is_in(state.message):
-            name = shorten(self._call.name, NAME_BYTES_MAX)
-            detail = self._call.detail
-        reports_late = Feature.LATE_OUTCOMES.is_in(state.message)
         # A hold and an effect after a restore are in doubt although they have not started.
         would_start = not (peek or admission.hold or state.message.restored)
         # If the session is lost before the response, a later one frees the record, which would otherwise be in doubt.
-        on_unanswered = functools.partial(report_never_started, state) if reports_late and would_start else None
+        on_unanswered = functools.partial(report_never_started, state) if would_start else None
 
         beginning = records.begin_record(
             state.connection,
             admission.key,
             on_owner_loss=self._options.owner_loss,
             wait=state.remaining(),
-            name=name,
-            detail=detail,
+            name=shorten(self._call.name, NAME_BYTES_MAX),
+            detail=self._call.detail,
             admission=admission,
             peek=peek,
             on_record=self._note_record,
             session=state.session,
             on_unanswered=on_unanswered,
-            reports_late=reports_late,
+            reports_late=True,
         )
         try:
             begun = await beginning
@@ -395,7 +388,6 @@ class Effect:
     def _register(self, attempt: AttemptState) -> None:
         """Make a try one of the run's open effects, until the cluster has its outcome."""
         state = self._state
-        attempt.persistent = True
         state.last_tries[attempt.key] = attempt.number
         if state.message.restored and self._options.owner_loss == "retry":
             attempt.may_repeat = True  # A restore may have erased the record of an earlier try.

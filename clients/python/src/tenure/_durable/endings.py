@@ -88,7 +88,7 @@ def choose_requests(run: RunState) -> list[job_pb2.ActionRequest]:
     """
     replay = run.replay
     requests = list(run.requests.values())
-    if not replay.why_unreplayable or not replay.is_on:
+    if not replay.why_unreplayable:
         return requests
     repeated = [each for each in requests if call_id(each.key) in replay.journal.last_page.withheld]
     if not repeated:
@@ -103,8 +103,6 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
     if error is None and not run.has_used_journal:
         return False
     replay = run.replay
-    if not replay.is_on:
-        return False
     with replay.lock:
         failure = None if error is None else _describe_failure(run, error)
         ending = decide_ending(_describe_attempt(run), failure)

@@ -171,7 +171,7 @@ class Facts:
     # ---- the driver's notes --------------------------------------------------------------------------------------
 
     def load_effects(self, records: list[Record]) -> None:
-        self._cleared_token = max((each.run_token for each in records if _clears_path(each)), default=0)
+        self._cleared_token = max((each.run_token for each in records if each.cleared), default=0)
         self._keys = {self.id_of(each.key): each.key for each in records}
         oldest_first = sorted(records, key=lambda each: each.begun_ms)
         self.effects = {each.key: each for each in oldest_first}
@@ -195,9 +195,10 @@ class Facts:
 
         # A cleared record gets the token of each run that tries it, so its answer tells which run the person has seen.
         held = {each.call: each.token for each in answers if each.cleared}
-        for record in filter(_clears_path, self.effects.values()):
-            has_started = not record.placement.stands_for
-            held.setdefault(self.id_of(record.key), record.run_token - has_started)
+        for record in self.effects.values():
+            if record.cleared:
+                has_started = not record.placement.stands_for
+                held.setdefault(self.id_of(record.key), record.run_token - has_started)
         self._accepted_token = max(held.values(), default=-1) + 1
         self._cleared_token = min(self._cleared_token, self._accepted_token)
 
@@ -362,11 +363,6 @@ class Facts:
 def question_of(record: Record) -> Question:
     before_token = record.key.rpartition("-")[0] if record.placement.whole_path else ""
     return next((each for each in Question if before_token.endswith(each)), Question.PATH)
-
-
-def _clears_path(record: Record) -> bool:
-    # An older sidecar also reports the hold of one call as cleared.
-    return record.cleared and question_of(record) is Question.PATH
 
 
 def _is_open_path_hold(record: Record) -> bool:

@@ -31,7 +31,6 @@ from tenure._durable.path import POLL_S
 from tenure._durable.state import RunState
 from tenure._inspection.codec.exceptions import decode_error
 from tenure._session.connection import causes
-from tenure._session.older_sidecars import Feature
 from tenure._session.records.attempts import current_owner
 
 __all__ = ["check_may_start", "wait_for_cancellation"]
@@ -143,7 +142,7 @@ def _stop_before(run: RunState, call: Call, journaled: JournaledCall, *, is_on_p
 
 def _can_continue_elsewhere(run: RunState, call: Call) -> bool:
     """Return whether another replica could replay this attempt up to ``call``, with nothing left in doubt."""
-    if not Feature.HAND_OVERS.is_in(run.message) or run.message.at_most_once:
+    if run.message.at_most_once:
         return False
     is_written_for_replays = call.is_effect or run.facts.has_path or run.stopping.has_loop
     if not is_written_for_replays:

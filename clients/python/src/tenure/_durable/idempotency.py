@@ -61,7 +61,7 @@ class EffectOptions:
                     raise
             case Failed(error=text, took_effect=True):
                 raise errors.ResultNotKept(text, reason="RESULT_NOT_KEPT", facts=facts)
-            # An older sidecar stores a doubt as a failure with a mark in its text.
+            # A cluster before 0.3.0 stored a doubt as a failure with a mark in its text.
             case Failed(error=text) if not is_interrupted(text):
                 raise errors.RecordFailed(text or f"{where} failed permanently", reason="RECORD_FAILED", facts=facts)
             case InProgress():

@@ -405,7 +405,7 @@ class JournaledCall:
         """Wait until the outcome is next, and record it."""
         order = self._replay.order
         is_new_error = error is call.own_error and not self._replays_error
-        if error is not None and is_new_error and self.records_errors and self._replay.is_on:
+        if error is not None and is_new_error and self.records_errors:
             self._stored_error = encode_error(error)
         record = functools.partial(self._record, call, error)
         has_no_order_to_keep = order.is_idle and not self._journal.is_concurrent

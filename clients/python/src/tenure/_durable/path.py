@@ -27,7 +27,6 @@ from tenure._durable.definitions import is_current
 from tenure._durable.facts import Facts, may_have_happened
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.waits import Wait
-from tenure._session.older_sidecars import Feature
 from tenure._session.records.attempts import current_owner
 from tenure._session.records.records import Admission
 from tenure.v1 import dedup_pb2, job_pb2
@@ -151,8 +150,6 @@ class Path:
         """Reach the call's effect. If the effect is new, wait until it may start or has to be held."""
         with self._lock:
             self.facts.note_call(call)
-        if not Feature.PATHS.is_in(self._message):
-            return Admission(call.key)
         placement = self.place(call)
         await self._load_effects(driver)
         self.facts.note_record(call.key)
@@ -192,14 +189,16 @@ class Path:
 
     def place(self, call: Call) -> dedup_pb2.Placement:
         """Return the effect's place on the path, for later attempts."""
-        placement = dedup_pb2.Placement(inside=call.inside, decorated=True)
+        placement = dedup_pb2.Placement(
+            inside=call.inside,
+            decorated=True,
+            arguments=call.arguments,
+            after_loss=self._has_unstored_step,
+            job_scope=call.has_job_scope,
+        )
         # Later attempts repeat an unstored step and may get another result, so no key excuses them from this effect.
         if not self._has_unstored_step:
             placement.key_definition = call.key_definition
-        if Feature.JOURNAL.is_in(self._message):
-            placement.arguments = call.arguments
-            placement.after_loss = self._has_unstored_step
-            placement.job_scope = call.has_job_scope
         return placement
 
     # ---- waiting -------------------------------------------------------------------------------------------------

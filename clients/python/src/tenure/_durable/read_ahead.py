@@ -23,7 +23,6 @@ from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import GET_RECORD, GET_STEP, Kind
-from tenure._session.older_sidecars import Feature
 from tenure.v1 import dedup_pb2, job_pb2
 
 __all__ = ["EffectScan", "StepScan"]
@@ -134,10 +133,6 @@ class _Scan(ABC, Generic[T]):
 class StepScan(_Scan[job_pb2.GetStepResponse]):
     """A stored result is final, and the steps of a running occurrence are neither evicted nor dropped."""
 
-    @property
-    def is_on(self) -> bool:
-        return self._run.may_have_steps and Feature.READ_AHEAD.is_in(self._run)
-
     async def _request(self, ask: Ask, key: str, page_start: int | None) -> _Read[job_pb2.GetStepResponse]:
         step = await ask(GET_STEP, job_pb2.GetStepRequest(run_id=self._run.run_id, key=key, page_start=page_start))
         return _Read(
@@ -162,10 +157,9 @@ class EffectScan(_Scan[bytes | None]):
 
     def expect(self, records: Iterable[dedup_pb2.Record]) -> None:
         """Set the list from the effects of the earlier attempts."""
-        if Feature.READ_AHEAD.is_in(self._run):
-            oldest_first = sorted(filter(self._is_final, records), key=lambda each: each.ended_revision)
-            self._keys = [each.key for each in oldest_first]
-            self._indexes = {key: index for index, key in enumerate(self._keys)}
+        oldest_first = sorted(filter(self._is_final, records), key=lambda each: each.ended_revision)
+        self._keys = [each.key for each in oldest_first]
+        self._indexes = {key: index for index, key in enumerate(self._keys)}
 
     def covers(self, key: str) -> bool:
         return key in self._indexes

@@ -25,8 +25,6 @@ async def hold_path(
     """Hold the occurrence until a person has answered the question. Return the error for the handler."""
     is_first = run.path.claim_hold(why)
     run.stop_effects(why)
-    if not run.replay.is_on:  # This cluster cannot store the question, so the attempt only fails.
-        return run.reject(errors.RecordUnknown(why, reason="RECORD_UNKNOWN"))
     if is_first:
         key = run.key(f"{question}-{run.token}")
         admission = Admission(key, dedup_pb2.Placement(decorated=True, stands_for=about.key, whole_path=True), why)

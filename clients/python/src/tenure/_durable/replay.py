@@ -19,7 +19,6 @@ from tenure._durable.journal.journal import Journal
 from tenure._durable.journal.journal_pages import JournalPages
 from tenure._durable.order import Order
 from tenure._durable.path import Path
-from tenure._session.older_sidecars import Feature
 from tenure.v1 import job_pb2
 
 __all__ = ["Replay"]
@@ -35,8 +34,7 @@ class Replay:
         self.lock = threading.RLock()  # guards the journal and the facts below
         self.journal = Journal(run.token)
         self.order = Order(path, quiet_s)
-        self.is_on = Feature.JOURNAL.is_in(run)
-        self._may_have_pages = self.is_on and run.may_have_steps
+        self._may_have_pages = run.may_have_steps
         self._has_path = run.has_path
         self._is_loaded = not (self._may_have_pages or run.has_path)
         self._is_full = False
@@ -114,7 +112,7 @@ class Replay:
     async def save(self, driver: Driver) -> bool:
         """Commit what a replay would need to come to this point. Return False if the cluster has no space for it."""
         with self.lock:
-            is_due = self.is_on and (self.journal.needs_saving or bool(self._pages.unsent))
+            is_due = self.journal.needs_saving or bool(self._pages.unsent)
         if is_due and not self._is_full:
             await self._run_alone(driver, self._save)
         return not self._is_full

@@ -14,9 +14,11 @@ from __future__ import annotations
 import functools
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
+
+from google.protobuf.message import Message
 
 from tenure._base import errors
 from tenure._base.raised import first_error
@@ -36,18 +38,15 @@ from tenure._inspection.changes.stored import detach
 from tenure._inspection.codec import codec
 from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED, persist
-from tenure._session.connection.session import GET_RECORD, GET_STEP, SAVE_STEP, Kind
-from tenure._session.older_sidecars import Feature
+from tenure._session.connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure._session.records.attempts import RESULT_BYTES_MAX
-from tenure._session.records.dedup import Attempt, state_of
-from tenure._session.records.records import Admission, begin_record
-from tenure.v1 import dedup_pb2, job_pb2
+from tenure.v1 import job_pb2
 
 __all__ = ["MISSING", "Step"]
 
 log = logging.getLogger("tenure")
 
-T = TypeVar("T")
+T = TypeVar("T", bound=Message)
 NOT_STORED_BYTES_MAX = 256
 MISSING = object()
 
@@ -113,13 +112,11 @@ class Step:
     async def load(self, driver: Driver) -> Any:
         """Return the stored result, or MISSING."""
         state = self._state
-        message = self._message
-        # Skip the read if it cannot find anything. An older sidecar does not report whether there are steps.
-        may_be_stored = message.may_have_steps or not Feature.STEPS.is_in(message) or self._key in state.saved_steps
+        may_be_stored = self._message.may_have_steps or self._key in state.saved_steps
         if not may_be_stored:
             return MISSING
         with state.replay.order.loading():
-            if state.step_scan.is_on:
+            if self._message.may_have_steps:
                 step = await state.step_scan.get(driver, self._stored_as, state.ask_in_time)
             else:
                 step = await driver.io(state.connection.io_thread, self._load)
@@ -198,7 +195,7 @@ class Step:
             self._state.check_not_stopped(self._call)
         # Only the journal can show a replay which of several identical calls this result belongs to.
         if self.journaled is not None and self.journaled.may_be_confused:
-            is_saved = await self._state.replay.save(driver) and self._state.replay.is_on
+            is_saved = await self._state.replay.save(driver)
             self._lacks_place = bool(self.journaled.entry.stamp) and not is_saved
 
     async def _perform(self, driver: Driver) -> Any:
@@ -292,12 +289,12 @@ class Step:
 
     async def _load(self) -> job_pb2.GetStepResponse:
         request = job_pb2.GetStepRequest(run_id=self._message.run_id, key=self._stored_as)
-        return await self._persist(GET_STEP, request, _load_from_record)
+        return await self._persist(GET_STEP, request)
 
     async def _save(self, request: job_pb2.SaveStepRequest) -> None:
         await self._state.replay.save_bypassed(IN_LOOP, call_id(self._key))
         try:
-            await self._persist(SAVE_STEP, request, _save_as_record)
+            await self._persist(SAVE_STEP, request)
         except (errors.RunEnded, *UNANSWERED):
             raise
         except errors.TenureError as error:
@@ -311,27 +308,6 @@ class Step:
             if not was_lost and not self.is_dropped:
                 self._state.replay.has_new_step = True
 
-    async def _persist(self, kind: Kind[Any, Any], request: Any, fallback: Callable[..., Awaitable[T]]) -> T:
-        """Send a request until it is answered. ``fallback`` replaces it in a cluster that has no steps."""
-        state = self._state
-        supported = Feature.STEPS.is_in(self._message)
-        send = functools.partial(state.ask, kind) if supported else functools.partial(fallback, state)
-        return await persist(self._message, self._state.remaining, lambda: send(request))
-
-
-async def _load_from_record(run: RunState, request: job_pb2.GetStepRequest) -> job_pb2.GetStepResponse:
-    """Load a step from a cluster below feature level 3, which stores it as an idempotency record."""
-    try:
-        record: dedup_pb2.Record = (await run.ask(GET_RECORD, dedup_pb2.GetRecordRequest(key=request.key))).record
-    except errors.NotFound:
-        return job_pb2.GetStepResponse()
-    stored = record.state == dedup_pb2.RECORD_STATE_COMPLETED and not record.error
-    return job_pb2.GetStepResponse(result=record.result if stored else None)
-
-
-async def _save_as_record(run: RunState, request: job_pb2.SaveStepRequest) -> None:
-    if not request.not_stored:
-        begun = await begin_record(run.connection, request.key, admission=Admission(request.key))
-        if isinstance(begun, Attempt):
-            state_of(begun).persistent = True
-            await state_of(begun).keep(request.result)
+    async def _persist(self, kind: Kind[Any, T], request: Message) -> T:
+        """Send a request until it is answered."""
+        return await persist(self._message, self._state.remaining, lambda: self._state.ask(kind, request))

@@ -34,7 +34,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.resending import UNANSWERED
 from tenure._session.connection.session import EXTEND_SHARE, Session
 from tenure._session.connection.unary import call_unary
-from tenure._session.older_sidecars import Feature, drop_new_fields
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2
 
 log = logging.getLogger("tenure")
@@ -47,7 +46,7 @@ BACKOFF_MAX_S = 1.0
 # may notice the loss later than this process does.
 SETTLE_AFTER_S = (0, 5, 30)
 REPORT_INTERVAL_S = 1.0
-# The pause after the cluster has rejected a report. A cluster without budgets rejects all of them.
+# The pause after the cluster has rejected a report.
 REJECTED_PAUSE_S = 60.0
 CAUSES_MAX = 64
 
@@ -88,7 +87,6 @@ class Account:
         self._reported = Cost()  # the last total that the cluster has confirmed
         self._causes = Counter[str]()
         self._wake = asyncio.Event()  # ends the delay before the first report
-        self._sends_doubt = Feature.DETAILED_REPORTS.is_in(run)
         self._rejection: budget_pb2.ExtendShareResponse | None = None  # set if the last report found a budget exhausted
         self._rejected_total = Cost()  # the total in that report, including open reservations
         self._answered = Cost()  # the total without failed calls, which the next attempt need not repeat
@@ -384,17 +382,9 @@ class Account:
             spent = self.spent
             self._write_total(request, spent, self._in_doubt)
             self._confirm_allowance(request)
-        answer: budget_pb2.ExtendShareResponse
-        while True:
-            try:
-                answer = await self.connection.call(
-                    EXTEND_SHARE, lambda: request, timeout=self.connection.options.timeout, session=self._session
-                )
-                break
-            except errors.TenureError as error:
-                # An older sidecar rejects the newer fields, so send the report again without them.
-                if not self.fall_back(request, error):
-                    raise
+        answer: budget_pb2.ExtendShareResponse = await self.connection.call(
+            EXTEND_SHARE, lambda: request, timeout=self.connection.options.timeout, session=self._session
+        )
         with self._lock:
             self._reported = spent
             self._confirmed_version = request.share_version
@@ -458,21 +448,13 @@ class Account:
             self._rejection = None if answer.held_by_others else answer
 
     def _write_total(self, request: Any, spent: Cost, in_doubt: Cost) -> None:
-        """Put the total into a report. Add the unconfirmed part and its causes, if the cluster accepts them."""
+        """Put the total into a report, with its unconfirmed part and the causes of that."""
         request.spent.CopyFrom(_cost_message(*spent))
         request.ClearField("in_doubt")
-        if any(in_doubt) and self._sends_doubt:
+        if any(in_doubt):
             request.in_doubt.CopyFrom(_cost_message(*in_doubt))
-            if Feature.COST_CAUSES.is_in(self._run):
-                for code, count in self._causes.most_common(CAUSES_MAX):
-                    request.in_doubt.causes.add(code=code, count=count)
-
-    def fall_back(self, request: Any, error: errors.TenureError) -> bool:
-        """Simplify a report if the session has moved to an older sidecar. Return True to send the report again."""
-        dropped = drop_new_fields(request, error)
-        if dropped:
-            self._sends_doubt = False
-        return dropped
+            for code, count in self._causes.most_common(CAUSES_MAX):
+                request.in_doubt.causes.add(code=code, count=count)
 
     def close(self, request: Any) -> bool:
         """Close the account, and write the final cost into ``request``. Return False if the cost is unknown."""
@@ -565,7 +547,6 @@ class Account:
                 )
                 return
             except errors.TenureError as error:
-                self.fall_back(request, error)
                 log.info("the cost of the lost run %s of %s is not settled: %s", run.run_id, run.job, error)
 
 

@@ -33,7 +33,6 @@ from tenure._base.tracebacks import describe_error, identify_error, list_causes
 from tenure._jobs.tracebacks import format_traceback
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import REPORT_CALLS, Operation, Session
-from tenure._session.older_sidecars import Feature
 from tenure.v1 import job_pb2
 
 __all__ = ["CallLog", "LogEntry", "current_entry"]
@@ -128,7 +127,7 @@ class LogEntry:
         self.message.state = job_pb2.CALL_STATE_REUSED
 
     def mark_keyed(self, is_keyed: bool) -> None:
-        self.message.keyed = is_keyed and Feature.DOUBTFUL_SUCCESSES.is_in(self.log.run)
+        self.message.keyed = is_keyed
 
     def fail(self, error: BaseException | str, state: job_pb2.CallState.ValueType | None = None) -> None:
         """Record why the call did not finish. A call that is already marked as failed keeps its description."""
@@ -139,7 +138,7 @@ class LogEntry:
             if state != message.state:
                 message.error = describe_error(error)
                 message.state = state
-            if self.log.is_on:
+            if self.log.is_open:
                 message.arguments = self.log.describe_arguments(self.arguments)
                 message.traceback = "" if isinstance(error, str) else format_traceback(error)
         if not isinstance(error, str):
@@ -176,7 +175,7 @@ class CallLog:
         self.lock = threading.RLock()
         self._started_at = session.clock()
         self._numbers = itertools.count(1)
-        self.is_on = Feature.CALL_REPORTS.is_in(run) and not connection.closed
+        self.is_open = not connection.closed
         # The worker sets these two, because they need modules that import this one.
         self.in_span: Callable[[LogEntry], AbstractContextManager[None]] = lambda _: nullcontext()
         self.is_deferred: Callable[[BaseException], bool] = lambda _: False
@@ -292,10 +291,6 @@ class CallLog:
         self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str, *, is_spared: bool
     ) -> None:
         """Put a notice on the current call, or on a separate entry if that is another call or has another notice."""
-        if not Feature.NOTICES.is_in(self.run):
-            return
-        if notice == job_pb2.CALL_NOTICE_IN_TRANSACTION and not Feature.DOUBTFUL_SUCCESSES.is_in(self.run):
-            notice = job_pb2.CALL_NOTICE_STATE_NOT_RESTORED
         own_kind = NOTICE_KINDS.get(notice)
         current = self.current()
         is_separate = own_kind or current.message.notice not in (0, notice)
@@ -318,8 +313,6 @@ class CallLog:
 
     def show_leftovers(self, processes: Iterable[str]) -> None:
         """Give a notice for each process, as "PID COMMAND", that has outlived its command and had to be killed."""
-        if not Feature.DOUBTFUL_SUCCESSES.is_in(self.run):
-            return
         for process in processes:
             pid, _, command = process.partition(" ")
             program = command.partition(" ")[0]  # Its arguments may hold a password.
@@ -329,8 +322,6 @@ class CallLog:
 
     def sample_notices(self) -> list[job_pb2.Call]:
         """Return a finished call for each kind of notice. The cluster would reject them after the run's success."""
-        if not Feature.DOUBTFUL_SUCCESSES.is_in(self.run):
-            return []
         with self.lock:
             return [each.message for each in self._samples.values() if not each.message.error]
 
@@ -339,7 +330,7 @@ class CallLog:
         message = entry.message
         age_s = self.session.clock() - entry.started_at
         with self.lock:
-            if not self.is_on:
+            if not self.is_open:
                 return
             if entry in self.running or entry is self._handler:
                 message.duration_ms = round(age_s * 1000)
@@ -401,7 +392,7 @@ class CallLog:
         # A handler that defers by itself has no failure to show.
         is_own_deferral = found is self._handler and found.message.state == job_pb2.CALL_STATE_DEFERRED
         if not is_own_deferral:
-            found.message.traceback = format_traceback(shown) if self.is_on else ""
+            found.message.traceback = format_traceback(shown) if self.is_open else ""
             self._set_fatal(found)
 
     def _find_origin(self, error: BaseException) -> tuple[LogEntry | None, BaseException]:
@@ -457,7 +448,7 @@ class CallLog:
         self.send()
 
     def _arm(self) -> None:
-        if self.is_on and self.session.ended is None:
+        if self.is_open and self.session.ended is None:
             loop = asyncio.get_running_loop()
             due_at = round((loop.time() + INTERVAL_S) / GRID_S) * GRID_S
             self._timer = loop.call_at(due_at, self._tick)
@@ -503,7 +494,7 @@ class CallLog:
         if self._timer is not None:
             self._timer.cancel()
         with self.lock:
-            self.is_on = False
+            self.is_open = False
             self._handler = None
             self._fatal = None
             for each in (self.running, self._unsent, self._raised, self._spared, self._samples):

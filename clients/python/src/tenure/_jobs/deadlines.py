@@ -11,8 +11,6 @@ Rules:
   run with GetRun before the handler starts, and counts from when it sent that request.
 * The worker also confirms a run if the process was paused since the last confirmation. The run may have been killed or
   taken away in the meantime, long before its deadline.
-* An interrupt may lack the cluster time. After a pause, the grace period then counts from when the last confirmed
-  keepalive was sent. Otherwise it counts from the interrupt's arrival.
 * A handler starts only if its run is valid at that moment, in the thread or task that calls the handler.
 """
 
@@ -67,14 +65,11 @@ def interrupt_of(message: job_pb2.Run) -> session_pb2.RunInterrupted:
 
 
 def _to_local(run: ActiveRun, deadline_ms: int, remaining_ms: int) -> float:
-    """Return the earliest time at which a message's deadline can pass. ``deadline_ms`` is 0 if the message has none."""
+    """Return the earliest time at which a message's deadline can pass."""
     session = run.session
-    if deadline_ms and session.cluster_clock.known:
-        return session.cluster_clock.earliest(deadline_ms, session.clock())
-    # After a pause, the message may have waited unread, but it is no older than the last confirmed keepalive.
-    paused = session.confirmed_at < run.connection.woke_at
-    counted_from = session.confirmed_at if paused else session.clock()
-    return counted_from + remaining_ms / 1000
+    if not deadline_ms:  # The fakes of tenure.testing have no cluster time.
+        return session.clock() + remaining_ms / 1000
+    return session.cluster_clock.earliest(deadline_ms, session.clock())
 
 
 def needs_confirmation(run: ActiveRun) -> bool:
@@ -161,8 +156,7 @@ async def _fetch_run(run: ActiveRun) -> None:
         return
     # The deadline minus the remaining time is the cluster's present time, unless the deadline has passed.
     if found.remaining_ms:
-        cluster_ms = found.deadline_ms - found.remaining_ms if found.deadline_ms else 0
-        session.cluster_clock.observe(sent_at, cluster_ms)
+        session.cluster_clock.observe(sent_at, found.deadline_ms - found.remaining_ms)
     _record_confirmation(run, sent_at)
     if found.interrupted:
         interrupt(run, interrupt_of(found))

@@ -66,7 +66,7 @@ class HandOverTimer:
 
     def note_drain(self, stops_in_s: float) -> None:
         now = asyncio.get_running_loop().time()
-        # After a reconnect, an older sidecar announces its whole drain timeout again.
+        # A relay and its voter may both be draining, and the earlier end counts.
         if not now < self._drain_ends_at < now + stops_in_s:
             self._drain_ends_at = now + stops_in_s
         if self._due_at < math.inf:

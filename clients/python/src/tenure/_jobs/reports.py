@@ -55,7 +55,6 @@ from tenure._jobs.unawaited import CHECKPOINT_CALL
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
-from tenure._session.older_sidecars import Feature
 from tenure.v1 import job_pb2
 
 __all__ = ["TRIAL_REPLAY", "Reports"]
@@ -261,12 +260,10 @@ class Reports:
             worker_stopped=disturbed,
             not_now=not_now,
             needed=needed,
+            provider_failed=provider_failed,
+            nothing_done=nothing_done,
+            delay_source=source,
         )
-        if provider_failed and Feature.OUTAGES.is_in(run.message):
-            request.provider_failed = True
-        if Feature.DETAILED_REPORTS.is_in(run.message):
-            request.nothing_done = nothing_done
-            request.delay_source = source
         await self._send(run, FAIL_RUN, request)
 
     async def _report_cancelled(self, run: ActiveRun, suffix: str) -> None:
@@ -280,20 +277,12 @@ class Reports:
         result, problem = _encode_result(value)
         request = job_pb2.CompleteRunRequest(run_id=run.run_id, token=run.token, result=result)
         request.calls.extend(run.calls.sample_notices())
-        if isinstance(value, (str, bytes, bytearray, memoryview)) and Feature.RESULT_TYPES.is_in(run.message):
+        if isinstance(value, (str, bytes, bytearray, memoryview)):
             request.result_type = job_pb2.RESULT_TYPE_TEXT if isinstance(value, str) else job_pb2.RESULT_TYPE_BYTES
-
-        if not problem:
-            try:
-                await self._send(run, COMPLETE_RUN, request)
-                return
-            # A cluster on an older release has a lower size limit for results. Report the success without the result.
-            except errors.TooLarge as error:
-                problem = error.message
-
-        log.error("run %s of %s is done, but its result is not stored: %s", run.run_id, run.job, problem)
-        request.result = b""
-        request.not_kept = shorten(problem, NOT_KEPT_BYTES_MAX)
+        if problem:
+            log.error("run %s of %s is done, but its result is not stored: %s", run.run_id, run.job, problem)
+            request.result = b""
+            request.not_kept = shorten(problem, NOT_KEPT_BYTES_MAX)
         await self._send(run, COMPLETE_RUN, request)
 
     async def _acknowledge(self, run: ActiveRun, detail: str) -> None:
@@ -303,7 +292,7 @@ class Reports:
         await self._send(run, ACKNOWLEDGE, request)
 
     async def _send(self, run: ActiveRun, kind: Kind[Any, Any], request: Any) -> None:
-        """Send a report with the run's cost, until the cluster answers or the session ends. Raises only TooLarge."""
+        """Send a report with the run's cost, until the cluster answers or the session ends."""
         run.account.close(request)
         has_unanswered_try = False  # Such a try may itself have ended the run.
 
@@ -330,14 +319,9 @@ class Reports:
                 return
             except errors.Indefinite:
                 has_unanswered_try = True
-            except errors.TooLarge:
-                raise
             except (errors.Unavailable, errors.Overloaded) as error:
                 log.warning("could not report run %s of %s, retrying: %s", run.run_id, run.job, error)
             except errors.TenureError as error:
-                is_simplified_for_older_sidecar = run.account.fall_back(request, error)
-                if is_simplified_for_older_sidecar:
-                    continue
                 log.error("the report of run %s of %s was rejected: %s", run.run_id, run.job, error)
                 return
             await asyncio.sleep(REPORT_RETRY_S)

@@ -50,7 +50,6 @@ from tenure._jobs.views import CreateView, state_of
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import SERVE, Session
-from tenure._session.older_sidecars import Feature
 from tenure._session.serving import serving
 from tenure._session.serving.handler_calls import Handler, HandlerCall
 from tenure._session.serving.parts import Part
@@ -85,7 +84,6 @@ class _Announcement(NamedTuple):
     session_id: str
     jobs: tuple[str, ...]
     slots: int
-    follows_paths: bool
 
 
 @dataclass(eq=False)
@@ -139,7 +137,6 @@ class Worker(Part):
         self._hand_over_timer = HandOverTimer(self._start_hand_overs)
         self._effect_durations = EffectDurations(self._hand_over_timer.time_left)
         self._announced: _Announcement | None = None  # the last one that the cluster accepted
-        self._follows_paths = False  # True if the cluster can record that this client does
         self._announcing: asyncio.Task[None] | None = None
         self._checked_jobs: set[str] = set()  # job names that were already checked for existence
         self.slot_warning = SlotWarning(connection, self._get_load)
@@ -184,7 +181,6 @@ class Worker(Part):
 
     def _on_register(self, name: str, define: Define | None) -> None:
         """Keep a job's definition. If the worker is already serving, define and announce the job now."""
-        self._follows_paths = self._switches.has(Feature.PATHS)  # The session may be older than this worker.
         for ends_at in self._serving.drain_ends:
             if (stops_in_s := ends_at - asyncio.get_running_loop().time()) > 0:
                 self._hand_over_timer.note_drain(stops_in_s)
@@ -288,9 +284,7 @@ class Worker(Part):
         replaced = min(sum(each.stuck for each in self._runs.values()), max(self._serving.slots, SPARE_SLOTS_MIN))
         slots = max(self._serving.slots - lost + replaced, 0)
         startable = self.handlers.plain_names if self._is_loop_blocked else self.handlers.names
-        return _Announcement(
-            session.id, startable or self.handlers.names, slots if startable else 0, self._follows_paths
-        )
+        return _Announcement(session.id, startable or self.handlers.names, slots if startable else 0)
 
     def _announce(self) -> None:
         """Start a background task that creates the defined jobs and announces the served jobs to the cluster."""
@@ -348,7 +342,7 @@ class Worker(Part):
         self._announced = None
         if self._serving.slots:  # Report late outcomes first, or the next attempts would find those effects in doubt.
             await self._connection.flush_late_reports()
-        await self._serve(session, wanted.jobs, wanted.slots, wanted.follows_paths)
+        await self._serve(session, wanted.jobs, wanted.slots)
         self._announced = wanted
         self._log_served(wanted.jobs, wanted.slots)
 
@@ -363,14 +357,13 @@ class Worker(Part):
         if new and slots:
             self._connection.spawn(log_unknown(self._connection, new))
 
-    async def _serve(self, session: Session, jobs: tuple[str, ...], slots: int, follows_paths: bool) -> None:
-        request = job_pb2.ServeJobsRequest(jobs=jobs, slots=slots, plain_keys=True, follows_paths=follows_paths)
+    async def _serve(self, session: Session, jobs: tuple[str, ...], slots: int) -> None:
+        request = job_pb2.ServeJobsRequest(jobs=jobs, slots=slots, plain_keys=True, follows_paths=True)
         await self._connection.call(SERVE, lambda: request, timeout=self._connection.options.timeout, session=session)
 
     # ---- session events ----------------------------------------------------------------------------------------
 
     def on_attach(self, session: Session, attached: session_pb2.Attached) -> None:
-        self._follows_paths = Feature.PATHS.is_in(attached.switches)
         listed = {message.run_id for message in attached.runs}
         for (_, run_id), running in list(self._runs.items()):
             if run_id not in listed:
@@ -390,11 +383,6 @@ class Worker(Part):
             session.end(causes.EXPIRED)
         elif kind == "run_assigned":
             self._on_assigned(session, push.run_assigned.run)
-        elif kind == "switches":
-            # This push also shows the cluster's features. After an upgrade, the announcement may have to change.
-            self._follows_paths = Feature.PATHS.is_in(push.switches)
-            if self._serving.slots:
-                self._announce()
         elif kind == "draining":
             self._hand_over_timer.note_drain(push.draining.stops_in_ms / 1000)
         elif kind == "run_interrupted":

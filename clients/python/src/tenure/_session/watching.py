@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
@@ -18,6 +19,7 @@ from tenure._base.runtime.loop import on_io_thread
 from tenure._base.values import Event, LeaseInfo, event, lease_info
 from tenure._session.connection.connection import Connection, is_task_cancelled
 from tenure._session.connection.jitter import negative_jitter, positive_jitter
+from tenure._session.connection.level_check import is_too_old
 from tenure._session.connection.quota_log import log_if_exhausted
 from tenure._session.leases.waits import Waits
 from tenure.v1 import lease_pb2, lease_pb2_grpc, watch_pb2, watch_pb2_grpc
@@ -88,6 +90,8 @@ class Watch(AsyncIterator[Event]):
     @on_io_thread
     async def _fill(self) -> None:
         """Wait until at least one event is buffered, reconnecting as needed."""
+        clock = asyncio.get_running_loop().time
+        give_up_at = math.inf
         while not self._events:
             if self._closed:
                 raise StopAsyncIteration
@@ -96,6 +100,12 @@ class Watch(AsyncIterator[Event]):
             except grpc.aio.AioRpcError as failure:
                 self._drop_stream()
                 await self._backoff.wait_after(_require_resumable(failure))
+            except RESUMABLE as error:  # from the check of the feature level, before there is a stream
+                if is_too_old(error):
+                    give_up_at = min(give_up_at, clock() + self._connection.options.connect_timeout)
+                    if clock() >= give_up_at:
+                        raise
+                await self._backoff.wait_after(error)
             except asyncio.CancelledError:
                 self._drop_stream()
                 if is_task_cancelled():
@@ -210,7 +220,7 @@ async def _wait_for_recovery(
                 message = f"no sidecar has confirmed the state of {name!r} for {patience_s:g} s: {result.message}"
                 # In a background task, the error may never be seen.
                 log.warning('stopped observing lease %s. Pass on_outage="retry" to wait for a sidecar instead', name)
-                raise errors.Unavailable(message, reason=result.reason)
+                raise result if is_too_old(result) else errors.Unavailable(message, reason=result.reason)
     outage.end()
     return result
 
@@ -223,23 +233,26 @@ async def _read_streams(
     backoff = _Backoff(connection)
     while True:
         connection.check_usable()
-        channel = await connection.resolve_channel()
-        call = lease_pb2_grpc.LeaseServiceStub(channel).ObserveLease(request)
-        forks.keep_from_child(wire_object=call)
+        call = None
         error: errors.TenureError = errors.Unavailable("the sidecar ended the observation")
         try:
+            channel = await connection.resolve_channel()
+            call = lease_pb2_grpc.LeaseServiceStub(channel).ObserveLease(request)
+            forks.keep_from_child(wire_object=call)
             while (response := await _read_state(connection, channel, request, call)) is not None:
                 backoff.failures = 0
                 yield lease_info(response.lease, response.revision)
         except grpc.aio.AioRpcError as failure:
             error = _require_resumable(failure)
+        except RESUMABLE as failure:  # from the check of the feature level
+            error = failure
         except asyncio.CancelledError:
             # gRPC also raises this if only its call was cancelled, as when the client closes.
             if is_task_cancelled():
                 raise
             connection.check_usable()
         finally:
-            if connection.owner.is_current:  # A forked child must not use the parent's call.
+            if call is not None and connection.owner.is_current:  # A forked child must not use the parent's call.
                 call.cancel()
         yield error
         await backoff.wait_after(error)
@@ -253,8 +266,8 @@ async def _read_state(
 ) -> lease_pb2.ObserveLeaseResponse | None:
     """Return the next response, or None at the end of the stream.
 
-    A frozen sidecar leaves the stream open, and so does a partitioned one before 0.6.0. So while the stream is silent,
-    linearizable reads check the sidecar, and their errors are raised.
+    A frozen sidecar leaves the stream open. So while the stream is silent, linearizable reads check the sidecar, and
+    their errors are raised.
     """
     options = connection.options
     probe = lease_pb2.GetLeaseRequest(tenant=request.tenant, name=request.name)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -10,13 +9,11 @@ from datetime import UTC, datetime
 from tenure._api.jobs.listing import literal_prefix, matches
 from tenure._base import errors
 from tenure._session.connection.connection import Connection
-from tenure._session.connection.unary import read_filtered_pages
+from tenure._session.connection.unary import iterate_pages
 from tenure._session.switches import enum_name
 from tenure.v1 import approval_pb2, approval_pb2_grpc
 
 __all__ = ["ApprovalRequest", "list_approvals"]
-
-log = logging.getLogger("tenure")
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,12 +41,8 @@ async def list_approvals(connection: Connection, tenant: str, job: str, timeout:
 
     async def fetch(**which: str) -> list[approval_pb2.Approval]:
         request = approval_pb2.ListApprovalsRequest(tenant=tenant, **which)  # type: ignore[arg-type]
-        stub = approval_pb2_grpc.ApprovalServiceStub
-        pages = await read_filtered_pages(connection, stub, request, "job_prefix", timeout)
-        unlisted = pages[0].total - len(pages[0].approvals)
-        if len(pages) == 1 and unlisted > 0:
-            log.warning("%d more approvals are pending, which this sidecar is too old to list; upgrade it", unlisted)
-        return [each for page in pages for each in page.approvals]
+        pages = iterate_pages(connection, approval_pb2_grpc.ApprovalServiceStub, request, timeout)
+        return [each async for page in pages for each in page.approvals]
 
     found = []
     for each in await (fetch(job_prefix=literal_prefix(job)) if "*" in job else fetch(job=job)):

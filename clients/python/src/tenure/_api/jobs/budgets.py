@@ -11,7 +11,7 @@ from tenure._base import errors
 from tenure._base.amounts import AMOUNT_MAX, Cost
 from tenure._base.text import format_value
 from tenure._session.connection.connection import Connection
-from tenure._session.connection.unary import read_filtered_pages
+from tenure._session.connection.unary import call_unary
 from tenure.v1 import budget_pb2, budget_pb2_grpc
 
 __all__ = ["UNITS", "BudgetInfo", "budget_info", "find_budget", "parse_cap", "put_cap"]
@@ -49,8 +49,8 @@ def budget_info(budget: budget_pb2.Budget) -> BudgetInfo:
 async def find_budget(connection: Connection, name: str, timeout: float) -> budget_pb2.Budget | None:
     """Return the tenant's own budget. The fleet may have another of that name."""
     request = budget_pb2.ListBudgetsRequest(tenant=connection.options.tenant, name=name)
-    pages = await read_filtered_pages(connection, budget_pb2_grpc.BudgetServiceStub, request, "name", timeout)
-    return next((each for page in pages for each in page.budgets if each.tenant and each.name == name), None)
+    response = await call_unary(connection, budget_pb2_grpc.BudgetServiceStub, request, timeout)
+    return next((each for each in response.budgets if each.tenant), None)
 
 
 def parse_cap(unit: str, text: object) -> budget_pb2.BudgetCap:

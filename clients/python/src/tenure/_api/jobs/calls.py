@@ -47,7 +47,6 @@ from tenure._base.names import job_name, normalize_name
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary
-from tenure._session.older_sidecars import Feature, call_at_level_8, needs_level, retry_if_supported
 from tenure._session.serving.serving import DefaultTimeout
 from tenure._session.switches import Guard, SwitchInfo, SwitchMode, SwitchState, switch_info
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2, job_pb2_grpc, switch_pb2, switch_pb2_grpc
@@ -358,7 +357,7 @@ class JobCalls:
     async def _define(self, name: str, spec: job_pb2.JobSpec, replace: bool, options: JobOptions) -> None:
         """Define a job from code. Conflicts, limits and missing permissions are only logged, not raised."""
         try:
-            # Older sidecars ignore `from_code`. The expected revision 0 keeps them from overwriting an existing job.
+            # With any expected revision, a definition from code keeps the changes that others have made.
             expected_revision = None if replace else 0
             response = await self._apply(name, spec, options, expected_revision, from_code=True)
         except errors.JobConflict:
@@ -397,7 +396,7 @@ class JobCalls:
             jobs=[definition], actor=resolve_actor(actor), reason=reason, from_code=from_code
         )
         try:
-            response = await self._send_definition(request, self._state.timeout(timeout))
+            response = await self._connection.call(APPLY_JOBS, lambda: request, timeout=self._state.timeout(timeout))
         except errors.InvalidArgument as error:
             from tenure._api.jobs.checks import reword_rejection  # Most programs never need it.
 
@@ -407,28 +406,6 @@ class JobCalls:
                 continue  # The worker defines its jobs one by one, so the missing job will follow.
             log_warning_once(self._connection.options.tenant, name, warning)
         return response
-
-    async def _send_definition(self, request: job_pb2.ApplyJobsRequest, timeout: float) -> Any:
-        """Send the request. An older sidecar lacks ``replica_backoff`` or ``enabled``, which are True there."""
-        spec = request.jobs[0].spec
-        if spec.replica_backoff:
-            spec.ClearField("replica_backoff")
-        if_too_old = None
-        if spec.HasField("replica_backoff"):
-            if_too_old = needs_level(9, "replica_backoff=False")
-        elif spec.HasField("enabled") and not spec.enabled:
-            if_too_old = needs_level(8, "enabled=False")
-        # A sidecar that states no feature level may be of 0.1.0, which ignores unknown fields.
-        if not if_too_old or self._connection.switches.has(Feature.DETAILED_REPORTS):
-            try:
-                return await self._connection.call(APPLY_JOBS, lambda: request, timeout=timeout)
-            except errors.InvalidArgument as error:
-                if error.reason != "UNKNOWN_FIELD" or not (if_too_old or spec.enabled):
-                    raise
-        if if_too_old:
-            raise if_too_old
-        spec.ClearField("enabled")
-        return await self._connection.call(APPLY_JOBS, lambda: request, timeout=timeout)
 
     def _is_about_own_missing_job(self, warning: str) -> bool:
         """Return whether a warning reads "there is no job NAME yet", for a job that this program defines."""
@@ -574,7 +551,8 @@ class JobCalls:
         request = job_pb2.InterruptRunRequest(
             job=which.job, due_wall_ms=which.due_wall_ms, sequence=which.sequence, **self._attribute(actor, reason)
         )
-        return occurrence_info((await self._ask_at_level_8(request, "cancel_occurrence", timeout)).occurrence)
+        response = await self._ask(job_pb2_grpc.JobServiceStub, request, timeout, read_only=False)
+        return occurrence_info(response.occurrence)
 
     async def retry_job(
         self,
@@ -624,7 +602,7 @@ class JobCalls:
             job=which.job,
             due_wall_ms=which.due_wall_ms,
             sequence=which.sequence,
-            attempt=-1 if wake or isinstance(job, str) else job.attempt,  # No sidecar accepts -1 in a plain retry.
+            attempt=-1 if wake or isinstance(job, str) else job.attempt,  # A wake ignores the attempt.
             wake=wake,
             actor=resolve_actor(actor),
             reason="woken by a program" if wake and reason == RETRY_REASON else reason,
@@ -633,12 +611,7 @@ class JobCalls:
             repeat_at_most_once=repeat_at_most_once,
             nothing_since_backup=nothing_since_backup,
         )
-        response = await self._connection.unary_in_turn(
-            "RetryOccurrence",
-            lambda channel, timeout_s: retry_if_supported(channel, request, timeout_s),
-            timeout=self._state.timeout(timeout),
-            read_only=dry_run,
-        )
+        response = await self._ask(job_pb2_grpc.JobServiceStub, request, timeout, read_only=dry_run)
         return occurrence_info(response.occurrence)
 
     async def delete_job(
@@ -660,10 +633,7 @@ class JobCalls:
         """
         own = job_name(name, self._connection.options.tenant)
         request = job_pb2.DeleteJobRequest(name=own, erase=erase, **self._attribute(actor, reason))
-        if erase:
-            await self._ask_at_level_8(request, "erase=True", timeout)
-        else:
-            await self._ask(job_pb2_grpc.JobServiceStub, request, timeout, read_only=False)
+        await self._ask(job_pb2_grpc.JobServiceStub, request, timeout, read_only=False)
 
     async def preview_job(
         self, name: str, *, count: int = 10, after: datetime | None = None, timeout: Seconds | None = None
@@ -771,12 +741,6 @@ class JobCalls:
         """Return the fields that every audited request has."""
         tenant = self._connection.options.tenant
         return {"tenant": tenant, "actor": resolve_actor(actor), "reason": reason, "request_id": uuid.uuid4().hex}
-
-    async def _ask_at_level_8(self, request: Message, what: str, timeout: Seconds | None) -> Any:
-        timeout_s = self._state.timeout(timeout)
-        return await self._connection.unary(
-            lambda channel: call_at_level_8(channel, request, what, timeout_s), timeout=timeout_s, read_only=False
-        )
 
     async def _ask(self, stub: Stub, request: Message, timeout: Seconds | None, *, read_only: bool = True) -> Any:
         return await call_unary(self._connection, stub, request, self._state.timeout(timeout), read_only=read_only)

@@ -1,7 +1,6 @@
 """Paged listing of jobs and occurrences, selected by name pattern, state and time.
 
-The sidecar filters by the pattern's literal prefix. The client applies all filters again, because older sidecars ignore
-some of them.
+The sidecar filters by the pattern's literal prefix and by a single state. The client applies the rest.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ class OccurrenceFilter:
     def accepts(self, occurrence: OccurrenceInfo) -> bool:
         if self.states and occurrence.state not in self.states:
             return False
-        return matches(occurrence.job, self.job) and occurrence.ended_wall_ms >= self.since_ms
+        return matches(occurrence.job, self.job)
 
 
 def parse_states(state: str | Collection[str] | None) -> tuple[str, ...]:

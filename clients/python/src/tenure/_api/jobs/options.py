@@ -498,7 +498,7 @@ class OccurrenceInfo:
     repeated: bool = False
     """True if `trigger_job` started nothing, because an earlier call with the same key created this occurrence."""
     checkpoint: bytes = b""
-    """The latest checkpoint, also between runs. Only `get_occurrence` sets it, with sidecars from 0.8.0 on."""
+    """The latest checkpoint, also between runs. Only `get_occurrence` sets it."""
     waits_for_budget: bool = False
     """True while the occurrence cannot start, because its budget has too little left."""
 

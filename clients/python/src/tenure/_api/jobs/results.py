@@ -16,6 +16,7 @@ from tenure._api.jobs.options import OccurrenceInfo, occurrence_info
 from tenure._base import errors
 from tenure._base.names import job_name
 from tenure._session.connection.connection import Connection
+from tenure._session.connection.level_check import is_too_old
 from tenure.v1 import job_pb2, job_pb2_grpc
 
 __all__ = ["check_key", "read_result", "select_occurrence", "wait_for_outcome"]
@@ -85,7 +86,7 @@ async def wait_for_outcome(
         except errors.TenureError as error:
             # An error without a reason comes from gRPC, for example when a sidecar stops during the call.
             is_temporary = not error.reason or isinstance(error, (errors.Unavailable, errors.Overloaded))
-            if not is_temporary:
+            if not is_temporary or is_too_old(error):
                 raise
             why = f"its state could not be read: {error.message}"
             # Another sidecar may be reachable.

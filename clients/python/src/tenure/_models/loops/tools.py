@@ -36,7 +36,6 @@ from tenure._inspection.codec.results import ResultSerializer
 from tenure._inspection.identity.arguments import summarize
 from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._jobs.handler_errors import Permanent, Retry
-from tenure._session.older_sidecars import Feature, effects_not_enabled
 from tenure._session.serving.handler_calls import returns_awaitable
 from tenure.v1 import job_pb2
 
@@ -223,8 +222,6 @@ class ToolCall:
         """Run the tool as an effect. An exception that is meant as a reply to the model becomes its result."""
         run = self._state
         name = self._call.name
-        if not Feature.PATHS.is_in(run.message):
-            raise run.reject(effects_not_enabled(name))
         effect = Call(run.key(f"{name}/{self._which}"), name, self._call.detail, is_effect=True)
 
         async def act() -> Any:

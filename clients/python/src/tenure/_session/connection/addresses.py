@@ -197,8 +197,6 @@ class ProbeResult:
     found_at: str = ""
     # The value for `Attach.socket_id`. Empty for TCP.
     socket_id: str = ""
-    # True if the address is a sidecar's own Unix socket. Unlike `socket_id`, this also works with older sidecars.
-    direct: bool = False
 
 
 async def probe(address: Address, timeout: float, *, has_alternatives: bool = False) -> ProbeResult:
@@ -225,15 +223,11 @@ async def probe(address: Address, timeout: float, *, has_alternatives: bool = Fa
 
 def _probe_socket(path: str) -> ProbeResult:
     """Connect to a Unix socket and disconnect. BlockingIOError means a full backlog, which also shows a listener."""
-    bound_as = ""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock, suppress(BlockingIOError):
         sock.setblocking(False)
         sock.connect(path)
-        bound_as = sock.getpeername()
-        forks.close_in_child(bound_as)
-    # Every release of the sidecar binds its socket as PATH.new and then renames it. A forwarder does not.
-    is_sidecar = bound_as.endswith(".new")
-    return ProbeResult(listening=True, gone=False, socket_id=read_socket_id(path), direct=is_sidecar)
+        forks.close_in_child(sock.getpeername())
+    return ProbeResult(listening=True, gone=False, socket_id=read_socket_id(path))
 
 
 # The results of getaddrinfo: family, type, protocol, canonical name and socket address.

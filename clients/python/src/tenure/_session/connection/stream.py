@@ -11,7 +11,7 @@ import grpc.aio
 from tenure._base import errors
 from tenure._base.clock import Clock
 from tenure._base.runtime import forks
-from tenure._session.connection import addresses
+from tenure._session.connection import addresses, level_check
 from tenure._session.connection.quota_log import log_if_exhausted
 from tenure._session.connection.session import Session
 from tenure.v1 import session_pb2, session_pb2_grpc
@@ -29,7 +29,6 @@ class Stream:
         self.node_id = ""
         self.attach_sent_at = 0.0
         self.generation = 0
-        self.direct = False  # True if the other end is known to be the sidecar's process, and not a forwarder.
         # The response to the attach request. It can also contain pushes and results.
         self.first = session_pb2.ConnectResponse()
         self.ended = asyncio.Event()
@@ -54,12 +53,11 @@ class Stream:
         attach: session_pb2.Attach,
         timeout: float | None,
         clock: Clock,
-        on_send: Callable[[], None],
+        was_too_old: bool,
     ) -> tuple[Stream, session_pb2.Attached]:
         """Connect and attach. Raise the sidecar's rejection, or ConnectError if the sidecar does not answer.
 
-        ``on_send`` is called just before the attach request is sent. A failure before that call has no effect on the
-        session.
+        ``was_too_old`` means that the previous dial of this address has found too low a feature level.
         """
         channel = addresses.open_channel(address, credentials)
         forks.keep_from_child(wire_object=channel)
@@ -67,9 +65,11 @@ class Stream:
         try:
             async with asyncio.timeout(timeout):
                 await _wait_until_ready(address, channel)
+                if was_too_old:
+                    await level_check.check_status(channel)
                 stream = cls(address, channel, clock)
-                on_send()
                 attached = await stream._attach(attach)
+                await level_check.check_attached(channel, attach, attached)
         except BaseException as error:
             await (channel if stream is None else stream).close()
             if not isinstance(error, TimeoutError):
@@ -101,13 +101,8 @@ class Stream:
         return answer.attached
 
     @property
-    def keeps_ttl(self) -> bool:
-        """True if the sidecar has guaranteed that the end of this stream does not shorten the session."""
-        return self.first.attached.disconnect_rule == session_pb2.DISCONNECT_RULE_TTL
-
-    @property
-    def has_grace(self) -> bool:
-        """True if the sidecar has agreed to shorten the session when this stream ends."""
+    def direct(self) -> bool:
+        """True if no forwarder is in between. Only then does the sidecar shorten the session when this stream ends."""
         return self.first.attached.disconnect_rule == session_pb2.DISCONNECT_RULE_GRACE
 
     def carry(self, session: Session) -> None:

@@ -20,7 +20,6 @@ from collections.abc import Callable
 from tenure._base import errors
 from tenure._base.clock import Clock
 from tenure._session.connection.session import Session
-from tenure._session.older_sidecars import Feature
 from tenure._session.switches import SwitchInfo, SwitchState, switch_info
 from tenure.v1 import session_pb2
 
@@ -47,7 +46,6 @@ class Switches:
         self.fail_open = fail_open
         self._lasts_with_session = staleness is None
         self.epoch = 0
-        self._feature_level = 0
         self.on_change: Callable[[], None] = lambda: None
         self._clock = clock
         self._known: list[SwitchInfo] = []
@@ -56,20 +54,12 @@ class Switches:
         self._warned_at = float("-inf")
         self.went_on_unknown = 0
 
-    def update(self, session: Session, message: session_pb2.SwitchesChanged | None) -> None:
-        """Replace the cached switches. Pass None for a sidecar without switch support, to make the state UNKNOWN."""
-        self._feature_level = 0 if message is None else message.feature_level
-        if message is None:
-            self._session = None
-        else:
-            self._session = session
-            self._known = [switch_info(each) for each in message.switches]
-            self.epoch = message.kill_epoch
+    def update(self, session: Session, message: session_pb2.SwitchesChanged) -> None:
+        """Replace the cached switches."""
+        self._session = session
+        self._known = [switch_info(each) for each in message.switches]
+        self.epoch = message.kill_epoch
         self.on_change()
-
-    def has(self, feature: Feature) -> bool:
-        """Return whether the cluster has a feature. Its level arrives with the switches."""
-        return self._feature_level >= feature
 
     def stale_at(self) -> float:
         """Return the time at which the cache becomes stale, or minus infinity if no switch state was received."""

@@ -26,7 +26,7 @@ STREAM_TURNS_MAX = 64
 
 def takes_turns(method: str) -> bool:
     """Return whether the method brings new work or lists state. A call that stops or ends work must never wait."""
-    return method in ("TriggerJobOnce", "SetBudget") or method.startswith("List")
+    return method in ("TriggerJobOnce", "RetryOccurrence", "SetBudget") or method.startswith("List")
 
 
 class Turns:

@@ -1,4 +1,4 @@
-"""The extras of a lease that a leader function or a locked command holds. They need feature level 6."""
+"""The extras of a lease that a leader function or a locked command holds."""
 
 from __future__ import annotations
 

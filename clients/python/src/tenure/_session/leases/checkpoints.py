@@ -14,7 +14,6 @@ from tenure._base.serialization import encode_value
 from tenure._session.connection import causes
 from tenure._session.connection.session import CHECKPOINT_LEASE, Session
 from tenure._session.leases.state import LeaseState
-from tenure._session.older_sidecars import Feature
 from tenure.v1 import lease_pb2
 
 __all__ = ["encode_state", "read", "write"]
@@ -28,11 +27,9 @@ _sequences = itertools.count(1)
 def read(lease: LeaseState) -> bytes | None:
     checkpoint = lease.checkpoint
     if checkpoint is None:
-        _check_level(lease)
         message = (
             f"the checkpoint of {lease.name!r} is unknown, because it did not arrive with the lease. Read it in a "
-            "function with @agent.leader. If this is one, see whether `tenure status` reports too many elections, or "
-            "let the error end a term that began before an upgrade"
+            "function with @agent.leader. If this is one, see whether `tenure status` reports too many elections"
         )
         raise errors.NotFound(message, reason="ELECTION_NOT_FOUND")
     return checkpoint.state or None
@@ -57,8 +54,6 @@ async def write(lease: LeaseState, state: object, timeout_s: float) -> None:
             lease.checkpoint_sequence = request.sequence
             lease.checkpoint = lease_pb2.LeaseCheckpoint(state=request.state)
 
-    if lease.checkpoint is None:
-        _check_level(lease)
     try:
         await lease.connection.call(
             CHECKPOINT_LEASE, lambda: request, timeout=timeout_s, session=lease.session, accept=remember
@@ -74,12 +69,3 @@ async def write(lease: LeaseState, state: object, timeout_s: float) -> None:
 def _build_loss(lease: LeaseState, error: errors.TenureError) -> errors.LeaseLost:
     cause = causes.KILLED if "killed_by" in error.facts else lease.session.ended or causes.LOST
     return errors.LeaseLost(lease.name, lease.token, cause, int(error.facts.get("current_token", 0)))
-
-
-def _check_level(lease: LeaseState) -> None:
-    if not lease.connection.switches.has(Feature.LEASE_CHECKPOINTS):
-        message = (
-            f"the checkpoint of {lease.name!r} needs feature level 7 (release 0.7.0). "
-            "`tenure cluster upgrade` shows how to finish the upgrade"
-        )
-        raise errors.Definite(message, reason="NOT_ENABLED_YET")

@@ -22,7 +22,6 @@ from tenure._session.connection.session import ACQUIRE, CHECK, GET_LEASE, RELEAS
 from tenure._session.leases import checkpoints
 from tenure._session.leases.local_queue import LocalQueue
 from tenure._session.leases.state import LeaseState
-from tenure._session.older_sidecars import metadata_not_changed
 from tenure.v1 import lease_pb2
 
 __all__ = ["Lease", "LeaseContext", "LocalQueue"]
@@ -92,7 +91,7 @@ class Lease:
     def last_checkpoint(self) -> bytes | None:
         """The last state that this or an earlier leader stored with `checkpoint`, or None if it is absent or empty.
 
-        Raises a `Definite` error if the state is unknown, as for a plain lease or during an unfinished upgrade.
+        Raises a `Definite` error if the state is unknown, as for a plain lease.
         """
         return checkpoints.read(self._state)
 
@@ -162,7 +161,7 @@ class Lease:
             raise errors.InvalidArgument("metadata must not be empty", facts={"field": "metadata"})
         self.raise_if_lost()
         seconds = resolve_timeout(timeout, self._connection.options.timeout)
-        capacity, _ = await self._fetch_holder(seconds)
+        capacity = await self._fetch_capacity(seconds)
         # Change the metadata by acquiring the lease again. A current holder keeps its fencing token when it does so.
         again = lease_pb2.AcquireLeaseRequest(name=self.name, capacity=capacity, metadata=metadata)
         granted = await self._connection.call(ACQUIRE, lambda: again, timeout=seconds, session=self._session)
@@ -170,17 +169,14 @@ class Lease:
             release = lease_pb2.ReleaseLeaseRequest(name=self.name, token=granted.token)
             await self._connection.call(RELEASE, lambda: release, timeout=seconds, session=self._session)
             raise self._not_held()
-        _, stored_metadata = await self._fetch_holder(seconds)
-        if stored_metadata != metadata:  # An older sidecar ignores the new text.
-            raise metadata_not_changed()
 
-    async def _fetch_holder(self, seconds: float) -> tuple[int, str]:
-        """Fetch the lease's capacity and this holder's metadata from the cluster."""
+    async def _fetch_capacity(self, seconds: float) -> int:
+        """Fetch the lease's capacity from the cluster. Raise if this holder no longer has the lease."""
         request = lease_pb2.GetLeaseRequest(name=self.name)
         response = await self._connection.call(GET_LEASE, lambda: request, timeout=seconds, session=self._session)
         for holder in response.lease.holders:
             if holder.token == self.token:
-                return response.lease.capacity, holder.metadata
+                return int(response.lease.capacity)
         raise self._not_held()
 
     def _not_held(self) -> errors.StaleToken:

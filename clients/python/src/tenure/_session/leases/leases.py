@@ -19,14 +19,12 @@ from tenure._session.leases.local_queue import LocalQueue
 from tenure._session.leases.state import LeaseState
 from tenure._session.leases.unclaimed import UnclaimedLeases
 from tenure._session.leases.waits import Waits
-from tenure._session.older_sidecars import Feature
 from tenure.v1 import lease_pb2
 
 __all__ = ["Leases"]
 
 log = logging.getLogger("tenure")
 
-DECLARE_RETRY_S = 1.0
 EARLY_STEP_DOWNS_MAX = 256
 
 
@@ -39,8 +37,6 @@ class Leases:
         self._block_leases: set[LeaseState] = set()
         self.waits = Waits()
         self._candidacies: dict[LeaseState, Candidacy] = {}
-        # The grants that were requested below feature level 6, with the requests that will declare them.
-        self._undeclared: dict[LeaseState, lease_pb2.AcquireLeaseRequest] = {}
         self._early_step_downs: dict[str, tuple[str, int]] = {}  # the session's id and the fencing token, by name
         self.on_granted: Callable[[LeaseState], object] | None = None
         self._unclaimed = UnclaimedLeases(connection, self._queue)
@@ -96,17 +92,14 @@ class Leases:
         """Wait for the name among this client's own tasks, and then in the cluster."""
         name = wanted.name
         wait_until = time.monotonic() + wait
-        is_declared = False
 
         def wait_left() -> float:
             return max(wait_until - time.monotonic(), 0.0)
 
         def request() -> lease_pb2.AcquireLeaseRequest:
-            nonlocal is_declared
             each = lease_pb2.AcquireLeaseRequest(wait_ms=round(min(wait_left(), WAIT_MAX) * 1000))
             each.MergeFrom(wanted)
-            is_declared = self._connection.switches.has(Feature.ELECTIONS)
-            if candidacy is not None and is_declared:
+            if candidacy is not None:
                 candidacy.declare_in(each)
             return each
 
@@ -115,7 +108,7 @@ class Leases:
             if response.HasField("checkpoint"):
                 lease.checkpoint = response.checkpoint
             if candidacy is not None:
-                self._add_candidacy(lease, candidacy, wanted.capacity, is_declared=is_declared)
+                self._add_candidacy(lease, candidacy)
             return lease
 
         def undo(leave: Callable[[], None], lease: LeaseState | None) -> None:
@@ -168,7 +161,6 @@ class Leases:
     def _forget_lease(self, lease: LeaseState) -> None:
         self._block_leases.discard(lease)
         self._candidacies.pop(lease, None)
-        self._undeclared.pop(lease, None)
         self._queue.leave(lease.name)
 
     def _locally_held_error(self, name: str) -> errors.LeaseHeld:
@@ -202,12 +194,8 @@ class Leases:
 
     # ---- candidacies -------------------------------------------------------------------------------------------
 
-    def _add_candidacy(self, lease: LeaseState, candidacy: Candidacy, capacity: int, *, is_declared: bool) -> None:
+    def _add_candidacy(self, lease: LeaseState, candidacy: Candidacy) -> None:
         self._candidacies[lease] = candidacy
-        if not is_declared:
-            self._undeclared[lease] = lease_pb2.AcquireLeaseRequest(name=lease.name, capacity=capacity)
-            candidacy.declare_in(self._undeclared[lease])
-            self.declare_candidacies()
         if self._early_step_downs.pop(lease.name, None) == (lease.session.id, lease.token):
             self.step_down(lease.session, lease.name, lease.token)
 
@@ -221,23 +209,3 @@ class Leases:
         elif (candidacy := self._candidacies.get(lease)) is not None:
             lease.transfer_deadline_ms = deadline_ms
             candidacy.on_step_down()
-
-    def declare_candidacies(self) -> None:
-        """Acquire the undeclared grants again, if the cluster's feature level has risen far enough."""
-        while self._undeclared and self._connection.switches.has(Feature.ELECTIONS):
-            self._connection.spawn(self._declare(*self._undeclared.popitem()))
-
-    async def _declare(self, lease: LeaseState, request: lease_pb2.AcquireLeaseRequest) -> None:
-        def accept(session: Session, response: lease_pb2.AcquireLeaseResponse) -> None:
-            # If the lease has ended meanwhile, the request has acquired it again.
-            if response.token != lease.token and (lease.name, response.token) not in session.leases:
-                self._unclaimed.add(session, lease.name, response.token)
-
-        connection = self._connection
-        while lease.valid:
-            try:
-                await connection.call(ACQUIRE, lambda: request, timeout=WAIT_MAX, session=lease.session, accept=accept)
-            except errors.TenureError:
-                await asyncio.sleep(DECLARE_RETRY_S)
-            else:
-                return

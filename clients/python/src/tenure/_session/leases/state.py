@@ -35,7 +35,6 @@ from tenure._base.text import shorten
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import RELEASE, TRANSFER, UNKNOWN_TOKEN, LeaseEvent, Operation, Session
-from tenure._session.older_sidecars import Feature
 from tenure.v1 import election_pb2, lease_pb2
 
 __all__ = ["LeaseState"]
@@ -374,8 +373,7 @@ class LeaseState:
 
     def _release_request(self) -> lease_pb2.ReleaseLeaseRequest:
         request = lease_pb2.ReleaseLeaseRequest(name=self.name, token=self.token)
-        is_expired = self.term_end == election_pb2.TERM_END_SESSION_EXPIRED
-        if self.term_end and self.connection.switches.has(Feature.EXPIRED_TERMS if is_expired else Feature.ELECTIONS):
+        if self.term_end:
             request.end = self.term_end
             request.error = shorten(self.term_error, TERM_ERROR_BYTES_MAX)
         return request

@@ -15,7 +15,6 @@ from tenure._base.text import shorten
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED
 from tenure._session.connection.session import COMPLETE, FAIL, Kind, Session
-from tenure._session.older_sidecars import drop_new_fields
 from tenure._session.records.late_outcomes import report_late, send_in_any_session
 from tenure._session.records.older_formats import mark_interrupted
 from tenure._session.records.open_keys import OpenKey
@@ -126,16 +125,10 @@ class AttemptState:
         await self._send(FAIL, self._failure(failure.text, retryable=failure.retryable, rejected=rejected))
 
     async def _report_doubt(self, failure: Failure) -> None:
-        """Put the effect in doubt. An older sidecar gets the doubt only as a mark in the error text."""
+        """Put the effect in doubt."""
         which = (f"effect {self.name}: " if self.name else "") + f"attempt {self.number} at {self.key!r}"
         log.warning("%s is in doubt, and is not repeated until that is settled: %s", which, failure.text)
-        request = self._failure(mark_interrupted(failure.text), in_doubt=True)
-        try:
-            await self._send(FAIL, request)
-        except errors.TenureError as error:
-            if not drop_new_fields(request, error):
-                raise
-            await self._send(FAIL, request)
+        await self._send(FAIL, self._failure(mark_interrupted(failure.text), in_doubt=True))
 
     async def keep(self, result: bytes | None, why_not: str = "") -> None:
         """Record that the work succeeded. Store the result or, if that is impossible, the reason ``why_not``."""
@@ -143,8 +136,7 @@ class AttemptState:
             try:
                 await self.complete(result)
                 return
-            # A cluster that is full, or that runs an older release, may reject a result that is within the client's
-            # size limit. The success is then recorded without the result.
+            # If the result is too large or the cluster is full, the success is recorded without the result.
             except (errors.TooLarge, errors.LimitReached) as error:
                 why_not = unstorable(error)
         self.why_not_kept = why_not

@@ -31,7 +31,7 @@ def old_key(run: job_pb2.Run, suffix: str) -> str:
 def mark_interrupted(text: str) -> str:
     """Mark the error text of an effect that may have happened.
 
-    A cluster before 0.3.0 stores such an effect as a permanent failure. Only the mark shows that it is in doubt.
+    A cluster before 0.3.0 stored such an effect as a permanent failure, which only the mark shows to be in doubt.
     """
     return f"{INTERRUPTED} ({text})"
 

@@ -377,8 +377,7 @@ class Serving(Feed):
     # ---- session events ----------------------------------------------------------------------------------------
 
     def on_attach(self, session: Session, attached: session_pb2.Attached) -> None:
-        self._switches.update(session, attached.switches if attached.HasField("switches") else None)
-        self._leases.declare_candidacies()
+        self._switches.update(session, attached.switches)
         self.adjust_keepalives(session)
         for part in self.parts:
             part.on_attach(session, attached)
@@ -386,7 +385,6 @@ class Serving(Feed):
     def on_push(self, session: Session, push: session_pb2.Push) -> None:
         if push.HasField("switches"):
             self._switches.update(session, push.switches)
-            self._leases.declare_candidacies()
         elif push.HasField("step_down"):
             self._leases.step_down(session, push.step_down.name, push.step_down.token, push.step_down.deadline_ms)
         elif push.HasField("draining"):

@@ -10,7 +10,6 @@ from tenure._base import errors
 from tenure._base.text import shorten
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import REPORT_STALLS, Session
-from tenure._session.older_sidecars import Feature
 from tenure.v1 import election_pb2, session_pb2
 
 __all__ = ["StallReports", "build_stall"]
@@ -62,7 +61,7 @@ class StallReports:
         for stall in found:
             if len(stalls) < STALLS_MAX:
                 stalls.setdefault((stall.cause, stall.lease, stall.job), stall)
-        if set(stalls) != self._reported and session.id and self._connection.switches.has(Feature.STALLS):
+        if set(stalls) != self._reported and session.id:
             self._is_sending = True
             self._reported = None
             self._connection.spawn(self._send(session, stalls))

@@ -7,12 +7,10 @@ from typing import Any
 import grpc
 
 from tenure._base import errors
-from tenure._session.older_sidecars import Feature
 from tenure.v1 import error_pb2
 
 Code = grpc.StatusCode
 
-FEATURE_LEVEL = max(Feature)  # the fake has every feature that the client knows
 UNSUPPORTED = "NOT_IN_FAKE_CLUSTER"
 STORED_BYTES_MAX = 900_000
 DAY_MS = 86_400_000

@@ -11,7 +11,6 @@ from datetime import datetime
 from hashlib import blake2b
 from typing import Any
 
-from tenure.testing._fake.checks import FEATURE_LEVEL
 from tenure.testing._fake.lifecycle import RETRYING, SUCCEEDED, Attempt, Outcome, Report, decide_outcome
 from tenure.testing._fake.run_caps import RunCap
 from tenure.testing._fake.specs import HOUR_MS, time_zone
@@ -39,7 +38,6 @@ def first_run(job: str, spec: job_pb2.JobSpec, due_ms: int, sequence: int = 0) -
         due_local=local.isoformat(timespec="milliseconds"),
         payload=spec.payload,
         remaining_ms=spec.timeout_ms or HOUR_MS,
-        feature_level=FEATURE_LEVEL,
         at_most_once=spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE,
     )
 

@@ -230,7 +230,8 @@ class FakeJobs(FakeRuns):
 
     async def _call_list_occurrences(self, request: job_pb2.ListOccurrencesRequest, context: Any) -> Any:
         found = [each for each in self._occurrences(request.job) if each.held or not request.held_only]
-        # Ignore the request's state and time filters, because the client applies them again.
+        # The client applies the state and the pattern itself.
+        found = [each for each in found if each.ended_wall_ms >= request.ended_since_wall_ms]
         found = sorted((each for each in found if each.tenant == request.tenant), key=lambda each: each.job)
         return job_pb2.ListOccurrencesResponse(occurrences=map(self._describe_occurrence, found))
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from tenure._base import clock
-from tenure.testing._fake.checks import FEATURE_LEVEL, STORED_BYTES_MAX, check_key, check_sizes, conflict, not_found
+from tenure.testing._fake.checks import STORED_BYTES_MAX, check_key, check_sizes, conflict, not_found
 from tenure.testing._fake.history import History
 from tenure.testing._fake.lifecycle import TIMEOUT, Report
 from tenure.testing._fake.records import FakeRecords
@@ -164,7 +164,7 @@ class FakeRuns(FakeRecords):
         values: dict[str, Any] = {
             "run_id": f"r{self.last_token}", "tenant": "default", "job": job, "session_id": session_id,
             "token": self.last_token, "attempt": 1, "due_wall_ms": 1_700_000_000_000, "remaining_ms": 3_600_000,
-            "idempotency_key": f"job/{job}/1700000000000", "feature_level": FEATURE_LEVEL, **fields,
+            "idempotency_key": f"job/{job}/1700000000000", **fields,
         }  # fmt: skip
         run = job_pb2.Run(**values)
         self.runs[values["run_id"]] = run

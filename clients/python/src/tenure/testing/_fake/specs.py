@@ -42,6 +42,8 @@ def with_defaults(spec: job_pb2.JobSpec) -> job_pb2.JobSpec:
         mode=job_pb2.JOB_MODE_LIVE, history_count=100, history_age_ms=30 * 24 * HOUR_MS,
     )  # fmt: skip
     filled.MergeFrom(spec)
+    if filled.replica_backoff:
+        filled.ClearField("replica_backoff")
     return filled
 
 

@@ -11,6 +11,7 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
+from tenure._durable.facts import Question, question_of
 from tenure.testing._fake.checks import DAY_MS, conflict, not_found
 from tenure.testing._fake.job_scope import JobScope, Standing
 from tenure.v1 import dedup_pb2, job_pb2
@@ -166,7 +167,7 @@ class Store:
         record.resolved = True
         # ``cleared`` means that the operator lets the occurrence leave its recorded path.
         if record.placement.whole_path:
-            record.cleared = state != RECORD_STATE_FAILED
+            record.cleared = state != RECORD_STATE_FAILED and question_of(record) is Question.PATH
         elif record.placement.stands_for and state == RECORD_STATE_RETRYABLE:
             record.cleared = request.new_path
         if state != RECORD_STATE_COMPLETED or record.placement.whole_path:

@@ -5,17 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from tenure.testing._fake.checks import (
-    DAY_MS,
-    FEATURE_LEVEL,
-    check_range,
-    check_reason,
-    conflict,
-    not_found,
-    unsupported_error,
-)
+from tenure._session.connection.level_check import LEVEL_NEEDED
+from tenure.testing._fake.checks import DAY_MS, check_range, check_reason, conflict, not_found, unsupported_error
 from tenure.testing._fake.sessions import FakeSessions, Session
-from tenure.v1 import session_pb2, switch_pb2
+from tenure.v1 import cluster_pb2, session_pb2, switch_pb2
 
 KILL = switch_pb2.SWITCH_MODE_KILL
 
@@ -23,15 +16,18 @@ KILL = switch_pb2.SWITCH_MODE_KILL
 class FakeSwitches(FakeSessions):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.switches: session_pb2.SwitchesChanged | None = session_pb2.SwitchesChanged(feature_level=FEATURE_LEVEL)
+        self.switches = session_pb2.SwitchesChanged(feature_level=LEVEL_NEEDED)
         self._switch_count = 0
 
     def _fill_attached(self, session: Session, attached: session_pb2.Attached) -> None:
-        if self.switches is not None:
-            attached.switches.CopyFrom(self.switches)
+        attached.switches.CopyFrom(self.switches)
+
+    async def _call_get_status(self, request: cluster_pb2.GetStatusRequest, context: Any) -> Any:
+        level = cluster_pb2.FeatureLevel(level=self.switches.feature_level)
+        return cluster_pb2.GetStatusResponse(ready=True, feature_level=level)
 
     def _active_switches(self) -> list[switch_pb2.Switch]:
-        return [] if self.switches is None else list(self.switches.switches)
+        return list(self.switches.switches)
 
     def _strongest_switch(self, job: str = "") -> switch_pb2.Switch | None:
         """Return the strongest switch that applies to a job. Without a job, consider only tenant-wide switches."""
@@ -65,7 +61,7 @@ class FakeSwitches(FakeSessions):
         """Stop the work that a kill switch applies to. An empty ``job`` means the tenant. Subclasses extend this."""
 
     def _replace_switches(self, active: list[switch_pb2.Switch]) -> None:
-        self.switches = session_pb2.SwitchesChanged(switches=active, feature_level=FEATURE_LEVEL)
+        self.switches = session_pb2.SwitchesChanged(switches=active, feature_level=LEVEL_NEEDED)
         self.push(session_pb2.Push(switches=self.switches))
 
     def _end_switch(self, switch_id: str) -> None:
