@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 import tenure
 
+from chaos.sim import releases
 from tests.cli.jobs.test_commands import CLEAN
 from tests.client.conftest import folder as folder
 from tests.support import sidecars
@@ -23,14 +24,30 @@ FILE = """jobs:
 """
 WARNING = "catch_up_window: 1d is in effect 1h, because starting_deadline is 1h. Set starting_deadline to 1d"
 MIDNIGHT_S = 1_924_992_000
+# Defines the same jobs as ``serving``.
+DEFINER = f"""
+import asyncio, sys, tenure
+
+async def main():
+    async with tenure.connect(sys.argv[1]) as client:
+        client.job("hourly", schedule="0 * * * *", misfire_policy="all", catch_up_max=24, **{ABOUT})(print)
+        client.job("nightly", schedule="0 3 * * *", **{ABOUT})(print)
+        working = asyncio.create_task(client.work())
+        while sum([job.workers async for job in client.list_jobs()]) < 2:
+            await asyncio.sleep(0.01)
+        client.stop_work()
+        await working
+
+asyncio.run(asyncio.wait_for(main(), 60))
+"""
 
 
 @asynccontextmanager
-async def running_at(node, hour):
+async def running_at(node, hour, environment=None):
     """Run the sidecar with its clock at ten minutes past the hour."""
     offset_ns = (MIDNIGHT_S + hour * 3_600 + 600) * 10**9 - time.time_ns()
     node.use_prelude(f"import time\nreal = time.time_ns\ntime.time_ns = lambda: real() + {offset_ns}")
-    node.start()
+    node.start(environment=environment)
     try:
         await node.ready()
         yield
@@ -63,8 +80,12 @@ async def serving(node):
 
 
 async def cli(node, *words):
+    return await run_python(CLEAN, "-m", "sidecar", *words, "--address", node.address)
+
+
+async def run_python(environment, *arguments):
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "sidecar", *words, "--address", node.address, env=CLEAN, stdout=asyncio.subprocess.PIPE
+        sys.executable, *arguments, env=environment, stdout=asyncio.subprocess.PIPE
     )
     output = (await process.communicate())[0].decode()
     assert process.returncode == 0, output
@@ -81,34 +102,33 @@ async def test_six_hours_are_caught_up(folder):
 
 
 async def test_upgrade_changes_no_job_and_warns(folder, caplog):
-    node = sidecars.one(folder, feature_level_max=6)
+    node = sidecars.one(folder)
+    old = sidecars.base_environment() | releases.get("0.6.0").environment
     file = folder / "jobs.yaml"
     file.write_text(FILE % "")
-    async with running_at(node, 0), serving(node):
-        assert WARNING in await cli(node, "job", "apply", "-f", file)
-    del node.settings["feature_level_max"]
-    async with running_at(node, 6):
-        await cli(node, "cluster", "upgrade", "--finish", "--reason", "test")
-        async with serving(node) as (client, _):
-            assert [job.revision async for job in client.list_jobs()] == [1, 1, 1]
-            assert f"job 'nightly': {WARNING}" in caplog.text
-            assert "is not as this program defines it" not in caplog.text
-            for flags in (["--dry-run"], []):
-                output = await cli(node, "job", "apply", "-f", file, *flags)
-                assert WARNING in output and "1 unchanged" in output
-            for words in (("show", "filed"), ("preview", "filed"), ("preview", "-f", file)):
-                output = await cli(node, "job", *words)
-                assert WARNING in output and "not older than 1 h" in output and "deadline is 1 h" in output
+    async with running_at(node, 0, old):
+        await run_python(old, "-c", DEFINER, node.address)
+        await run_python(old, "-m", "sidecar", "job", "apply", "-f", file, "--address", node.address)
+    async with running_at(node, 6), serving(node) as (client, _):
+        assert [job.revision async for job in client.list_jobs()] == [1, 1, 1]
+        assert f"job 'nightly': {WARNING}" in caplog.text
+        assert "is not as this program defines it" not in caplog.text
+        for flags in (["--dry-run"], []):
+            output = await cli(node, "job", "apply", "-f", file, *flags)
+            assert WARNING in output and "1 unchanged" in output
+        for words in (("show", "filed"), ("preview", "filed"), ("preview", "-f", file)):
+            output = await cli(node, "job", *words)
+            assert WARNING in output and "not older than 1 h" in output and "deadline is 1 h" in output
 
-            exported = folder / "exported.yaml"
-            exported.write_text(await cli(node, "job", "export"))
-            assert "3 unchanged" in await cli(node, "job", "apply", "-f", exported)
+        exported = folder / "exported.yaml"
+        exported.write_text(await cli(node, "job", "export"))
+        assert "3 unchanged" in await cli(node, "job", "apply", "-f", exported)
 
-            file.write_text(FILE % ", jitter: 2h")
-            assert "not older than 1 d" in await cli(node, "job", "preview", "-f", file)
-            output = await cli(node, "job", "apply", "-f", file)
-            assert "+starting_deadline: 1d" in output and "warning" not in output
-            job = await client.get_job("filed")
-            assert (job.pending, [each.state for each in job.recent]) == (0, ["missed"])
-            assert "the cluster was down" in await cli(node, "explain", "filed", "2031-01-01T03:00:00Z")
-            await client.apply_job("spread", schedule="@daily", jitter="2h", **ABOUT)
+        file.write_text(FILE % ", jitter: 2h")
+        assert "not older than 1 d" in await cli(node, "job", "preview", "-f", file)
+        output = await cli(node, "job", "apply", "-f", file)
+        assert "+starting_deadline: 1d" in output and "warning" not in output
+        job = await client.get_job("filed")
+        assert (job.pending, [each.state for each in job.recent]) == (0, ["missed"])
+        assert "the cluster was down" in await cli(node, "explain", "filed", "2031-01-01T03:00:00Z")
+        await client.apply_job("spread", schedule="@daily", jitter="2h", **ABOUT)

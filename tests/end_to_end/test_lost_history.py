@@ -12,7 +12,7 @@ from tenure.v1 import cluster_pb2, cluster_pb2_grpc, lease_pb2, lease_pb2_grpc, 
 from scripts.relays import relay_environment
 from sidecar.dev.ports import free_ports
 from sidecar.dev.state_dir import StateDir
-from sidecar.services.calls.wire import RELAYED, RELAYED_CLUSTER, RELAYED_COMMIT_INDEX, RELAYED_TENANT
+from sidecar.services.calls.wire import RELAY_DECLARATIONS, RELAYED, RELAYED_CLUSTER, RELAYED_TENANT
 from sidecar.tls.issue import write_certificates
 from tests.end_to_end.operating import DEADLINE_S, command
 from tests.support.sidecars import Process, all_ready, running_relay
@@ -54,10 +54,7 @@ class Site:
     async def grow(self):
         for node in self.nodes.values():
             node.start()
-        if level_max := self.nodes["n1"].settings.get("feature_level_max"):
-            await status_when(self.nodes["n1"], lambda status: status.feature_level.level == level_max)
-        else:
-            await identity_of(self.nodes["n1"])
+        await identity_of(self.nodes["n1"])
         for name in NAMES[1:]:
             await self._change(action="MEMBER_ACTION_ADD", node_id=name, address=self.addresses[name])
         for name in NAMES[1:]:
@@ -141,35 +138,17 @@ async def test_emptied_bootstrap_node_rejoins_grown_cluster(site):
         assert (status.cluster_identity, len(status.members)) == (identity, 3)
 
 
-async def split_without_an_identity(site):
-    """Grow a cluster at feature level 2, check that its relay avoids an emptied n1, and then upgrade the cluster."""
-    for node in site.nodes.values():
-        node.settings["feature_level_max"] = 2
+async def test_relay_avoids_an_emptied_bootstrap_node(site):
     n1, n2, n3 = await site.grow()
     settings = site.relay_settings(*NAMES)
-    listen_ms = n1.settings.get("bootstrap_listen_ms")
-    async with running_relay("old", site.folder, settings) as relay:
+    async with running_relay("r", site.folder, settings) as relay:
         await relay.voter()
         n2.kill()
         n3.kill()
-        lose_disk(n1, bootstrap_listen_ms=UNTIL_CALLED_MS, feature_level_max=None)
+        lose_disk(n1, bootstrap_listen_ms=UNTIL_CALLED_MS)
         n1.start()
-        await relay_reports(relay, "it does not have the history of this relay's cluster")
+        await relay_reports(relay, "it does not have the identity of this relay's cluster")
         assert "has not joined a cluster yet" in await call_as_relay(settings, n1)
-
-        lose_disk(n1, bootstrap_listen_ms=listen_ms)
-        n1.start()
-        await identity_of(n1)
-        await relay_reports(relay, "this voter has always run alone")
-        assert "lacks entries" in await call_as_relay(settings, n1, (RELAYED_COMMIT_INDEX, "1000000"))
-    lose_disk(n1, bootstrap=False)
-    for node in (n1, n2, n3):
-        node.settings |= {"feature_level_max": None, "upgrade_after_ms": 1_000}
-        node.start()
-    for node in (n1, n2, n3):
-        await identity_of(node)
-    n1.settings["bootstrap"] = True
-    return n1, n2, n3
 
 
 async def check_that_it_halts(n1, start_members):
@@ -200,7 +179,7 @@ async def check_that_it_halts(n1, start_members):
 
 
 async def test_second_cluster_is_reported_isolated_and_fixable(site):
-    n1, n2, n3 = await split_without_an_identity(site)
+    n1, n2, n3 = await site.grow()
     identity = await identity_of(n2)
     settings = site.relay_settings(*NAMES)
     async with running_relay("r", site.folder, settings) as relay, contextlib.AsyncExitStack() as stack:
@@ -259,7 +238,7 @@ async def call_as_relay(settings, voter, *known):
     """Return the error message of a relayed call that reaches ``voter`` before the relay has checked it."""
     files = (settings[f"TENURE_JOIN_TLS_{kind}"] for kind in ("CA", "KEY", "CERT"))
     credentials = grpc.ssl_channel_credentials(*[await asyncio.to_thread(read, file) for file in files])
-    metadata = ((RELAYED_TENANT, "default"), *known)
+    metadata = ((RELAYED_TENANT, "default"), *((key, "1") for key in RELAY_DECLARATIONS), *known)
     async with grpc.aio.secure_channel(voter.settings["grpc_listen"], credentials) as channel:
         call = channel.unary_unary(f"/{RELAYED}tenure.v1.SessionService/OpenSession")
         with pytest.raises(grpc.aio.AioRpcError) as raised:

@@ -59,17 +59,16 @@ class Server:
 
 
 @asynccontextmanager
-async def outage(folder, level, **last_job):
+async def outage(folder, **last_job):
     """Yield once five requests of three customers have failed, and their shared budget blocks the third."""
     server = Server()
     async with await asyncio.start_server(server.serve, "127.0.0.1", 0) as listener:
         host = f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
         async with (
-            running_cluster(folder, feature_level_max=level, hooks_allowed=(f"http://{host}",)) as cluster,
+            running_cluster(folder, hooks_allowed=(f"http://{host}",)) as cluster,
             tenure.connect(cluster[0].socket) as client,
             tenure.metering.async_client(price=PRICE, library="httpx2") as http,
         ):
-            await eventually(lambda: machine(cluster).level == level)
             stubs = cluster.stubs()
             cap = {"unit": "BUDGET_UNIT_USD_MICROS", "window": "BUDGET_WINDOW_MONTH", "amount": CAP_MICROS}
             for name, spec in (
@@ -134,7 +133,7 @@ def spent(cluster):
 
 
 async def test_outage_is_named_and_one_command_repairs_it(folder):
-    async with outage(folder, 4) as (cluster, server):
+    async with outage(folder) as (cluster, server):
         named = "$0.10 is unconfirmed (5 calls got HTTP 502)"
         await eventually(lambda: any(named in each for each in server.chat), 60)
         chat = server.chat[0]
@@ -167,26 +166,16 @@ async def test_outage_is_named_and_one_command_repairs_it(folder):
         assert "unconfirmed" not in explained and "$0.042" not in explained
 
 
-async def test_outage_is_repaired_without_causes_at_level_3(folder):
-    async with outage(folder, 3) as (cluster, server):
-        explained = await run(cluster, "tenure explain eve")
-        assert "is unconfirmed" in explained
-        assert "3 runs settled" in await run(cluster, f"{command_in(explained)} --yes")
-        await succeeded(cluster.stubs(), "eve")
-        assert spent(cluster) == server.bill
-
-
 async def test_no_raise_is_advised_after_a_repair_under_a_pause(folder):
-    async with outage(folder, 4) as (cluster, _):
+    async with outage(folder) as (cluster, _):
         await run(cluster, "tenure pause eve --reason test")
         await run(cluster, "tenure budget settle --not-billed --reason test --yes")
         explained = await run(cluster, "tenure explain eve")
         assert "A switch stops the job" in explained and "Raise" not in explained
 
 
-@pytest.mark.parametrize("level", [4, 5])
-async def test_occurrence_at_its_cap_needs_only_a_retry_after_a_repair(folder, level):
-    async with outage(folder, level, max_cost_micros=30_000) as (cluster, _):
+async def test_occurrence_at_its_cap_needs_only_a_retry_after_a_repair(folder):
+    async with outage(folder, max_cost_micros=30_000) as (cluster, _):
 
         async def has_failed():
             return (await last(cluster.stubs(), "eve")).state == job_pb2.OCCURRENCE_STATE_FAILED

@@ -12,6 +12,7 @@ import grpc
 import pytest
 from tenure.v1 import cluster_pb2, dedup_pb2, job_pb2, lease_pb2, switch_pb2
 
+from sidecar.core.kernel.levels import LEVEL
 from tests.services import work
 from tests.services.api import DEADLINE_S, acquire, open_session, refused
 from tests.services.cluster import Stubs
@@ -90,7 +91,7 @@ async def killed_after_writes(nodes, situation, *, has_bug):
         await all_ready(nodes)
         nodes = sorted(nodes, key=lambda node: node.get("readyz")[1]["role"] != "leader")
         stubs, of_victim = [await stack.enter_async_context(connected(node)) for node in (nodes[0], nodes[-1])]
-        await eventually(lambda: has_checksums(stubs))
+        await eventually(lambda: has_newest_level(stubs))
 
         async def take_snapshot():
             await work.get_job(of_victim, "job")  # waits until the node has caught up
@@ -114,8 +115,9 @@ async def write_records(stubs, session):
     return token
 
 
-async def has_checksums(stubs):
-    return (await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=DEADLINE_S)).feature_level.level >= 6
+async def has_newest_level(stubs):
+    status = await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=DEADLINE_S)
+    return status.feature_level.level == LEVEL
 
 
 async def check_nothing_is_lost(node):
