@@ -1,6 +1,6 @@
 """An agent that does all that agents do, and notes it in the lines of ``chaos.history``.
 
-Run as a file, with the client of whatever release is in its path: so it uses only what every tested release has.
+Run as a file, with the client of whatever release is in its path: so it uses only what the previous release has too.
 It holds one lease all the time, shares another with all agents, begins and completes records, and works for the jobs.
 No call of it may fail: the first that does ends it. SIGTERM: it ends what it has begun, and leaves.
 """
@@ -24,6 +24,7 @@ T = TypeVar("T")
 # More than a change of the leader takes, on a machine that has much else to do.
 CALL_S = 30.0
 PAUSE_S = 0.05
+CHECK_S = 0.2
 PARTS = 2
 
 
@@ -55,12 +56,13 @@ class Agent:
             assert client.session_id == session, "the session was lost"
 
     async def _keep(self, client: tenure.Client) -> None:
-        """One lease, with one token, for the whole time."""
+        """Hold one lease for the whole time, and keep asking the cluster whether its fencing token is current."""
         name = f"own/{self._name}"
         lease = await self._acquire(client, name)
         from_us = self._now_us()
-        await self._over.wait()
-        assert lease.valid and await lease.check(), f"{name} was lost"
+        while not self._over.is_set():
+            assert await lease.check() and lease.valid, f"{name} was lost"
+            await asyncio.sleep(CHECK_S)
         await self._release(lease, name, from_us)
 
     async def _share(self, client: tenure.Client) -> None:

@@ -14,11 +14,11 @@ import tenure
 from tenure.v1 import job_pb2, job_pb2_grpc
 
 from chaos.sim import releases
-from chaos.sim.releases import level_of
+from chaos.sim.releases import Release, level_of
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from tests.cli.agent import agent
 from tests.support.waiting import eventually
-from tests.upgrade.cluster import CALL_S, NOW, STOP_S, Cluster, cluster
+from tests.upgrade.cluster import CALL_S, NOW, STOP_S, Cluster, cluster, results
 
 pytestmark = pytest.mark.process
 
@@ -26,57 +26,67 @@ DAMAGED = str(Path(__file__).with_name("damaged.py"))
 FINISH = ("cluster", "upgrade", "--finish", "--reason", "all is well")
 
 
-@pytest.mark.parametrize("name", [name for name in releases.RELEASES if level_of(name) < LEVEL])
-async def test_an_upgrade_is_finished_when_no_node_is_behind(name: str, tmp_path: Path) -> None:
-    old = releases.get(name)
-    first = level_of(name) == 1
+async def test_an_upgrade_is_finished_when_no_node_is_behind(tmp_path: Path) -> None:
+    old = releases.get(releases.LATEST)
     async with cluster(tmp_path / "c") as nodes:
         await nodes.start_all(old)
+        await asyncio.wait_for(nodes.sidecars["n1"].until_ready(level_of(old.name)), STOP_S)
         status, said = await command(nodes, "cluster", "upgrade")
-        if first:
-            assert status == 1 and "call a node that runs the new release" in said, said
-        else:
-            assert status == 0 and f"of release {name}" in said, said
+        assert status == 0 and f"of release {old.name}" in said, said
         await exchange(nodes, "n1")
         await exchange(nodes, "n2")
         status, said = await command(nodes, *FINISH)
-        assert status == 1 and f"n3 ({name}, level" in said, said
-        # A rule that has changed: all nodes still decide by the old one.
-        assert await stopped_workers(nodes, "before", 2) == [True, not first]
+        assert status == 1 and f"n3 ({old.name}, level" in said, said
+        assert await stopped_workers(nodes, "before", 2) == [True] * 2
         await nodes.agree()
 
         await exchange(nodes, "n3")
-        assert (await nodes.status("n1")).way_back.startswith(f"nodes can be rolled back to release {name} until ")
+        assert (await nodes.status("n1")).way_back.startswith(f"nodes can be rolled back to release {old.name} until ")
         status, said = await command(nodes, *FINISH)
         assert status == 0 and f"every node needs release {RELEASES[LEVEL]} or later" in said, said
         assert await stopped_workers(nodes, "after", 4) == [True] * 4
         await nodes.agree()
         assert {(await nodes.status(node)).feature_level.level for node in nodes.nodes} == {LEVEL}
-
-        await nodes.stop("n3")
-        late = await nodes.launch("n3", old)
-        await eventually(lambda: not late.running, STOP_S, "the older node stops")
-        assert late.exit_status not in (0, None), late.log_tail(20)
-        await damaged_and_repaired(nodes, "n3", tmp_path / "damage")  # on the same data folder
-
-
-async def test_rollback_within_a_level_outlasts_the_finish(tmp_path: Path) -> None:
-    # If no release has this version's level, a node of this version stands in for the old one.
-    old = releases.get(releases.LATEST) if level_of(releases.LATEST) == LEVEL else NOW
-    async with cluster(tmp_path / "c") as nodes:
-        await nodes.start_all(old)
-        assert await stopped_workers(nodes, "before", 2) == [True] * 2
-        for node in nodes.nodes:
-            await exchange(nodes, node)
         status, said = await command(nodes, *FINISH)
         assert status == 0, said
         assert (await nodes.status("n1")).way_back == f"nodes can run release {RELEASES[LEVEL]} or a later one"
 
         await nodes.stop("n3")
-        await nodes.start("n3", old)
-        await nodes.lead("n3")
-        assert await stopped_workers(nodes, "after", 4) == [True] * 4
-        await nodes.agree()
+        await check_old_release_exits(nodes, "n3")
+        await damaged_and_repaired(nodes, "n3", tmp_path / "damage")  # on the same data folder
+
+
+async def test_old_release_exits_without_harming_the_data(tmp_path: Path) -> None:
+    """A single node has no peer that could repair it."""
+    old = releases.get(releases.LATEST)
+    async with cluster(tmp_path / "c", ["n1"]) as nodes:
+        await nodes.start("n1", old)
+        await asyncio.wait_for(nodes.sidecars["n1"].until_ready(level_of(old.name)), STOP_S)
+        await store(nodes, "before")
+        await exchange(nodes, "n1")
+        status, said = await command(nodes, *FINISH)
+        assert status == 0, said
+        await store(nodes, "after")
+
+        await nodes.sidecars["n1"].kill()
+        await check_old_release_exits(nodes, "n1")
+        await nodes.start("n1", NOW)
+        assert (await nodes.status("n1")).feature_level.level == LEVEL
+        assert await results(nodes.address("n1"), ["before", "after"]) == {"before": "before", "after": "after"}
+
+
+async def store(nodes: Cluster, key: str) -> None:
+    async with tenure.connect(nodes.address("n1"), timeout=STOP_S) as client:
+        attempt = await client.begin(key)
+        assert isinstance(attempt, tenure.Attempt)
+        await attempt.complete(key.encode())
+
+
+async def check_old_release_exits(nodes: Cluster, node: str) -> None:
+    late = await nodes.launch(node, releases.get(releases.LATEST))
+    await eventually(lambda: not late.running, STOP_S, "the older node stops")
+    assert late.exit_status not in (0, None), late.log_tail(20)
+    assert f"release {RELEASES[LEVEL]}" in late.log_tail(1), late.log_tail(20)
 
 
 async def damaged_and_repaired(nodes: Cluster, node: str, sign: Path) -> None:
@@ -91,11 +101,12 @@ async def damaged_and_repaired(nodes: Cluster, node: str, sign: Path) -> None:
     await nodes.agree()
 
 
-async def command(nodes: Cluster, *arguments: str) -> tuple[int, str]:
-    """Exit status and output."""
+async def command(nodes: Cluster, *arguments: str, release: Release = NOW) -> tuple[int, str]:
+    """Run a release's command line against n1, and return its exit status and output."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "sidecar", *arguments, "--address", nodes.address("n1"),
-        env=os.environ | {"COLUMNS": "200"}, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
+        env=os.environ | release.environment | {"COLUMNS": "200"},
+        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
     )  # fmt: skip
     said, _ = await asyncio.wait_for(process.communicate(), STOP_S)
     return process.returncode or 0, said.decode()
@@ -107,8 +118,7 @@ async def exchange(nodes: Cluster, node: str) -> None:
 
 
 async def stopped_workers(nodes: Cluster, job: str, count: int) -> list[bool]:
-    """For so many workers that are stopped in the middle of a run: whether another one gets it. The job allows two
-    attempts, of which such a one counts only by the rule of the first release."""
+    """Stop ``count`` workers during a run of a job with two attempts. Return for each whether the run is retried."""
     address = nodes.address("n1")
     async with tenure.connect(address) as client, agent(address) as worker:
         await client.apply_job(
