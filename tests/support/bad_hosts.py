@@ -7,7 +7,6 @@ from tests.support.sidecars import DEFAULT_TIMING, three
 from tests.support.waiting import wait_until
 
 WAIT_S = 60
-# This imports nothing from the checkout, so that it also runs with released versions.
 FAULTS = """
 import functools, os, sqlite3, threading, time
 has = lambda fault: os.path.exists(os.environ["TENURE_DATA_DIR"] + "." + fault)
@@ -50,13 +49,13 @@ class Hosts:
         return self.text
 
     @contextmanager
-    def running(self, prelude="", **environments):
+    def running(self, prelude=""):
         """Run the voters, and yield once they are healthy and n1 leads."""
         with ExitStack() as stack:
-            for name, node in self.nodes.items():
+            for node in self.nodes.values():
                 node.use_prelude(FAULTS + prelude)
                 stack.callback(node.kill)
-                node.start(environment=environments.get(name))
+                node.start()
             wait_until(lambda: all(each.get("readyz")[0] == 200 for each in self.nodes.values()), WAIT_S)
             wait_until(self._make_first_lead, WAIT_S)
             self.wait_for("n1", "n1 is ready")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 from contextlib import AsyncExitStack
@@ -22,11 +23,12 @@ from tests.upgrade.cluster import CLUSTER_ID, NODES, NOW, STOP_S, cluster
 from tests.upgrade.fleet import Worker
 
 
-def with_wait(seconds, folder):
-    """Return this version with a longer wait, so that a busy machine does not decide what happens during it."""
+def with_wait(seconds, folder, release=NOW):
+    """Return the release with a longer wait, so that a busy machine does not decide what happens during it."""
     code = f"from sidecar.services.calls import disconnects\ndisconnects.OUTLIVE_S = {seconds}\n"
     (folder / "sitecustomize.py").write_text(code)
-    return replace(NOW, environment={"PYTHONPATH": str(folder)})
+    path = os.pathsep.join(filter(None, (str(folder), release.environment.get("PYTHONPATH"))))
+    return replace(release, environment=release.environment | {"PYTHONPATH": path})
 
 
 async def start_sidecars(stack, folder, names, voters, relay):

@@ -55,6 +55,7 @@ class Cluster:
         self.with_relays = False
         self.for_relays = {node: f"127.0.0.1:{free_ports(1)[0]}" for node in nodes}
         self.sidecars: dict[str, Sidecar] = {}
+        self.releases: dict[str, Release] = {}
 
     async def start(self, node: str, release: Release, launcher: Sequence[str] = ()) -> None:
         """With whatever its disk holds. Returns when it would take work."""
@@ -71,6 +72,7 @@ class Cluster:
             settings |= voter_environment(self.folder, node, self.for_relays[node])
         sidecar = await start_tls_voter(node, CLUSTER_ID, self._peers, self.folder, settings, launcher)
         self.sidecars[node] = sidecar
+        self.releases[node] = release
         return sidecar
 
     async def start_all(self, release: Release) -> None:

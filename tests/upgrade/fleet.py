@@ -69,6 +69,16 @@ class Worker:
             await close_sessions_of(self._process.pid, self._close_at)
 
 
+async def start_worker(stack: AsyncExitStack, address: str, release: Release) -> Worker:
+    process = await asyncio.create_subprocess_exec(
+        *tie_to_parent([sys.executable, WORKER, address]), env=os.environ | program_environment(release),
+        stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    worker = Worker(process, close_at="" if release is NOW else address)
+    stack.push_async_callback(worker.kill)
+    return worker
+
+
 class Fleet:
     """One sidecar, an operator's client and the workers that a test starts."""
 
@@ -79,13 +89,7 @@ class Fleet:
         self._stack = stack
 
     async def worker(self, release: Release) -> Worker:
-        process = await asyncio.create_subprocess_exec(
-            *tie_to_parent([sys.executable, WORKER, self.address]), env=os.environ | program_environment(release),
-            stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
-        )  # fmt: skip
-        worker = Worker(process, close_at="" if release is NOW else self.address)
-        self._stack.push_async_callback(worker.kill)
-        return worker
+        return await start_worker(self._stack, self.address, release)
 
     async def apply(self, job: str, **options: Any) -> None:
         about: Any = {"owner": "tests", "runbook_url": "https://runbooks.test/job"}
@@ -111,7 +115,7 @@ async def start(nodes: Cluster, sidecar: Release) -> None:
     async def has_its_level() -> bool:
         status = await nodes.status("n1")
         level = status.feature_level.level or 1
-        if sidecar is NOW and 1 < level < LEVEL:  # An upgraded cluster would wait, to allow a rollback.
+        if sidecar is NOW and level < LEVEL:  # An upgraded cluster would wait, to allow a rollback.
             request = cluster_pb2.RaiseFeatureLevelRequest(level=LEVEL, actor="ann", reason="test")
             async with nodes.asking("n1") as stub:
                 with suppress(grpc.aio.AioRpcError):  # The node may not lead yet.

@@ -1,4 +1,4 @@
-"""A voter or relay outlives a broken stream before it shortens the session, also beside release 0.7.0."""
+"""A voter or relay outlives a broken stream before it shortens the session, also beside the previous release."""
 
 from __future__ import annotations
 
@@ -26,8 +26,9 @@ async def test_break_before_sidecar_death_leaves_one_leader(route, tmp_path):
 
 
 @pytest.mark.parametrize(("voter", "relay"), [("new", "none"), ("new", "new"), ("new", "old"), ("old", "new")])
-async def test_only_a_recorded_wait_counts_towards_grace(voter, relay, tmp_path):
-    known = {"new": with_wait(2, tmp_path), "old": releases.get("0.7.0"), "none": None}
+async def test_recorded_wait_counts_towards_grace(voter, relay, tmp_path):
+    old = releases.get(releases.LATEST)
+    known = {"new": with_wait(2, tmp_path), "old": with_wait(2, tmp_path, old), "none": None}
     async with AsyncExitStack() as stack:
         _, address, stubs = await start_sidecars(stack, tmp_path, ["n1"], known[voter], known[relay])
         own = Stubs(address)
@@ -43,4 +44,4 @@ async def test_only_a_recorded_wait_counts_towards_grace(voter, relay, tmp_path)
         detached = await anext(each.events[0] async for each in stubs.watch.Watch(watch, timeout=STOP_S) if each.events)
         request = session_pb2.GetSessionRequest(tenant="default", session_id=one.session)
         left_ms = (await stubs.session.GetSession(request, timeout=STOP_S)).session.deadline_ms - detached.cluster_ms
-        assert (left_ms == GRACE_MS) if "old" in (voter, relay) else (left_ms < GRACE_MS)
+        assert left_ms < GRACE_MS

@@ -1,4 +1,4 @@
-"""An agent and its sidecar, of this version or of the first with hand-overs, get SIGTERM together."""
+"""An agent and its sidecar, which is of this release or the previous one, get SIGTERM together."""
 
 import asyncio
 import signal
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.parametrize(("form", "is_sidecar_first"), [("default", True), ("unlimited", False)])
-@pytest.mark.parametrize("release", ["0.5.0", None])
+@pytest.mark.parametrize("release", [releases.LATEST, None])
 async def test_run_is_handed_over_before_the_drain_ends(tmp_path, monkeypatch, release, form, is_sidecar_first):
     monkeypatch.setitem(SETTINGS, "TENURE_DRAIN_TIMEOUT_MS", "14000")  # less than the agent's own wait
     async with cluster(tmp_path / "c", ["n1"]) as nodes:

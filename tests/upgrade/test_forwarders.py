@@ -23,7 +23,7 @@ from tests.support import sidecars
 from tests.support.forwarder import Forwarder, forwarding
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import CLUSTER_ID, NOW, STOP_S, cluster, program_environment
-from tests.upgrade.fleet import Worker
+from tests.upgrade.fleet import Worker, start
 
 pytestmark = pytest.mark.process
 
@@ -67,15 +67,10 @@ async def seconds_left_after_detach(address: str, session: str) -> float:
 async def test_a_session_behind_a_failed_forwarder_keeps_its_ttl(tmp_path: Path) -> None:
     async with cluster(tmp_path / "c", ["n1"]) as nodes, AsyncExitStack() as stack:
         nodes.with_relays = True
-        await nodes.start("n1", NOW)
-
-        async def records_every_detach() -> bool:
-            return bool((await nodes.status("n1")).feature_level.level >= 2)
-
-        await eventually(records_every_detach, STOP_S)
+        await start(nodes, NOW)
         targets = {"voter": nodes.address("n1")}
         environment = relay_environment(nodes.folder, CLUSTER_ID, nodes.for_relays.values())
-        for name, release in (("relay", NOW), ("old-relay", releases.get("0.2.0"))):
+        for name, release in (("relay", NOW), ("old-relay", releases.get(releases.LATEST))):
             running = sidecars.running_relay(name, nodes.folder, {**environment, **release.environment})
             relay = await stack.enter_async_context(running)
             await relay.voter()
@@ -94,24 +89,5 @@ async def test_a_session_behind_a_failed_forwarder_keeps_its_ttl(tmp_path: Path)
                 for case, session in zip(cases, sessions, strict=True):
                     assert await seconds_left_after_detach(targets["voter"], session) > LONG_S, (release.name, case)
                 for case, left_s in zip(cases, await holder.do("report"), strict=True):
-                    if release is NOW and case[0] != "old-relay":  # The client has been told that its TTL applies.
+                    if release is NOW:  # The client has been told that its TTL applies.
                         assert left_s > LONG_S, case
-
-
-@pytest.mark.parametrize("name", ["0.1.0", "0.2.0"])
-async def test_dead_forwarder_is_not_mistaken_for_dead_old_sidecar(name: str, tmp_path: Path) -> None:
-    """These sidecars shorten the session without being asked, so the holder must stop within its grace period."""
-    async with cluster(tmp_path / "c", ["n1"]) as nodes:
-        await nodes.start("n1", releases.get(name))
-        async with (
-            forwarding(nodes.address("n1")) as by_tcp,
-            forwarding(nodes.address("n1"), tmp_path / "f") as by_socket,
-            holding(NOW, [by_tcp.address, by_socket.address]) as (holder, _),
-        ):
-            by_tcp.die()
-            by_socket.die()
-
-            async def has_stopped() -> bool:
-                return not any(await holder.do("report"))
-
-            await eventually(has_stopped, STOP_S)

@@ -1,4 +1,4 @@
-"""A leader's checkpoint on real sidecars: through an upgrade, relays of both releases, a restart and a restore."""
+"""A leader's checkpoint on real sidecars: through relays of both releases, a restart and a restore."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -12,7 +12,6 @@ from tests.cli.console import Console
 from tests.support.sidecars import running, running_relay
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import CLUSTER_ID, NOW, STOP_S, cluster
-from tests.upgrade.fleet import start
 
 pytestmark = pytest.mark.process
 
@@ -32,31 +31,11 @@ async def candidate(address):
         yield lambda: asyncio.wait_for(leases.get(), 3 * STOP_S)
 
 
-async def test_checkpoint_is_unknown_until_the_upgrade_finishes(tmp_path):
-    async with cluster(tmp_path, ["n1"]) as nodes:
-        await start(nodes, releases.get("0.6.0"))
-        async with candidate(nodes.address("n1")) as elected:
-            lease = await elected()
-            with pytest.raises(tenure.Definite, match="tenure cluster upgrade"):
-                _ = lease.last_checkpoint
-            with pytest.raises(tenure.Definite, match="tenure cluster upgrade"):
-                await lease.checkpoint(1)
-            await nodes.stop("n1")
-            await start(nodes, NOW)
-        async with candidate(nodes.address("n1")) as elected:
-            assert (await elected()).last_checkpoint is None
-
-
-@pytest.mark.parametrize("release", ["", "0.6.0"])
+@pytest.mark.parametrize("release", ["", releases.LATEST])
 async def test_standby_behind_a_relay_reads_after_a_failover(tmp_path, release):
     async with cluster(tmp_path) as nodes:
         nodes.with_relays = True
         await nodes.start_all(NOW)
-
-        async def is_ready():
-            return (await nodes.status("n1")).feature_level.level >= 7
-
-        await eventually(is_ready, STOP_S)
         environment = relay_environment(nodes.folder, CLUSTER_ID, nodes.for_relays.values())
         environment |= releases.get(release).environment if release else {}
         async with running_relay("r1", nodes.folder, environment) as relay, candidate(relay.address) as first:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
 from chaos.sim import releases
-from tests.upgrade.cluster import NOW
-from tests.upgrade.fleet import BLOCKER, JOB, RESULTS, fleet_of, start
+from tests.upgrade.cluster import NOW, cluster
+from tests.upgrade.fleet import BLOCKER, JOB, RESULTS, fleet_of, start, start_worker
+from tests.upgrade.test_replay import trigger_all
 
 pytestmark = pytest.mark.process
 
@@ -68,37 +70,17 @@ async def test_decorator_replays_keyed_run_once_effect(release: str, tmp_path: P
         await fleet.outcome("succeeded")
 
 
-async def test_steps_are_durable_on_a_sidecar_of_release_0_2(tmp_path: Path) -> None:
-    async with fleet_of(releases.get("0.2.0"), tmp_path) as fleet:
-        await fleet.trigger()
-        for attempt, calls in ((1, 1), (2, 0)):
-            worker = await fleet.worker(NOW)
-            assert (await worker.report())["attempt"] == attempt
-            for name, result in RESULTS.items():
-                assert await worker.do(f"step {name}") == {"result": result, "calls": calls}
-            await worker.kill()
-
-
 async def test_steps_stored_on_release_0_2_survive_the_upgrade(tmp_path: Path) -> None:
-    async with fleet_of(releases.get("0.2.0"), tmp_path) as fleet:
-        await fleet.trigger()
-        for calls in (1, 0):
-            worker = await fleet.worker(NOW)
+    """That sidecar has no step store, so a client of 0.9.0 stores steps as records."""
+    async with cluster(tmp_path / "c", ["n1"]) as nodes, AsyncExitStack() as stack:
+        await start(nodes, releases.get("0.2.0"))
+        await trigger_all(nodes, (JOB,))
+        for client, calls in ((releases.get("0.9.0"), 1), (NOW, 0)):
+            worker = await start_worker(stack, nodes.address("n1"), client)
             await worker.report()
             for name, result in RESULTS.items():
                 assert await worker.do(f"step {name}") == {"result": result, "calls": calls}
             await worker.kill()
             if calls:
-                await fleet.nodes.stop("n1")
-                await start(fleet.nodes, NOW)
-
-
-async def test_timed_out_effect_is_sent_once_on_release_0_2(tmp_path: Path) -> None:
-    async with fleet_of(releases.get("0.2.0"), tmp_path) as fleet:
-        worker = await fleet.worker(NOW)
-        await fleet.trigger()
-        await worker.report()
-        assert await worker.do("idempotent late") == {"error": "TimeoutError", "calls": 1}
-        assert await worker.do("idempotent late") == {"error": "RecordUnknown", "calls": 0}
-        assert (await worker.do("fail"))["attempt"] == 2
-        assert await worker.do("idempotent late") == {"error": "RecordUnknown", "calls": 0}
+                await nodes.stop("n1")
+                await start(nodes, NOW)

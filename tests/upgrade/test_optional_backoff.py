@@ -1,4 +1,4 @@
-"""The job option ``replica_backoff``, beside release 0.8.0."""
+"""The job option ``replica_backoff``, with a client of release 0.8.0."""
 
 import asyncio
 import sys
@@ -8,7 +8,6 @@ import tenure
 
 from chaos.sim import releases
 from tests.client.sidecar_helpers import MANUAL
-from tests.support.waiting import eventually
 from tests.upgrade.cluster import NOW, STOP_S, cluster, program_environment
 
 pytestmark = pytest.mark.process
@@ -20,28 +19,6 @@ with tenure.connect_sync(sys.argv[1]) as client:
     client.edit_job("edited", payload="new")
     client.apply_job("replaced", **client.get_job("replaced").options)
 """
-
-
-@pytest.mark.parametrize("has_new_voter", [False, True])
-async def test_only_false_is_rejected_before_level_9(tmp_path, has_new_voter):
-    async with cluster(tmp_path / "c") as nodes:
-        await nodes.start_all(releases.get("0.8.0"))
-        if has_new_voter:
-            await nodes.stop("n1")
-            await nodes.start("n1", NOW)
-        async with tenure.connect(nodes.address("n1"), timeout=STOP_S) as client:
-
-            async def is_at_level_8():
-                return (await nodes.status("n1")).feature_level.level == 8
-
-            await eventually(is_at_level_8, STOP_S)
-            await client.apply_job("task", replica_backoff=True, enabled=False, **MANUAL)
-            for enabled in (True, False):
-                with pytest.raises(tenure.Definite, match=r"release 0\.9\.0"):
-                    await client.edit_job("task", replica_backoff=False, enabled=enabled)
-            assert await client.edit_job("task", replica_backoff=True, enabled=True) == 2
-            options = (await client.get_job("task")).options
-            assert (options["replica_backoff"], options["enabled"]) == (True, True)
 
 
 async def test_old_client_keeps_it_in_an_edit_and_resets_it_in_an_apply(tmp_path):

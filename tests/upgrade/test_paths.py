@@ -1,24 +1,17 @@
-"""Decorated effects beside clients and sidecars of release 0.3.0, which know nothing of recorded paths."""
+"""Decorated effects beside clients of release 0.3.0, which know nothing of recorded paths."""
 
 from __future__ import annotations
 
-import json
-from contextlib import AsyncExitStack
 from pathlib import Path
 
 import grpc.aio
 import pytest
-import tenure
 from tenure.v1 import dedup_pb2, dedup_pb2_grpc
 
 from chaos.sim import releases
-from scripts.relays import relay_environment
 from tests.services.work import BY
-from tests.support.sidecars import start_relay
-from tests.support.waiting import eventually
-from tests.upgrade.cluster import CLUSTER_ID, NOW, STOP_S, cluster
+from tests.upgrade.cluster import NOW, STOP_S
 from tests.upgrade.fleet import BLOCKER, JOB, RESULTS, Fleet, Worker, fleet_of
-from tests.upgrade.test_finish import FINISH, command, exchange
 
 pytestmark = pytest.mark.process
 
@@ -51,45 +44,6 @@ async def test_only_current_client_continues_after_decorated_effect(tmp_path: Pa
         second = await fleet.worker(NOW)
         assert (await second.report())["attempt"] == 2
         assert await second.do("effect plain") == REPLAYED
-
-
-async def test_a_decorated_effect_needs_the_finished_upgrade(tmp_path: Path) -> None:
-    """The worker stays connected throughout, behind a relay, so it must learn of the new level from a push."""
-    async with cluster(tmp_path / "c", ["n1"]) as nodes, AsyncExitStack() as stack:
-        nodes.with_relays = True
-        await nodes.start("n1", releases.get("0.3.0"))
-
-        async def has_level_3() -> bool:
-            return (await nodes.status("n1")).feature_level.level == 3
-
-        await eventually(has_level_3, STOP_S)
-        await exchange(nodes, "n1")
-        environment = relay_environment(nodes.folder, CLUSTER_ID, nodes.for_relays.values())
-        relay = await start_relay("r1", nodes.folder, environment)
-        stack.push_async_callback(relay.kill)
-        client = await stack.enter_async_context(tenure.connect(nodes.address("n1")))
-        fleet = Fleet(nodes, relay.address, client, stack)
-        worker = await fleet.worker(NOW)
-        await fleet.client.apply_job(JOB, owner="tests", runbook_url="https://runbooks.test/job", attempts_max=1)
-        await fleet.client.trigger_job(JOB)
-        await worker.report()
-        assert (await worker.do("effect plain"))["calls"] == 0
-        worker.send("return")
-        assert "upgrade" in (await fleet.outcome("failed")).error
-
-        key = json.loads((await command(nodes, "explain", JOB, "--json"))[1])["occurrences"][0]["idempotency_key"]
-        status, output = await command(nodes, "job", "retry", JOB, "--from-step", f"{key}-step", "--dry-run")
-        assert status == 1 and "the upgrade is not finished" in output, output
-
-        await fleet.apply(JOB)
-        for arguments in (FINISH, ("job", "retry", JOB, "--reason", "the upgrade is finished")):
-            status, output = await command(nodes, *arguments)
-            assert status == 0, output
-        assert (await worker.report())["attempt"] == 2
-        assert await worker.do("effect plain") == PERFORMED
-        await idle_old_worker(fleet)
-        assert (await worker.do("fail"))["attempt"] == 3
-        assert await worker.do("effect plain") == REPLAYED
 
 
 async def test_decorator_does_not_repeat_run_once_effect(tmp_path: Path) -> None:

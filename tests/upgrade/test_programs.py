@@ -1,9 +1,8 @@
-"""Programs of one release work with the sidecars of another, and so do the data folders."""
+"""This release and the previous one share clients, command lines and data directories. Older clients work too."""
 
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 import os
 import re
@@ -19,9 +18,9 @@ from tenure.v1 import cluster_pb2
 from chaos.sim import releases
 from chaos.sim.releases import Release
 from sidecar.dev.processes import tie_to_parent
-from sidecar.text.redacted import HIDDEN
 from tests.client.jobs.frozen import assert_lost_run_is_not_started
 from tests.upgrade.cluster import NOW, Cluster, cluster, program_environment
+from tests.upgrade.fleet import start
 from tests.upgrade.test_finish import command
 
 pytestmark = pytest.mark.process
@@ -40,8 +39,6 @@ WORDS = {"text", "explanation", "brief_explanation", "schedule_text", "warnings"
 SETUP = re.compile(
     r"(release|feature_level(\.level)?|way_back|open_access|members\.address|job\.source|\.pid|periods\.process)$"
 )
-# Since 0.3.0, the output of an apply has a placeholder for each payload.
-APPLIED_PAYLOAD = re.compile(r"\.job apply .*\.(before|after)\.payload$")
 # The story's yearly job gets these warnings: since 0.7.0 for its catch-up options, and since 0.9.0 for its interval.
 OVERRULED = (
     "catch_up_max: 5 is in effect 1,",
@@ -52,9 +49,9 @@ OVERRULED = (
 PASSING = re.compile(r"(remaining_ms|deadline_ms|staleness_ms|flag_age_ms|applied_index|connected|read\.revision)$")
 
 
-@pytest.fixture(params=releases.RELEASES)
-def old(request: pytest.FixtureRequest) -> Release:
-    return releases.get(request.param)
+@pytest.fixture
+def old() -> Release:
+    return releases.get(releases.LATEST)
 
 
 @asynccontextmanager
@@ -86,16 +83,28 @@ async def test_clients_and_sidecars_work_across_releases(old: Release, tmp_path:
     told: list[dict[str, Any]] = []
     for sidecar, program in ((old, old), (NOW, old), (old, NOW)):
         async with cluster(tmp_path / f"c{len(told)}", ["n1"]) as nodes:
-            await nodes.start("n1", sidecar)
+            await start(nodes, sidecar)
             told.append(await story(nodes, program))
     before, old_program, new_program = told
     same(before, old_program)
     same(before, new_program)
 
 
+@pytest.mark.parametrize("name", [name for name in releases.RELEASES if name != releases.LATEST])
+async def test_older_client_works_as_with_its_own_sidecar(name: str, tmp_path: Path) -> None:
+    client = releases.get(name)
+    told = []
+    for sidecar in (client, NOW):
+        async with cluster(tmp_path / f"c{len(told)}", ["n1"]) as nodes:
+            await start(nodes, sidecar)
+            async with telling(client, nodes.address("n1"), "client") as output:
+                told.append(output)
+    same(*told)
+
+
 async def test_data_directory_survives_upgrade_and_downgrade(old: Release, tmp_path: Path) -> None:
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
-        await nodes.start("n1", old)
+        await start(nodes, old)
         async with telling(old, nodes.address("n1"), "client"):
             before = await look(nodes, old)
             assert not [what for what, each in before.items() if not each["said"]], before
@@ -131,8 +140,6 @@ def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) ->
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new) and name not in WORDS:
         pairs = zip(old, new, strict=True)
         return [each for one, other in pairs for each in differences(one, other, path, objects=objects)]
-    if (name, old) == ("snapshot_index", 0) and isinstance(new, int):
-        return []  # Since 0.7.0, a new cluster takes a snapshot.
     if (name, old) == ("warnings", []) and isinstance(new, list):
         new = [each for each in new if not each.startswith(OVERRULED)]
     if PASSING.search(path) or name in WORDS or ((COUNTED.search(name) or SETUP.search(path)) and not objects):
@@ -141,8 +148,6 @@ def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) ->
             if (type(old) is type(new) and bool(old) == bool(new)) or PASSING.search(path)
             else [f"{path}: {old!r}, now {new!r}"]
         )
-    if APPLIED_PAYLOAD.search(path) and old and new == base64.b64encode(HIDDEN.encode()).decode():
-        return []
     if isinstance(old, str) and isinstance(new, str) and not objects:
         old = NAMED.sub("ID", old)
         new = NAMED.sub("ID", new)
@@ -151,7 +156,7 @@ def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) ->
 
 async def test_unfrozen_agent_does_not_start_lost_run_on_old_sidecar(old: Release, tmp_path: Path) -> None:
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
-        await nodes.start("n1", old)
+        await start(nodes, old)
         await assert_lost_run_is_not_started(nodes.address("n1"), "idle", "async")
 
 
@@ -159,6 +164,6 @@ async def test_file_is_previewed_on_old_sidecar(old: Release, tmp_path: Path) ->
     file = tmp_path / "jobs.yaml"
     file.write_text('jobs: [{name: a, owner: a, runbook_url: "https://a.example", schedule: "0 3 * * *"}]')
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
-        await nodes.start("n1", old)
+        await start(nodes, old)
         status, text = await command(nodes, "job", "preview", "-f", str(file))
     assert status == 0 and "03:00" in text, text

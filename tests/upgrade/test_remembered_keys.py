@@ -1,4 +1,4 @@
-"""Keys and long histories before, during and after an upgrade from 0.6.0, and with its CLI."""
+"""The keys of triggers that release 0.6.0 stored are still known after the upgrade."""
 
 import asyncio
 import sys
@@ -10,42 +10,43 @@ from chaos.sim import releases
 from tests.client.sidecar_helpers import MANUAL, working
 from tests.upgrade.cluster import NOW, STOP_S, cluster, program_environment
 from tests.upgrade.fleet import start
-from tests.upgrade.test_finish import FINISH, command
+from tests.upgrade.test_finish import command
 
 pytestmark = pytest.mark.process
 
+OLD_PROGRAM = f"""
+import asyncio, sys, tenure
 
-async def answer(nodes, *keys, history_count=1):
-    async with tenure.connect(nodes.address("n1"), timeout=STOP_S, connect_timeout=STOP_S) as client:
+async def main():
+    async with tenure.connect(sys.argv[1]) as client:
         client.job("ticket")(lambda run: "answered")
-        await client.apply_job("ticket", **MANUAL, history_count=history_count)
-        async with working(client):
-            for key in keys:
-                await client.wait_for_result(await client.trigger_job("ticket", key=key))
+        await client.apply_job("ticket", **{MANUAL}, history_count=1)
+        working = asyncio.create_task(client.work())
+        for key in ("first", "second"):
+            await client.wait_for_result(await client.trigger_job("ticket", key=key))
+        client.stop_work()
+        await working
+
+asyncio.run(main())
+"""
 
 
-async def test_ends_are_kept_once_the_upgrade_is_finished(tmp_path):
+async def test_ends_are_kept_from_the_upgrade_on(tmp_path):
     old = releases.get("0.6.0")
     async with cluster(tmp_path, ["n1"]) as nodes:
         await start(nodes, old)
-        await answer(nodes, "first", "second")
-        assert "left the history" in (await command(nodes, "explain", "ticket", "--key", "first"))[1]
-        assert "key       second" in (await command(nodes, "explain", "--key", "second"))[1]
-        assert (await command(nodes, "explain", "ticket"))[0] == 0
+        program = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", OLD_PROGRAM, nodes.address("n1"), env=program_environment(old), cwd=tmp_path
+        )
+        assert await asyncio.wait_for(program.wait(), STOP_S) == 0
 
         await nodes.stop("n1")
         await nodes.start("n1", NOW)
-        with pytest.raises(tenure.Definite, match="NOT_ENABLED_YET"):
-            await answer(nodes, history_count=62_000)
-        assert (await command(nodes, *FINISH))[0] == 0
-        await answer(nodes, "third")
-        await answer(nodes, history_count=62_000)
+        async with tenure.connect(nodes.address("n1"), timeout=STOP_S, connect_timeout=STOP_S) as client:
+            client.job("ticket")(lambda run: "answered")
+            async with working(client):  # This occurrence pushes the second one out of the history.
+                await client.wait_for_result(await client.trigger_job("ticket", key="third"))
+            await client.apply_job("ticket", **MANUAL, history_count=62_000)
         for key, outcome in (("first", "end unknown"), ("second", "succeeded")):
             status, text = await command(nodes, "explain", "--key", key)
             assert status == 0 and f"ticket: {outcome}" in text and "triggered" in text
-
-        arguments = ("-m", "sidecar", "job", "occurrences", "--key", "second", "--address", nodes.address("n1"))
-        cli = await asyncio.create_subprocess_exec(
-            sys.executable, *arguments, env=program_environment(old), cwd=tmp_path
-        )
-        assert await asyncio.wait_for(cli.wait(), STOP_S) == 0

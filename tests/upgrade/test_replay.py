@@ -1,4 +1,4 @@
-"""Occurrences that a release has left unfinished, and today's client at that release's feature level."""
+"""Occurrences that a release has left unfinished continue after the upgrade."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def trigger_all(nodes: Cluster, jobs: tuple[str, ...]) -> None:
 async def continue_all(nodes: Cluster) -> None:
     for row in await list_occurrences(nodes):
         arguments = ("approval", "approve", row.approval_id) if row.approval_id else ("job", "retry", row.job)
-        status, output = await command(nodes, *arguments, "--reason", "test")
+        status, output = await command(nodes, *arguments, "--reason", "test", release=nodes.releases["n1"])
         assert status == 0, output
 
 
@@ -95,26 +95,22 @@ async def run_until_idle(nodes: Cluster, program: list[str], variables: dict[str
     return sorted(output.decode().split())
 
 
-@pytest.mark.parametrize(
-    ("first", "upgrades", "second"),
-    [("old", True, "new"), ("old", True, "old"), ("old", False, "new"), ("new", False, "old"), ("new", True, "new")],
-)
+@pytest.mark.parametrize(("first", "second"), [("old", "new"), ("old", "old"), ("0.9.0", "new")])
 @pytest.mark.parametrize(
     ("release", "worker"),
     [("0.4.0", EARLY_BILLER), ("0.5.0", BILLER), ("0.5.0", SHOPPER)],
     ids=["0.4.0", "0.5.0", "formats"],
 )
 async def test_unfinished_occurrences_of_a_release_finish(
-    release: str, worker: Worker, first: str, upgrades: bool, second: str, tmp_path: Path
+    release: str, worker: Worker, first: str, second: str, tmp_path: Path
 ) -> None:
-    versions = {"old": releases.get(release), "new": NOW}
+    versions = {"old": releases.get(release), "0.9.0": releases.get("0.9.0"), "new": NOW}
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await start(nodes, versions["old"])
         await trigger_all(nodes, worker.jobs)
         assert await work(nodes, worker, versions[first], "first") == worker.first_half
         await continue_all(nodes)
-        if upgrades:
-            await nodes.stop("n1")
-            await start(nodes, NOW)
+        await nodes.stop("n1")
+        await start(nodes, NOW)
         assert await work(nodes, worker, versions[second], "second") == worker.second_half
         assert {row.state for row in await list_occurrences(nodes)} == {job_pb2.OCCURRENCE_STATE_SUCCEEDED}

@@ -1,4 +1,4 @@
-"""Stores that release 0.2.0 restored, beside nodes of that release."""
+"""Stores that release 0.2.0 restored, and that this release starts for the first time."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def test_nodes_restored_by_old_and_new_releases_form_one_cluster(tmp_path:
     old = releases.get("0.2.0")
     async with cluster(tmp_path / "c") as nodes:
         await asyncio.gather(*(restore(nodes, node, old) for node in nodes.nodes))
-        await nodes.launch("n1", old)
+        await nodes.launch("n1", NOW)
         await nodes.launch("n2", NOW)
 
         async def waits_for_n3() -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+import msgspec
 import pytest
 
 from chaos import __main__ as chaos
@@ -11,12 +12,12 @@ from chaos.sim import releases, thresholds
 from chaos.sim.nodes.versions import CURRENT_PACKAGE, SHARED, load_current, load_release
 from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
-from sidecar.core.commands import DeliverRun, OpenSession
+from sidecar.core.commands import OpenSession, Request, SaveStep
 from sidecar.core.kernel.levels import LEVEL
 
 
 @pytest.mark.sim
-@pytest.mark.parametrize("name", releases.RELEASES)
+@pytest.mark.parametrize("name", list(releases.RELEASES)[1:])  # The simulator cannot load 0.1.0.
 def test_loaded_release_shares_only_port_interfaces_with_current_code(name: str) -> None:
     old = load_release(name)
     assert old.Machine is not load_current().Machine
@@ -48,13 +49,13 @@ def test_missing_release_error_advises_git_fetch(
 
 @pytest.mark.gate
 def test_values_convert_between_releases() -> None:
-    old = load_release("0.1.0")
-    command = OpenSession(tenant="t", suffix="x", labels=(("a", "b"),))
-    converted = old.from_current(command)
-    assert type(converted) is not type(command)
-    assert old.to_current(converted) == command
-    with pytest.raises(LookupError):
-        old.from_current(DeliverRun(tenant="t", session="s", run="r", token=1))
+    old = load_release("0.2.0")
+    request = Request(command=OpenSession(tenant="t", suffix="x", labels=(("a", "b"),)))
+    converted = old.from_current(request)
+    assert type(converted) is not type(request)
+    assert old.to_current(converted, Request) == request
+    with pytest.raises(msgspec.ValidationError):
+        old.from_current(Request(command=SaveStep(tenant="t", session="s", run="r", token=1, key="k")))
 
 
 @pytest.mark.sim

@@ -1,35 +1,41 @@
 """The story of an occurrence whose replica is killed, with sidecars and clients of earlier releases."""
 
+from contextlib import AsyncExitStack
+
 import pytest
 
 from chaos.sim import releases
-from tests.upgrade.cluster import NOW
-from tests.upgrade.fleet import JOB, fleet_of
-from tests.upgrade.test_finish import command
+from tests.upgrade.cluster import NOW, cluster
+from tests.upgrade.fleet import JOB, fleet_of, start, start_worker
+from tests.upgrade.test_finish import command, exchange
+from tests.upgrade.test_replay import trigger_all
 
 pytestmark = pytest.mark.process
 
 
-@pytest.mark.parametrize(("sidecar", "client"), [("0.3.0", ""), ("", "0.3.0")])
-async def test_explain_lists_stored_calls_without_reports(sidecar, client, tmp_path):
-    sidecar, client = (releases.get(name) if name else NOW for name in (sidecar, client))
-    async with fleet_of(sidecar, tmp_path) as fleet:
-        first = await fleet.worker(client)
-        await fleet.trigger()
+@pytest.mark.parametrize("sidecar", ["0.3.0", ""])
+async def test_explain_lists_stored_calls_without_reports(sidecar, tmp_path):
+    old = releases.get("0.3.0")
+    async with cluster(tmp_path / "c", ["n1"]) as nodes, AsyncExitStack() as stack:
+        await start(nodes, old if sidecar else NOW)
+        await trigger_all(nodes, (JOB,))
+        first = await start_worker(stack, nodes.address("n1"), old)
         await first.report()
-        assert (await first.do("idempotent plain" if client is NOW else "once plain"))["calls"] == 1
+        assert (await first.do("once plain"))["calls"] == 1
         await first.kill()
-        second = await fleet.worker(client)
+        if sidecar:
+            await exchange(nodes, "n1")
+        second = await start_worker(stack, nodes.address("n1"), old)
         assert (await second.report())["attempt"] == 2
-        status, told = await command(fleet.nodes, "explain", JOB, "-o", "wide")
+        status, told = await command(nodes, "explain", JOB, "-o", "wide")
     timeline = told[told.index("Attempt 1, ") :].splitlines()
     assert status == 0 and told.startswith(f"default/{JOB}: running"), told
     assert "Its replica was lost" in timeline[0], told
     assert timeline[1].split()[:2] == ["effect", "done"] and "Attempt 2, " in told and "so far). Running" in told, told
 
 
-@pytest.mark.parametrize("sidecar", ["0.4.0", "0.6.0", ""])
-async def test_summary_is_brief_with_any_sidecar(sidecar, tmp_path):
+@pytest.mark.parametrize("sidecar", [releases.LATEST, ""])
+async def test_summary_is_brief_with_either_sidecar(sidecar, tmp_path):
     async with fleet_of(releases.get(sidecar) if sidecar else NOW, tmp_path) as fleet:
         worker = await fleet.worker(NOW)
         await fleet.trigger()

@@ -1,4 +1,4 @@
-"""Budget calls use the stream only where every voter knows them, and pass through relays of both releases."""
+"""Budget calls use the stream, and pass through relays of both releases."""
 
 import hashlib
 
@@ -11,8 +11,8 @@ from tenure.v1 import access_pb2, access_pb2_grpc
 from chaos.sim import releases
 from scripts.relays import relay_environment
 from tests.support.sidecars import running_relay
-from tests.support.waiting import eventually
 from tests.upgrade.cluster import CLUSTER_ID, NOW, STOP_S, cluster
+from tests.upgrade.fleet import start
 
 pytestmark = pytest.mark.process
 
@@ -51,34 +51,19 @@ async def create_token(address, role):
     return token
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.3.0", "0.8.0"])
-async def test_old_sidecar_gets_unary_calls(tmp_path, release, streamed):
-    async with cluster(tmp_path / "c", ["n1"]) as nodes:
-        await nodes.start_all(releases.get(release))
-        async with tenure.connect(nodes.address("n1"), timeout=STOP_S) as client:
-            if release == "0.1.0":  # It has no budgets.
-                with pytest.raises(tenure.TenureError) as caught:
-                    await change_budget(client)
-                assert caught.value.reason == "UNIMPLEMENTED"
-            else:
-                await change_budget(client)
-    assert not streamed
-
-
 @pytest.mark.parametrize("is_voter_old", [True, False])
 async def test_relay_of_the_other_release_keeps_roles(tmp_path, is_voter_old, streamed):
-    old = releases.get("0.8.0")
+    old = releases.get(releases.LATEST)
     of_voter, of_relay = (old, NOW) if is_voter_old else (NOW, old)
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         nodes.with_relays = True
-        await nodes.start_all(of_voter)
+        await start(nodes, of_voter)
         tokens = {role: await create_token(nodes.address("n1"), role) for role in ("OPERATOR", "AGENT")}
         environment = relay_environment(nodes.folder, CLUSTER_ID, nodes.for_relays.values()) | of_relay.environment
         async with running_relay("r1", nodes.folder, environment) as relay:
             await relay.voter()
             assert of_relay.version in await relay.get("/metrics")
             async with tenure.connect(relay.address, timeout=STOP_S, token=tokens["OPERATOR"]) as backend:
-                await eventually(lambda: is_voter_old or backend._connection._takes_budgets(), STOP_S)
                 await change_budget(backend)
             for token in (tokens["AGENT"], None):
                 async with tenure.connect(relay.address, timeout=STOP_S, token=token) as worker:
@@ -86,4 +71,4 @@ async def test_relay_of_the_other_release_keeps_roles(tmp_path, is_voter_old, st
                         await worker.set_budget("b", usd="9/day")
                     with pytest.raises(tenure.NotFound):
                         await worker.get_budget("b")
-    assert streamed.count("set_budget") == (0 if is_voter_old else 5)
+    assert streamed.count("set_budget") == 5

@@ -1,4 +1,4 @@
-"""Access tokens in a cluster in which nodes of release 0.2.0 still vote."""
+"""Access tokens that release 0.2.0 stored."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ import pytest
 
 from chaos.sim import releases
 from tests.upgrade.cluster import NOW, STOP_S, cluster
+from tests.upgrade.fleet import start
+from tests.upgrade.test_finish import exchange
 
 pytestmark = pytest.mark.process
 
 
 async def test_old_dashboard_link_creates_no_tokens_and_revoke_lists_survivors(tmp_path: Path) -> None:
     old = releases.get("0.2.0")
-    async with cluster(tmp_path / "c") as nodes:
-        await nodes.start_all(old)
-        await nodes.stop("n1")
-        await nodes.start("n1", NOW)
+    async with cluster(tmp_path / "c", ["n1"]) as nodes:
+        await start(nodes, old)
 
         async def tenure(line: str, token: str = "", release: releases.Release = NOW) -> tuple[int | None, str]:
             environment = {**os.environ, **release.environment, "TENURE_TOKEN": token}
@@ -35,12 +35,11 @@ async def test_old_dashboard_link_creates_no_tokens_and_revoke_lists_survivors(t
         def secret_in(output: str) -> str:
             return "tenure_" + output.partition("tenure_")[2].split()[0]
 
-        creator = secret_in((await tenure("auth token create ci --role operator --reason test"))[1])
+        creator = secret_in((await tenure("auth token create ci --role operator --reason test", release=old))[1])
         link = secret_in((await tenure("page --at http://127.0.0.1:1", creator, old))[1])
+        await exchange(nodes, "n1")
+
         status, output = await tenure("auth token create x --role viewer --reason test", link)
         assert status == 1 and "dashboard link" in output, output
-        status, output = await tenure("auth token revoke ci --cascade --reason test")
-        assert status == 1 and "level" in output, output
         status, output = await tenure("auth token revoke ci --reason test")
         assert status == 0 and "To revoke it: tenure auth token revoke page-" in output, output
-        await nodes.agree()

@@ -52,7 +52,7 @@ async def spend(run: tenure.Run, count: int) -> None:
             reserved.settle(tokens=1_000)
 
 
-async def call(client: tenure.Client, run: tenure.Run, method: str, name: str) -> Any:
+async def call(run: tenure.Run, method: str, name: str) -> Any:
     if method == "spend":
         return await spend(run, int(name))
     function: Any = {"plain": plain, "typed": typed, "late": late}[name]
@@ -62,8 +62,6 @@ async def call(client: tenure.Client, run: tenure.Run, method: str, name: str) -
         return await tenure.effect(function, key="to")("ann")
     if method == "step":
         return await tenure.step(function)("ann")
-    if method == "idempotent":
-        return await client.idempotent(key=run.key)(function)("ann")
     # Only releases before 0.10.0 have this method.
     return await run.once(name, {"to": "ann"}, function, key="ann" if method == "keyed_once" else None)
 
@@ -79,7 +77,7 @@ async def main() -> None:
                 raise tenure.Retry("the test asked for another attempt")
             calls.clear()
             try:
-                report(result=repr(await call(client, run, *words)), calls=len(calls))
+                report(result=repr(await call(run, *words)), calls=len(calls))
             except (TimeoutError, tenure.TenureError) as error:
                 report(error=type(error).__name__, calls=len(calls))
 

@@ -1,4 +1,4 @@
-"""The dashboard's default port does not stop a node of an installation that release 0.1.0 ran."""
+"""The dashboard's default port does not stop another node on the same machine."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from chaos.sim import releases
 from sidecar.dev.ports import free_ports
 from tests.support.sidecars import START_S
 from tests.support.waiting import eventually
@@ -43,7 +42,7 @@ async def test_dashboard_does_not_take_port_of_node_started_later(tmp_path: Path
     async with cluster(tmp_path / "c") as nodes:
         first = await nodes.launch("n1", NOW, (sys.executable, "-c", WITH_DEFAULT, address))
         await eventually(lambda: '"serving"' in first.log_tail(100) or not first.running, START_S)
-        later = await nodes.launch("n2", releases.get("0.1.0"), (sys.executable, "-c", WITH_HTTP_LISTEN, address))
+        later = await nodes.launch("n2", NOW, (sys.executable, "-c", WITH_HTTP_LISTEN, address))
         await eventually(lambda: '"serving"' in later.log_tail(100) or not later.running, START_S)
         assert first.running and later.running, later.log_tail(5)
         assert b'"n2"' in await asyncio.to_thread(fetch, f"http://{address}/healthz")
