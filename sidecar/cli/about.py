@@ -17,7 +17,6 @@ from sidecar.cli.terminal.options import Json, OneOf
 def tenure(
     context: click.Context,
     version: Annotated[bool, Option("--version", help="Print the version.")] = False,
-    show_completion: Annotated[bool, Option("--show-completion", hidden=True)] = False,
     install_completion: Annotated[bool, Option("--install-completion", help="Install shell completion.")] = False,
     **_: object,
 ) -> None:
@@ -28,8 +27,6 @@ def tenure(
     """
     if version:
         print(get_version())
-    elif show_completion:
-        print(SCRIPTS[detect_shell()], end="")
     elif install_completion:
         print(install(detect_shell()))
     elif context.invoked_subcommand is None:

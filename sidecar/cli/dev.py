@@ -247,7 +247,7 @@ def print_status(facts: dict[str, Any]) -> None:
         holder = f"{facts['holder']}, token {facts['token']}"
     print(f"leader   {facts['leader'] or 'none'}, term {facts['term']}")
     print(f"holder   {holder}")
-    for election in facts.get("elections", ()):  # A cluster of an older release reports none.
+    for election in facts["elections"]:
         print(f"elected  {election_line(election)}")
     counts = {name: "-" if count is None else count for name, count in work.items()}
     print(f"work     {counts['posted']} posted in all")
@@ -276,7 +276,7 @@ def job_row(job: dict[str, Any]) -> tuple[object, ...]:
     totals = job["totals"]
     switch = f"{job['mode']} {job['switch']}" if job["switch"] else "-"
     now = ", ".join(run["agent"] for run in job["runs"]) or "-"
-    last = next((each.get("status", each["outcome"]) for each in job["last"]), "-")  # An older cluster has no status.
+    last = next((each["status"] for each in job["last"]), "-")
     schedule = textwrap.shorten(job["schedule"], SCHEDULE_MAX, placeholder=" ...")
     return (job["name"], schedule, switch, now, totals["succeeded"], totals["failed"], last)
 

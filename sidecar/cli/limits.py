@@ -135,8 +135,7 @@ async def hold(
             f"limit {name} is backing off for {rounded_duration(response.held_for_ms)}: a longer hold was in place"
         )
     else:
-        at_least = "" if response.held_for_ms else "at least "  # older sidecars do not report the remaining time
-        output.line(f"limit {name} is backing off for {at_least}{rounded_duration(request.for_ms)}")
+        output.line(f"limit {name} is backing off for {rounded_duration(request.for_ms)}")
 
 
 # ---- limits in job files

@@ -34,7 +34,6 @@ async def announce_dashboard(cluster: DevCluster, seen: Observed) -> None:
         reason="the link to the dashboard",
     )
     try:
-        # A new cluster is ready before it supports access tokens, if its last voter starts late.
         await node.until_ready()
         async with grpc.aio.insecure_channel(node.address) as channel:
             await access_pb2_grpc.AccessServiceStub(channel).CreateToken(request, timeout=CALL_S)

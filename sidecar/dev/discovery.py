@@ -129,4 +129,4 @@ def _request_location(control: Path, timeout_s: float) -> Location:
         reply = json.loads(line)
         return Location(Path(reply["root"]), reply["operator_addresses"], reply["agent_addresses"])
     except (ValueError, KeyError, TypeError):
-        raise DevError("its 'tenure dev' is stopping, or runs an older release") from None
+        raise DevError("its 'tenure dev' is stopping") from None

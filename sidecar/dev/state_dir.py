@@ -98,7 +98,6 @@ class StateDir:
         """Lock the directory, clear it unless ``keep``, and create its subdirectories. Raise DevError if in use."""
         with ExitStack() as locks:
             try:
-                self._lock_beside(locks)
                 self._prepare(locks.enter_context(self._lock_marker()), keep=keep)
             except OSError as error:
                 raise DevError(f"cannot use {self.root} ({error}): choose another with --state-dir") from error
@@ -175,12 +174,8 @@ class StateDir:
                 (self.root / _DISPOSABLE).unlink(missing_ok=True)
                 # If other files remain, so does the marker, and the next start still accepts the directory.
                 _remove_if_unused(self.root)
-        if not keep and self._is_in_default_parent:
+        if not keep and self.root.parent.name == DEFAULT.parent.name:
             _remove_if_unused(self.root.parent)
-
-    @property
-    def _is_in_default_parent(self) -> bool:
-        return self.root.parent.name == DEFAULT.parent.name
 
     def find_control_socket(self) -> Path:
         """Return the control socket of the cluster running in this directory. Raise DevError if there is none."""
@@ -197,17 +192,6 @@ class StateDir:
         self._check_own()
         self.root.mkdir(parents=True, exist_ok=True, mode=0o700)
         return self._take_lock(self.root / MARKER)
-
-    def _lock_beside(self, locks: ExitStack) -> None:
-        """Lock the file beside the directory, as releases up to 0.6.0 do. Create it only where git can ignore it."""
-        path = self.root.parent / f"{self.root.name}.lock"
-        if self._is_in_default_parent:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            _write_ignore_file(path.parent, (_IGNORE, "*.lock"))
-        elif not path.is_file():
-            return
-        if record_owner(locks.enter_context(self._take_lock(path)).fileno()):
-            locks.callback(path.unlink, missing_ok=True)  # Before unlocking, while no other process can own it.
 
     def _take_lock(self, path: Path) -> IO[str]:
         while True:

@@ -1,1 +1,1 @@
-"""The story of an occurrence, built from API messages. The sidecar serves it, and the CLI builds it for older ones."""
+"""The story of an occurrence, built from API messages. The sidecar serves it, and the CLI can build it too."""

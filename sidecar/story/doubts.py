@@ -189,11 +189,11 @@ _DOUBTS = {
 
 
 def cause_of(entry: ProgressEntry) -> DoubtCause.ValueType:
-    """Return the cause of a doubt. Infer it if the sidecar reports no cause, or one unknown to this release."""
-    if entry.whole_path:  # An older sidecar reports a hold of one call as a left path.
-        return path_holds.cause_of(entry.key)
+    """Return the cause of a doubt. Infer it if a newer sidecar reports one that this release does not know."""
     if entry.doubt_cause in _DOUBTS:
         return entry.doubt_cause
+    if entry.whole_path:
+        return job_pb2.DOUBT_CAUSE_LEFT_PATH
     if entry.HasField("stands_for"):
         return job_pb2.DOUBT_CAUSE_HELD_TURN if facts.is_held_turn(entry.key) else job_pb2.DOUBT_CAUSE_CHANGED_CALL
     return job_pb2.DOUBT_CAUSE_ERROR if entry.error else job_pb2.DOUBT_CAUSE_AGENT_LOST

@@ -54,11 +54,6 @@ def is_at_most_once(job: Job) -> bool:
     return display.enum(job.spec, "delivery") == "at most once"
 
 
-def may_have_started(occurrence: Occurrence) -> bool:
-    """Return the core's answer. An older sidecar sends none, and unknown work may have started."""
-    return occurrence.may_have_started or not occurrence.HasField("may_have_started")
-
-
 def repeats_at_most_once(occurrence: Occurrence, job: Job) -> bool:
     """Return whether a retry may start an at-most-once handler for the second time."""
-    return is_at_most_once(job) and may_have_started(occurrence)
+    return is_at_most_once(job) and occurrence.may_have_started

@@ -52,11 +52,7 @@ def cause_of(key: str) -> job_pb2.DoubtCause.ValueType:
 
 def words_for(progress: job_pb2.Progress) -> Words:
     """Return the words for an occurrence's open hold."""
-    if progress.hold_cause in WORDS:
-        return WORDS[progress.hold_cause]
-    # An older sidecar states no cause.
-    keys = (each.key for each in progress.entries if each.whole_path and each.state == job_pb2.PROGRESS_STATE_IN_DOUBT)
-    return WORDS[cause_of(next(keys, ""))]
+    return WORDS.get(progress.hold_cause, WORDS[job_pb2.DOUBT_CAUSE_LEFT_PATH])
 
 
 def rename_answers(occurrence: job_pb2.Occurrence) -> list[job_pb2.OccurrenceStep]:

@@ -14,8 +14,8 @@ from sidecar.story.statuses import describe_status
 from sidecar.text.brief_errors import error_with_remedy
 from sidecar.text.frozen import stored
 
-# An older CLI fails on a value that it does not know.
-_RELEASED_NOTICES = {
+# The dashboard has no label for these notices on a call. The story's own ``notices`` have them unchanged.
+_CALL_NOTICES = {
     job_pb2.CALL_NOTICE_IN_TRANSACTION: job_pb2.CALL_NOTICE_STATE_NOT_RESTORED,
     job_pb2.CALL_NOTICE_LEFTOVER_PROCESS: job_pb2.CALL_NOTICE_UNSPECIFIED,
 }
@@ -55,7 +55,7 @@ def build_story(
     for attempt, call in reported:
         if attempt in by_number:
             by_number[attempt].calls.append(call)
-            by_number[attempt].calls[-1].notice = _RELEASED_NOTICES.get(call.notice, call.notice)
+            by_number[attempt].calls[-1].notice = _CALL_NOTICES.get(call.notice, call.notice)
     attempts = list(by_number.values())
     if attempts and occurrence.error and not attempts[-1].open:
         attempts[-1].detail = stored.without_command(occurrence.error)

@@ -1,6 +1,6 @@
 """Collects the warnings of ``tenure status`` and the dashboard.
 
-The sidecar sends this list in its overview. The CLI builds it itself only if it gets none, as from an older release.
+The sidecar sends this list in its overview. The CLI builds it itself only if it gets no overview.
 """
 
 from __future__ import annotations

@@ -73,16 +73,6 @@ def test_dev_group_help_describes_its_own_options(capsys: Out) -> None:
     assert "--no-agents only the sidecars start" in " ".join(capsys.readouterr().out.split())
 
 
-def test_page_command_is_hidden_alias_of_dashboard_command(capsys: Out) -> None:
-    assert run(["help", "--all"]) == 0
-    listed = [line.split()[0] for line in capsys.readouterr().out.splitlines() if line.strip()]
-    assert "dashboard" in listed and "page" not in listed
-    assert run(["dashboard", "--help"]) == 0
-    expected = capsys.readouterr().out.replace("tenure dashboard", "tenure page")
-    assert run(["page", "--help"]) == 0
-    assert capsys.readouterr().out == expected
-
-
 def test_options_before_command_apply_to_command(capsys: Out, tmp_path: Path) -> None:
     """Each names the socket that is asked, and so in the error."""
     missing = f"unix:{tmp_path}/s"
@@ -99,7 +89,7 @@ def test_command_name_is_found_after_options() -> None:
     assert find_command_name(["--tenant", "lock", "--json", "job", "ls"]) == "job"
     assert find_command_name(["-ojson", "--address=x", "lock", "x"]) == "lock"
     assert find_command_name(["--help"]) == ""
-    flags = {"--stale", "--json", "--version", "--help", "-h", "--install-completion", "--show-completion"}
+    flags = {"--stale", "--json", "--version", "--help", "-h", "--install-completion"}
     with click.Context(app) as context:
         assert {name for each in app.get_params(context) for name in each.opts} == {*OPTIONS_WITH_VALUE, *flags}
 
@@ -227,16 +217,11 @@ def test_completion_offers_commands_and_options(capsys: Out, monkeypatch: pytest
     assert asked("tenure job ls -o y") == ["yaml"]
 
 
-def test_completion_script_of_first_release_still_works(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in {
-        completion_scripts.SHELL_ENV: "complete_bash",
-        "COMP_WORDS": "tenure\njob\nsh",
-        "COMP_CWORD": "2",
-    }.items():
-        monkeypatch.setenv(name, value)
+def test_completion_without_a_command_line_prints_nothing(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(completion_scripts.SHELL_ENV, "complete_bash")
     monkeypatch.delenv(completion_scripts.LINE_ENV, raising=False)
-    assert run([]) == 0
-    assert capsys.readouterr().out == "show\n"
+    assert run([]) == 1
+    assert capsys.readouterr() == ("", "")
 
 
 def test_bash_completion_quotes_names() -> None:

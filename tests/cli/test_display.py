@@ -19,6 +19,7 @@ JOB = job_pb2.Job(tenant="acme", name="bill", spec=SPEC)
 
 def told(**fields: object) -> job_pb2.ExplainOccurrenceResponse:
     occurrence = job_pb2.Occurrence(tenant="acme", job="bill", due_wall_ms=DUE, first_due_wall_ms=DUE, count=1)
+    occurrence.may_have_started = True
     for name, value in fields.items():
         setattr(occurrence, name, value)
     return job_pb2.ExplainOccurrenceResponse(occurrences=[occurrence], job=JOB)
@@ -41,11 +42,13 @@ def test_a_time_before_the_job_existed_is_not_shown_as_due():
 
 
 def test_held_occurrence_shows_resolve_commands() -> None:
-    lines = story(told(state=job_pb2.OCCURRENCE_STATE_UNKNOWN, reason="holder_lost", held=True, attempt=2, sequence=4))
+    held = {"state": job_pb2.OCCURRENCE_STATE_UNKNOWN, "reason": "holder_lost", "held": True, "can_retry": True}
+    lines = story(told(**held, attempt=2, sequence=4))
     assert "acme/bill: held for review" in lines
     assert "due       2026-03-29 07:00:00Z (2026-03-29 09:00:00 +02:00 CEST)" in lines
     start = "tenure job resolve acme/bill 2026-03-29T07:00:00Z --sequence 4 --attempt 2 --as"
-    assert all(f"\n{start} {outcome} --reason '" in lines for outcome in ("succeeded", "failed", "retry"))
+    assert all(f"\n{start} {outcome} --reason '" in lines for outcome in ("succeeded", "failed"))
+    assert "\ntenure job retry acme/bill 2026-03-29T07:00:00Z --sequence 4 --reason '" in lines
 
 
 def test_consecutive_missed_occurrences_share_one_backfill() -> None:
@@ -100,7 +103,7 @@ def test_steps_show_their_date_only_when_it_changes():
 
 @pytest.mark.parametrize(("attempt", "advised"), [(0, True), (1, False)])
 def test_declaring_job_free_is_not_suggested_after_budget_stops_run(attempt, advised):
-    response = told(state=job_pb2.OCCURRENCE_STATE_PENDING, attempt=attempt)
+    response = told(state=job_pb2.OCCURRENCE_STATE_PENDING, attempt=attempt, waits_for_budget=True)
     response.occurrences[0].steps.add(wall_ms=DUE, what="over_budget")
     assert ("`free`" in story(response)) == advised
 

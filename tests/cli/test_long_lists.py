@@ -124,17 +124,6 @@ async def test_approvals_of_all_pages_are_listed(cluster: Cluster, monkeypatch: 
     assert "and 11 more: tenure approval ls --all-tenants" in await run(cluster, "status --all -o wide")
 
 
-async def test_approvals_cut_by_old_sidecar_are_counted(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(approvals, "LISTED_MAX", 2)
-    monkeypatch.setattr(pages.Page, "next_token", "")
-    await ask_for_approvals(cluster)
-    assert "and 13 more approvals, which this sidecar is too old to list" in await run(cluster, "approval ls")
-    async with tenure.connect(cluster[0].socket) as client:
-        assert len(await client.list_approvals()) == 2 and "13 more approvals are pending" in caplog.text
-
-
 @pytest.mark.gate
 async def test_fleet_kill_names_every_unacknowledged_run(cluster: Cluster) -> None:
     await apply(cluster.stubs(), *(definition(f"j{number}", "other") for number in range(60)))

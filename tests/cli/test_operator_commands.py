@@ -126,9 +126,8 @@ def test_an_upgrade_is_explained_and_finished(run: Run) -> None:
         )
 
 
-@pytest.mark.parametrize("name", ["dashboard", "page"])
-def test_the_dashboard_link_has_a_valid_access_token(run: Run, name: str) -> None:
-    printed = parsed(run(name, "--at", "http://127.0.0.1:1/", "--role", "viewer", "--for", "1m", "--json"))
+def test_the_dashboard_link_has_a_valid_access_token(run: Run) -> None:
+    printed = parsed(run("dashboard", "--at", "http://127.0.0.1:1/", "--role", "viewer", "--for", "1m", "--json"))
     assert printed["link"].startswith("http://127.0.0.1:1/#token=tenure_")
     roles = {token["name"]: token["role"] for token in parsed(run("auth", "token", "ls", "--json"))}
     assert roles[printed["token"]] == "ACCESS_ROLE_VIEWER"

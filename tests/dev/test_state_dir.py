@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import itertools
 import os
 import random
@@ -190,14 +189,6 @@ def test_later_keep_points_to_the_moved_data(tmp_path: Path) -> None:
         folder.close(keep=keep)
         command = shlex.split(folder.notice("tenure", ["--", "a b"])[-1].partition("run: ")[2])
         assert command == ["tenure", "dev", "--keep", "--state-dir", str(folder.root / "kept-2"), "--", "a b"]
-
-
-def test_running_older_release_keeps_its_directory(tmp_path: Path) -> None:
-    keep_as_older_release(tmp_path / "dev", "in use")
-    with (tmp_path / "dev.lock").open("w") as lock, pytest.raises(DevError, match="already runs"):
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        StateDir(tmp_path / "dev").open(keep=False)
-    assert read_data(tmp_path / "dev")
 
 
 def test_users_ignore_files_are_left_alone(tmp_path: Path) -> None:

@@ -14,13 +14,11 @@ from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
 from sidecar.core.kernel.identity import Role
-from sidecar.core.kernel.levels import LEVEL, Feature
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Rejected
 from sidecar.services.calls.access.redaction import for_caller
 from sidecar.services.stories import StoryReader
 from sidecar.story import cautions
-from sidecar.story.advice import advise
-from sidecar.text.frozen.older_sidecars import add_brief_forms
 from tests.core.job_world import DAY_MS, EPOCH_MS, WHO
 from tests.core.jobs.test_repeats import AT_MOST_ONCE, History
 
@@ -44,8 +42,7 @@ class Life(History):
         if rows := self.rows():
             self.created = row = chance.choice([each for each in rows if each.run] or rows)
             choices += [lambda: self.retry(repeat_at_most_once=True)]
-            if self.machine.level >= Feature.SAFE_REPEATS:
-                choices += [lambda: self.repeat(row.due_ms)] * 3
+            choices += [lambda: self.repeat(row.due_ms)] * 3
             if row.run:
                 choices += [self.complete, self.fail, self.fail, lambda: self.fail(not_now=True), self.doubt] * 2
         chance.choice(choices)()
@@ -97,12 +94,12 @@ class Seen(NamedTuple):
 
 
 @cache
-def observe(level, at_most_once):
+def observe(at_most_once):
     """Return each state that an occurrence has had, and whether the core demanded a confirmation then."""
     seen = {}
     for seed in range(SEEDS):
         chance = random.Random(seed)
-        life = Life(level, history_count=chance.choice((1, 5)), **AT_MOST_ONCE if at_most_once else {})
+        life = Life(LEVEL, history_count=chance.choice((1, 5)), **AT_MOST_ONCE if at_most_once else {})
         for _ in range(14):
             life.disturb(chance)
             for row in life.rows():
@@ -114,15 +111,14 @@ def observe(level, at_most_once):
     return list(seen.values())
 
 
-@pytest.mark.parametrize("level", [3, LEVEL])
-def test_shown_start_agrees_with_what_a_retry_demands(level):
+def test_shown_start_agrees_with_what_a_retry_demands():
     kinds = set()
-    for told, demanded in observe(level, at_most_once=True):
+    for told, demanded in observe(at_most_once=True):
         row = told.occurrence
         if not row.can_retry:
             continue
         # Here the core demands nothing, but the work must not be called unstarted.
-        is_unknown = row.reason == Why.RECORD_UNKNOWN or (level < Feature.SAFE_REPEATS and row.restored)
+        is_unknown = row.reason == Why.RECORD_UNKNOWN
         assert row.may_have_started == (demanded or is_unknown), row
         assert (cautions.AT_MOST_ONCE in cautions.list_warnings(row, told.job)) == row.may_have_started
         for action in (each for each in told.story.actions if each.HasField("retry_occurrence")):
@@ -131,17 +127,7 @@ def test_shown_start_agrees_with_what_a_retry_demands(level):
         assert is_called_unstarted == ("never started" in told.story.explanation)
         assert is_called_unstarted == (row.held and not row.may_have_started)
         kinds.add("own" if row.attempt else "restored" if row.restored else "other" if demanded else "none")
-    assert kinds == {"own", "restored", "none"} | ({"other"} if level == LEVEL else set())
-
-
-def test_absent_answer_never_reads_as_unstarted():
-    unstarted = [each.told for each in observe(LEVEL, at_most_once=True) if not each.told.occurrence.may_have_started]
-    assert any(each.occurrence.held for each in unstarted)
-    for told in unstarted:
-        row = job_pb2.Occurrence.FromString(told.occurrence.SerializeToString())
-        row.ClearField("may_have_started")
-        assert cautions.AT_MOST_ONCE in cautions.list_warnings(row, told.job)
-        assert advise(story_pb2.Story(), row, told.job).cause != story_pb2.CAUSE_NEVER_STARTED
+    assert kinds == {"own", "restored", "none", "other"}
 
 
 def reword(message):
@@ -160,11 +146,11 @@ def reword(message):
 def summarize(told, story):
     texts = {"explanation": story.explanation, "brief_explanation": story.brief_explanation}
     response = job_pb2.ExplainOccurrenceResponse(occurrences=[told.occurrence], job=told.job, **texts)
-    return "\n".join(explanation_lines(response, [add_brief_forms(story)], "t/j", 0)).lower()
+    return "\n".join(explanation_lines(response, [story], "t/j", 0)).lower()
 
 
 def test_rewording_changes_nothing_else_in_a_summary():
-    for told, _ in observe(LEVEL, at_most_once=False):
+    for told, _ in observe(at_most_once=False):
         story = story_pb2.Story.FromString(told.story.SerializeToString())
         reword(story)
         assert story != told.story and summarize(told, story) == summarize(told, told.story)

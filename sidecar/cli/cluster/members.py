@@ -8,7 +8,7 @@ import time
 from dataclasses import dataclass
 from typing import Annotated
 
-from sidecar.cli.cluster.status import get_status, print_peer_problems
+from sidecar.cli.cluster.status import get_membership, print_peer_problems
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
@@ -78,18 +78,10 @@ def _print_change(target: Target, done: cluster_pb2.ChangeMemberResponse, what: 
         print(f"WARNING   {warning}")
 
 
-async def _fetch_membership(target: Target) -> cluster_pb2.GetStatusResponse:
-    now = await get_status(target)
-    if not now.members:
-        message = f"{now.node_id} runs release {now.version}, in which members cannot change"
-        raise CliError(message, reason="NOT_UPGRADED", todo="'tenure status' lists its peers")
-    return now
-
-
 @calling
 async def members(target: Target) -> None:
     """List the members that this node knows. Works without a quorum."""
-    now = await _fetch_membership(target)
+    now = await get_membership(target)
     connected = {peer.node_id: "yes, NOT READY" if peer.problem else "yes" for peer in now.peers if peer.connected}
     connected[now.node_id] = "this node"
     rows = []
@@ -158,7 +150,7 @@ async def replace(
         move = f"tenure cluster move {display.quote(old)} {display.quote(at)} --reason '...'{target.connection_flags}"
         todo = f"to keep the id, start it with an empty data directory and without bootstrap, and run:\n{move}"
         raise UsageError("the new node needs an id of its own", todo=todo)
-    now = await _fetch_membership(target)
+    now = await get_membership(target)
     nodes = [member.node_id for member in now.members]
     if old not in nodes:
         message = f"there is no node {old} in this cluster. The members are {', '.join(nodes)}"

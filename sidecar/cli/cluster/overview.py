@@ -100,7 +100,7 @@ def _print_deferred(target: Target, now: overview_pb2.GetOverviewResponse) -> No
         waits = ((f"{job.tenant}/{job.name}", display.wall(job.postponed_until_wall_ms), job.postponed_by)
                  for job in now.postponed[:ROWS_MAX])  # fmt: skip
         target.print_table(("job", "until", "why"), waits)
-        _print_rest(now.postponed_total or len(now.postponed))
+        _print_rest(now.postponed_total)
 
 
 def _print_exhausted_budgets(target: Target, now: overview_pb2.GetOverviewResponse, flags: str) -> None:
@@ -126,7 +126,7 @@ def _print_switches(target: Target, now: overview_pb2.GetOverviewResponse, flags
         since = display.wall(switch.set_wall_ms)
         rows.append((switch.switch_id, mode, scope, author, switch.reason, since, switch.suppressed))
     target.print_table(("switch", "mode", "scope", "by", "why", "since", "skipped"), rows, extra=("skipped",))
-    _print_rest(now.switches_total or len(now.switches), f": tenure switch ls{flags}")
+    _print_rest(now.switches_total, f": tenure switch ls{flags}")
 
 
 def _print_tenants(target: Target, now: overview_pb2.GetOverviewResponse) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 from sidecar.cli.cluster.totals import ENTRIES_MAX, fetch_overview, show_totals
-from sidecar.cli.terminal import calls, output
+from sidecar.cli.terminal import calls, old_clusters, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import CliError
@@ -24,6 +24,14 @@ if TYPE_CHECKING:
 async def get_status(target: Target) -> cluster_pb2.GetStatusResponse:
     response: cluster_pb2.GetStatusResponse = await calls.send(target, cluster_pb2.GetStatusRequest(), ready=False)
     return response
+
+
+async def get_membership(target: Target) -> cluster_pb2.GetStatusResponse:
+    """Return a status with the members and their feature levels. Release 0.1.0 reports neither, even for an upgrade."""
+    now = await get_status(target)
+    if not now.HasField("feature_level"):
+        raise old_clusters.too_old(now)
+    return now
 
 
 @calling
@@ -53,7 +61,7 @@ async def status(
     overview = await fetch_overview(target)
     if target.json:
         document = calls.as_dict(now)
-        if overview is not None and overview.HasField("verdict"):
+        if overview is not None:
             document["verdict"] = calls.as_dict(overview.verdict)
         if overview is not None and overview.HasField("doubtful_successes"):
             document["doubtful_successes"] = calls.as_dict(overview.doubtful_successes)
@@ -97,9 +105,8 @@ def _print_node_status(now: cluster_pb2.GetStatusResponse) -> None:
     counts = ", ".join(display.pluralize(getattr(now, f"{noun}s"), noun) for noun in ("session", "lease", "record"))
     output.line(f"state     {counts}, revision {now.revision}")
     print_work(now)
-    if now.HasField("feature_level"):
-        output.line(f"releases  {format_releases(now)}; feature level {now.feature_level.level}")
-        output.line(f"rollback  {now.way_back}")
+    output.line(f"releases  {format_releases(now)}; feature level {now.feature_level.level}")
+    output.line(f"rollback  {now.way_back}")
     output.line(
         f"process   version {now.version}, up {rounded_duration(now.uptime_ms)}, wall clock {display.wall(now.wall_ms)}"
     )
@@ -114,7 +121,7 @@ def _peer_row(peer: cluster_pb2.PeerStatus, *, leads: bool) -> tuple[object, ...
 
 
 def format_releases(now: cluster_pb2.GetStatusResponse) -> str:
-    """Return ``0.2.0 on all 3 nodes``, or each node's release if they differ."""
+    """Return ``0.9.0 on all 3 nodes``, or each node's release if they differ."""
     releases = {voter.release for voter in now.voters}
     has_unknown_release = "" in releases
     if len(releases) == 1 and not has_unknown_release:

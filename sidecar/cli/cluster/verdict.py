@@ -71,7 +71,7 @@ def _describe_switches(target: Target, now: overview_pb2.GetOverviewResponse) ->
     """Yield entries for the active switches, except for an automatic pause that is listed as a problem."""
     shell = target.shell
     if len(now.switches) > SWITCHES_MAX:
-        sentence = f"{now.switches_total or len(now.switches)} switches are stopping work."
+        sentence = f"{now.switches_total} switches are stopping work."
         yield overview_pb2.Problem(sentence=sentence, actions=[look(shell.command("switch ls"))])
         return
 
@@ -89,20 +89,20 @@ def _describe_switches(target: Target, now: overview_pb2.GetOverviewResponse) ->
 
 def _count(now: overview_pb2.GetOverviewResponse) -> str:
     counts = {"node": len(now.nodes), "agent": sum(team.agents for team in now.teams), "job": now.jobs_total}
-    deferred = f" ({now.postponed_total or len(now.postponed)} deferred)" if now.postponed else ""
+    deferred = f" ({now.postponed_total} deferred)" if now.postponed else ""
     return ", ".join(display.pluralize(count, noun) for noun, count in counts.items()) + deferred
 
 
 def _describe_leaders(target: Target, now: overview_pb2.GetOverviewResponse) -> Iterator[str]:
-    leases = now.leaders if now.HasField("verdict") else [each for each in now.leases if each.HasField("election")]
-    for lease in leases:
+    for lease in now.leaders:
         name = f"{lease.tenant}/{lease.name}" if target.tenant_flag(lease.tenant) else lease.name
         for holder in lease.holders:
             process = f"pid {holder.pid}" if holder.pid else f"session {holder.session_id}"
             state = "is stopping in" if holder.killed_by else "is led by"
             yield f"{name} {state} {holder.agent or 'an agent'} on {holder.host or 'an unknown host'} ({process})."
-    if now.leaders_total > len(leases):
-        yield f"and {now.leaders_total - len(leases)} more: tenure lease ls --all-tenants{target.connection_flags}"
+    if now.leaders_total > len(now.leaders):
+        rest = now.leaders_total - len(now.leaders)
+        yield f"and {rest} more: tenure lease ls --all-tenants{target.connection_flags}"
 
 
 def format_total(total: int) -> str:
@@ -111,6 +111,5 @@ def format_total(total: int) -> str:
 
 def format_warnings(status: cluster_pb2.GetStatusResponse, now: overview_pb2.GetOverviewResponse | None) -> list[str]:
     """Return a line for each warning. ``status`` is used only if there is no overview."""
-    now = now or overview_pb2.GetOverviewResponse(status=status)
-    found = now.verdict.warnings if now.HasField("verdict") else list_warnings(now.status, now.nodes, now.limits)
+    found = list_warnings(status, (), ()) if now is None else now.verdict.warnings
     return [f"WARNING   {warning}" for warning in found]

@@ -60,10 +60,10 @@ async def fetch_held(target: Target, channel: Channel, jobs: Selection, limit: i
 
     found = await fetch_occurrences(target, channel, jobs, job_pb2.ListOccurrencesRequest(held_only=True), limit)
     for each in found:
-        # ListOccurrences returns only the first few doubts of each occurrence, and none before release 0.5.0.
+        # ListOccurrences returns only the first few doubts of each occurrence.
         if len(each.progress.entries) < each.progress.effects_in_doubt:
             await _load_all_doubts(target, channel, each)
-        # An older sidecar states no cause, so derive it.
+        # A newer sidecar may state a cause that this release does not know.
         for entry in each.progress.entries:
             entry.doubt_cause = cause_of(entry)
     return found

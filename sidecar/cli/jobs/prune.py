@@ -11,10 +11,9 @@ from sidecar.cli import limits
 from sidecar.cli.jobs import budget_changes
 from sidecar.cli.jobs.commands import source_label
 from sidecar.cli.jobs.explain import lacks_definer
-from sidecar.cli.terminal import calls, output, prompts
+from sidecar.cli.terminal import calls, failures, output, prompts
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Option
-from sidecar.cli.terminal.dry_runs import DryRuns, reason_of
 from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.job_helpers import DryRun
 from sidecar.cli.terminal.options import Actor
@@ -178,14 +177,14 @@ def _build_limit_requests(removed: _Removed, actor: str) -> list[limit_pb2.SetLi
 
 async def _check_deletion(target: Target, channel: Channel, removed: _Removed, actor: str) -> None:
     """Send each deletion as a dry run, and raise the first rejection."""
-    dry_runs = DryRuns(target, channel)
     for request in (*_build_limit_requests(removed, actor), *_build_job_requests(removed, actor)):
-        await dry_runs.send(request)
+        await calls.send_dry_run(target, request, channel)
     for budget in removed.budgets:
         try:
-            await dry_runs.send(budget_changes.build_request(budget, actor, removed.reason))
+            await calls.send_dry_run(target, budget_changes.build_request(budget, actor, removed.reason), channel)
         except Exception as error:
-            if reason_of(error) != "BUDGET_IN_USE":
+            failure = failures.explain(error)
+            if failure is None or failure.reason != "BUDGET_IN_USE":
                 raise
             # The dry run has deleted nothing, so the budget's users may all be part of this prune.
             await reject_if_still_used(target, channel, budget, removed.jobs, removed.budgets)

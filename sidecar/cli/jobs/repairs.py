@@ -87,7 +87,7 @@ async def _find_latest(
 
 def _is_unrepaired(occurrence: job_pb2.Occurrence, *, last_success_ms: int) -> bool:
     if occurrence.held:
-        return facts.may_have_started(occurrence)
+        return occurrence.may_have_started
     # If another occurrence of its due time has made the effects, the warning names that one.
     may_have_own_effects = occurrence.attempt or occurrence.restored
     if not may_have_own_effects:

@@ -15,7 +15,6 @@ async def wake_one(
     """Wake the occurrence, and print what that means in the state in which it was read."""
     request = retry_batch.build_request(template, occurrence, dry_run=template.dry_run)
     request.wake = True
-    request.attempt = -1  # No sidecar accepts that in a plain retry.
     response = await calls.send(target, request, channel)
 
     effect = f"is {job_helpers.format_outcome(occurrence)}, so a wake changes nothing"

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from sidecar.cli.terminal import calls
+from sidecar.cli.terminal import calls, old_clusters
 from sidecar.cli.terminal.failures import UNREACHABLE, CliError
 from sidecar.cli.terminal.stubs import cluster_pb2
 from sidecar.cli.terminal.target import NOTICE_AFTER_S, Target
@@ -21,6 +21,7 @@ async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenur
     """Call ``connect`` until it succeeds, and print one notice meanwhile. Raise the errors that waiting cannot cure."""
     from tenure._base.errors import ConnectError
     from tenure._session.connection import addresses
+    from tenure._session.connection.level_check import is_too_old
 
     # Calling ``connect`` only validates the options. The connection starts when the result is awaited.
     connecting = connect()
@@ -37,6 +38,7 @@ async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenur
         target.print_notice(f"tenure: waiting for the sidecar at {target.address} and its cluster to start: {why}")
 
     notice = asyncio.create_task(print_notice())
+    has_reported_level = False
     try:
         while True:
             found = await probe() if sockets_only else []
@@ -51,6 +53,10 @@ async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenur
                 dropped_by_port = error.reason == "DISCONNECTED" and not sockets_only
                 if error.reason == "PROTOCOL" or dropped_by_port:
                     raise
+                # Keep waiting, because an upgrade raises the level.
+                if is_too_old(error) and not has_reported_level:
+                    has_reported_level = True
+                    target.print_notice(f"tenure: waiting: {error.message}")
             connecting = connect()
     finally:
         notice.cancel()
@@ -64,7 +70,11 @@ async def raise_if_not_ready(target: Target, outcome: str) -> None:
     try:
         async with asyncio.timeout(STATUS_TIMEOUT_S):
             status = await calls.send(target, cluster_pb2.GetStatusRequest(), ready=False)
-    except (TimeoutError, CliError, TenureError, grpc.RpcError):
+    except CliError as error:
+        if error.reason == old_clusters.REASON:
+            raise
+        return
+    except (TimeoutError, TenureError, grpc.RpcError):
         return
     if status.ready:
         return

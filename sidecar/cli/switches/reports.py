@@ -106,9 +106,6 @@ def resumed_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
         total = "in total, " if cancelled else ""
         lines.append(f"  {total}{_count(suppressed, 'occurrence', 'was', 'were')} skipped, and will not be caught up")
 
-    if not responses[0].HasField("continued"):  # the cluster is too old to support 'tenure job retry'
-        advice = "  a backfill runs scheduled occurrences ('tenure job backfill --help'); repeat any triggers"
-        return [*lines, advice] if suppressed else lines
     if suppressed or cancelled:
         when = f" after {wider} has ended" if wider else ""
         lines += _retry_lines(target, scope, switches, f"to run those that are still in the history{when}")

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from sidecar.cli.terminal import calls, failures, output, prompts
-from sidecar.cli.terminal.dry_runs import DryRuns
 from sidecar.cli.terminal.failures import REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError
 from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.patterns import Selection
@@ -105,10 +104,9 @@ class Batch:
 
     async def check(self) -> None:
         """Send the active requests as dry runs, and record only their rejections."""
-        dry_runs = DryRuns(self.target, self.channel)
 
         async def call(target: Target, request: Any, channel: Channel) -> None:
-            await dry_runs.send(request)
+            await calls.send_dry_run(target, request, channel)
 
         await self.send(call)
 

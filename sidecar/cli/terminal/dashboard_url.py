@@ -27,9 +27,7 @@ async def find_dashboard(target: Target, at: str) -> str:
     node = status.node_id
     dashboard = status.dashboard
     todo = "pass --at with the URL at which your browser reaches the dashboard"
-    if not status.HasField("dashboard"):
-        why = f"{node} runs release {status.version}, which does not report its dashboard's address"
-    elif not dashboard.url:
+    if not dashboard.url:
         why = f"the dashboard of {node} has no usable address: {dashboard.problem}"
         todo = "correct that and restart the sidecar, or pass --at with the URL of a dashboard that works"
     elif not dashboard.caller_is_local:

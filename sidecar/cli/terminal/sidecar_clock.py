@@ -22,8 +22,7 @@ async def adopt(target: Target, channel: Channel) -> None:
     # Keep the local clock. If the sidecar is unreachable, the command's next call fails too and reports the error.
     except grpc.RpcError:
         return
-    if status.wall_ms:
-        _offset_ms.set(status.wall_ms - times.now_ms())
+    _offset_ms.set(status.wall_ms - times.now_ms())
 
 
 def now_ms() -> int:

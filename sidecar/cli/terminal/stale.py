@@ -129,8 +129,8 @@ async def _read_locally(target: Target, fallback: _Fallback, channel: grpc.aio.C
     # If the status includes the age of the state, ``call`` announces it, and ``_announce`` below does nothing.
     status = await call(target, channel, cluster_pb2.GetStatusRequest())
     response = await find_rpc(channel, local)(local, timeout=target.timeout)
-    # The status may lack the age of the state, because the sidecar is older or has only just lost its majority. In that
-    # case, take the age from the read's response.
+    # The status may lack the age of the state, because the sidecar has only just lost its majority. In that case,
+    # take the age from the read's response.
     age_ms = response.read.staleness_ms if hasattr(response, "read") else _UNKNOWN_AGE_MS
     _announce(target, fallback, status.node_id, cluster_pb2.StaleState(age_ms=age_ms))
     return response

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from sidecar.cli.terminal import output
+from sidecar.cli.terminal import old_clusters, output
 from sidecar.cli.terminal.commands import Option
 from sidecar.cli.terminal.failures import UNREACHABLE, CliError, UsageError
 from sidecar.cli.terminal.options import (
@@ -128,6 +128,8 @@ class Target:
 
         With several addresses, use the first sidecar that is ready, or the first that listens if none is ready. Pass
         ``ready=False`` to skip the readiness check, for commands that inspect one particular sidecar.
+
+        Raise CliError if the cluster is too old for the current command (see old_clusters.py).
         """
         from tenure._session.connection import addresses
 
@@ -143,6 +145,7 @@ class Target:
         async with addresses.open_channel(chosen, credentials) as opened:
             with self.notice_if_slow(str(chosen), self.timeout):
                 await self._wait_until_connected(opened, str(chosen))
+            await old_clusters.check(opened, self.timeout)
             yield opened
 
     async def _choose_address(

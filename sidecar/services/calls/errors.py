@@ -167,7 +167,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.BUDGET_IN_USE: _row(Code.FAILED_PRECONDITION, "A job or another budget refers to this budget. Remove that reference first."),
     Reason.BUDGETS_FULL: _row(Code.RESOURCE_EXHAUSTED, "There are as many budgets as `limits_jobs_max` or the tenant's quota of jobs allows. Raise that, or remove some.", retry_ms=5_000),
     Reason.APPROVAL_NOT_FOUND: _row(Code.NOT_FOUND, "The approval is not open. `tenure approval ls` lists the open ones."),
-    Reason.OCCURRENCE_NOT_RETRYABLE: _row(Code.FAILED_PRECONDITION, "The occurrence cannot be continued. The fact `cause` is one of: state, feature_level, range, records_gone, superseded, forgotten, effect_in_doubt, earlier_restore, at_most_once, no_step, checkpoint."),
+    Reason.OCCURRENCE_NOT_RETRYABLE: _row(Code.FAILED_PRECONDITION, "The occurrence cannot be continued. The fact `cause` is one of: state, range, records_gone, superseded, forgotten, effect_in_doubt, earlier_restore, at_most_once, no_step, checkpoint."),
     Reason.OCCURRENCE_PROTECTED: _row(Code.PERMISSION_DENIED, "Ask an operator. Agents may retry only failed and missed occurrences."),
     Reason.APPROVAL_TARGET_MISMATCH: _row(Code.FAILED_PRECONDITION, "The job has another `approval.notify`. `tenure job show JOB` prints it."),
     Reason.APPROVAL_PROTECTED: _row(Code.PERMISSION_DENIED, "Ask an operator to delete a job that needs approvals. Ask an operator of all tenants to exceed a budget of the fleet."),
@@ -182,7 +182,7 @@ FAILURES: Mapping[Failure, ErrorRow] = {
     Failure.DEADLINE: _row(Code.UNAVAILABLE, "The deadline passed before the request was sent to the cluster.", retry_ms=100),
     Failure.TOO_LARGE: _row(Code.INVALID_ARGUMENT, "The request does not fit into one Raft log entry (`entry_bytes_max`)."),
     Failure.OUTCOME_UNKNOWN: _row(Code.DEADLINE_EXCEEDED, "The deadline passed or the leader changed before the outcome was known, so the request may have been applied. Retry with the same request id to get the outcome.", definite=False),
-    Failure.NOT_ENABLED: _row(Code.FAILED_PRECONDITION, "The cluster is being upgraded, and some nodes do not support this request yet; the message names them. Nothing was done. Upgrade those nodes, then try again."),
+    Failure.NOT_ENABLED: _row(Code.FAILED_PRECONDITION, "The cluster is being upgraded, and some nodes do not support this request yet; the message names them. Nothing was done. Upgrade those nodes, then try again. The clients and the command line also report this for a cluster below feature level 9."),
     Failure.STOPPING: _row(Code.UNAVAILABLE, "The sidecar is shutting down. Use another sidecar.", retry_ms=1_000),
 }
 
@@ -232,8 +232,7 @@ def _explain_limit(message: str, facts: Mapping[str, str]) -> str:
     message = message.replace(f"the limit {name} of", "the limit of")
     if name in Limits.__struct_fields__:
         return f"{message}. To allow more, raise the setting limits_{name} on every node"
-    until = " until the cluster's upgrade is finished" if name == "budgets_max" else ""
-    return f"{message}. This limit is fixed{until}, so remove those that are unused"
+    return f"{message}. This limit is fixed, so remove those that are unused"
 
 
 def error_from_failure(failure: Failed) -> ApiError:

@@ -32,6 +32,6 @@ def cause_of(record: Record) -> job_pb2.DoubtCause.ValueType:
         return job_pb2.DOUBT_CAUSE_CHANGED_CALL
     if record.error == UNRECORDED:
         return job_pb2.DOUBT_CAUSE_RESTORED
-    # Below feature level 5, ``orphaned`` is never set. A lost agent then shows only in that it has reported no error.
+    # A record from below feature level 5 lacks ``orphaned``. A lost agent then shows only in the missing error.
     agent_was_lost = record.orphaned or not record.error
     return job_pb2.DOUBT_CAUSE_AGENT_LOST if agent_was_lost else job_pb2.DOUBT_CAUSE_ERROR

@@ -37,8 +37,8 @@ PASSED_OVER_MAX = 1_000
 _BAD_STATES = (OccurrenceState.FAILED, OccurrenceState.UNKNOWN, OccurrenceState.MISSED)
 # These states do not indicate whether a job is healthy.
 _NEUTRAL_STATES = (OccurrenceState.SKIPPED, OccurrenceState.CANCELLED)
-# A blocked job is reported with the condition "late". A separate condition would break clients of earlier releases,
-# which cannot print a condition that they do not know.
+# A blocked job is reported with the condition "late". A separate condition would break the command line of an
+# earlier release, which cannot print a condition that it does not know.
 _LATE = JobCondition.JOB_CONDITION_LATE
 _LEAST_TROUBLE = JobCondition.JOB_CONDITION_UNSERVED
 # Both clients report these words. Such a deferral may never end, and a trigger would be held only after a month.

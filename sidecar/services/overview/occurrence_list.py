@@ -96,7 +96,7 @@ class _Query:
         self._by_time = request.newest_first
         self._notable = request.omit_plain_successes or self._state not in (None, OccurrenceState.SUCCEEDED)
         self._keys: dict[tuple[str, str], Record] = {}  # the records of the whole key, by tenant and job
-        # Unused filters are left out, so that nodes of earlier releases accept the same page tokens.
+        # Unused filters are left out, so that nodes of the previous release accept the same page tokens.
         self.scope = [self._job, str(request.state), str(self._held_only)]
         if self._prefix or self._since_ms:
             self.scope += [self._prefix, str(self._since_ms)]

@@ -305,7 +305,8 @@ class Overviews(Resource):
         answer.problems.extend(list_problems(answer, Shell()))
         for job in answer.jobs:
             if job.cause and request.search == f"{job.tenant}/{job.name}":
-                job.problem.CopyFrom(describe_group(overview_pb2.JobGroup(count=1, example=job), Shell()))
+                alone = overview_pb2.JobGroup(count=1, example=job, sentence=f"{request.search}: {job.explanation}.")
+                job.problem.CopyFrom(describe_group(alone, Shell()))
         answer.verdict.problems = count_problems(answer.attention, groups, len(sick))
         answer.verdict.warnings.extend(list_warnings(answer.status, nodes, answer.limits))
         return answer

@@ -12,12 +12,7 @@ const HOUR = 3_600_000;
 export const stopButton = (job, reload, subject = fullName(job)) =>
   canAct() && !job.switchId && job.revision && button("Stop…", () => stop(job, reload), subject);
 
-// From feature level 3 on, triggered, backfilled, retried and one-shot work stays queued through a pause or a drain.
-const keepsAcceptedWork = (status) => (status.featureLevel?.level ?? 0) >= 3;
-
-function describeQueuedWork(mode, status) {
-  if (!keepsAcceptedWork(status))
-    return "Occurrences that have not started are skipped, including triggered ones and their payloads.";
+function describeQueuedWork(mode) {
   if (mode === "KILL")
     return "All queued work is cancelled, including triggered and one-shot work. Resuming does not run it, but you can then retry it.";
   return "Triggered, backfilled, retried and one-shot work stays queued, and starts when you resume. Other occurrences that have not started are skipped.";
@@ -31,10 +26,7 @@ const MODES = {
 
 // Open the dialog that stops a job. If `job` is null, the user chooses a tenant or the whole fleet.
 export async function stop(job, reload) {
-  const { teams = [], status } = await call("OverviewService.GetOverview", {
-    tenant: job?.tenant ?? "",
-    omitTroubled: true,
-  });
+  const { teams = [] } = await call("OverviewService.GetOverview", { tenant: job?.tenant ?? "" });
   const scopes = {
     "": "The whole fleet",
     ...Object.fromEntries(teams.map((team) => [team.tenant, `All jobs of ${team.tenant}`])),
@@ -59,7 +51,7 @@ export async function stop(job, reload) {
           : "Leaders continue, but no standby takes over. Plain leases are still granted.";
       return [
         `${pluralize(activeRuns, "active run")} will ${mode === "KILL" ? "be interrupted" : "continue"}.`,
-        `${queueSize}${describeQueuedWork(mode, status)}`,
+        `${queueSize}${describeQueuedWork(mode)}`,
         job ? await nextDue(job) : effectOnLeaders,
         "Recurring occurrences that become due in the meantime are skipped, and you can backfill them later. New triggers are rejected.",
       ];
@@ -83,7 +75,7 @@ const kill = ({ tenant, name }, by) =>
   setSwitch({ ...by, scope: "SWITCH_SCOPE_JOB", tenant, job: name, mode: "SWITCH_MODE_KILL" });
 
 async function countTenantRuns(tenant) {
-  const { teams = [] } = await call("OverviewService.GetOverview", { tenant, omitTroubled: true });
+  const { teams = [] } = await call("OverviewService.GetOverview", { tenant });
   return teams.reduce((sum, team) => sum + Number(team.runs ?? 0), 0);
 }
 

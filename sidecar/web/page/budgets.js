@@ -69,7 +69,7 @@ function runsOutAt(use) {
 
 export async function load(search = "") {
   const [overview, listed, named] = await Promise.all([
-    call("OverviewService.GetOverview", { omitTroubled: true, pageSize: 1 }),
+    call("OverviewService.GetOverview", { pageSize: 1 }),
     call("BudgetService.ListBudgets", { pageSize: LISTED_MAX }),
     search ? findBudgets(search) : [],
   ]);
@@ -91,7 +91,7 @@ async function listBudgets(request) {
   try {
     return (await call("BudgetService.ListBudgets", request)).budgets ?? [];
   } catch (error) {
-    if (error.status === 400) return []; // No budget can have this name, or an older node cannot search.
+    if (error.status === 400) return []; // No budget can have this name.
     throw error;
   }
 }

@@ -60,7 +60,7 @@ async function loadJob(tenant, name) {
     call("JobService.ListJobRevisions", of),
     listAll("JobService.ListRuns", { tenant, job: name }, "runs"),
     call("JobService.PreviewJob", { ...of, count: 3 }),
-    call("OverviewService.GetOverview", { tenant, search: `${tenant}/${name}`, pageSize: 50, omitTroubled: true }),
+    call("OverviewService.GetOverview", { tenant, search: `${tenant}/${name}`, pageSize: 50 }),
     call("ApprovalService.ListApprovals", { tenant, job: name }),
     listAll("JobService.ListOccurrences", { tenant, job: name, heldOnly: true }, "occurrences"),
   ]);

@@ -18,7 +18,7 @@ export async function load(filter, search = "", pageToken = "") {
   filter ||= "all";
   const conditions = FILTERS.find(({ id }) => id === filter)?.conditions.map((name) => `JOB_CONDITION_${name}`);
   const groupId = conditions ? "" : filter;
-  const request = { search, conditions, groupId, pageToken, pageSize: PAGE_SIZE, omitTroubled: true };
+  const request = { search, conditions, groupId, pageToken, pageSize: PAGE_SIZE };
   return { ...(await call("OverviewService.GetOverview", request)), filter, groupId, search, pageToken };
 }
 

@@ -28,7 +28,7 @@ import { withoutHidden } from "./reasons.js";
 import { timeline } from "./timeline.js";
 import { now as clock, renderTime } from "./units.js";
 
-export const load = () => call("OverviewService.GetOverview", { omitTroubled: true, pageSize: 1 });
+export const load = () => call("OverviewService.GetOverview", { pageSize: 1 });
 
 const describeProblems = (count) => `${pluralize(count, "problem")} ${count === 1 ? "needs" : "need"} attention`;
 
@@ -42,8 +42,6 @@ function headline(now, problems, jobs) {
 }
 
 export function show(now, reload) {
-  // During an upgrade, a proxy can pass the call to an older node, which sends no verdict.
-  now.verdict ??= { problems: now.attention?.length, warnings: now.status.warnings };
   const problems = Number(now.verdict.problems ?? 0);
   const pending = Number(now.approvalsTotal ?? 0);
   const total = (now.teams ?? []).reduce((sum, team) => sum + Number(team.jobs ?? 0), 0);

@@ -16,8 +16,6 @@ const CHECKED_MAX = 100;
 const SHOWN_MAX = 3;
 
 const describeKept = (which) => `keys, payload and checkpoint. ${which} steps and completed effects are not repeated.`;
-// An older sidecar sends no answer, and unknown work may have started.
-const mayHaveStarted = (row) => row.mayHaveStarted ?? true;
 const identify = ({ tenant, job, dueWallMs, sequence, attempt = 0 }) => ({ tenant, job, dueWallMs, sequence, attempt });
 
 const isRejection = (error) => error instanceof ApiError && error.status < 500;
@@ -85,7 +83,7 @@ export async function retry(job, about, reload, fromStep) {
     return showNotice(
       `Cannot retry: ${row?.whyNoRetry ?? "the occurrence has been retried or removed in the meantime"}.`,
     );
-  const repeats = now.spec.delivery === "DELIVERY_AT_MOST_ONCE" && mayHaveStarted(row);
+  const repeats = now.spec.delivery === "DELIVERY_AT_MOST_ONCE" && row.mayHaveStarted;
   const request = { ...identify(row), dropFromStep: fromStep?.key, repeatAtMostOnce: repeats };
   confirmAction({
     question: `Retry ${fullName(job)}${fromStep ? ` from ${describe(fromStep)}` : ""}?`,
@@ -128,7 +126,7 @@ export async function retry(job, about, reload, fromStep) {
 export const listMembers = (group) =>
   listAll(
     "OverviewService.GetOverview",
-    { tenant: group.example.tenant, groupId: group.groupId, pageSize: 500, omitTroubled: true },
+    { tenant: group.example.tenant, groupId: group.groupId, pageSize: 500 },
     "jobs",
   );
 
@@ -162,7 +160,7 @@ async function listOccurrences(group) {
   const newestByKey = new Map(own.reverse().map((row) => [`${row.job}/${row.idempotencyKey}`, row]));
   return [...newestByKey.values()].map((row) => {
     const { atMostOnce, switchId } = jobs.get(row.job);
-    return { ...row, repeats: Boolean(atMostOnce) && mayHaveStarted(row), paused: Boolean(switchId) };
+    return { ...row, repeats: Boolean(atMostOnce && row.mayHaveStarted), paused: Boolean(switchId) };
   });
 }
 

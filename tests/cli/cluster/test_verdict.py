@@ -5,7 +5,6 @@ import re
 import pytest
 from tenure.v1 import job_pb2, overview_pb2, overview_pb2_grpc, session_pb2
 
-from sidecar.cli.cluster import status
 from sidecar.services.diagnoses import health
 from sidecar.services.overview import attention, groups, operations
 from tests.cli.cluster.scenes import CASES, EACH_SECOND, PARALLEL, paste
@@ -215,23 +214,6 @@ async def test_count_ignores_caps_and_filters(scene):
         with scene.patch.context() as viewer:
             viewer.setenv("TENURE_TOKEN", token.strip())
             assert count_in(await do("status")) == count
-
-
-@pytest.mark.gate
-async def test_older_sidecar_gets_the_same_output(scene):
-    async def fetch_older(target, fetch=status.fetch_overview):
-        now = await fetch(target)
-        now.ClearField("verdict")
-        now.ClearField("problems")
-        return now
-
-    await cause_five_problems(scene)
-    await scene.two_budgets()
-    scene.patch.setattr(groups, "GROUPS_MAX", 3)
-    scene.cluster[0].runtime.warnings.append(lambda: ["the disk is small"])
-    text = await do("status")
-    scene.patch.setattr(status, "fetch_overview", fetch_older)
-    assert await do("status") == text
 
 
 async def test_pending_approvals_get_a_line_and_are_no_problem(scene):

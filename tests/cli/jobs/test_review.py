@@ -94,9 +94,11 @@ def test_no_backfill_is_advised_while_sibling_occurrence_is_held() -> None:
 )  # fmt: skip
 def test_held_occurrence_gets_retry_and_give_up_commands(reason: str) -> None:
     response = held(reason)
+    response.occurrences[0].can_retry = True
     retry, give_up = commands(story(response))
     start = ["tenure", "job", "resolve", "acme/bill", "2026-03-29T07:00:00Z", "--attempt", "1", "--as"]
-    assert retry[:-1] == [*start, "retry", "--reason"] and give_up[:-1] == [*start, "failed", "--reason"]
+    assert retry[:-1] == ["tenure", "job", "retry", "acme/bill", "2026-03-29T07:00:00Z", "--reason"]
+    assert give_up[:-1] == [*start, "failed", "--reason"]
     assert "Warning" not in story(response)
     response.job.spec.delivery = job_pb2.DELIVERY_AT_MOST_ONCE
     assert cautions.AT_MOST_ONCE in story(response)

@@ -526,7 +526,7 @@ def test_explain_lists_killed_leftovers(run: Callable[..., Done], address: str, 
         text = run("explain", name, *form).stdout
         assert "sleep" in text and "--keep-background" in text, text
         assert "sleep 600" not in text and "worker.py" not in text, text
-        assert "LEFTOVER" not in text  # Older CLIs fail on that enum value.
+        assert "LEFTOVER" not in text  # A call has no such notice.
 
 
 def test_output_filter_is_no_leftover(run: Callable[..., Done], address: str, tmp_path: Path) -> None:

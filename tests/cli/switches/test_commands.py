@@ -6,10 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tenure.v1 import switch_pb2
 
-from sidecar.cli.switches import reports
-from sidecar.cli.terminal.target import Target
 from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import agent
 from tests.cli.console import Console
@@ -80,12 +77,6 @@ def test_resuming_job_reports_that_tenant_pause_still_applies(console: Console) 
     resumed = console.tenure("resume invoice --reason fixed")
     assert "1 occurrence stays queued under another switch" in resumed.text and "continue" not in resumed.text
     assert f"pause of tenant {console.tenant}" in console.paste(resumed.command("switch show")).text
-
-
-def test_resume_omits_retry_advice_on_old_cluster() -> None:
-    response = switch_pb2.ClearSwitchResponse(switch=switch_pb2.Switch(tenant="t", job="j", suppressed=2))
-    text = "\n".join(reports.cleared_lines(Target(), response))
-    assert "job retry" not in text and "repeat any triggers" in text
 
 
 STOPS = [f"{mode} --fleet{expiry}" for mode in ("pause", "drain", "kill") for expiry in (" --for 1h", "")]

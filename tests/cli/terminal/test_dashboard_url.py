@@ -8,13 +8,8 @@ import socket
 import urllib.request
 
 import pytest
-from tenure.v1 import cluster_pb2
 
 from sidecar.cli.app import run
-from sidecar.cli.terminal import calls
-from sidecar.cli.terminal.dashboard_url import find_dashboard
-from sidecar.cli.terminal.failures import CliError
-from sidecar.cli.terminal.target import Target
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.web.server import DashboardServer
@@ -78,15 +73,6 @@ def test_without_a_dashboard_no_secret_is_created(start, problem):
         assert (error["reason"], error["exit_status"]) == ("NO_DASHBOARD", 1) and problem in error["message"]
     assert tenure("auth token ls") == []
     assert tenure("dashboard --at https://tenure.example/")["link"].startswith("https://tenure.example/#token=")
-
-
-async def test_the_address_of_an_old_sidecar_is_not_guessed(monkeypatch):
-    async def send(*_):
-        return cluster_pb2.GetStatusResponse(node_id="n1", version="0.2.0")
-
-    monkeypatch.setattr(calls, "send", send)
-    with pytest.raises(CliError, match=r"n1 runs release 0\.2\.0"):
-        await find_dashboard(Target(), "")
 
 
 @pytest.mark.parametrize(

@@ -215,7 +215,7 @@ def test_dashboard_link_survives_a_killed_node(project: Path) -> None:
 
 
 def test_suspended_cluster_is_reported(project: Path) -> None:
-    pid = int((project / ".tenure/dev.lock").read_text())
+    pid = int((project / ".tenure/dev/.tenure-dev").read_text())
     os.kill(pid, signal.SIGSTOP)
     try:
         assert "'tenure dev' does not respond" in run(project, "tenure job ls --timeout 0.1", 4)[1]

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from sidecar.core.jobs.reasons import WaitCause
-from sidecar.core.jobs.specification import Retry
+from sidecar.core.jobs.specification import Overlap, Retry
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.services.diagnoses.explain import Explainer
 from sidecar.services.diagnoses.health import HealthCheck
@@ -13,6 +13,7 @@ from sidecar.services.overview.sentences import state_problem
 from sidecar.text.durations import utc
 from tests.core.job_world import EPOCH_MS
 from tests.core.jobs.fleet import Fleet
+from tests.core.jobs.test_repeats import History
 
 
 def explainer(fleet):
@@ -60,3 +61,12 @@ def test_work_behind_a_backoff_names_the_remedies(name, concurrent_max):
     status = state_problem(check.assess(job, [])[-1:])
     for text in (explainer(fleet).explain_occurrence(job, newest).brief, status):
         assert [text.count(each) for each in ("Permanent", "spare slot", "replica_backoff")] == [1, 1, 1], text
+
+
+def test_only_an_occurrence_without_a_slot_waits_for_one():
+    world = History(LEVEL, overlap=Overlap.ALLOW, concurrent_max=2)
+    explain = explainer(world)
+    for waits in (False, True):
+        world.trigger()
+        about = (world.machine.job("t", "j"), world.row)
+        assert explain.waits_for_slot(*about) == ("free slot" in explain.explain_occurrence(*about).full) == waits

@@ -52,13 +52,16 @@ async def test_each_cause_of_blocked_job_is_reported(cluster: Cluster) -> None:
         now = await overview_with(
             cluster, failed=1, automatic_pause=1, budget_missing=1, budget_exhausted=2, no_worker=1, no_free_slot=1
         )
-    assert [(list(group.names), group.summary) for group in now.groups] == [
-        (["dear", "dear-later"], "the budget lab is exhausted"),
-        (["flaky"], "failed with the same error"),
-        (["flaky"], "paused after repeated failures, with work queued"),
-        (["typo"], "the budget lba does not exist"),
-        (["gpu"], "no agent serves them and matches the selector gpu=yes"),
-        (["queued"], "no free slot: start more agents, or give them more slots"),
+    assert [(list(group.names), group.sentence) for group in now.groups] == [
+        (
+            ["dear", "dear-later"],
+            '2 jobs are blocked: the budget "lab" has 1,000 tokens left, and a run needs 2,000 tokens.',
+        ),
+        (["flaky"], "1 occurrence of other/flaky failed (broken)."),
+        (["flaky"], "Repeated failures have paused other/flaky, and work is queued."),
+        (["typo"], "Budget lba does not exist, so typo cannot run."),
+        (["gpu"], "No agent with gpu=yes serves gpu."),
+        (["queued"], "No agent has a free slot for queued."),
     ]
     assert "the selector requires 'yes'" in now.groups[4].example.explanation
     assert now.groups[5].example.otherwise.startswith("it is held for review in")

@@ -146,10 +146,3 @@ def test_key_that_a_hold_keeps_ends_the_warning():
     assert warn_of_shortened_keys(world.machine, "")
     world.wait(1_000)
     assert world.machine.record("t", "held") and not warn_of_shortened_keys(world.machine, "")
-
-
-def test_older_feature_level_warns_too():
-    world = World(c.Limits(records_max=4), level=6)
-    assert not warn_of_shortened_keys(world.machine, "")
-    begin(world, "a", keep_long=True)
-    assert warn_of_shortened_keys(world.machine, "")

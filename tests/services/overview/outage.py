@@ -63,7 +63,7 @@ async def overview_with(cluster: Cluster, **causes: int) -> overview_pb2.GetOver
     found = overview_pb2.GetOverviewResponse()
 
     async def matches() -> bool:
-        found.CopyFrom(await stub.GetOverview(overview_pb2.GetOverviewRequest(omit_troubled=True), timeout=DEADLINE_S))
+        found.CopyFrom(await stub.GetOverview(overview_pb2.GetOverviewRequest(), timeout=DEADLINE_S))
         return {each.cause: each.jobs for each in found.causes} == wanted
 
     await eventually(matches, what=f"an overview with {causes}")

@@ -32,14 +32,14 @@ async def test_jobs_with_same_cause_form_one_group(cluster: Cluster) -> None:
     same = {"disk": "the disk is full", "mail-eve": "the disk is full"}
     await fail_jobs(cluster, provider_errors(12) | named | same)
     now = await overview_with(cluster, failed=16)
-    assert [(group.count, group.job_prefix, group.prefix_is_exact) for group in now.groups] == [
-        (12, "digest-00", True),
-        (2, "", False),
-        (2, "mail-", False),
+    assert [(group.count, group.job_prefix) for group in now.groups] == [
+        (12, "digest-00"),
+        (2, ""),
+        (2, "mail-"),
     ]
     assert "APIError: 503" in now.groups[0].example.explanation
     members = await overview(cluster, group_id=now.groups[2].group_id)
-    assert [job.name for job in members.jobs] == list(named) and len(members.troubled) == 16
+    assert [job.name for job in members.jobs] == list(named) and members.troubled_total == 16
     assert not (await overview(cluster, group_id="gone")).jobs
 
 
@@ -49,4 +49,4 @@ async def test_many_distinct_errors_do_not_hide_other_causes(cluster: Cluster) -
     await apply(cluster.stubs(), definition("typo", budget="lab"), actor="ann")
     now = await overview_with(cluster, failed=GROUPS_MAX + 5, budget_missing=1)
     assert (len(now.groups), now.groups_total) == (GROUPS_MAX, GROUPS_MAX + 6)
-    assert now.groups[-1].summary == "the budget lab does not exist"
+    assert now.groups[-1].sentence == "Budget lab does not exist, so typo cannot run."

@@ -74,9 +74,9 @@ async def test_jobs_needing_attention_are_listed_by_severity(cluster: Cluster) -
 
         await eventually(seen, what="all conditions")
         now = await overview(cluster)
-        assert [job.name for job in now.troubled] == ["lost", "broken", "nobody"]
+        assert [group.example.name for group in now.groups] == ["lost", "broken", "nobody"]
         assert now.troubled_total == 3 and now.jobs_total == 6
-        broken = now.troubled[1]
+        broken = now.groups[1].example
         assert broken.owner == "billing" and "the ledger <answers> 503" in broken.explanation
         assert broken.since_wall_ms and list(broken.recent) == [job_pb2.OCCURRENCE_STATE_FAILED]
         assert [switch.job for switch in now.switches] == ["off"]
@@ -191,9 +191,7 @@ async def test_overview_shows_contended_leases_and_lost_agents(cluster: Cluster)
     waiting = [asyncio.create_task(acquire(stubs, each, "ledger", wait_ms=60_000)) for each in others]
 
     async def in_line() -> bool:
-        lines = [
-            (lease.name, lease.waiter_count, lease.holders[0].agent) for lease in (await overview(cluster)).waited_for
-        ]
+        lines = [(lease.name, lease.waiter_count, lease.holders[0].agent) for lease in (await overview(cluster)).leases]
         return lines == [("ledger", 2, "a0")]
 
     await eventually(in_line)

@@ -27,7 +27,7 @@ export async function load(tenant, ...name) {
   const request = { tenant, name: name.join("/"), consistency: "CONSISTENCY_LOCAL" };
   const { lease } = await call("LeaseService.GetLease", request);
   if (!lease.election?.problem) return { lease };
-  const now = await call("OverviewService.GetOverview", { tenant, pageSize: 1, omitTroubled: true });
+  const now = await call("OverviewService.GetOverview", { tenant, pageSize: 1 });
   const problems = now.problems?.filter((each) => each.kind === "election" && each.name === lease.name);
   return { lease, overview: { problems, troubledElections: now.troubledElections } };
 }
