@@ -131,7 +131,7 @@ export class Facts {
     for (const record of records.toSorted((a, b) => Number(a.begunMs - b.begunMs))) {
       this.effects.set(record.key, record);
       this.#effectsById.set(this.idOf(record.key), record);
-      if (clearsPath(record) && record.runToken > this.#clearedToken) this.#clearedToken = record.runToken;
+      if (record.cleared && record.runToken > this.#clearedToken) this.#clearedToken = record.runToken;
       if (record.placement?.keyDefinition) this.keyedNames.add(record.name);
     }
     // A deferral or a crash starts the next attempt despite a hold, and that attempt may not meet its cause.
@@ -167,7 +167,7 @@ export class Facts {
     const held = new Map(answers.filter((each) => each.cleared).map((each) => [each.call, each.token]));
     for (const [id, record] of this.#effectsById) {
       const hasStarted = !record.placement?.standsFor;
-      if (clearsPath(record) && !held.has(id)) held.set(id, Number(record.runToken) - Number(hasStarted));
+      if (record.cleared && !held.has(id)) held.set(id, Number(record.runToken) - Number(hasStarted));
     }
     this.#acceptedToken = BigInt(Math.max(-1, ...held.values()) + 1);
     if (this.#clearedToken > this.#acceptedToken) this.#clearedToken = this.#acceptedToken;
@@ -371,14 +371,9 @@ export function show({ name, detail }: Omit<Named, "key">): string {
   return detail ? `${name} (${detail})` : name;
 }
 
-function questionOf(record: Record): Question {
+export function questionOf(record: Record): Question {
   const found = record.placement?.wholePath && /[-/](merge|state)-\d+$/.exec(record.key);
   return found ? (found[1] as Question) : "path";
-}
-
-function clearsPath(record: Record): boolean {
-  // Accepting the hold of one call accepts no new path.
-  return record.cleared && questionOf(record) === "path";
 }
 
 function isOpenPathHold(record: Record): boolean {

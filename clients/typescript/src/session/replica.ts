@@ -146,6 +146,7 @@ export class Replica {
     while (!signal.aborted) {
       try {
         const session = await this.connection.session({ signal });
+        wasTooOld = false;
         if (!this.worker) {
           session.signal.addEventListener("abort", this.wake);
           const unsubscribe = session.subscribe((event) => {

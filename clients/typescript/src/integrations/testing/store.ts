@@ -14,6 +14,7 @@ import {
   RecordState,
 } from "../../base/generated/tenure/v1/dedup_pb.js";
 import type { GetStepRequest, Run as RunMessage, SaveStepRequest } from "../../base/generated/tenure/v1/job_pb.js";
+import { questionOf } from "../../durable/facts.js";
 import { PAGE_ITEMS_MAX } from "../../durable/read-ahead.js";
 
 type Step = { result?: Uint8Array; savedMs: bigint; position: bigint };
@@ -133,7 +134,7 @@ export class Store {
     record.rejected = false;
     record.resolved = true;
     // `cleared` means that the operator accepts the new path, so earlier effects need not be reached.
-    if (wholePath) record.cleared = state !== RecordState.FAILED;
+    if (wholePath) record.cleared = state !== RecordState.FAILED && questionOf(record) === "path";
     else if (standsFor && state === RecordState.RETRYABLE) record.cleared = given.newPath ?? false;
     // A hold that is completed without a result gets the result of the effect that it stands for.
     const earlier = [...this.#occurrences.values()].map((each) => each.effects.get(standsFor)).find(Boolean);

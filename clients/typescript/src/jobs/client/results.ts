@@ -22,6 +22,7 @@ import {
   OccurrenceState,
   ResultType,
 } from "../../base/generated/tenure/v1/job_pb.js";
+import { isTooOld } from "../../session/connection/failures.js";
 import type { Connection } from "../../session/connection/types.js";
 import { currentRun } from "../current.js";
 import { type Occurrence, toOccurrence } from "./listing.js";
@@ -91,7 +92,7 @@ export async function waitForResult(
     const response = await connection
       .unary(JobService.method.getOccurrence, { ...request, waitMs: BigInt(waitMs) }, limits)
       .catch((error) => {
-        if (!(error instanceof Unavailable)) throw error;
+        if (!(error instanceof Unavailable) || isTooOld(error)) throw error;
         // The wait continues through an outage. If it times out, this is its explanation.
         return { occurrence: undefined, explanation: `its state could not be read: ${error.message}` };
       });
