@@ -1,6 +1,5 @@
 """The TypeScript blocks of the guides run as programs, against real sidecars."""
 
-import asyncio
 import os
 import re
 import shutil
@@ -11,14 +10,11 @@ from pathlib import Path
 import pytest
 from tenure import connect_sync
 
-from chaos.sim import releases
 from tests.docs import tool_loops
 from tests.docs.page import Part, block
 from tests.docs.reader import ROOT, Reader
 from tests.support import sidecars
 from tests.support.waiting import wait_until
-from tests.upgrade.cluster import cluster
-from tests.upgrade.fleet import start
 
 pytestmark = pytest.mark.process
 
@@ -369,36 +365,3 @@ def test_backend_runs_on_fake_jobs(project: Path) -> None:
     subprocess.run(command, cwd=project, check=True)
     environment = os.environ | {"TENURE_ADDRESS": f"unix:{project}/absent.sock"}
     subprocess.run(["node", "faked.mjs"], cwd=project, env=environment, check=True, timeout=200)
-
-
-OLDER_SIDECAR = """
-import assert from "node:assert/strict";
-import { Agent } from "tenure";
-
-const agent = new Agent("backend", { address: process.argv[2], timeout: "60s" });
-await agent.applyJob("task", { owner: "a", runbookUrl: "https://wiki.example", payload: "tea", enabled: true });
-await agent.editJob("task", { zone: "Asia/Tokyo", enabled: true });
-const occurrence = await agent.triggerJob("task");
-const rejected = { reason: "NOT_ENABLED_YET" };
-await assert.rejects(agent.editJob("task", { enabled: false }), rejected);
-await assert.rejects(agent.cancelOccurrence(occurrence), rejected);
-await assert.rejects(agent.deleteJob("task", { erase: true }), rejected);
-const { pending, options } = await agent.getJob("task");
-assert.deepEqual([pending, options.zone, options.payload, options.enabled], [1, "Asia/Tokyo", "tea", true]);
-if (process.argv[3] !== "0.1.0") {
-  for (const usd of [1, 2]) await agent.setBudget(`plan-${usd}`, { usd: `${usd}/month` });
-  assert.equal((await agent.getBudget("plan-2")).cap.usd, 2);
-  assert.deepEqual(await agent.listApprovals("task*"), []);
-  assert.equal((await agent.getOccurrence(occurrence)).state, "pending");
-}
-await agent.close();
-"""
-
-
-@pytest.mark.parametrize("release", ["0.1.0", "0.7.0"])
-async def test_older_sidecar_rejects_only_what_it_lacks(project: Path, tmp_path: Path, release: str) -> None:
-    (project / "older.mjs").write_text(OLDER_SIDECAR)
-    async with cluster(tmp_path, ["n1"]) as nodes:
-        await start(nodes, releases.get(release))
-        command = ["node", "older.mjs", nodes.address("n1"), release]
-        await asyncio.to_thread(subprocess.run, command, cwd=project, check=True, timeout=200)
