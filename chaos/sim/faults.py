@@ -28,6 +28,7 @@ class Faults:
         self._only = only
         self._drawn = 0
         self.injected: list[int] = []
+        self.suspended = False
         self._cut_off = False  # True while a ``cut_off_and_kill`` fault is active; only one runs at a time
         self._weights = world.shape.faults
         self._total = sum(weight for _, weight in self._weights)
@@ -88,7 +89,7 @@ class Faults:
         for name, weight in self._weights:
             ticket -= weight
             if ticket <= 0:
-                if self._only is None or self._drawn in self._only:
+                if not self.suspended and (self._only is None or self._drawn in self._only):
                     self.injected.append(self._drawn)
                     self._actions[name]()
                 break

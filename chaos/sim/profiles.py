@@ -10,7 +10,8 @@ import random
 from dataclasses import dataclass, replace
 from typing import Any
 
-from chaos.sim.releases import LATEST, LATEST_OF_LOWER_LEVEL, RELEASES
+from chaos.sim.releases import LATEST, LATEST_OF_LOWER_LEVEL, RELEASES, level_of
+from sidecar.core.kernel.levels import Feature
 
 MILLISECOND = 1_000
 SECOND = 1_000_000
@@ -92,6 +93,7 @@ class Shape:
 
     # The release (see releases.py) that some hosts run while the others run the current code.
     release: str = ""
+    stops_to_upgrade: bool = False  # if True, all hosts run ``release`` until they crash together
     upgrade_after_ms: int = 86_400_000  # time that all hosts must run the current code before the feature level rises
 
     # limits of the state machine
@@ -111,6 +113,11 @@ class Shape:
     compact_entries: int = 50_000
     snapshot_chunk_bytes: int = 256 << 10
 
+    @property
+    def has_replay_bugs(self) -> bool:
+        """True if the release's log can replay wrongly after a drain or a lowered ``history_count``."""
+        return bool(self.release) and level_of(self.release) < Feature.ORDERED_TRIMS
+
 
 NET_FAULTS = (("reset", 30), ("hold", 20), ("isolate", 12), ("one_way", 8), ("cut", 8), ("split", 6), ("pause", 12))
 LIFE_FAULTS = (("kill", 20), ("kill_in_step", 30))
@@ -125,6 +132,7 @@ class Profile:
     swarm: bool = True  # if True, each seed omits a random subset of the faults
     seconds: Range = (12, 20)
     fully_random: bool = False  # if True, each seed draws every parameter at random and ``shape`` is ignored
+    releases: tuple[str, ...] = ()  # if set, each seed draws one of these as the shape's ``release``
 
     def draw(self, rng: random.Random) -> Shape:
         if self.fully_random:
@@ -145,6 +153,7 @@ class Profile:
             clients=between(2, 6) if self.swarm else self.shape.clients,
             latency_us=(1_000, self.shape.slow_latency_us) if slow_net else self.shape.latency_us,
             compact_entries=self.shape.compact_entries * (1, 1, 3)[between(0, 2)],
+            release=rng.choice(self.releases) if self.releases else self.shape.release,
         )
 
 
@@ -502,17 +511,6 @@ PROFILES: dict[str, Profile] = {
         replace(_WRONG_DISKS, founders=3),
         nodes=(4, 5),
         seconds=(6, 8),
-    ),
-    "wrong-disks-mixed": Profile(
-        "like wrong-disks; each start runs 0.7.0 or the current code, also after the faults end",
-        replace(_WRONG_DISKS, release="0.7.0", faults=(("roll_back", 300), *_WRONG_DISKS.faults)),
-        swarm=False,
-        seconds=(3, 5),
-    ),
-    "wrong-disks-upgrade": Profile(
-        "like wrong-disks, with agents, while hosts are upgraded from 0.7.0 and rolled back",
-        replace(_WRONG_DISKS, application="core", release="0.7.0", agents=0, compact_entries=100),
-        seconds=(7, 10),
     ),
     "restore": Profile(
         "a cluster starts from a backup; machines that lose their disk later are restored again, or start empty",
@@ -895,23 +893,6 @@ PROFILES: dict[str, Profile] = {
         _UPGRADE,
         seconds=(14, 24),
     ),
-    "upgrade-first": Profile(
-        "like upgrade, but from the first release, skipping the releases in between",
-        replace(_UPGRADE, release=next(iter(RELEASES))),
-        seconds=(14, 24),
-    ),
-    "upgrade-sick": Profile(
-        "like workers-sick, while hosts are upgraded from 0.6.0, whose backoff needs no evidence, and rolled back",
-        replace(_SICK_WORKERS, release="0.6.0", upgrade_after_ms=3_000, faults=(("kill", 1), ("snapshot", 1))),
-        nodes=(3,),
-        seconds=(25, 35),
-    ),
-    "upgrade-busy": Profile(
-        "like workers-busy, while hosts are upgraded from 0.7.0, which rations no last retries, and rolled back",
-        replace(_BUSY_WORKERS, release="0.7.0", upgrade_after_ms=3_000, faults=(("kill", 1), ("snapshot", 1))),
-        nodes=(3,),
-        seconds=(25, 35),
-    ),
     "members-upgrade": Profile(
         "members are added, promoted and removed while hosts are upgraded by one feature level and rolled back",
         replace(
@@ -925,6 +906,17 @@ PROFILES: dict[str, Profile] = {
         ),
         nodes=(4, 5),
         seconds=(8, 11),
+    ),
+    "old-data": Profile(
+        "a cluster of any release from 0.2.0 crashes under load; a majority starts the current code, then the rest",
+        replace(
+            _UPGRADE,
+            stops_to_upgrade=True,
+            faults=(*NET_FAULTS, *LIFE_FAULTS, ("power", 15), ("transfer", 15), ("snapshot", 20)),
+        ),
+        nodes=(1, 3, 3, 3, 3, 5),
+        seconds=(24, 30),
+        releases=tuple(RELEASES)[1:],
     ),
     "quiet": Profile("no faults", Shape(), swarm=False, seconds=(6, 8)),
 }

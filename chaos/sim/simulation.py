@@ -37,6 +37,7 @@ from chaos.sim.world.world import Host, HostClock, HostState, Process, World
 
 if TYPE_CHECKING:
     from chaos.sim.elections import SickElection
+    from chaos.sim.old_data import StoppedUpgrade
     from chaos.sim.restores import RestoredWork
     from chaos.sim.slow_hosts import SlowHosts
 
@@ -99,6 +100,7 @@ class Simulation:
         self.checker: HistoryChecker | None = None  # set only for the applications "core" and "jobs"
         self.population: JobPopulation | None = None
         self.work: RestoredWork | SickElection | SlowHosts | None = None
+        self.upgrade: StoppedUpgrade | None = None
         self._set_epoch()
         boot = self._make_process_factory()
         if self.shape.recovery == "restore":
@@ -148,6 +150,11 @@ class Simulation:
             return self.work.boot
         if self.core:
             checker = self.checker = HistoryChecker(self.world)
+            if self.shape.stops_to_upgrade:
+                from chaos.sim.old_data import StoppedUpgrade
+
+                upgrade = self.upgrade = StoppedUpgrade(self.world)
+                return lambda host: upgrade.boot(host, checker)
             if self.shape.release:
                 from chaos.sim.nodes.upgrades import MemberUpgrades, Upgrades
 
@@ -158,9 +165,6 @@ class Simulation:
 
                 return lambda host: ApiProcess(host, checker)
             return lambda host: CoreProcess(host, checker)
-        if self.shape.release:  # The register has no feature levels, so each start may run either version.
-            old = load_release(self.shape.release)
-            return lambda host: RegisterProcess(host, old if self.world.chance(400) else None)
         return RegisterProcess
 
     def _restore_before(self, boot: Callable[[Host], Process]) -> Callable[[Host], Process]:
@@ -241,6 +245,8 @@ class Simulation:
         if self.members is not None:
             self.members.start()
         self.world.after(2 * SECOND, self.faults.start)
+        if self.upgrade is not None:
+            self.upgrade.run(self.faults)
         self.world.run_until(max(self.shape.duration_us, self.world.now_us))
         self._heal()
         self._converge()

@@ -25,7 +25,7 @@ from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Windo
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, WebhookTargets
 from sidecar.core.kernel.costs import Unit
 from sidecar.core.kernel.identity import Author, Role
-from sidecar.core.kernel.levels import LEVEL, Feature, as_of_level
+from sidecar.core.kernel.levels import LEVEL, as_of_level
 from sidecar.core.kernel.results import Done, LeaseGranted, SessionOpened
 
 _TARGETS = ("https://hooks.example/sim", f"https://events.pagerduty.com/v2/enqueue?routing_key={'0' * 32}")
@@ -55,8 +55,7 @@ class Administrator(Operator):
         yield from self._set_webhooks()
         while not world.calm:
             yield self._sleep(world.between(0, SECOND))
-            if ((yield from self._read_state(lambda machine: machine.level)) or 0) >= 5:
-                yield from world.rng.choice(chores)()
+            yield from world.rng.choice(chores)()
         while not self.finished:
             yield self._sleep(SECOND)
         if self._last_election:  # A retirement succeeds only once the replicas' sessions have expired.
@@ -174,8 +173,6 @@ class Administrator(Operator):
     def _hold_election(self) -> Step:
         """Campaign as two replicas that live until their sessions expire, and then try to retire the election."""
         world = self._world
-        if ((yield from self._read_state(lambda machine: machine.level)) or 0) < Feature.ELECTIONS:
-            return
         lease: dict[str, Any] = {"tenant": TENANT, "name": f"election{world.between(1, 3)}"}
         self._ttl_ms = world.between(1_000, 3_000)
         leader = yield from self._call(self._open_command(""))
@@ -199,8 +196,7 @@ class Administrator(Operator):
         if world.chance(250):
             stop_ms = world.between(1, 2_000)
             yield from self._call(c.TransferLease(**held, to_session=standby, stop_timeout_ms=stop_ms, **self._signed))
-        level = (yield from self._read_state(lambda machine: machine.level)) or 0
-        if level >= Feature.LEASE_CHECKPOINTS and world.chance(300):
+        if world.chance(300):
             state = self._new_name("offset").encode()
             yield from self._call(
                 c.CheckpointLease(**held, session=session, sequence=next(self._sequences), state=state)
@@ -224,15 +220,11 @@ class Administrator(Operator):
             yield from self._call(late, idempotent=True)
 
     def _report_nodes(self) -> Step:
-        level = (yield from self._read_state(lambda machine: machine.level)) or 0
-        if level < Feature.CERTIFICATE_ALERTS:
-            return
         nodes = ("n1", "n2")[: self._world.between(0, 2)]
         report = c.ReportCertificates(nodes=nodes, reason=", ".join(nodes), has_expired=self._world.chance(300))
         yield from self._call(report, idempotent=True)
-        if level >= Feature.VOTER_ALERTS:
-            voter = c.ReportVoter(node=f"n{self._world.between(1, 3)}", is_unavailable=bool(nodes))
-            yield from self._call(voter, idempotent=True)
+        voter = c.ReportVoter(node=f"n{self._world.between(1, 3)}", is_unavailable=bool(nodes))
+        yield from self._call(voter, idempotent=True)
 
     def _deliver(self) -> Step:
         world = self._world

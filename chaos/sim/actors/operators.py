@@ -153,6 +153,8 @@ class SpecMaker:
             history_count=1 if world.chance(300) else world.between(2, 12),
             history_age_ms=60_000,
         )
+        if world.shape.has_replay_bugs:
+            spec = replace(spec, history_count=3)
         if world.shape.deploys:
             spec = replace(spec, priority=0)
         if world.shape.deploys and not once:
@@ -221,7 +223,7 @@ class Operator(Agent):
             (world.shape.switch_weight, self._set_switch),
             (world.shape.switch_weight, self._clear),
             (world.shape.new_job_weight, self._define_another),
-            (0 if world.shape.release == "0.1.0" or world.shape.busy else 4, self._limit_quotas),
+            (0 if world.shape.busy else 4, self._limit_quotas),
             (world.shape.limited_per_thousand // 20, self._change_limit),
             (20 * world.shape.budgets, self._change_budget),
             (40 * world.shape.budgets, self._decide),
@@ -420,8 +422,9 @@ class Operator(Agent):
         scope = ("", "") if world.chance(200) else (tenant, "") if world.chance(400) else (tenant, job)
         if world.shape.busy and world.chance(900):  # Otherwise so many operators would keep all jobs stopped.
             scope = (tenant, job)
+        modes = [mode for mode in SwitchMode if mode is not SwitchMode.DRAIN or not world.shape.has_replay_bugs]
         command = SetSwitch(
-            mode=list(SwitchMode)[world.between(0, 2)], actor=self.name, reason="sim", tenant=scope[0], job=scope[1],
+            mode=modes[world.between(0, len(modes) - 1)], actor=self.name, reason="sim", tenant=scope[0], job=scope[1],
             expires_after_ms=world.between(1_000, 4_000) if world.chance(400) else 0,
         )  # fmt: skip
         yield from self._queue_work((tenant, job))
@@ -429,8 +432,7 @@ class Operator(Agent):
         if result is not None and not isinstance(result, Rejected):
             self._switches.append((scope[0], result.switch))
             if world.chance(300):
-                level = yield from self._read_state(lambda machine: machine.level)
-                yield from self._trigger((tenant, job), despite_pause=(level or 1) >= 2 and world.chance(700))
+                yield from self._trigger((tenant, job), despite_pause=world.chance(700))
             if world.chance(300):
                 yield from self._retry((tenant, job))
             yield self._sleep(world.between(0, 2 * SECOND))

@@ -31,7 +31,6 @@ from tenure._session.records import records
 from tenure._session.serving import serving
 
 from chaos.sim.checkers.leases import HistoryChecker
-from chaos.sim.world.forwarders import Forwarder
 from chaos.sim.world.loops import running
 from chaos.sim.world.routes import Dialer, Routes
 from chaos.sim.world.wire import Channel, Connection, Tap
@@ -106,7 +105,7 @@ def patch_client_and_api(world: World) -> Iterator[None]:
         if address.path is None:
             return addresses.ProbeResult(True, False)
         # The name of a listener serves as the identity of its socket file.
-        return addresses.ProbeResult(True, False, socket_id=name, direct=not isinstance(listener, Forwarder))
+        return addresses.ProbeResult(True, False, socket_id=name)
 
     def track_session(session: Session, *given: Any) -> None:
         attach(session, *given)

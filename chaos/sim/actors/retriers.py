@@ -7,23 +7,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from chaos.sim.actors.agents import CALL_TIMEOUT_MS, Agent, Step, Wait
+from chaos.sim.actors.agents import CALL_TIMEOUT_MS, Agent, Wait
 from chaos.sim.nodes.sidecar import CoreProcess
 from chaos.sim.profiles import MILLISECOND
 from sidecar.core.commands import AcquireLease, Command, RequestKey
-from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import LeaseGranted
 
 
 class Retrier(Agent):
     def _record_request(self, command: Command) -> int:
         return -1  # The linearizability checker counts all tries of a request as one operation.
-
-    def _work_under_lease(self, lease: str) -> Step:
-        process = self._sidecar_host.process
-        # Faults can keep a new cluster at a level that lacks the guarantee.
-        if isinstance(process, CoreProcess) and process.machine.level >= Feature.SHARED_GRANTS:
-            yield from super()._work_under_lease(lease)
 
     def _hold(self, lease: str, token: int) -> None:
         self._checker.on_grant_received(self.name, token)

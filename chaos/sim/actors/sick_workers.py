@@ -58,8 +58,7 @@ class SickWorker(Worker):
         """Keep the connection, so that the session lasts long enough to back off."""
 
     def _report_stalls(self, *stalls: ReportedStall) -> Step:
-        if self._level() >= 6:
-            yield from self._call(ReportStalls(tenant=self._tenant, session=self._session, stalls=stalls))
+        yield from self._call(ReportStalls(tenant=self._tenant, session=self._session, stalls=stalls))
 
     def _execute(self, work: Work) -> Step:
         sickness = self._sickness
@@ -97,7 +96,7 @@ class SickWorker(Worker):
 
     def _fail(self, work: Work) -> Step:
         run = work.run
-        if self._level() >= 2 and self._world.chance(50):
+        if self._world.chance(50):
             yield from self._defer(work)
             return
         holder: dict[str, Any] = {"tenant": run.tenant, "session": self._session, "run": run.run_id, "token": run.token}

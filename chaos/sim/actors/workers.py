@@ -93,7 +93,7 @@ class SidecarStream:
         proposer = SimpleNamespace(machine=process.machine, cluster_now_ms=process.proposer.cluster_now_ms)
         runtime = SimpleNamespace(clock=process.clock, proposer=proposer, settings=_SETTINGS, spans=None)
         self._views = Views(cast(Any, runtime))
-        self._proposer = process.proposer
+        self._process = process
         self._feed = RunFeed(
             self._machine, self._views, session, self._push, lambda: self._unsent < _UNSENT_MAX, self._deliver
         )
@@ -122,8 +122,8 @@ class SidecarStream:
 
         If the proposal times out, another agent gets the run when this session ends.
         """
-        self._proposer.submit(
-            command, lambda outcome: then() if isinstance(outcome, Done) else None, timeout_ms=_CALL_TIMEOUT_MS
+        self._process.submit(
+            command, None, _CALL_TIMEOUT_MS, lambda outcome: then() if isinstance(outcome, Done) else None
         )
 
     def _push(self, push: session_pb2.Push) -> None:
@@ -200,13 +200,11 @@ class Worker(Agent):
         self._follows_paths = False
         # Imitate a rollback of the agents: after a third of the simulation, most workers form idempotency keys as
         # release 0.1.0 does.
-        if world.shape.deploys:
-            self._plain_keys = self._level() >= 2
-        elif world.shape.effects:
+        if world.shape.effects and not world.shape.deploys:
             rolled_back = not polls and world.now_us > world.shape.duration_us // 3 and world.chance(700)
-            self._plain_keys = self._level() >= 2 and not rolled_back
-        elif world.shape.budgets:
-            self._plain_keys = self._level() >= 4  # only such a worker asks for actions
+            self._plain_keys = not rolled_back
+        elif world.shape.deploys or world.shape.budgets:
+            self._plain_keys = True  # only such a worker asks for actions
         if self._unreported:
             self._run(self._report_late(), self._life, background=True)
         if not polls:
@@ -241,7 +239,7 @@ class Worker(Agent):
 
     def _serve(self, jobs: tuple[str, ...], slots: int) -> Step:
         # In one life out of three, a worker with plain keys acts like a client of release 0.3.0.
-        self._follows_paths = self._plain_keys and self._level() >= 4 and self._life % 3 != 0
+        self._follows_paths = self._plain_keys and self._life % 3 != 0
         abilities = {"plain_keys": self._plain_keys, "follows_paths": self._follows_paths}
         yield from self._call(
             ServeJobs(tenant=self._tenant, session=self._session, jobs=jobs, slots=slots, **abilities)
@@ -537,7 +535,7 @@ class Worker(Agent):
 
     def _execute(self, work: Work) -> Step:
         """Execute a run: write its effect in parts, then report the result."""
-        if self._level() >= 2 and self._may_act(work) and self._world.chance(400 if self._world.shape.wakes else 80):
+        if self._may_act(work) and self._world.chance(400 if self._world.shape.wakes else 80):
             yield from self._defer(work)
             return
         if self._needs_approval(work):
@@ -546,7 +544,7 @@ class Worker(Agent):
         if work.run.job.startswith("recorded"):
             yield from self._execute_recorded(work)
             return
-        if self._world.shape.effects and work.run.feature_level >= 3:
+        if self._world.shape.effects:
             yield from self._make_progress(work)
         fails_early = self._world.shape.deploys and work.run.attempt > 1 and self._world.chance(700)
         if not fails_early and (yield from self._write_parts(work)):
@@ -581,7 +579,7 @@ class Worker(Agent):
             if not isinstance(begun, RecordBegun) or begun.outcome is not BeginOutcome.NEW:
                 continue
             yield self._pause(work, world.between(5 * MILLISECOND, 150 * MILLISECOND))
-            if world.shape.deploys and run.feature_level >= 5 and not world.calm and world.chance(150):
+            if world.shape.deploys and not world.calm and world.chance(150):
                 not_done = FailRecord(**own, attempt=world.rng.choice((0, begun.attempt)), retryable=True)
                 self._lose_session_before(
                     CompleteRecord(**own, attempt=begun.attempt) if world.chance(700) else not_done
@@ -754,11 +752,11 @@ class Worker(Agent):
             return
         retryable = work.stopped or world.chance(850)
         retry_after_ms = 500 if world.chance(100) else 0
-        may_hand_over = work.stopped and not work.needed and run.feature_level >= 5
+        may_hand_over = work.stopped and not work.needed
         fail = FailRun(
             tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, error="sim",
             retryable=retryable, retry_after_ms=retry_after_ms,
-            worker_stopped=work.stopped and self._level() >= 2,
+            worker_stopped=work.stopped,
             handed_over=may_hand_over and run.token % 4 != 0,
             spent=work.spent, needed=work.needed, not_now=bool(work.needed),
         )  # fmt: skip
@@ -776,8 +774,8 @@ class Worker(Agent):
         later = FailRun(
             tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, error="429", retryable=True,
             retry_after_ms=self._world.rng.choice(times), not_now=True,
-            nothing_done=run.feature_level >= 3 and run.token % 3 != 0,
-            delay_source=DelaySource(run.token % len(DelaySource) if run.feature_level >= 3 else 0),
+            nothing_done=run.token % 3 != 0,
+            delay_source=DelaySource(run.token % len(DelaySource)),
         )  # fmt: skip
         yield from self._report_result(work, later)
 
@@ -810,11 +808,6 @@ class Worker(Agent):
         result = yield from self._call(command)
         self._reporting -= 1
         self._world.reach(_describe_response(command, result))
-
-    def _level(self) -> int:
-        """Return the feature level that the worker's sidecar has applied."""
-        process = self._sidecar_host.process
-        return process.machine.level if isinstance(process, CoreProcess) else 1
 
     # ---- concurrent calls ----------------------------------------------------------------------------------------
 

@@ -16,7 +16,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from chaos.sim.profiles import SECOND
 from chaos.sim.world.disk import SimLogStore
 from chaos.sim.world.images import LogImage
 from chaos.sim.world.raft_invariants import Watched
@@ -34,7 +33,6 @@ from sidecar.consensus.messages import (
 )
 from sidecar.consensus.ports import NOT_A_VOTER_YET
 
-_FIRST_PROTECTED_LEVEL = 8  # Protection needs release 0.8.0 at both ends of a connection.
 _NOTHING = (0, 0)
 
 
@@ -74,47 +72,29 @@ class DirectoryChecker:
         self._handled: list[tuple[str, Labelled]] = []  # by the current cycle
         self._heard: dict[str, bool] = {}  # peers that have sent a frame on their connection; True once it is handled
         self._witnesses: list[str] = []  # that the current cycle has heard
-        if not self._is_protected(host.name):
-            # An earlier release drops all records of starts, so those until now can no longer expose this directory.
-            self._memory.counts = dict.fromkeys(self._memory.promises.counts, 0) | self._memory.counts
-            self._memory.witnessed.clear()
-            self._memory.met_unprotected = frozenset(self._world.hosts)
         if not self._memory.is_intact() and self._world.raft.find_voters(node, node.now.last_index) == (host.name,):
             self._excuse("is the only voter")
-
-    def _is_protected(self, peer: str) -> bool:
-        return min(self._node.levels[peer], self._node.levels[self._host.name]) >= _FIRST_PROTECTED_LEVEL
 
     # ---- connections
 
     def on_connected(self, peer: str) -> None:
         self._heard.pop(peer, None)
-        if not self._is_protected(peer):
-            self._memory.met_unprotected |= {peer}
         term, index = self._acknowledged.get(peer, _NOTHING)
         still_leads = self._node.now.leads and self._node.now.term == term
         self._to_tell[peer] = Evidence(self._memory.witnessed.get(peer, 0), (term, index) if still_leads else _NOTHING)
 
-    def on_rejected(self, peer: Host) -> None:
-        """Check a rejection in the handshake.
-
-        Earlier releases reject a disk that was mounted late, and so does the first contact after an upgrade.
-        """
-        name = self._host.name
-        is_unprotected = not self._is_protected(name) or name in peer.disk.volume.memory.met_unprotected
-        if is_unprotected and self._world.shape.wrong_disks:
-            self._memory.rejected_us = self._world.now_us
-        elif self._memory.is_intact():
-            self._world.checkers.violation("intact-condemned", name, f"{peer.name} rejects its intact directory")
+    def on_rejected(self, peer: str) -> None:
+        """Check a rejection in the handshake."""
+        if self._memory.is_intact():
+            self._world.checkers.violation("intact-condemned", self._host.name, f"{peer} rejects its intact directory")
 
     def on_receive(self, peer: str, item: object) -> bytes:
         """Return the frame in an item that ``on_send`` has returned."""
         if isinstance(item, bytes):
             return item
         assert isinstance(item, Labelled)
-        if self._is_protected(peer):
-            self._heard.setdefault(peer, False)
-            self._arrived.append((peer, item))
+        self._heard.setdefault(peer, False)
+        self._arrived.append((peer, item))
         return item.frame
 
     def on_send(self, peer: str, frame: bytes) -> bytes | Labelled:
@@ -196,8 +176,6 @@ class DirectoryChecker:
                 item.of_sender = item.of_sender._replace(start=self._host.life)
         self._sent = []
         for peer, item in self._handled:
-            if self._is_protected(peer):
-                self._memory.met_unprotected -= {peer}
             if item.of_sender.start:
                 self._memory.witnessed[peer] = item.of_sender.start
             self._acknowledged[peer] = max(self._acknowledged.get(peer, _NOTHING), item.of_sender.acknowledged)
@@ -224,15 +202,7 @@ def list_left_out(world: World) -> list[str]:
 
 
 def can_heal(world: World) -> bool:
-    """Return True if a majority of the voters runs on intact directories, under each roster that may still apply.
-
-    Nothing is promised while an earlier release leads, or while its check in the handshake keeps rejecting a node.
-    """
-    for host in world.hosts.values():
-        process = host.process
-        is_old_leader = process and process.is_leader() and process.introduction().level < _FIRST_PROTECTED_LEVEL
-        if is_old_leader or world.now_us - host.disk.volume.memory.rejected_us < 2 * SECOND:
-            return False
+    """Return True if a majority of the voters runs on intact directories, under each roster that may still apply."""
     intact = {name for name, volume in world.volumes.items() if _is_voter(volume.durable) and volume.memory.is_intact()}
     committed = world.raft.committed_roster()
     choices = [committed.voters if committed else tuple(world.hosts)[: world.shape.founders or None]]

@@ -639,6 +639,8 @@ class JobChecker:
         row.run = event.run
         row.attempts = row.attempts + 1
         row.client = max(row.client, self._clients.get(event.session, row.client))
+        if claimed:  # A polling worker announces nothing, and forms plain keys.
+            row.client = max(row.client, (True, False))
         row.first_level = row.first_level or self._level
         # A run that was claimed by polling reaches its agent at once. From feature level 2 on, a run that is sent over
         # a stream can reach its agent only after a ``DeliverRun`` command.

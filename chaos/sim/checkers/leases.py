@@ -83,7 +83,7 @@ class HistoryChecker:
         self._results: dict[str, list[Result]] = {}  # request name -> the results that applying it produced
         self._received: set[int] = set()  # the fencing tokens that agents have received and wanted
         self._undone: set[int] = set()  # the fencing tokens that were taken back as undelivered
-        self._leases = LeaseHistory(world.checkers, old=world.shape.release == "0.1.0")
+        self._leases = LeaseHistory(world.checkers)
         self._records = RecordHistory(world.checkers, self._leases)
         self.checkpoints = CheckpointChecker(world, self._leases.is_current)
         self.beliefs: dict[str, list[BeliefLike]] = {}
@@ -265,10 +265,8 @@ class HistoryChecker:
 class LeaseHistory:
     """Tracks and checks lease holders and their fencing tokens, using the applied log."""
 
-    def __init__(self, checkers: Checkers, *, old: bool = False) -> None:
-        """Create the tracker. Set ``old`` if some sidecars run a release that can grant a cancelled request twice."""
+    def __init__(self, checkers: Checkers) -> None:
         self._checkers = checkers
-        self._old = old
         self.last_tokens: dict[str, int] = {}  # lease -> latest token
         self._current: dict[str, dict[int, str]] = {}  # lease -> valid token -> session
         self._tenant_of: dict[str, str] = {}
@@ -356,7 +354,7 @@ class LeaseHistory:
             key = self._request_of.get((event.session, event.waiter)) if event.kind is Kind.LEASE_GRANTED else None
             if key is not None and key.origin:
                 count = self._grants[identity(key)] = self._grants.get(identity(key), 0) + 1
-                if count > 1 and not self._old:
+                if count > 1:
                     text = f"{event.subject} (token {event.token}) for operation {identity(key)}, time {count}"
                     self._checkers.violation("granted-twice", host, text)
 

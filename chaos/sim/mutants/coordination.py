@@ -115,7 +115,7 @@ def cut_who_cannot_know() -> Patches:
     yield (
         stream,
         "build_detach_command",
-        lambda row, level, agent_knows, silent_s: DetachSession(session=row.session, connection=row.connection),
+        lambda row, agent_knows, silent_s: DetachSession(session=row.session, connection=row.connection),
     )
 
 

@@ -27,7 +27,7 @@ def take_a_forwarder_for_the_agent() -> Patches:
 @register_mutant("client-reconnect", breaks="expired-early two-holders")
 def keep_the_ttl_after_a_used_stream() -> Patches:
     """Make the client treat the end of every stream like that of an unused one, which starts no grace period."""
-    yield Stream, "keeps_ttl", True
+    yield Stream, "direct", False
 
 
 @register_mutant("relays-reconnect", breaks="expired-early two-holders")

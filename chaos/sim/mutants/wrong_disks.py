@@ -61,7 +61,7 @@ def reject_a_disk_that_was_mounted_late() -> Patches:
     yield Node, "can_remind", lambda self, peer: False
 
 
-@register_mutant("wrong-disks-mixed", breaks="not-healed", seeds_max=200)
+@register_mutant("wrong-disks", breaks="not-healed", seeds_max=200)
 def trust_the_progress_of_a_rolled_back_node() -> Patches:
     """Keep a voter's ``match`` when it reconnects, so that the leader never resends what an older copy lacks."""
     on_connected = Progress.on_connected
@@ -72,3 +72,4 @@ def trust_the_progress_of_a_rolled_back_node() -> Patches:
             on_connected(self, now_s)
 
     yield Progress, "on_connected", keep_match
+    yield from ignore_reminders()

@@ -13,7 +13,7 @@ from typing import TypeVar
 import msgspec
 
 from chaos.sim.checkers.directories import DirectoryChecker
-from chaos.sim.nodes.handshakes import End, rejects
+from chaos.sim.nodes.handshakes import End, is_too_old, rejects
 from chaos.sim.nodes.register import RegisterApplication
 from chaos.sim.nodes.versions import Version, load_current
 from chaos.sim.world.disk import SimLogStore, SimSnapshotStore
@@ -25,7 +25,8 @@ from sidecar.consensus.changes import Decided
 from sidecar.consensus.members import Rosters
 from sidecar.consensus.messages import Append, Broadcast, Change, Envelope, Reminder, Roster, Vote, VoteRequest, decode
 from sidecar.consensus.node import Cycle, Node, StateCapture
-from sidecar.consensus.ports import SILENT_RELEASE, Application, Introduction, PeerEvents, Role, StartRecord, StoreError
+from sidecar.consensus.ports import Application, Introduction, PeerEvents, Role, StartRecord, StoreError
+from sidecar.core.kernel.levels import RELEASES
 
 _LISTEN_MS = 1_500  # how long a bootstrap node listens for an existing cluster; several restarts of a peer fit into it
 _SHORT_BYTES_MAX = 100  # votes, vote requests, acknowledgements and admissions are shorter than this many bytes
@@ -136,7 +137,8 @@ class NodeRunner:
             append_bytes_max=shape.append_bytes_max,
             compact_entries=shape.compact_entries,
             snapshot_chunk_bytes=shape.snapshot_chunk_bytes,
-            **version.version_settings,
+            level=version.level,
+            release=RELEASES[version.level],
             **listening,
         )
         self.node: Node = version.Node(
@@ -264,31 +266,33 @@ def stop_on_store_error(call: Callable[[], T]) -> T:
 class NodeProcess:
     """Base class for a process that runs a node. Hosts, faults and the simulation use its methods."""
 
-    def __init__(
-        self, host: Host, application: Callable[[SimLogStore], Application], version: Version | None = None
-    ) -> None:
-        """Create the node from the code of ``version``, or from the current code if ``version`` is None."""
+    def __init__(self, host: Host, application: Callable[[SimLogStore], Application], version: Version) -> None:
         self._host = host
         self._world = host.world
-        self._version = version or load_current()
+        self._version = version
         self._runner = stop_on_store_error(lambda: NodeRunner(host, application, self._version))
         self._node = self._runner.node
-        self._introduces = hasattr(self._node, "introduction")  # release 0.1.0 sends no introduction to its peers
         self._node.on_contacts = lambda _: self._world.network.contacts_changed(host)
 
     def start(self) -> None:
         self._runner.wake()
 
     def introduction(self) -> Introduction:
-        if not self._introduces:
-            return SILENT_RELEASE
         # Fill in the fields that an older release lacks, as decoding does.
         return Introduction(**msgspec.structs.asdict(self._node.introduction()))
 
     def admits(self, peer: str, about: Introduction) -> bool:
-        if hasattr(self._node, "peer_introduced") and self._node.peer_introduced(peer, about):
+        shape = self._world.shape
+        is_current = self._version is load_current()
+        may_be_stranger = shape.founders or shape.wrong_disks or (shape.stops_to_upgrade and is_current)
+        if may_be_stranger and (
+            self._node.peer_introduced(peer, about) or not self._node.contacts().admits(peer, about)
+        ):
             return False
-        return self._node.contacts().admits(peer, about)
+        if is_current and is_too_old(peer, about):
+            self._world.reach("the handshake rejects an old release")
+            return False
+        return True
 
     def shake_hands(self, peer: Process) -> bool:
         assert isinstance(peer, NodeProcess)
@@ -306,14 +310,14 @@ class NodeProcess:
         if not rejects(self._end(), peer._end()):
             return False
         self._world.reach("the handshake rejects a directory")
-        peer._runner.directory.on_rejected(self._host)
+        peer._runner.directory.on_rejected(self._host.name)
         host.after(0, lambda: host.crash(f"{self._host.name} has rejected its directory"))
         return True
 
     def peer_connected(self, peer: str, about: Introduction) -> None:
         self._runner.watched.levels[peer] = about.level
         self._runner.directory.on_connected(peer)
-        self._node.peer_connected(peer, *([about] if self._introduces else []))
+        self._node.peer_connected(peer, about)
 
     def peer_disconnected(self, peer: str, reset: bool) -> None:
         self._node.peer_disconnected(peer, reset=reset)
@@ -339,7 +343,7 @@ class NodeProcess:
         self._runner.wake()
 
     def change_members(self, change: Change, done: Decided) -> None:
-        self._node.change_members(self._version.convert_change(change), done)
+        self._node.change_members(self._version.from_current(change), done)
 
     def capture_state(self) -> StateCapture | str:
         return self._node.capture_state()
@@ -368,12 +372,12 @@ class NodeProcess:
 class RegisterProcess(NodeProcess):
     """A node that runs the register application."""
 
-    def __init__(self, host: Host, version: Version | None = None) -> None:
+    def __init__(self, host: Host) -> None:
         shape = host.world.shape
         self._application = RegisterApplication(entry_bytes_max(shape.append_bytes_max), self._on_applied)
         self._application.on_role = self._on_role_changed
         self._application.on_restore = self._on_restored
-        super().__init__(host, lambda _: self._application, version)
+        super().__init__(host, lambda _: self._application, load_current())
         self._application.forward = self._node.forward
         self._application.leading = self._node.is_leader
 

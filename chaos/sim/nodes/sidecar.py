@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import msgspec
+
 from chaos.sim.checkers.leases import Applied, HistoryChecker
 from chaos.sim.nodes.process import NodeProcess, check_copies, entry_bytes_max
 from chaos.sim.nodes.services import Services
-from chaos.sim.nodes.versions import Version, load_current
+from chaos.sim.nodes.versions import Version, load_current, mirror
 from chaos.sim.profiles import Shape
 from chaos.sim.world.disk import SimLogStore
 from chaos.sim.world.world import Host
 from sidecar.consensus.ports import Role
-from sidecar.core.commands import Command, Limits, OpenSession, RequestKey
+from sidecar.core.commands import Command, Limits, OpenSession, Request, RequestKey
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Reason, Rejected, Result
@@ -70,23 +72,23 @@ class CoreProcess(NodeProcess):
         name = "sim" if host.world.shape.effects else ""
         if self._version is load_current():
             self._node.other_clusters.on_second_cluster = self.proposer.halt
-        duties = self.duties = self._version.duties(
-            self.proposer, self._node, host.clock, host.world.shape.upgrade_after_ms, name, *self._draw_identity()
-        )
+        parts = (self.proposer, self._node, host.clock)
+        levels = self._version.Levels(*parts, host.world.shape.upgrade_after_ms, name, *self._draw_identity())
+        duties = self.duties = [levels, self._version.Presence(*parts)]
         if host.world.shape.application in ("jobs", "effects", "election", "slow-hosts"):
             settings = self._version.SchedulerSettings(nodes=len(host.world.hosts))
-            duties.append(self._version.Scheduler(self.proposer, self._node, host.clock, settings))
+            duties.append(self._version.Scheduler(*parts, settings))
         for duty in duties:
             duty.attach(Alarm(host, duty.poll).set)
 
     def _draw_identity(self) -> tuple[str, ...]:
-        """Return the cluster identity that this node would propose, if any. Older releases take no such argument."""
+        """Return the cluster identity that this node would propose, if any. Release 0.2.0 takes no such argument."""
         shape = self._world.shape
         host = self._host
-        can_split = shape.recovery or shape.founders or shape.wrong_disks
+        has_identity = shape.recovery or shape.founders or shape.wrong_disks or shape.stops_to_upgrade
         # With wrong disks, a restored cluster can meet its predecessor, which has another epoch.
         epoch = f"-{self._world.epoch_us}" if shape.wrong_disks else ""
-        return (f"{host.name}-{host.life}{epoch}",) if can_split and self._version is load_current() else ()
+        return (f"{host.name}-{host.life}{epoch}",) if has_identity and self._version.level >= 3 else ()
 
     def _attach(self, host: Host) -> None:
         self.proposer.attach(self._node, self._runner.wake, Alarm(host, self.proposer.poll).set)
@@ -96,6 +98,7 @@ class CoreProcess(NodeProcess):
         version = self._version
         shape = host.world.shape
         machine = version.Machine(version.from_current(limits_of(shape)))
+        self.machine: Machine = machine if version is load_current() else mirror(machine, limits_of(shape))
         settings = version.ProposerSettings(entry_bytes_max=entry_bytes_max(shape.append_bytes_max))
         self.proposer: Proposer = version.Proposer(machine, host.clock, host.name, store.incarnation, settings=settings)
         proposer: Any = self.proposer  # Typed as Any, so that the type checker allows its methods to be replaced below.
@@ -105,10 +108,9 @@ class CoreProcess(NodeProcess):
 
         def note_request(stamp: Any, request: Any) -> tuple[Any, Any]:
             if self._checker.restarts is None:
-                start = machine if version is load_current() else Machine(limits_of(shape))
-                self._checker.follow_from(start)
+                self._checker.follow_from(self.machine)
             result, events = apply_request(stamp, request)
-            self._batch.append(version.to_current((stamp, request, result, events)))
+            self._batch.append(version.to_current((stamp, request, result, events), Applied))
             return result, events
 
         def note_entry(index: int, payload: bytes) -> None:
@@ -129,7 +131,6 @@ class CoreProcess(NodeProcess):
         proposer.role_changed = note_role
         submit = proposer.submit
         proposer.submit = note_proposal
-        self.machine: Machine = version.wrap_machine(machine)
         self._store = store
         return self.proposer
 
@@ -160,16 +161,17 @@ class CoreProcess(NodeProcess):
         by: Author | None = None,
     ) -> None:
         try:
-            request = self._version.from_current(command)
-        except LookupError:  # this sidecar's release does not have the command
+            request = self._version.from_current(Request(command=command, key=key, by=by))
+        except msgspec.ValidationError:  # this sidecar's release does not have the command
             done(Rejected(reason=Reason.INVALID_COMMAND, message="there is no such call"))
             return
+        command = self._version.to_current(request, Request).command  # An old release drops the fields that it lacks.
         self._request_count += 1
         number = self._request_count
         self.unanswered[number] = type(command).__name__
 
         def on_response(response: Result | Failed) -> None:
-            outcome = self._version.to_current(response)
+            outcome = self._version.to_current_outcome(response)
             if self.unanswered.pop(number, None) is None:
                 self._world.checkers.violation("answered-twice", self._host.name, f"{command}: {outcome}")
             if not isinstance(outcome, Failed):
@@ -180,16 +182,10 @@ class CoreProcess(NodeProcess):
                 check_copies(self._world, self._host.name, self._applied_index)
             done(outcome)
 
-        # ``recall`` asks for the stored result of an earlier request. Release 0.1.0 lacks that option, so it gets an
-        # ordinary request instead.
-        options: dict[str, Any] = {"patient": patient} | (
-            {"recall": True} if recall and self._version.level >= 2 else {}
-        )
-        if by is not None and self._version.level >= 2:
-            options["by"] = self._version.from_current(by)
         self.proposer.submit(
-            request, on_response, timeout_ms=timeout_ms, key=self._version.from_current(key), **options
-        )
+            request.command, on_response, timeout_ms=timeout_ms, key=request.key, patient=patient, recall=recall,
+            by=request.by,
+        )  # fmt: skip
 
     def report_holder(self, lease: str, token: int, checkpoint: bytes | None) -> None:
         """Report to the checker that an agent was told that it holds the lease."""
@@ -197,13 +193,13 @@ class CoreProcess(NodeProcess):
         self._checker.checkpoints.on_delivery(self._host.name, lease, token, checkpoint)
 
     def renew(self, session: str, connection: str, timeout_ms: int, done: Done) -> None:
-        to_current = self._version.to_current
+        to_current = self._version.to_current_outcome
         self.proposer.renew(
             session, lambda response: done(to_current(response)), timeout_ms=timeout_ms, connection=connection
         )
 
     def _on_events(self, events: Sequence[Event]) -> None:
-        for event in self._version.to_current(events):
+        for event in self._version.to_current(events, list[Event]):
             listener = self.listeners.get(event.session)
             if listener is not None:
                 listener(event)

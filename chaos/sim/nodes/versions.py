@@ -1,9 +1,9 @@
 """Loads the replication and state machine code of old releases into the same process as the current code.
 
-A release's modules get their own names, such as ``sidecar_0_1_0.core.machine``, and their imports are rewritten to
+A release's modules get their own names, such as ``sidecar_0_9_0.core.machine``, and their imports are rewritten to
 match. They share only the ports module with the current code, because the simulated disk and network implement its
 interfaces. When a value passes between an old node and the simulation, one version encodes it and the other decodes it,
-as between real processes.
+as between real processes. Release 0.1.0 cannot be loaded: its node and its proposer have other interfaces.
 """
 
 from __future__ import annotations
@@ -11,8 +11,6 @@ from __future__ import annotations
 import ast
 import functools
 import importlib
-import inspect
-import pkgutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -21,32 +19,24 @@ from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
-import sidecar.core
 from chaos.sim import releases
 from sidecar.consensus.messages import Change
-from sidecar.core.coordination.lease_rows import Holder
-from sidecar.core.jobs.occurrence_rows import Occurrence
-from sidecar.core.jobs.runs.rows import Run
-from sidecar.core.kernel.levels import LEVEL, RELEASES, omit_added_defaults
-from sidecar.core.legacy.level_1 import legacy_idempotency_key
-from sidecar.proposer import Proposer, outcomes
+from sidecar.core.commands import Limits, Request, Stamp
+from sidecar.core.kernel.levels import LEVEL, omit_added_defaults
+from sidecar.core.kernel.results import Result
+from sidecar.core.machine import Machine
+from sidecar.proposer import Failed, Outcome, Proposer
 
 CURRENT_PACKAGE = "sidecar"
 SHARED = "sidecar.consensus.ports"
-# The structs whose names have changed since a release, with their current names.
-RENAMED = {
-    "SetShares": "SetQuotas", "ExtendShare": "ExtendAllowance", "ShareExtended": "AllowanceExtended",
-    "NoteAct": "AuditOperation", "HookTried": "RecordDelivery", "MessageTried": "RecordMessage",
-    "TellLate": "ReportLate", "SetHooks": "SetWebhooks", "Refused": "Rejected", "MakeToken": "CreateToken",
-    "SetNodesAway": "SetUnreachableNodes", "Told": "Notification", "Shares": "Quotas", "Share": "Allowance",
-    "NameCluster": "SetClusterName", "IdentifyCluster": "SetClusterIdentity",
-    "Scope": "DefaultTargets", "Change": "AuditEntry", "Step": "TimelineEntry", "Question": "ApprovalRequest",
-}  # fmt: skip
+# The methods that have changed their names since release 0.5.0.
 RENAMED_IN_NODE = {"begin_turn": "begin_cycle", "end_turn": "end_cycle", "next_turn_s": "next_cycle_s"}
+
+T = TypeVar("T")
 
 
 class Version:
@@ -62,114 +52,70 @@ class Version:
         self.level = level
         node = module("consensus.node")
         proposer = module("proposer")
-        duty = module("duties.scheduler" if level >= 2 else "scheduling.scheduler")
+        scheduler = module("duties.scheduler")
         self.Node = node.Node
         for old, new in RENAMED_IN_NODE.items():
             if hasattr(node.Node, old):
                 setattr(node.Node, new, getattr(node.Node, old))
         self.NodeSettings = node.NodeSettings
-        # Node settings that announce the version to peers. Release 0.1.0 announces nothing.
-        self.version_settings: dict[str, Any] = {"level": level, "release": RELEASES[level]} if level >= 2 else {}
-        self.Proposer: type[Proposer] = proposer.AsyncProposer if level >= 2 else proposer.Proposer
+        self.Proposer: type[Proposer] = proposer.AsyncProposer
         self.ProposerSettings = proposer.ProposerSettings
         self.Machine = module("core.machine").Machine
-        self.Limits = module("core.commands").Limits
-        self.Scheduler = duty.Scheduler
-        self.SchedulerSettings = duty.SchedulerSettings
-        # Factory for the leader's other background tasks. Its arguments are the proposer, the node, the clock,
-        # upgrade_after_ms and the cluster name.
-        self.duties: Callable[..., list[Any]] = lambda *args: []
-        if level >= 2:
-            levels = module("duties.levels").Levels
-            presence = module("duties.presence").Presence
-            self.duties = lambda *args: [levels(*args), presence(*args[:3])]
-        self._messages = module("consensus.messages")
-        self._values = _find_structs(module("core")) if package != CURRENT_PACKAGE else {}
+        self.Scheduler = scheduler.Scheduler
+        self.SchedulerSettings = scheduler.SchedulerSettings
+        self.Levels = module("duties.levels").Levels
+        self.Presence = module("duties.presence").Presence
+        self._own_types = {
+            Change: module("consensus.messages").Change,
+            Limits: module("core.commands").Limits,
+            Request: module("core.commands").Request,
+        }
 
-    def to_current(self, value: Any) -> Any:
-        """Convert a value of this version to the current code's type."""
-        if not self._values:
+    def to_current(self, value: Any, kind: Any) -> Any:
+        """Convert a value of this version to the current code's type ``kind``."""
+        return value if self.package == CURRENT_PACKAGE else _recode(value, kind)
+
+    def to_current_outcome(self, value: Any) -> Outcome:
+        outcome: Outcome = self.to_current(value, Failed if type(value).__name__ == "Failed" else Result)
+        return outcome
+
+    def from_current(self, value: T) -> T:
+        """Convert a value to this version's type. Raise ``msgspec.ValidationError`` for an unknown command."""
+        if self.package == CURRENT_PACKAGE:
             return value
-        if isinstance(value, list | tuple):
-            return type(value)(map(self.to_current, value))
-        known = _find_current_structs().get(_current_name(type(value))) if isinstance(value, msgspec.Struct) else None
-        return value if known is None else msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=known)
-
-    def from_current(self, value: msgspec.Struct | None) -> Any:
-        """Convert a value of the current code to this version's type. Raise ``LookupError`` if no such type exists."""
-        if value is None or not self._values:
-            return value
-        return msgspec.msgpack.decode(
-            msgspec.msgpack.encode(omit_added_defaults(value)), type=self._values[type(value).__name__]
-        )
-
-    def convert_change(self, change: Change) -> Any:
-        """Convert a request for a membership change to this version's type."""
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(change), type=self._messages.Change)
-
-    def wrap_machine(self, target: Any) -> Any:
-        """Wrap a state machine of this version so that callers can read it like one of the current code."""
-        return _MachineProxy(target, self) if self._values else target
+        converted: T = _recode(omit_added_defaults(value), self._own_types[type(value)])
+        return converted
 
 
-class _MachineProxy:
-    """A proxy for a released state machine that converts its results to the current code's types."""
+def _recode(value: Any, kind: Any) -> Any:
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=kind)
 
-    def __init__(self, target: Any, version: Version) -> None:
-        self._target = target
-        self._to_current = version.to_current
-        self._from_current = version.from_current
-        self._highest_level = version.level
 
-    def __getattr__(self, name: str) -> Any:
-        value = getattr(self._target, name)
-        return (lambda *args: self._to_current(value(*args))) if callable(value) else self._to_current(value)
+def mirror(released: Any, limits: Limits) -> Machine:
+    """Return a machine of the current code that gets every request and snapshot that a released machine gets.
 
-    def idempotency_key(self, row: Occurrence | Run) -> str:
-        # Release 0.1.0 lacks this method, so compute the key in that release's format.
-        if not hasattr(self._target, "idempotency_key"):
-            return legacy_idempotency_key(row)
-        key: str = self._target.idempotency_key(self._from_current(row))
-        return key
+    The actors and checkers read this machine, so that they need to know only the current interface.
+    """
+    machine = Machine(limits)
+    apply = released.apply
 
-    @property
-    def level(self) -> int:
-        # Release 0.1.0 has no ``level`` attribute, and its rules are those of feature level 1.
-        return getattr(self._target, "level", 1)
+    def apply_to_both(stamp: Any, request: Any) -> Any:
+        outcome = apply(stamp, request)
+        machine.apply(*_recode((stamp, request), tuple[Stamp, Request]))
+        return outcome
 
-    def holder_killed_by(self, tenant: str, name: str, holder: Holder) -> Any:
-        if self.level < 5:
-            return self._target.killed_by(tenant, holder.kill_epoch)
-        return self._target.holder_killed_by(tenant, name, self._from_current(holder))
+    def load_both(payload: bytes, *args: Any) -> Callable[[], object]:
+        swaps = (load(payload, *args), machine.load(payload))
+        return lambda: [swap() for swap in swaps]
 
-    def election(self, tenant: str, name: str) -> Any:
-        return self._to_current(self._target.election(tenant, name)) if self.level >= 6 else None
-
-    def steps_of(self, row: Occurrence | Run) -> Any:
-        return self._target.steps_of(self._from_current(row)) if self.level >= 3 else {}
-
-    def journal_of(self, row: Run) -> Any:
-        return self._target.journal_of(self._from_current(row)) if self.level >= 5 else {}
-
-    def has_records(self, row: Run) -> Any:
-        return self._target.has_records(self._from_current(row)) if self.level >= 5 else self.effect_counts(row)[0] > 0
-
-    def effect_counts(self, row: Occurrence | Run) -> Any:
-        return self._target.effect_counts(self._from_current(row)) if self.level >= 3 else (0, 0)
-
-    def jobs_with_history(self, tenant: str, prefix: str, after: str) -> Any:
-        # Releases before 0.4.0 also take a limit.
-        limit = (100_000,) if self._highest_level < 4 else ()
-        return self._target.jobs_with_history(tenant, prefix, after, *limit)
-
-    def is_restored(self, row: Occurrence) -> Any:
-        return self.level >= 3 and self._target.is_restored(self._from_current(row))
-
-    def decisions(self, row: Run) -> Any:
-        return self._to_current(self._target.decisions(self._from_current(row))) if self.level >= 4 else []
-
-    def has_path(self, row: Occurrence | Run) -> Any:
-        return self.level >= 4 and self._target.has_path(self._from_current(row))
+    released.apply = apply_to_both
+    if hasattr(released, "load"):
+        load = released.load
+        released.load = load_both
+    else:  # Before release 0.4.0, a snapshot is loaded in one step.
+        restore = released.restore
+        released.restore = lambda payload: (restore(payload), machine.restore(payload))
+    return machine
 
 
 @functools.cache
@@ -201,24 +147,6 @@ def _isolate_library(library: str) -> Iterator[None]:
     finally:
         take()
         sys.modules.update(saved)
-
-
-def _find_structs(package: ModuleType) -> dict[str, type[msgspec.Struct]]:
-    """Return the ``msgspec.Struct`` classes in a package's modules, by their current names."""
-    modules = [
-        importlib.import_module(each.name) for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
-    ]
-    found = [each for module in modules for each in vars(module).values() if inspect.isclass(each)]
-    return {_current_name(each): each for each in found if issubclass(each, msgspec.Struct)}
-
-
-def _current_name(kind: type) -> str:
-    return RENAMED.get(kind.__name__, kind.__name__)
-
-
-@functools.cache
-def _find_current_structs() -> dict[str, type[msgspec.Struct]]:
-    return _find_structs(sidecar.core) | {"Failed": outcomes.Failed}
 
 
 # ---- loading a release beside the current code -----------------------------------------------------------------------

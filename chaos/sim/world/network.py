@@ -171,8 +171,7 @@ class Network:
                 self._dial_later(host.name, other)
 
     def _admits(self, host: Host, peer: str, about: Introduction) -> bool:
-        may_be_stranger = self.shape.founders or self.shape.wrong_disks
-        return not may_be_stranger or host.process is None or host.process.admits(peer, about)
+        return host.process is None or host.process.admits(peer, about)
 
     def _shake_hands(self, host: Host, peer: Host) -> bool:
         return host.process is None or peer.process is None or host.process.shake_hands(peer.process)
@@ -211,8 +210,8 @@ class Network:
         processes = {end: hosts[end].process for end in pair}
         about = {end: process.introduction() if process else SILENT_RELEASE for end, process in processes.items()}
         if not (self._admits(hosts[one], two, about[two]) and self._admits(hosts[two], one, about[one])):
-            # One host does not accept the other as a peer. Do not retry now, because ``contacts_changed`` dials again
-            # when the membership changes.
+            # One host does not accept the other as a peer. Do not retry now, because both dial again
+            # when they start or the membership changes.
             return
         link = Link(self._links, pair, self.world.now_us, about)
         for old in (forward, backward):

@@ -21,8 +21,6 @@ class Memory:
     promises: Promises = field(default_factory=Promises)  # shared by all directories of the node
     counts: dict[int, int] = field(default_factory=dict)  # the part of ``promises.counts`` that this directory holds
     witnessed: dict[str, int] = field(default_factory=dict)  # peer -> the last start in which it promised something
-    met_unprotected: frozenset[str] = frozenset()  # peers whose last record involves a release before 0.8.0
-    rejected_us: int = 0  # when the handshake last rejected this directory for lack of protection
     exposed_by: str = ""  # a peer that has met this directory, and knew of a promise that it lacks
 
     def is_intact(self) -> bool:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
+from sidecar.core.kernel.levels import LEVEL
 
 WANTED = {
     "wipe-twice": {"a disk is lost twice in a row", "empty node admitted as a voter"},
@@ -46,11 +48,19 @@ WANTED = {
         "a disk is mounted late",
         "a replaced disk returns",
         "a copy meets its witness",
+        "a copy gives up its vote",
         "snapshot received from a peer",
     },
-    "wrong-disks-mixed": {"the handshake rejects a directory", "a copy gives up its vote"},
     "lost-bootstrap": {"the bootstrap node of a grown cluster loses its disk"},
     "members-upgrade": {"member, promote: appended", "the level rises while a host runs the old release"},
+    "old-data": {
+        *(f"data of {release}" for release in PROFILES["old-data"].releases),
+        "the old logs differ",
+        "the old snapshots differ",
+        "a leader fails during the raise",
+        "the handshake rejects an old release",
+        f"feature level {LEVEL}",
+    },
 }
 
 

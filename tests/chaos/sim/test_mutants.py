@@ -40,6 +40,12 @@ def test_each_check_of_wrong_disks_catches_a_mutant(name: str) -> None:
     assert hunt.hunt(name).kind
 
 
+@pytest.mark.sim
+@pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if "old-data" in mutant.profiles])
+def test_upgrade_of_old_data_catches_its_mutants(name: str) -> None:
+    assert hunt.hunt(name).kind
+
+
 def test_mutants_are_numerous_and_described() -> None:
     assert len(MUTANTS) >= 35
     for mutant in MUTANTS.values():

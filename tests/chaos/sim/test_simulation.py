@@ -236,7 +236,7 @@ def test_good_history_has_no_violations() -> None:
 
 # ---- a seed is a run -----------------------------------------------------------------------------
 
-_PROFILES = ("client", "core", "effects", "jobs", "jobs-clock", "kill9", "relays", "restore", "snapcrash")
+_PROFILES = ("client", "core", "effects", "jobs", "jobs-clock", "kill9", "old-data", "relays", "restore", "snapcrash")
 _PROGRAM = f"""
 from chaos.sim.simulation import simulate
 for profile in {_PROFILES!r}:

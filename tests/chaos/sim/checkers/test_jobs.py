@@ -17,9 +17,11 @@ from chaos.sim.simulation import simulate
 from chaos.sim.world.world import World
 from sidecar.core.commands import (
     ApplyJobs,
+    ClaimRun,
     Command,
     DeleteJob,
     Due,
+    FailRun,
     JobDefinition,
     Missed,
     Request,
@@ -44,7 +46,7 @@ from sidecar.core.jobs.specification import (
     ScheduleKind,
 )
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.results import AppliedJob, Done, JobChange, JobsApplied, Result, SwitchIsSet
+from sidecar.core.kernel.results import AppliedJob, Done, JobChange, JobsApplied, Result, RunClaimed, SwitchIsSet
 from sidecar.duties.scheduler import Scheduler
 from sidecar.scheduling.schedules import compile_schedule
 
@@ -541,6 +543,23 @@ def test_good_history_has_no_violations() -> None:
     h.checker.disbelieve(("t", "j"), 1)
     h.happens(Tick(), h.run_ends(1), h.ends("succeeded"))
     assert h.found == []
+
+
+@pytest.mark.parametrize(("plain_keys", "found"), [(False, []), (True, ["late-start"])])
+def test_claimed_work_waits_longer_only_beside_an_old_client(plain_keys: bool, found: list[str]) -> None:
+    h = History()
+    h.job()
+    h.trigger()
+    own: dict[str, Any] = {"sequence": 7, "session": "poller", "token": 1, "attempt": 1, "run": "r1"}
+    claim = ClaimRun(tenant="t", session="poller", jobs=("*",))
+    h.happens(claim, h.event(Kind.RUN_ASSIGNED, WALL_MS, **own), result=RunClaimed(run="r1", token=1, revision=1))
+    defer = FailRun(tenant="t", session="poller", run="r1", token=1, error="429", retryable=True, not_now=True)
+    h.happens(defer, h.event(Kind.RUN_ENDED, WALL_MS, cause="not_now", **own))
+    h.happens(ServeJobs(tenant="t", session="other", jobs=("*",), slots=1, plain_keys=plain_keys))
+    h.cluster_ms += 5_001
+    h.happens(ServeJobs(tenant="t", session="s1", jobs=("*",), slots=1, plain_keys=True))
+    h.assign(2, attempt=2)
+    assert h.found == found
 
 
 def test_store_rejects_stale_fencing_token() -> None:

@@ -19,8 +19,6 @@ WANTED = {
         "stuck replica named",
     },
     "workers-busy": {"failing replica held back: a last retry"},
-    "upgrade-busy": {"failing replica held back: a last retry"},
-    "upgrade-sick": {"failing replica held back: level 6 needs no evidence"},
 }
 
 
