@@ -128,7 +128,7 @@ def test_public_clock_follows_system_clock() -> None:
 def test_cluster_time_is_converted_with_the_most_precise_observation() -> None:
     cluster = clock.ClusterClock()
     cluster.observe(100.0, 0)
-    assert not cluster.known
+    assert cluster.earliest(15_000, now=100.0) == float("-inf")
     cluster.observe(100.0, 5_000)
     cluster.observe(101.0, 8_000)  # This request took two seconds to reach the cluster.
     assert cluster.earliest(15_000, now=102.0) == pytest.approx(109.98)

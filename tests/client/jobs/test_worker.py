@@ -1426,7 +1426,7 @@ async def test_a_job_is_created_with_its_handler(server: Double, caplog: pytest.
         await operator.apply_job("digest", **DEFINED | {"schedule": "@weekly"})
     other = {**DEFINED, "schedule": "@daily"}
     await one(**other)
-    assert "job 'digest' has another specification in the cluster, which applies" in caplog.text
+    assert "job 'digest' is not as this program defines it" in caplog.text
     assert server.jobs["digest"].schedule.cron == "@weekly"
     await one(**other, replace=True)
     assert server.jobs["digest"].schedule.cron == "@daily"

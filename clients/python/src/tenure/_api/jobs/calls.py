@@ -355,14 +355,11 @@ class JobCalls:
                     raise
 
     async def _define(self, name: str, spec: job_pb2.JobSpec, replace: bool, options: JobOptions) -> None:
-        """Define a job from code. Conflicts, limits and missing permissions are only logged, not raised."""
+        """Define a job from code. Limits and missing permissions are only logged, not raised."""
         try:
             # With any expected revision, a definition from code keeps the changes that others have made.
             expected_revision = None if replace else 0
             response = await self._apply(name, spec, options, expected_revision, from_code=True)
-        except errors.JobConflict:
-            log.warning("job %r has another specification in the cluster, which applies; see `tenure job show`", name)
-            return
         except (errors.LimitReached, errors.PermissionDenied) as error:
             if error.reason == "JOB_DELETED":
                 log.warning("job %r is not created: %s", name, error)

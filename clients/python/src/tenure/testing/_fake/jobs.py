@@ -96,7 +96,9 @@ class FakeJobs(FakeRuns):
             if not request.from_code:
                 raise conflict("JOB_REVISION_MISMATCH", f"job {name} has revision {revision}", job=name)
             if name not in self._from_code:
-                raise conflict("JOB_REVISION_MISMATCH", f"job {name} was changed by apply_job", job=name)
+                kept = job_pb2.AppliedJob(name=name, change=job_pb2.JOB_CHANGE_UNCHANGED, revision=revision)
+                kept.differences.append("the definition from apply_job applies")
+                return job_pb2.ApplyJobsResponse(jobs=[kept])
 
         change = job_pb2.JOB_CHANGE_UNCHANGED
         if is_changed:
