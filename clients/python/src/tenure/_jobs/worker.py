@@ -358,6 +358,7 @@ class Worker(Part):
             self._connection.spawn(log_unknown(self._connection, new))
 
     async def _serve(self, session: Session, jobs: tuple[str, ...], slots: int) -> None:
+        # The flags promise the form of effects' keys and the check of recorded paths (requirements 19 and 17).
         request = job_pb2.ServeJobsRequest(jobs=jobs, slots=slots, plain_keys=True, follows_paths=True)
         await self._connection.call(SERVE, lambda: request, timeout=self._connection.options.timeout, session=session)
 

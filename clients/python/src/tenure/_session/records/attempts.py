@@ -66,7 +66,7 @@ class AttemptState:
         # If true, the outcome is resent until the cluster responds or the session ends. Otherwise it is sent once.
         self.persistent = False
         self.reports_late = False  # If true, a known outcome that the session cannot report is sent in a later one.
-        self.on_path = False  # True if the cluster records the path of this effect's run
+        self.on_path = False  # True if this is an effect on a run's recorded path
         self.may_repeat = False  # True if an earlier try may have happened
         self.why_not_kept = ""
         self.open_key = OpenKey()  # A leader's term replaces this with one that it tracks.
@@ -119,8 +119,8 @@ class AttemptState:
         if failure.in_doubt:
             await self._report_doubt(failure)
             return
-        # ``rejected`` states that nothing has happened. It is sent only if the cluster records the run's path, and if
-        # no earlier try can have happened either.
+        # ``rejected`` states that nothing has happened. It is sent only for an effect on a run's path, and only if no
+        # earlier try can have happened either.
         rejected = failure.rejected and self.on_path and not self.may_repeat
         await self._send(FAIL, self._failure(failure.text, retryable=failure.retryable, rejected=rejected))
 
