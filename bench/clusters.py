@@ -184,16 +184,14 @@ class Tenure(Cluster):
         library come from that checkout. ``prefix`` precedes each node's command.
         """
         super().__init__(folder, size, breakable=breakable)
-        if checkout is None or _has_setting(checkout, "page_listen"):
-            settings = NO_DASHBOARD | dict(settings or {})
+        settings = NO_DASHBOARD | dict(settings or {})
         if checkout is not None:
             self.label = f" ({checkout.name})"
             self.name += self.label
             client = str(checkout / "clients/python/src")
             self.client_variables = {"PYTHONPATH": client}
-            settings = {**(settings or {}), "PYTHONPATH": f"{client}{os.pathsep}{checkout}", "PYTHONSAFEPATH": "1"}
-            if _has_setting(checkout, "bootstrap_listen_ms"):
-                settings = NEW_CLUSTER | settings
+            paths = {"PYTHONPATH": f"{client}{os.pathsep}{checkout}", "PYTHONSAFEPATH": "1"}
+            settings = NEW_CLUSTER | settings | paths
         write_development_certificates(folder.certificates, self.names, "bench")
         sidecars = {
             node: Sidecar(node, "bench", self.peers(node), folder, lambda _: None, settings, (*prefix, *SERVE))
@@ -211,11 +209,6 @@ class Tenure(Cluster):
                 )
                 return status.leader_id
         return ""
-
-
-def _has_setting(checkout: Path, name: str) -> bool:
-    """Return whether the checkout knows a setting. An older release rejects those that were added later."""
-    return any(name in file.read_text() for file in checkout.glob("sidecar/**/*.py"))
 
 
 def find_redis() -> str:

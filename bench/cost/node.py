@@ -172,9 +172,6 @@ class Node:
     def compare(self, index: int, captured: object, *, is_requested: bool = False) -> None:
         """Do nothing, because there is no peer to compare the state with."""
 
-    def member_levels(self) -> set[int]:
-        return set()
-
     def note_checksum(self, index: int, *, matches: bool) -> None:
         assert matches
 

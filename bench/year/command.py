@@ -25,7 +25,6 @@ from sidecar.core import commands as c
 from sidecar.core.extensions.access import audit
 from sidecar.core.extensions.budgets import run_costs
 from sidecar.core.jobs import repeats
-from sidecar.core.kernel.levels import LEVEL
 from sidecar.server.process import GARBAGE_AFTER
 
 SCALED_LIMITS = ("records_max", "record_bytes_max", "jobs_max", "job_bytes_max", "occurrences_max", "events_max")
@@ -38,14 +37,14 @@ SCALED_CONSTANTS = (
 ROUNDS_PER_STATUS = 12
 
 
-async def simulate(name: str, days: int = 0, scale: int = 1, level: int = LEVEL) -> tuple[int, Checker]:
+async def simulate(name: str, days: int = 0, scale: int = 1) -> tuple[int, Checker]:
     """Return a customer's number of runs, and its checks. Both load and limits are divided by ``scale``."""
     chosen = {each: getattr(c.Limits(), each) for each in SCALED_LIMITS} | CUSTOMERS[name].SETTINGS
     limits = {f"limits_{each}": most // scale if each in SCALED_LIMITS else most for each, most in chosen.items()}
     with tempfile.TemporaryDirectory() as folder, ExitStack() as patches:
         for module, constant in SCALED_CONSTANTS:
             patches.enter_context(patch.object(module, constant, max(1, getattr(module, constant) // scale)))
-        async with running_node(Path(folder), level, **limits) as node:
+        async with running_node(Path(folder), **limits) as node:
             await node.command(c.SetClusterName(cluster="bench"))
             customer = CUSTOMERS[name](node, scale)
             checker = Checker(customer)
@@ -83,12 +82,11 @@ def main(arguments: Sequence[str]) -> int:
     add("--customers", type=comma_separated(known), default=usual, metavar="A,B", help=f"of {', '.join(known)}")
     add("--days", type=at_least(DAYS_MIN), default=0, help="[400 for crons, 90 for tasks, otherwise 45]")
     add("--scale", type=at_least(1), default=1, help="divide load and limits by this number [1]")
-    add("--level", type=int, choices=range(6, LEVEL + 1), default=LEVEL, help=f"the feature level [{LEVEL}]")
     options = parser.parse_args(arguments)
     gc.set_threshold(GARBAGE_AFTER)  # as in a sidecar
     has_failed = False
     for name in options.customers:
-        runs, checker = asyncio.run(simulate(name, options.days, options.scale, options.level))
+        runs, checker = asyncio.run(simulate(name, options.days, options.scale))
         report(name, runs, checker)
         has_failed |= bool(checker.faults)
     return EXIT_FAILED if has_failed else 0

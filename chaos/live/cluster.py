@@ -34,6 +34,7 @@ from chaos.live.launcher import EQUIPMENT, TAMPERED, AgentLinks, OwnDisks
 from chaos.live.mutants import MUTANT_VARIABLE
 from chaos.live.network import NETWORKS, Network
 from sidecar.config.settings import variable
+from sidecar.core.kernel.levels import OLDEST_SERVED
 from sidecar.dev.errors import DevError
 from sidecar.dev.processes import Process, last_error
 from sidecar.dev.sidecars import SERVE, Sidecar
@@ -120,14 +121,14 @@ class Cluster:
             self.folder.close(keep=False)
 
     async def until_ready(self, timeout_s: float = 60.0) -> None:
-        """Wait until every running node is ready.
+        """Wait until every running node is ready, at a level that clients accept. Release 0.9.0 is ready earlier.
 
         Raise ``TimeoutError`` after ``timeout_s``, or ``DevError`` if a node exits first.
         """
         try:
             async with asyncio.timeout(timeout_s), asyncio.TaskGroup() as waiting:
                 for name in self.running():
-                    waiting.create_task(self.processes[name].until_ready())
+                    waiting.create_task(self.processes[name].until_ready(OLDEST_SERVED))
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from None
 

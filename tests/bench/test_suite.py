@@ -157,7 +157,7 @@ async def test_clients_connect_to_leader_by_default() -> None:
 
 @pytest.mark.process
 async def test_other_checkout_can_be_benchmarked_and_reports_cpu_time():
-    old = releases.get("0.1.0")
+    old = releases.get(releases.LATEST)
     context = Context(QUICK, (), Results(machine=MACHINE), [old.folder])
     async with context.clusters(members=1) as (cluster,), grpc.aio.insecure_channel(cluster.addresses["n1"]) as channel:
         status = await cluster_pb2_grpc.ClusterServiceStub(channel).GetStatus(

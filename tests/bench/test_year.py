@@ -5,6 +5,7 @@ import pytest
 from bench.year.command import simulate
 from bench.year.customers import Tasks
 from sidecar.core.coordination.steps import Steps
+from sidecar.core.kernel.context import Context
 from sidecar.services import cluster
 from sidecar.services.calls.rejection import ApiError
 from tests.docs.page import block
@@ -27,10 +28,20 @@ async def test_support_keeps_every_key(name, days):
     assert checker.keys_checked == days * 12 and 0 < checker.quarter_day < 30
 
 
-async def test_support_loses_keys_at_level_6():
-    _, checker = await simulate("support", scale=SCALE, level=6)
-    assert set(checker.faults) == {"a key was forgotten early", "the end of a ticket is unknown or wrong"}
-    assert checker.warned_days[0] == checker.quarter_day
+@pytest.fixture
+def rules_of_level_6(monkeypatch):
+    """Make the core forget keys early, as it did at that level."""
+    monkeypatch.setattr(Context, "has", lambda _, feature: feature <= 6)
+
+
+@pytest.mark.usefixtures("rules_of_level_6")
+async def test_checks_find_lost_keys():
+    _, checker = await simulate("support", scale=SCALE)
+    assert set(checker.faults) == {
+        "a key was forgotten early",
+        "the end of a ticket is unknown or wrong",
+        "the status is wrong about the retention of new keys",
+    }
 
 
 async def test_digests_are_warned():
@@ -49,11 +60,6 @@ def test_tasks_have_the_settings_of_their_guide():
     assert sorted(lines) == sorted(f"TENURE_LIMITS_{name.upper()}={value}" for name, value in Tasks.SETTINGS.items())
 
 
-async def test_tasks_are_rejected_at_level_8():
-    with pytest.raises((AssertionError, ApiError), match=r"rejected|no room"):
-        await simulate("tasks", scale=SCALE, level=8)
-
-
 @pytest.mark.parametrize("forgotten", [{"SETTINGS": {}}, {"REMINDER_DAYS": 90}])
 async def test_tasks_are_rejected_without_the_advice_of_their_guide(monkeypatch, forgotten):
     for name, value in forgotten.items():
@@ -68,9 +74,10 @@ async def test_checks_find_a_missing_warning_of_short_history(monkeypatch):
     assert "the status does not warn of lost results" in checker.faults
 
 
+@pytest.mark.usefixtures("rules_of_level_6")
 async def test_checks_find_a_leak_and_wrong_warnings(monkeypatch):
     monkeypatch.setattr(Steps, "forget", lambda *_: None)
     monkeypatch.setattr(cluster, "warn_of_shortened_keys", lambda *_: ["full"])
-    _, checker = await simulate("support", scale=SCALE, level=6)
+    _, checker = await simulate("support", scale=SCALE)
     for fault in ("(StoredStep) grows", "false warning: full", "retention of new keys", "keys of the last day"):
         assert any(fault in each for each in checker.faults), fault

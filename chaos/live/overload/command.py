@@ -18,11 +18,12 @@ from chaos.live.overload.deployment import Deployment, Setup
 from chaos.live.overload.figures import Figures
 from chaos.live.overload.phases import PHASES, measure_capacity
 from chaos.sim import releases
+from sidecar.core.kernel.levels import OLDEST_SERVED
 from sidecar.dev.errors import DevError
 
 NAME = "overload"
 ABOUT = "A backlog, floods and restarts on voters that are short of CPU time. No healthy session may be lost."
-RELEASES = [name for name in releases.RELEASES if releases.level_of(name) >= releases.level_of("0.8.0")]
+RELEASES = [name for name in releases.RELEASES if releases.level_of(name) >= OLDEST_SERVED]
 EXIT_USAGE = 2
 EXIT_SIGNALLED = 130
 

@@ -33,7 +33,7 @@ from sidecar.proposer import Failed, Outcome, Proposer
 
 CURRENT_PACKAGE = "sidecar"
 SHARED = "sidecar.consensus.ports"
-# The methods that have changed their names since release 0.5.0.
+# The methods that had other names up to release 0.5.0.
 RENAMED_IN_NODE = {"begin_turn": "begin_cycle", "end_turn": "end_cycle", "next_turn_s": "next_cycle_s"}
 
 T = TypeVar("T")
