@@ -242,7 +242,8 @@ class Hanging:
     def find_spec(self, name, path, target=None):
         if name == {module!r}:
             print("importing", flush=True)
-            time.sleep(600)
+            while True:  # A signal that arrives just before a sleep is handled only after it.
+                time.sleep(0.1)
 sys.meta_path.insert(0, Hanging())
 sys.argv = ["tenure", "job", "ls", "--address", "unix:/nonexistent/s"]
 runpy.run_module("sidecar", run_name="__main__")

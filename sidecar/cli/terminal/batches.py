@@ -88,14 +88,14 @@ class Batch:
         if not prompts.confirm(self.target, f"{action.capitalize()}?"):
             raise CliError("nothing was changed", reason="NOT_CONFIRMED")
 
-    async def send(self, call: Call = calls.send) -> None:
+    async def send(self, call: Call | None = None) -> None:
         """Send the active requests and record their results. Stop sending when the cluster does not respond."""
         remaining = iter(self.active)
 
         async def work() -> None:
             """Send items from the iterator that all workers share. Draining it stops the other workers too."""
             for item in remaining:
-                await self._send_one(item, call)
+                await self._send_one(item, call or calls.send)
                 if item.failure is not None and item.failure.status in (UNKNOWN, UNREACHABLE):
                     for other in remaining:
                         other.failure = NOT_SENT

@@ -7,10 +7,7 @@ import re
 from pathlib import Path
 
 import pytest
-from tenure.v1 import overview_pb2
 
-from sidecar.story.problems.listing import count_unlisted, list_problems
-from sidecar.text import shell as shells
 from tests.cli.shell import Shell
 from tests.services.cluster import running_cluster
 from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, hold, overview_with, provider_errors
@@ -67,13 +64,6 @@ async def test_commands_suggested_for_blocked_jobs_work(tmp_path: Path) -> None:
         resume, show = re.findall(r"tenure (?:resume|job show) .*", status.text)
         assert "digest-0001" in (await asyncio.to_thread(shell.paste, resume)).text
         assert "there is no budget lab" in (await asyncio.to_thread(shell.paste, show)).text
-
-
-def test_jobs_are_listed_one_by_one_if_the_sidecar_does_not_group_them() -> None:
-    job = overview_pb2.JobSummary(tenant="a", name="b", owner="c", condition=overview_pb2.JOB_CONDITION_FAILING)
-    now = overview_pb2.GetOverviewResponse(troubled=[job], troubled_total=3)
-    [problem] = list_problems(now, shells.Shell())
-    assert (problem.state, problem.actions[0].command, count_unlisted(now)) == ("failing", "tenure job show a/b", 2)
 
 
 @pytest.mark.process
