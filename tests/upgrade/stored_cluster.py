@@ -83,7 +83,8 @@ def check_no_repairs(nodes: Cluster) -> None:
     for node in nodes.nodes:
         log = nodes.folder.log(node).read_text()
         events = [json.loads(line) for line in log.split("\n")[:-1] if line.startswith("{")]
-        assert events and not [each for each in events if each["level"] == "critical"]
+        critical = [each for each in events if each["level"] == "critical"]
+        assert events and not critical, (node, critical)
         assert "Traceback" not in log, log
 
 
@@ -153,8 +154,9 @@ class Stored:
             await asyncio.gather(*writers, return_exceptions=True)
 
         n1, n2, n3 = (read_disk(nodes, node) for node in nodes.nodes)
-        assert n3.last_index < n2.last_index < n1.last_index
-        assert n1.snapshot_index < n3.snapshot_index < n2.snapshot_index < n2.last_index
+        indexes = [(disk.snapshot_index, disk.last_index) for disk in (n1, n2, n3)]
+        assert n3.last_index < n2.last_index < n1.last_index, indexes
+        assert n1.snapshot_index < n3.snapshot_index < n2.snapshot_index < n2.last_index, indexes
 
     async def take_snapshot(self, nodes: Cluster, node: str) -> None:
         async with self.connect(nodes, node) as api:
@@ -198,7 +200,7 @@ class Stored:
         stored_state.check_same(self.before, after)
         async with self.connect(nodes, node) as api:
             for key in self._acknowledged:
-                assert (await api.call("GetRecord", tenant=BUSY_TENANT, key=key)).record.result == key.encode()
+                assert (await api.call("GetRecord", tenant=BUSY_TENANT, key=key)).record.result == key.encode(), key
 
     async def check_use(self, nodes: Cluster, node: str, *, is_restored: bool = False) -> None:
         async with self.connect_today(nodes, node) as api:

@@ -144,7 +144,7 @@ class Content:
     async def _claim(self, api: Api, job: str, session: dict[str, str]) -> tuple[Any, dict[str, Any]]:
         """Return a run, and the fields that name it in a request."""
         run = (await api.call("ClaimRun", jobs=[job], wait_ms=20_000, **session)).run
-        assert run.job == job
+        assert run.job == job, f"no occurrence of {job} was ready to run"
         self.note_token(run.token)
         return run, {**session, "run_id": run.run_id, "token": run.token}
 
@@ -252,14 +252,14 @@ class Content:
         """Check what no listing shows: secrets, counters and the values that only the next holder receives."""
         session = await api.open_session()
         highest_token = self.highest_token
-        assert (await self._acquire(api, "new", session))["token"] > highest_token
+        assert (await self._acquire(api, "new", session))["token"] > highest_token, "a fencing token went back"
         if self.level >= Feature.ACCESS_CONTROL:
             await self._check_tokens(api)
         await self._check_next_leader(api, session, is_restored=is_restored)
         await self._check_next_attempt(api, session, is_restored=is_restored)
         if self.level >= Feature.TRIGGER_KEYS:
             again = await api.call("TriggerJobOnce", name="history", key="order-1", **BY)
-            assert again.repeated and again.occurrence.result == b"shipped"
+            assert again.repeated and again.occurrence.result == b"shipped", again
         if self.level >= Feature.APPROVALS and not is_restored:
             [approval] = (await api.call("ListApprovals", job="asking")).approvals
             await api.call("DecideApproval", approval_id=approval.approval_id, decision="DECISION_APPROVE", **BY)
@@ -280,8 +280,8 @@ class Content:
             await api.call("ReleaseLease", **self._leader)
         for name in ("vacant",) if is_restored else ("vacant", "poller"):
             granted = await api.call("AcquireLease", name=name, election=ABOUT, **session)
-            assert granted.token > self.highest_token
-            assert granted.checkpoint.state == self._checkpoints.get(name, b"")
+            assert granted.token > self.highest_token, "a fencing token went back"
+            assert granted.checkpoint.state == self._checkpoints.get(name, b""), granted
 
     async def _check_next_attempt(self, api: Api, session: dict[str, str], *, is_restored: bool) -> None:
         first = self._running
@@ -294,9 +294,10 @@ class Content:
             await api.call("FailRun", error="once more", retryable=True, retry_after_ms=1, **ids)
         highest_token = self.highest_token
         run, _ = await self._claim(api, "running", session)
-        assert run.token > highest_token
-        assert (run.idempotency_key, run.payload, run.checkpoint) == (first.idempotency_key, b"for running", b"page 3")
+        assert run.token > highest_token, "a fencing token went back"
+        assert run.idempotency_key == first.idempotency_key, run
+        assert (run.payload, run.checkpoint) == (b"for running", b"page 3"), run
         if self.level >= Feature.EFFECTS:
             assert (await api.call("GetStep", run_id=run.run_id, key="draft")).result == b"Hello"
         begun = await api.call("BeginRecord", key=name_effect(run, "mail"), **session)
-        assert (begun.outcome, begun.record.result) == (dedup_pb2.BEGIN_OUTCOME_COMPLETED, b"sent")
+        assert (begun.outcome, begun.record.result) == (dedup_pb2.BEGIN_OUTCOME_COMPLETED, b"sent"), begun
