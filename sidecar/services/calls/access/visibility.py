@@ -120,7 +120,7 @@ _TABLE: Mapping[Visibility, str] = {
         GetStatusResponse schedule_held_reason way_back open_access cluster_identity
         Job tenant name schedule_text changed_by changed_identity switch_id warnings source caveat
         JobCost budgets
-        JobGroup group_id summary names job_prefix budget
+        JobGroup group_id names job_prefix budget
         JobRevision actor identity reason
         JobSpec owner runbook_url description labels expected_by limits budget
         JobSummary tenant name owner runbook_url otherwise schedule_text switch_id caveat
