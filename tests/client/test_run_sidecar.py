@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ import tenure
 from tenure._base.remedies import STORE_ELSEWHERE
 
 from tests.client.sidecar_helpers import LONG, MANUAL, options, until_ended, until_served, working
+from tests.support import sidecars
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
@@ -54,6 +56,22 @@ async def test_oversized_checkpoint_fails_run_without_retry(client: tenure.Clien
         await client.trigger_job(job)
         shown = await until_ended(client, job, state="failed")
     assert (attempts, shown.reason) == ([1], "not retryable")
+
+
+async def test_result_above_the_entry_size_does_not_repeat_the_run(folder: Path) -> None:
+    node = sidecars.one(folder, entry_bytes_max=256 << 10)
+    node.start()
+    try:
+        await node.ready()
+        async with tenure.connect(node.address) as client:
+            client.job("long", **MANUAL)(lambda run: "x" * 300_000)
+            async with working(client):
+                await until_served(client, "long")
+                await client.trigger_job("long")
+                shown = await until_ended(client, "long", state="succeeded")
+    finally:
+        node.kill()
+    assert shown.attempt == 1 and "entry_bytes_max" in shown.reason
 
 
 async def test_outcome_reports_dropped_result(client: tenure.Client) -> None:

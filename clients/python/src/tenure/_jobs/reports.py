@@ -279,10 +279,17 @@ class Reports:
         request.calls.extend(run.calls.sample_notices())
         if isinstance(value, (str, bytes, bytearray, memoryview)):
             request.result_type = job_pb2.RESULT_TYPE_TEXT if isinstance(value, str) else job_pb2.RESULT_TYPE_BYTES
-        if problem:
-            log.error("run %s of %s is done, but its result is not stored: %s", run.run_id, run.job, problem)
-            request.result = b""
-            request.not_kept = shorten(problem, NOT_KEPT_BYTES_MAX)
+
+        if not problem:
+            try:
+                await self._send(run, COMPLETE_RUN, request)
+                return
+            except errors.TooLarge as error:  # A lowered ``entry_bytes_max`` rejects results within the usual limit.
+                problem = error.message
+
+        log.error("run %s of %s is done, but its result is not stored: %s", run.run_id, run.job, problem)
+        request.result = b""
+        request.not_kept = shorten(problem, NOT_KEPT_BYTES_MAX)
         await self._send(run, COMPLETE_RUN, request)
 
     async def _acknowledge(self, run: ActiveRun, detail: str) -> None:
@@ -292,7 +299,7 @@ class Reports:
         await self._send(run, ACKNOWLEDGE, request)
 
     async def _send(self, run: ActiveRun, kind: Kind[Any, Any], request: Any) -> None:
-        """Send a report with the run's cost, until the cluster answers or the session ends."""
+        """Send a report with the run's cost, until the cluster answers or the session ends. Raises only TooLarge."""
         run.account.close(request)
         has_unanswered_try = False  # Such a try may itself have ended the run.
 
@@ -319,6 +326,8 @@ class Reports:
                 return
             except errors.Indefinite:
                 has_unanswered_try = True
+            except errors.TooLarge:
+                raise
             except (errors.Unavailable, errors.Overloaded) as error:
                 log.warning("could not report run %s of %s, retrying: %s", run.run_id, run.job, error)
             except errors.TenureError as error:
