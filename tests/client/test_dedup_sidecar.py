@@ -181,9 +181,9 @@ async def test_a_timeout_around_an_idempotent_function_stays_a_timeout(sidecar: 
             async with asyncio.timeout(0.1):
                 await work()
         # It was stopped in the middle of what must not be done twice.
-        with pytest.raises(tenure.RecordFailed, match="interrupted") as raised:
+        with pytest.raises(tenure.RecordUnknown, match="may have taken effect") as raised:
             await work()
-        assert isinstance(raised.value, tenure.RecordUnknown)
+        assert not isinstance(raised.value, tenure.RecordFailed)
 
 
 @dataclass

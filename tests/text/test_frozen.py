@@ -7,7 +7,6 @@ import pytest
 from tenure._api.jobs.calls import TRIGGER_REASON
 from tenure._base import errors
 from tenure._durable import effects
-from tenure._session.records.older_formats import mark_interrupted
 
 from sidecar.consensus.ports import TRANSFER_TIMED_OUT
 from sidecar.core import commands as c
@@ -90,7 +89,7 @@ def test_doubt_loses_its_commands_and_its_code():
     assert stored.is_about_doubt(error) and stored.without_code(error).endswith(doubt.message)
     assert "`" in error and "`" not in stored.without_command(error)
     assert stored.cut_command(error, "…").endswith("`…")
-    assert stored.unwrap_doubt(mark_interrupted("TimeoutError")) == "TimeoutError"
+    assert stored.unwrap_doubt("interrupted (TimeoutError)") == "TimeoutError"
 
 
 def test_clients_store_the_released_words():

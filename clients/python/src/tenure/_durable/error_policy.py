@@ -22,7 +22,6 @@ from tenure._inspection.library_errors.error_outcomes import WRAPPERS_MAX, Outco
 from tenure._inspection.library_errors.verdicts import Evidence, Verdict, decide_verdict
 from tenure._session.records.attempts import Failure
 from tenure._session.records.dedup import Classify
-from tenure._session.records.older_formats import mark_interrupted
 from tenure.v1 import dedup_pb2
 
 __all__ = ["ErrorPolicy", "may_await_approval"]
@@ -94,8 +93,6 @@ class ErrorPolicy:
         if verdict is Verdict.IN_DOUBT:
             return _doubt(text, "" if call is None else self._find_remedy(evidence, call))
         if may_repeat and declined is None:
-            if not isinstance(error, Exception):  # a cancellation, KeyboardInterrupt or SystemExit
-                text = mark_interrupted(text)
             return Failure(text, retryable=True, rejected=verdict is Verdict.NOT_DONE)
         return Failure(text, retryable=True, rejected=True)
 

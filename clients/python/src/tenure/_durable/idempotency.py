@@ -28,9 +28,8 @@ from tenure._session.records.dedup import (
     InProgress,
     Known,
     OwnerLoss,
-    UnknownOutcome,
 )
-from tenure._session.records.older_formats import cancelled_error, is_interrupted
+from tenure._session.records.older_formats import is_interrupted
 
 __all__ = ["EffectOptions", "check_one_write", "keep", "owner_loss_of", "perform", "reject_generator"]
 
@@ -61,13 +60,10 @@ class EffectOptions:
                     raise
             case Failed(error=text, took_effect=True):
                 raise errors.ResultNotKept(text, reason="RESULT_NOT_KEPT", facts=facts)
-            # A cluster before 0.3.0 stored a doubt as a failure with a mark in its text.
             case Failed(error=text) if not is_interrupted(text):
                 raise errors.RecordFailed(text or f"{where} failed permanently", reason="RECORD_FAILED", facts=facts)
             case InProgress():
                 raise errors.RecordInProgress(f"{where} is running", reason="RECORD_IN_PROGRESS", facts=facts)
-            case Failed(error=text) | UnknownOutcome(error=text) if cancelled := cancelled_error(text, where, facts):
-                raise cancelled
             case _:
                 message = (
                     f"{where} is in doubt: it may have taken effect. Settle it with `tenure dedup resolve`. If the "

@@ -16,7 +16,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED
 from tenure._session.connection.session import COMPLETE, FAIL, Kind, Session
 from tenure._session.records.late_outcomes import report_late, send_in_any_session
-from tenure._session.records.older_formats import mark_interrupted
 from tenure._session.records.open_keys import OpenKey
 from tenure.v1 import dedup_pb2
 
@@ -128,7 +127,7 @@ class AttemptState:
         """Put the effect in doubt."""
         which = (f"effect {self.name}: " if self.name else "") + f"attempt {self.number} at {self.key!r}"
         log.warning("%s is in doubt, and is not repeated until that is settled: %s", which, failure.text)
-        await self._send(FAIL, self._failure(mark_interrupted(failure.text), in_doubt=True))
+        await self._send(FAIL, self._failure(failure.text, in_doubt=True))
 
     async def keep(self, result: bytes | None, why_not: str = "") -> None:
         """Record that the work succeeded. Store the result or, if that is impossible, the reason ``why_not``."""
