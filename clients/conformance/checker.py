@@ -25,6 +25,7 @@ REQUIREMENTS = {
     12: "attach again with the same session_id and the next generation",
     13: "use increasing operation ids, and resend unanswered operations",
     15: "send acknowledged_id",
+    19: "set plain_keys in ServeJobs",
 }
 UNARY_REQUIREMENTS = {1, 2, 3, 4, 5, 7, 9}
 STREAM_REQUIREMENTS = {1, 3, 9, 11, 12, 13, 15}
@@ -100,6 +101,8 @@ class Checker:
             self.record(3, kept=True, how="")
         if method == "ReleaseLease" and self._transferred.pop(request.token, None) is not None:
             self.record(9, kept=True, how="")
+        if method == "ServeJobs":
+            self.record(19, kept=request.plain_keys, how="ServeJobs came without plain_keys")
         known = self.sessions.get(session)
         if method in LIVE_SESSION_CALLS and known is not None and known.until_s + IN_FLIGHT_S < now_s:
             how = f"{method} came {now_s - known.until_s:.1f} s after the ttl of the last confirmed renewal"

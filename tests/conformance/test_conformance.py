@@ -158,10 +158,17 @@ async def test_python_client_meets_requirements() -> None:
             await tested.over.wait()
         working.cancel()
     assert not [line for line in tested.verdict.values() if line.startswith("MISSED")], tested.verdict
-    assert {1, 3, 9, 10, 11, 12, 13, 15} <= {
+    assert {1, 3, 9, 10, 11, 12, 13, 15, 19} <= {
         requirement for requirement, line in tested.verdict.items() if line.startswith("kept")
     }
     assert tested.status == 0
+
+
+def test_serving_without_plain_keys_is_reported(monkeypatch):
+    monkeypatch.syspath_prepend(Path(PROGRAM).parent)
+    checker = importlib.import_module("conform").Checker()
+    checker.check_request("ServeJobs", job_pb2.ServeJobsRequest(jobs=["j"], slots=1), "s", 0)
+    assert set(checker.missed) == {19}
 
 
 async def test_late_stream_finalizer_does_not_use_freed_context(monkeypatch, tmp_path):

@@ -436,3 +436,16 @@ async def test_due_jobs_are_spread_fairly_over_agents(shared: Cluster) -> None:
         for each in (one, two):
             for number in range(1, 4):
                 await each.do(1 + number, **complete(await assigned(each, number)))
+
+
+@pytest.mark.parametrize("plain_keys", [True, False])
+async def test_only_a_session_without_plain_keys_gets_slash_keys(shared: Cluster, plain_keys: bool) -> None:
+    stubs = shared.stubs()
+    job = f"plain-keys-{plain_keys}"
+    await apply(stubs, definition(job))
+    async with agent(stubs) as one:
+        await one.do(1, serve_jobs=job_pb2.ServeJobsRequest(jobs=[job], slots=1, plain_keys=plain_keys))
+        await trigger(stubs, job)
+        run = await assigned(one)
+        assert (run.slash_keys, "/" in run.idempotency_key) == (not plain_keys, False)
+        await one.do(2, **complete(run))

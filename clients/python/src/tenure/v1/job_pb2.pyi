@@ -3539,6 +3539,7 @@ class ServeJobsRequest(_message.Message):
     plain_keys: _builtins.bool
     """A new client sets this in every request, and builds the key of an effect as `Run.idempotency_key` + "-" + the
     effect's name. It uses "/" instead of "-" if `Run.slash_keys` is set, or if the idempotency key contains a "/".
+    That is requirement 19 in docs/reference/protocol.md.
 
     Unset means that the client always uses "/", as release 0.1.0 did. Occurrences that start while such a session
     serves their job get `slash_keys`, on every worker. The session is never assigned an occurrence that has started
