@@ -12,6 +12,7 @@ import tenure
 from tenure.v1.cluster_pb2 import GetStatusRequest
 from tenure.v1.cluster_pb2_grpc import ClusterServiceStub
 
+from chaos.sim.releases import LATEST
 from sidecar.cli.app import run
 from sidecar.cli.terminal.failures import REFUSED
 from sidecar.core.kernel.levels import LEVEL
@@ -88,7 +89,7 @@ async def test_agents_serve_a_protected_job_but_cannot_change_it(tmp_path, capsy
         await assert_protected(bot)
         with pytest.raises(tenure.PermissionDenied, match="with a payload"):
             await bot.trigger_job(JOB, payload="other")
-        for release in ("0.2.0", "now"):
+        for release in (LATEST, "now"):
             async with agent(operator, agent_address(old), release, closing_at=old.address) as log:
                 while b"the job is protected" not in (line := await asyncio.wait_for(log.readline(), STOP_S)):
                     assert line, "the agent has exited"

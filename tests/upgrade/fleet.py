@@ -24,7 +24,6 @@ from tests.upgrade.cluster import NOW, STOP_S, Cluster, cluster, program_environ
 
 WORKER = str(Path(__file__).with_name("worker.py"))
 JOB = "mixed-mail"
-BLOCKER = "mixed-blocker"
 RESULTS = {"plain": "{'to': 'ann'}", "typed": "Receipt(to='ann', day=datetime.date(2030, 1, 2))"}
 
 

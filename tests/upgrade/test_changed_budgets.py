@@ -1,4 +1,4 @@
-"""An operator applies a budget while a worker process, of this release or of 0.2.0, is in the middle of a run."""
+"""An operator applies a budget while a worker process is in the middle of a run."""
 
 from __future__ import annotations
 
@@ -9,10 +9,8 @@ from pathlib import Path
 
 import grpc
 import pytest
-from tenure.v1 import budget_pb2, budget_pb2_grpc
+from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2, job_pb2_grpc, session_pb2, session_pb2_grpc
 
-from chaos.sim import releases
-from tests.support.waiting import eventually
 from tests.upgrade.cluster import NOW, STOP_S
 from tests.upgrade.fleet import JOB, Fleet, fleet_of
 
@@ -53,30 +51,11 @@ async def test_a_first_budget_stops_and_counts_an_active_run(tmp_path: Path) -> 
         assert await use(fleet) == (5_000, 0)
 
 
-async def test_apply_warns_of_release_0_2_run_and_counts_its_cost(tmp_path: Path) -> None:
-    async with fleet_of(NOW, tmp_path) as fleet:
-        worker = await fleet.worker(releases.get("0.2.0"))
+async def test_apply_warns_of_a_run_that_does_not_confirm(tmp_path: Path) -> None:
+    async with fleet_of(NOW, tmp_path) as fleet, grpc.aio.insecure_channel(fleet.address) as channel:
+        opening = session_pb2.OpenSessionRequest(tenant="default", ttl_ms=60_000)
+        session = (await session_pb2_grpc.SessionServiceStub(channel).OpenSession(opening, timeout=STOP_S)).session
         await fleet.trigger()
-        await worker.report()
-        assert f"of default/{JOB}" in await apply_budget(fleet, tmp_path / "jobs.yaml", 5_000)
-        assert (await worker.do("spend 52"))["calls"] == 52
-        worker.send("return")
-        await fleet.outcome("succeeded")
-        assert await use(fleet) == (52_000, 0)
-
-
-async def test_a_client_of_release_0_2_obeys_a_lower_cap_from_its_next_request(tmp_path: Path) -> None:
-    async with fleet_of(NOW, tmp_path) as fleet:
-        await apply_budget(fleet, tmp_path / "jobs.yaml", 50_000)
-        worker = await fleet.worker(releases.get("0.2.0"))
-        await fleet.trigger()
-        await worker.report()
-        await worker.do("spend 1")  # the allowance is now 2,000
-        await apply_budget(fleet, tmp_path / "jobs.yaml", 1_500)
-        assert await worker.do("spend 9") == {"error": "OverBudget", "calls": 1}
-        await worker.kill()
-
-        async def is_charged() -> bool:
-            return await use(fleet) == (2_000, 0)
-
-        await eventually(is_charged, STOP_S)
+        claim = job_pb2.ClaimRunRequest(tenant="default", session_id=session.session_id, jobs=[JOB], wait_ms=10_000)
+        run = (await job_pb2_grpc.JobServiceStub(channel).ClaimRun(claim, timeout=STOP_S)).run
+        assert f"{run.run_id} of default/{JOB}" in await apply_budget(fleet, tmp_path / "jobs.yaml", 5_000)

@@ -56,7 +56,7 @@ async def agent(
     await eventually(lambda: has_workers(0), STOP_S, "the agent is gone")
 
 
-@pytest.mark.parametrize("release", ["0.2.0", "now"])
+@pytest.mark.parametrize("release", [releases.LATEST, "now"])
 async def test_a_deleted_job_stays_deleted(tmp_path: Path, release: str) -> None:
     async with fleet_of(NOW, tmp_path) as fleet:
         client = fleet.client

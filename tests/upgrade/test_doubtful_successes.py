@@ -1,4 +1,4 @@
-"""``tenure status`` shows the doubtful successes of older workers. Today's client holds most of them."""
+"""``tenure status`` shows the doubtful successes of 0.9.0's workers. Today's client holds most of them."""
 
 import asyncio
 import json
@@ -37,17 +37,14 @@ async def work(nodes, client):
     assert {(row.error, row.held) for row in await list_occurrences(nodes)} == {("", False)}
 
 
-@pytest.mark.parametrize("release", ["0.9.0", "0.6.0"])
-async def test_five_kinds_are_one_quiet_line_after_a_restart(release, tmp_path):
-    healthy = ("healthy",) if release == "0.6.0" else ("healthy", "healthy-after-lost-step")
+async def test_five_kinds_are_one_quiet_line_after_a_restart(tmp_path):
     async with cluster(tmp_path, ["n1"]) as nodes:
         await start(nodes, NOW)
-        await trigger_all(nodes, (*SHOWN, *healthy))
-        await work(nodes, releases.get(release))
+        await trigger_all(nodes, (*SHOWN, "healthy", "healthy-after-lost-step"))
+        await work(nodes, releases.get("0.9.0"))
         await nodes.stop("n1")
         await start(nodes, NOW)
-        expected = SHOWN | ({"transaction": "unrestored state"} if release == "0.6.0" else {})
-        assert await list_shown(nodes) == set(expected.items())
+        assert await list_shown(nodes) == set(SHOWN.items())
         status, text = await command(nodes, "status", "--all")
         (line,) = (each for each in text.splitlines() if "succeeded" in each)
         assert status == 0 and line.startswith("5 jobs succeeded with notices in the last day: tenure "), text

@@ -1,4 +1,4 @@
-"""A forwarder between an agent and its sidecar never causes two holders, whichever release the agent's client has."""
+"""A forwarder between an agent and its sidecar never causes two holders, with this or the previous release."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def test_a_session_behind_a_failed_forwarder_keeps_its_ttl(tmp_path: Path)
             targets[name] = relay.address
         cases = list(itertools.product(targets, ("tcp", "unix"), FAULTS))
 
-        for release in (NOW, *map(releases.get, releases.RELEASES)):
+        for release in (NOW, releases.get(releases.LATEST)):
             paths = [tmp_path / f"{release.name}-{n}" if case[1] == "unix" else None for n, case in enumerate(cases)]
             forwarders = [
                 await stack.enter_async_context(forwarding(targets[case[0]], path))

@@ -1,15 +1,18 @@
-"""Clients of different releases alternate at one occurrence, and no effect or step happens twice."""
+"""Today's client continues an older client's occurrence, and no effect or step happens twice."""
 
 from __future__ import annotations
 
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import grpc.aio
 import pytest
+from tenure.v1 import dedup_pb2, dedup_pb2_grpc
 
 from chaos.sim import releases
-from tests.upgrade.cluster import NOW, cluster
-from tests.upgrade.fleet import BLOCKER, JOB, RESULTS, fleet_of, start, start_worker
+from tests.services.work import BY
+from tests.upgrade.cluster import NOW, STOP_S, cluster
+from tests.upgrade.fleet import JOB, RESULTS, fleet_of, start, start_worker
 from tests.upgrade.test_replay import trigger_all
 
 pytestmark = pytest.mark.process
@@ -23,34 +26,6 @@ async def test_current_client_keeps_idempotency_key_from_release_0_1(tmp_path: P
         new = await fleet.worker(NOW)
         await old.kill()
         assert await new.report() == first | {"attempt": 2}
-
-
-@pytest.mark.parametrize("newer", ["0.2.0", "today"])
-async def test_release_0_1_worker_keeps_idempotency_key_from_newer_client(newer: str, tmp_path: Path) -> None:
-    async with fleet_of(NOW, tmp_path) as fleet:
-        old = await fleet.worker(releases.get("0.1.0"))
-        await fleet.trigger(BLOCKER)
-        assert (await old.report())["job"] == BLOCKER
-        new = await fleet.worker(NOW if newer == "today" else releases.get(newer))
-        await fleet.trigger()
-        first = await new.report()
-        await new.kill()
-        assert await old.do("return") == first | {"attempt": 2}
-
-
-async def test_occurrence_is_held_if_only_incompatible_workers_remain(tmp_path: Path) -> None:
-    async with fleet_of(NOW, tmp_path) as fleet:
-        new = await fleet.worker(NOW)
-        await fleet.trigger()
-        first = await new.report()
-        old = await fleet.worker(releases.get("0.1.0"))
-        await fleet.trigger(BLOCKER)
-        assert (await old.report())["job"] == BLOCKER
-        old.send("return")
-        await fleet.apply(JOB, starting_deadline=1)
-        await new.kill()
-        held = await fleet.outcome("unknown")
-        assert (held.reason, held.attempt) == ("key_format", first["attempt"])
 
 
 @pytest.mark.parametrize("release", ["0.2.0", "0.9.0"])
@@ -67,6 +42,33 @@ async def test_decorator_replays_keyed_run_once_effect(release: str, tmp_path: P
         for name, result in RESULTS.items():
             assert await two.do(f"keyed {name}") == {"result": result, "calls": 0}
         two.send("return")
+        await fleet.outcome("succeeded")
+
+
+async def test_decorator_does_not_repeat_run_once_effect(tmp_path: Path) -> None:
+    async with fleet_of(NOW, tmp_path) as fleet:
+        old = await fleet.worker(releases.get("0.3.0"))
+        await fleet.trigger()
+        await old.report()
+        assert await old.do("once plain") == {"result": RESULTS["plain"], "calls": 1}
+        await old.kill()
+        new = await fleet.worker(NOW)
+        assert (await new.report())["attempt"] == 2
+        assert await new.do("effect plain") == {"error": "RecordUnknown", "calls": 0}
+        new.send("return")
+        assert (await fleet.outcome("unknown")).reason == "effect_in_doubt"
+
+        async with grpc.aio.insecure_channel(fleet.address) as channel:
+            stub = dedup_pb2_grpc.DedupServiceStub(channel)
+            listing = dedup_pb2.ListRecordsRequest(tenant="default", state=dedup_pb2.RECORD_STATE_UNKNOWN)
+            (held,) = (await stub.ListRecords(listing, timeout=STOP_S)).records
+            same_work = dedup_pb2.ResolveRecordRequest(
+                tenant="default", key=held.key, attempt=1, resolution=dedup_pb2.RESOLUTION_COMPLETED, **BY
+            )
+            await stub.ResolveRecord(same_work, timeout=STOP_S)
+        assert (await new.report())["attempt"] == 3
+        assert await new.do("effect plain") == {"result": RESULTS["plain"], "calls": 0}
+        new.send("return")
         await fleet.outcome("succeeded")
 
 

@@ -1,4 +1,4 @@
-"""This release and the previous one share clients, command lines and data directories. Older clients work too."""
+"""This release and the previous one share clients, command lines and data directories."""
 
 from __future__ import annotations
 
@@ -38,12 +38,6 @@ WORDS = {"text", "explanation", "brief_explanation", "schedule_text", "warnings"
 # What depends on the release of the sidecar, or on the directories, ports and processes of the test.
 SETUP = re.compile(
     r"(release|feature_level(\.level)?|way_back|open_access|members\.address|job\.source|\.pid|periods\.process)$"
-)
-# The story's yearly job gets these warnings: since 0.7.0 for its catch-up options, and since 0.9.0 for its interval.
-OVERRULED = (
-    "catch_up_max: 5 is in effect 1,",
-    "misfire_policy: all covers outages of the sidecars.",
-    "schedule.interval.every_ms: an interval of 365d counts from 1970",
 )
 # What goes on while one looks.
 PASSING = re.compile(r"(remaining_ms|deadline_ms|staleness_ms|flag_age_ms|applied_index|connected|read\.revision)$")
@@ -90,18 +84,6 @@ async def test_clients_and_sidecars_work_across_releases(old: Release, tmp_path:
     same(before, new_program)
 
 
-@pytest.mark.parametrize("name", [name for name in releases.RELEASES if name != releases.LATEST])
-async def test_older_client_works_as_with_its_own_sidecar(name: str, tmp_path: Path) -> None:
-    client = releases.get(name)
-    told = []
-    for sidecar in (client, NOW):
-        async with cluster(tmp_path / f"c{len(told)}", ["n1"]) as nodes:
-            await start(nodes, sidecar)
-            async with telling(client, nodes.address("n1"), "client") as output:
-                told.append(output)
-    same(*told)
-
-
 async def test_data_directory_survives_upgrade_and_downgrade(old: Release, tmp_path: Path) -> None:
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await start(nodes, old)
@@ -140,8 +122,6 @@ def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) ->
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new) and name not in WORDS:
         pairs = zip(old, new, strict=True)
         return [each for one, other in pairs for each in differences(one, other, path, objects=objects)]
-    if (name, old) == ("warnings", []) and isinstance(new, list):
-        new = [each for each in new if not each.startswith(OVERRULED)]
     if PASSING.search(path) or name in WORDS or ((COUNTED.search(name) or SETUP.search(path)) and not objects):
         return (
             []

@@ -1,4 +1,4 @@
-"""The rules for estimates, free jobs and caps hold for today's client and for that of release 0.2.0."""
+"""The rules for estimates, free jobs and caps, with a real worker process."""
 
 from __future__ import annotations
 
@@ -17,13 +17,12 @@ import pytest
 import tenure
 from tenure.v1 import budget_pb2, budget_pb2_grpc
 
-from chaos.sim import releases
 from sidecar.dev.processes import tie_to_parent
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import NOW, STOP_S, program_environment
 from tests.upgrade.fleet import Fleet, close_sessions_of, fleet_of
 
-pytestmark = [pytest.mark.process, pytest.mark.parametrize("release", ["0.2.0", "today"])]
+pytestmark = pytest.mark.process
 
 SPENDER = str(Path(__file__).with_name("spender.py"))
 
@@ -70,9 +69,9 @@ class Bench:
 
 
 @asynccontextmanager
-async def bench_of(release: str, folder: Path) -> AsyncIterator[Bench]:
+async def bench_of(folder: Path) -> AsyncIterator[Bench]:
     async with fleet_of(NOW, folder) as fleet, grpc.aio.insecure_channel(fleet.address) as channel:
-        environment = os.environ | program_environment(NOW if release == "today" else releases.get(release))
+        environment = os.environ | program_environment(NOW)
         command = tie_to_parent([sys.executable, SPENDER, fleet.address])
         bench = Bench(
             fleet,
@@ -85,16 +84,16 @@ async def bench_of(release: str, folder: Path) -> AsyncIterator[Bench]:
             await bench.bill()
 
 
-async def test_the_bill_of_all_attempts_stays_within_the_cap_without_a_budget(release: str, tmp_path: Path) -> None:
-    async with bench_of(release, tmp_path) as bench:
+async def test_the_bill_of_all_attempts_stays_within_the_cap_without_a_budget(tmp_path: Path) -> None:
+    async with bench_of(tmp_path) as bench:
         ended = await bench.run("dear", *[("call", {"usd": 0.1})] * 3, ("fail", {}), max_cost_micros=550_000)
         assert (ended.state, ended.reason, ended.attempt, ended.cost.usd_micros) == ("failed", "over_cap", 2, 500_000)
         assert "Raise max_cost_micros" in ended.error
         assert await bench.bill() == [{"usd": 0.1}] * 5
 
 
-async def test_only_jobs_with_a_cost_use_a_shared_budget(release: str, tmp_path: Path) -> None:
-    async with bench_of(release, tmp_path) as bench:
+async def test_only_jobs_with_a_cost_use_a_shared_budget(tmp_path: Path) -> None:
+    async with bench_of(tmp_path) as bench:
         await bench.share_a_dollar()
         assert (await bench.run("ping")).state == "succeeded"
         assert (await bench.run("broken", ("fail", {}))).state == "failed"
@@ -115,8 +114,8 @@ async def test_only_jobs_with_a_cost_use_a_shared_budget(release: str, tmp_path:
         assert await bench.bill() == [{"tokens": 5}, {"usd": 0.99}] and await bench.spent() == 1_000_000
 
 
-async def test_a_first_run_that_is_killed_is_charged_its_reservation(release: str, tmp_path: Path) -> None:
-    async with bench_of(release, tmp_path) as bench:
+async def test_a_first_run_that_is_killed_is_charged_its_reservation(tmp_path: Path) -> None:
+    async with bench_of(tmp_path) as bench:
         await bench.share_a_dollar()
         await bench.start("new", ("die", {"usd": 0.002}), on_holder_loss="skip")
         await asyncio.wait_for(bench.worker.wait(), STOP_S)

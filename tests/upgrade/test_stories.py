@@ -13,19 +13,17 @@ from tests.upgrade.test_replay import trigger_all
 pytestmark = pytest.mark.process
 
 
-@pytest.mark.parametrize("sidecar", ["0.3.0", ""])
-async def test_explain_lists_stored_calls_without_reports(sidecar, tmp_path):
+async def test_explain_lists_stored_calls_without_reports(tmp_path):
     old = releases.get("0.3.0")
     async with cluster(tmp_path / "c", ["n1"]) as nodes, AsyncExitStack() as stack:
-        await start(nodes, old if sidecar else NOW)
+        await start(nodes, old)
         await trigger_all(nodes, (JOB,))
         first = await start_worker(stack, nodes.address("n1"), old)
         await first.report()
         assert (await first.do("once plain"))["calls"] == 1
         await first.kill()
-        if sidecar:
-            await exchange(nodes, "n1")
-        second = await start_worker(stack, nodes.address("n1"), old)
+        await exchange(nodes, "n1")
+        second = await start_worker(stack, nodes.address("n1"), NOW)
         assert (await second.report())["attempt"] == 2
         status, told = await command(nodes, "explain", JOB, "-o", "wide")
     timeline = told[told.index("Attempt 1, ") :].splitlines()
