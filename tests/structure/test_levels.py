@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from scripts.source_files import ROOT
-from sidecar.core.kernel.levels import Feature
+from sidecar.core import commands
+from sidecar.core.kernel.levels import OLDEST_SERVED, Feature
 from sidecar.core.kernel.part import Part
 from tests.structure.source import CLIENT, fits, modules, source_files
 
@@ -32,11 +33,44 @@ LEVEL_NUMBER = re.compile(
 def test_feature_levels_are_used_by_name() -> None:
     assert all(map(LEVEL_NUMBER.search, ("self.level >= 3", "before < 3 <= context.level", "Since(2)", "LEVEL = 2")))
     for path in product_files():
-        if path.suffix in (".py", ".ts") and not {"_compat", "compat", "kernel/levels.py"} & {
-            *path.parts,
-            "/".join(path.parts[-2:]),
-        }:
+        if path.suffix in (".py", ".ts") and not path.match("kernel/levels.py"):
             assert not LEVEL_NUMBER.search(path.read_text()), f"{path.relative_to(ROOT)}: name the feature"
+
+
+# A stored log may have any level, and its entries have a checksum only from this one on.
+REPLAYS = {("sidecar/proposer/proposer.py", "CHECKSUMS")}
+# The one file of each client that reads the cluster's level, with its name for the oldest level that it accepts.
+LEVEL_CHECKS = {
+    "clients/python/src/tenure/_session/connection/level_check.py": "LEVEL_NEEDED",
+    "clients/typescript/src/session/connection/level.ts": "LEVEL_MIN",
+}
+
+
+def find_retired_levels(text: str) -> set[str]:
+    """Return the features and commands in a source text whose level every serving node has."""
+    levels = {name: Feature[name] for name in re.findall(r"\bFeature\.([A-Z_]+)", text)}
+    levels |= {name: getattr(commands, name).LEVEL for name in re.findall(r"\b([A-Z]\w+)\.LEVEL\b", text)}
+    return {name for name, level in levels.items() if level <= OLDEST_SERVED}
+
+
+def test_only_the_core_has_conditions_on_retired_levels() -> None:
+    assert find_retired_levels("level >= Feature.WAKES or level < ReportLate.LEVEL") == {"WAKES", "ReportLate"}
+    outside = [path for name, path in modules() if fits(name, "sidecar") and not fits(name, "sidecar.core")]
+    found = {(str(path.relative_to(ROOT)), name) for path in outside for name in find_retired_levels(path.read_text())}
+    assert found == REPLAYS
+
+
+def test_clients_and_dashboard_check_the_level_once() -> None:
+    reads_level = re.compile(r"\.feature_level\b|\bfeatureLevel\b")
+    files = [
+        path
+        for path in product_files()
+        if path.suffix in (".py", ".ts", ".js") and not {"generated", "testing"} & set(path.parts)
+    ]
+    outside = [path for path in files if path.suffix == ".js" or not path.is_relative_to(ROOT / "sidecar")]
+    assert {str(path.relative_to(ROOT)) for path in outside if reads_level.search(path.read_text())} == {*LEVEL_CHECKS}
+    for path, constant in LEVEL_CHECKS.items():
+        assert re.search(rf"\b{constant} = {OLDEST_SERVED}\b", (ROOT / path).read_text()), path
 
 
 def classes_in(package: str) -> Iterator[type]:

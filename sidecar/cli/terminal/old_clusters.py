@@ -25,8 +25,8 @@ from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.stubs import Channel, cluster_pb2, find_rpc
 
 # These repeat core/kernel/levels.py, which is slow to import.
-OLDEST_LEVEL = 9
-OLDEST_RELEASE = "0.9.0"
+LEVEL_NEEDED = 9
+RELEASE_NEEDED = "0.9.0"
 # The first words of the commands that an upgrade or a rescue needs.
 EXEMPT = (["cluster"], ["health"], ["backup", "save"])
 WAIT_S = 1.0
@@ -74,8 +74,8 @@ async def check(channel: Channel, timeout_s: float, *, insist: bool = False) -> 
 
 def _is_too_old(status: cluster_pb2.GetStatusResponse) -> bool:
     if status.ready:
-        return status.feature_level.level < OLDEST_LEVEL
-    return _numbers(status.version) < _numbers(OLDEST_RELEASE)
+        return status.feature_level.level < LEVEL_NEEDED
+    return _numbers(status.version) < _numbers(RELEASE_NEEDED)
 
 
 def _numbers(release: str) -> list[int]:
@@ -84,7 +84,7 @@ def _numbers(release: str) -> list[int]:
 
 def too_old(status: cluster_pb2.GetStatusResponse) -> CliError:
     return CliError(
-        f"the cluster is below feature level {OLDEST_LEVEL} (release {OLDEST_RELEASE}), which this command needs. "
+        f"the cluster is below feature level {LEVEL_NEEDED} (release {RELEASE_NEEDED}), which this command needs. "
         "Upgrade its sidecars, and finish that with `tenure cluster upgrade --finish` (docs/operate/upgrade.md)",
         reason=REASON,
         facts={"node": f"{status.node_id} runs release {status.version}"},

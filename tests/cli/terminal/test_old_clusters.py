@@ -28,7 +28,7 @@ TOO_OLD = "the cluster is below feature level 9 (release 0.9.0), which this comm
 
 
 def test_constants_match_the_core():
-    assert (OLDEST_SERVED, RELEASES[OLDEST_SERVED]) == (old_clusters.OLDEST_LEVEL, old_clusters.OLDEST_RELEASE)
+    assert (OLDEST_SERVED, RELEASES[OLDEST_SERVED]) == (old_clusters.LEVEL_NEEDED, old_clusters.RELEASE_NEEDED)
 
 
 class FakeSidecar(
