@@ -65,7 +65,7 @@ class Version:
         self.SchedulerSettings = scheduler.SchedulerSettings
         self.Levels = module("duties.levels").Levels
         self.Presence = module("duties.presence").Presence
-        self._own_types = {
+        self._own_types: dict[type, Any] = {
             Change: module("consensus.messages").Change,
             Limits: module("core.commands").Limits,
             Request: module("core.commands").Request,
@@ -108,13 +108,17 @@ def mirror(released: Any, limits: Limits) -> Machine:
         swaps = (load(payload, *args), machine.load(payload))
         return lambda: [swap() for swap in swaps]
 
+    def restore_both(payload: bytes) -> None:
+        restore(payload)
+        machine.restore(payload)
+
     released.apply = apply_to_both
     if hasattr(released, "load"):
         load = released.load
         released.load = load_both
     else:  # Before release 0.4.0, a snapshot is loaded in one step.
         restore = released.restore
-        released.restore = lambda payload: (restore(payload), machine.restore(payload))
+        released.restore = restore_both
     return machine
 
 
