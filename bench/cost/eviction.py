@@ -78,9 +78,11 @@ def _time(node: Node, command: c.Command) -> Eviction:
 
 async def measure(result_bytes: int, scale: int) -> tuple[int, list[Eviction]]:
     """Return the number of rows, and the evictions for the upgrade, a large checkpoint and two lowered limits."""
-    limits = {f"limits_{each}": getattr(c.Limits(), each) // scale for each in ("job_bytes_max", "occurrences_max")}
+    limits = {each: getattr(c.Limits(), each) // scale for each in ("job_bytes_max", "occurrences_max")}
     with tempfile.TemporaryDirectory() as folder:
-        async with running_node(Path(folder), 8, **limits) as node:
+        async with running_node(Path(folder), 8) as node:
+            # Nothing here awaits, so the proposer appends neither its limits nor the raise to level 9.
+            node.apply(c.SetLimits(limits=replace(node.machine.limits, **limits)))
             prepare(node)
             _fill(node, JOBS // scale, bytes(result_bytes))
             holder = _start_run(node)
@@ -100,7 +102,8 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench eviction", description=__doc__)
     add = parser.add_argument
     add("--result-bytes", type=at_least(1), nargs="+", default=[100, 2_000, 5_000], help="[100 2000 5000]")
-    add("--scale", type=at_least(1), default=1, help="divide the jobs and the limits by this number [1]")
+    # In a much smaller store, the checkpoint alone would exceed the lowered limit.
+    add("--scale", type=int, choices=(1, 2, 5, 10, 20), default=1, help="divide the jobs and the limits by this [1]")
     options = parser.parse_args(arguments)
     gc.set_threshold(GARBAGE_AFTER)
     table = [["result bytes", "rows", "upgrade", "900 kB checkpoint", "a third of the bytes", "a third of the rows"]]
