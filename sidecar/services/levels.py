@@ -9,7 +9,7 @@ from tenure.v1 import cluster_pb2
 
 from sidecar.core import commands
 from sidecar.core.kernel import field_bounds, results
-from sidecar.core.kernel.levels import LEVEL, RELEASES, FeatureLevel
+from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED, RELEASES, FeatureLevel
 from sidecar.duties.levels import Upgrade
 from sidecar.proposer import Failed, Failure
 from sidecar.runtime import Runtime
@@ -60,6 +60,12 @@ def fill_upgrade_status(runtime: Runtime, status: cluster_pb2.GetStatusResponse)
         lacks_state = own.applied_index <= 1 or runtime.node.awaits_admission()
         if lacks_state:
             status.way_back = "unknown until this node has the cluster's state"
+            return
+        if feature.level < OLDEST_SERVED:
+            status.way_back = (
+                f"the way back to release {feature.release} ends as soon as a node of this release leads. "
+                "Read docs/operate/upgrade.md before you replace another node"
+            )
             return
         status.way_back_until_wall_ms = upgrade.finishes_wall_ms
     status.way_back = _describe_rollback(upgrade, feature.release)

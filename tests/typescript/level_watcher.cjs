@@ -5,8 +5,7 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { Agent } = require("../../clients/typescript");
 
 const TOO_OLD =
-  "the cluster is below feature level 9 (release 0.9.0), which this client needs. Upgrade its sidecars, and finish " +
-  "that with `tenure cluster upgrade --finish` (docs/operate/upgrade.md)";
+  "the cluster is below feature level 9, which this client needs. Upgrade it as docs/operate/upgrade.md describes";
 const JOB = { owner: "tests", runbookUrl: "https://runbooks.test/job" };
 
 const warnings = [];

@@ -21,7 +21,7 @@ from tests.upgrade.stored_cluster import BUSY_TENANT, Stored, check_no_repairs, 
 
 pytestmark = pytest.mark.process
 
-STEP = "stop all nodes, and follow docs/operate/upgrade.md"
+STEP = "If most nodes are that old, first read docs/operate/upgrade.md"
 
 
 async def until_status(address, condition):
@@ -46,7 +46,8 @@ async def test_node_beside_too_old_peers_waits_and_can_go_back(tmp_path):
         assert STEP in " ".join(printed.split()), printed
         async with stored.connect(nodes, "n1") as api:
             await api.open_session(BUSY_TENANT)  # The old majority still accepts writes.
-        assert not (await nodes.status("n3")).ready
+        status = await nodes.status("n3")
+        assert not status.ready and "before you replace another node" in status.way_back
 
         await nodes.stop("n3")
         await start(nodes, stored.release, "n3")
@@ -69,6 +70,7 @@ async def test_unfinished_upgrade_is_finished_beside_previous_release(tmp_path):
 
         await nodes.launch("n3", NOW, launcher())
         await until_status(nodes.address("n3"), lambda status: "upgrade --finish" in status.not_ready_reason)
+        assert "release 0.5.0 ends as soon as a node of this release leads" in (await nodes.status("n3")).way_back
         async with stored.connect_today(nodes, "n3") as api:
             with pytest.raises(grpc.aio.AioRpcError, match="serves only from level 9"):
                 await api.open_session()

@@ -24,8 +24,7 @@ from tests.upgrade.cluster import CLUSTER_ID, NOW, STOP_S, Cluster, cluster
 pytestmark = pytest.mark.process
 
 TOO_OLD = (
-    "the cluster is below feature level 9 (release 0.9.0), which this client needs. Upgrade its sidecars, and finish "
-    "that with `tenure cluster upgrade --finish` (docs/operate/upgrade.md)"
+    "the cluster is below feature level 9, which this client needs. Upgrade it as docs/operate/upgrade.md describes"
 )
 # Each rejected call retries for this long, so all of them run at once.
 WAIT_S = 4

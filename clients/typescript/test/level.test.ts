@@ -74,7 +74,7 @@ for (const [name, use] of Object.entries({ "a unary call": read, "a session": op
     const node = await listen(t, atLevel(8));
     const { connection } = connect(t, `${node.address},${node.address}-absent`);
     const error = await failure(use, connection, "NOT_ENABLED_YET");
-    assert.match(String(error), /^Unavailable: the cluster is below feature level 9 /);
+    assert.match(String(error), /^Unavailable: the cluster is below feature level 9, /);
   });
 }
 

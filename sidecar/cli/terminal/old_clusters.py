@@ -84,8 +84,8 @@ def _numbers(release: str) -> list[int]:
 
 def too_old(status: cluster_pb2.GetStatusResponse) -> CliError:
     return CliError(
-        f"the cluster is below feature level {LEVEL_NEEDED} (release {RELEASE_NEEDED}), which this command needs. "
-        "Upgrade its sidecars, and finish that with `tenure cluster upgrade --finish` (docs/operate/upgrade.md)",
+        f"the cluster is below feature level {LEVEL_NEEDED}, which this command needs. "
+        "Upgrade it as docs/operate/upgrade.md describes. Until then, use the tenure command of its own release",
         reason=REASON,
         facts={"node": f"{status.node_id} runs release {status.version}"},
     )

@@ -24,7 +24,7 @@ from tests.cli.console import Console
 from tests.support import sidecars
 from tests.support.waiting import wait_until
 
-TOO_OLD = "the cluster is below feature level 9 (release 0.9.0), which this command needs. Upgrade its sidecars"
+TOO_OLD = "the cluster is below feature level 9, which this command needs. Upgrade it as docs/operate/upgrade.md"
 
 
 def test_constants_match_the_core():

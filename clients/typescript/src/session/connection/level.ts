@@ -9,8 +9,8 @@ import type { Address, Settings } from "./options.js";
 
 const LEVEL_MIN = 9;
 const TOO_OLD =
-  `the cluster is below feature level ${LEVEL_MIN} (release 0.${LEVEL_MIN}.0), which this client needs. ` +
-  "Upgrade its sidecars, and finish that with `tenure cluster upgrade --finish` (docs/operate/upgrade.md)";
+  `the cluster is below feature level ${LEVEL_MIN}, which this client needs. ` +
+  "Upgrade it as docs/operate/upgrade.md describes";
 
 /**
  * Returns a new channel if its cluster has the level. Otherwise closes it, and returns the failure.

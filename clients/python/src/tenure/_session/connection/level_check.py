@@ -31,8 +31,8 @@ WAIT_MIN_S = 1.0
 
 def too_old_error() -> errors.ConnectError:
     message = (
-        f"the cluster is below feature level {LEVEL_NEEDED} (release 0.{LEVEL_NEEDED}.0), which this client needs. "
-        "Upgrade its sidecars, and finish that with `tenure cluster upgrade --finish` (docs/operate/upgrade.md)"
+        f"the cluster is below feature level {LEVEL_NEEDED}, which this client needs. "
+        "Upgrade it as docs/operate/upgrade.md describes"
     )
     return errors.ConnectError(message, reason=REASON)
 
