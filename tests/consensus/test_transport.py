@@ -916,7 +916,7 @@ def test_peer_below_oldest_level_is_rejected_but_its_history_counts(
 
     run(scenario())
     assert f"n2 runs {release} at feature level" in caplog.text
-    assert "below 9. What to do: upgrade it" in caplog.text and "upgrade.md#from-an-older-release" in caplog.text
+    assert "below 9. If most nodes are that old" in caplog.text and "upgrade.md#from-an-older-release" in caplog.text
 
 
 def test_incompatible_releases_reject_each_other_by_name(run: Run, caplog: pytest.LogCaptureFixture) -> None:

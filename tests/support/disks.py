@@ -28,10 +28,13 @@ class Disks(Hosts):
                 stack.callback(node.kill)
             self.start(*self.nodes)
             self.ready()
-            wait_until(self._make_first_lead, WAIT_S)
+            self.let_first_lead()
             for name in self.nodes:
                 self.take_token(name)
             yield self
+
+    def let_first_lead(self):
+        wait_until(self._make_first_lead, WAIT_S)
 
     def start(self, *names):
         for name in names:

@@ -15,8 +15,14 @@ def disks(tmp_path, capsys):
 
 @pytest.mark.parametrize("released", ["n1", "n3"], ids=["leader", "follower"])
 def test_leader_heals_a_follower_of_the_other_release(disks, released):
-    disks.releases = {released: LATEST}
+    # A first leader of the previous release would keep a cluster of two releases below the oldest served level.
+    disks.releases = dict.fromkeys(disks.nodes, LATEST)
     with disks.started():
+        disks.releases = {released: LATEST}
+        for name in disks.nodes:
+            disks.restart(name)
+        disks.let_first_lead()
+        disks.take_token("n3")
         disks.copy("n3")
         token = disks.take_token("n3")
         disks.swap("n3")

@@ -168,7 +168,8 @@ def test_old_cluster_gets_only_the_commands_of_an_upgrade(name, settings):
         if name == "0.1.0":  # It has no levels, members or backups.
             assert TOO_OLD in console.tenure("cluster upgrade --finish --reason test", status=1).text
             return
-        assert "level     8" in console.tenure("cluster upgrade").text
+        shown = console.tenure("cluster upgrade").text
+        assert "level     8" in shown and "read docs/operate/upgrade.md before you replace a node" in shown
         assert "n1" in console.tenure("cluster members").text
         console.tenure(f"backup save {console.folder}/backup")
 

@@ -3629,7 +3629,8 @@ export type ServeJobsRequest = Message<"tenure.v1.ServeJobsRequest"> & {
    * Unset means that the client always uses "/", as release 0.1.0 did. Occurrences that start while such a session
    * serves their job get `slash_keys`, on every worker. The session is never assigned an occurrence that has started
    * with "-", because it would repeat its effects. That occurrence waits for another session until its starting
-   * deadline, and is then held for review. A session that never calls ServeJobs counts as having set this.
+   * deadline, and is then held for review. ClaimRun does not check this flag, so a client that claims
+   * must always build its keys as above.
    *
    * @generated from field: bool plain_keys = 6;
    */
