@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from chaos.sim.actors.repairs import Repairer
 from chaos.sim.actors.senders import TTL_MS, Sender
 from chaos.sim.checkers.effects import EffectsChecker
@@ -14,6 +16,7 @@ from chaos.sim.world.invariants import Checkers
 from chaos.sim.world.raft_invariants import RaftInvariants
 from chaos.sim.world.routes import Routes
 from chaos.sim.world.world import Host, World
+from sidecar.core.commands import Limits, SetLimits
 
 # A restore takes longer than a TTL, so no agent still relies on the old cluster when the new one starts.
 _OUTAGE_US = TTL_MS * MILLISECOND
@@ -93,14 +96,30 @@ class RestoredWork:
         elif restores_left:
             world.after(_OUTAGE_US + world.between(SECOND // 2, 3 * SECOND // 2), lambda: self._back_up(restores_left))
 
-    def finish(self) -> None:
-        """Let the operator repair what is left, check the result, and send everybody away."""
+    def _wait_for_repairs(self) -> None:
         world = self._world
         operator = self._operator
         end_us = world.now_us + _REPAIR_US
         first_round = operator.rounds
         while world.now_us < end_us and (operator.rounds == first_round or operator.unfinished):
             world.run_until(world.now_us + _POLL_US)
+
+    def _enlarge_step_store(self) -> None:
+        """Raise the limit, as the rejection of a step advises."""
+        self._world.reach("step store enlarged")
+        process = next(host.process for host in self._world.hosts.values() if isinstance(host.process, ApiProcess))
+        limits = replace(process.machine.limits, step_bytes_max=Limits().step_bytes_max)
+        process.submit(SetLimits(limits=limits), None, _REPAIR_US // MILLISECOND, lambda _: None)
+
+    def finish(self) -> None:
+        """Let the operator repair what is left, check the result, and send everybody away."""
+        world = self._world
+        operator = self._operator
+        self._wait_for_repairs()
+        if operator.unfinished and operator.have_all_lost_steps:
+            # Work that fills the step store by itself drafts anew in each attempt, and is held each time.
+            self._enlarge_step_store()
+            self._wait_for_repairs()
         if operator.unfinished:
             text = f"work is unfinished or held after {_REPAIR_US // SECOND} s of repairs: {operator.unfinished}"
             world.checkers.violation("stuck", "world", text)

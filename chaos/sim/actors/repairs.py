@@ -43,6 +43,7 @@ class Repairer:
         self.before_resume: Callable[[], None] | None = None  # called once, after the retries that follow a restore
         self.rounds = 0
         self.unfinished: list[Work] = []  # what was queued, running, held or ready for a retry in the latest listing
+        self.have_all_lost_steps = False  # of the unfinished work
 
     def start(self) -> None:
         loop = self._dialer.add_thread().loop
@@ -168,7 +169,8 @@ class Repairer:
         world = self._world
         rows = (await self._call(job_pb2.ListOccurrencesRequest(tenant=TENANT, page_size=1_000))).occurrences
         rows = [row for row in rows if not self._is_given_up(row)]
-        left = (row for row in rows if row.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED or row.held or row.can_retry)
+        left = [row for row in rows if row.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED or row.held or row.can_retry]
+        self.have_all_lost_steps = all(row.lost_steps for row in left)
         self.unfinished = [Work.of(row.job, row.due_wall_ms, row.sequence) for row in left]
         self.rounds += 1
         retries_all = world.calm or self.is_thorough

@@ -30,7 +30,7 @@ NOT_DRAWN = {
         *.windows.HOUR_MS *.windows.DAY_MS *.shared_limits.MINUTE_MS *.shared_limits.WHOLE *.costs.MICROS
         *.workers._LOAD_SCALE *.webhooks._ABANDONED *.jobs.NOT_COMPUTED *.levels.LEVEL *.snapshot.FORMAT
         *.snapshot._DIGEST_BYTES *.requests._FINGERPRINT_BYTES *.occurrence_rows.KEY_NAME_MAX *.restored._STEP
-        *.snapshot._LAST_ALWAYS_IN_FULL *.assignment._STILL_WORKS *.actions._CALL_KIND_EFFECT
+        *.levels.OLDEST_SERVED *.assignment._STILL_WORKS *.actions._CALL_KIND_EFFECT
     """,
     "a documented count, which small states reach": "*.replica_health.FAILURES_MIN *.deaths.DEATHS_MIN *.LOSSES_SHOWN",
     "a guard against overflow": "*.costs.SUM_MAX *.restored._NUMBER_MAX *DOUBLINGS_MAX",

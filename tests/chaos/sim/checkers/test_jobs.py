@@ -62,13 +62,16 @@ JOBS = {"jobs": 6, "jobs-clock": 6, "jobs-wrong-clock": 4, "jobs-kill": 16, LOW_
 
 @pytest.mark.sim
 def test_job_campaign_reaches_risky_situations() -> None:
-    reached: dict[str, int] = {}
+    reached: set[str] = set()
+
+    def run(profile: str, seed: int) -> None:
+        outcome = simulate(profile, seed)
+        assert not outcome.violations, (profile, seed, outcome.violations)
+        reached.update(outcome.reached)
+
     for profile, seeds in JOBS.items():
         for seed in range(seeds):
-            outcome = simulate(profile, seed)
-            assert not outcome.violations, (profile, seed, outcome.violations)
-            for what, count in outcome.reached.items():
-                reached[what] = reached.get(what, 0) + count
+            run(profile, seed)
     wanted = [
         "agent crashed in the middle of a run",
         "accepted work ended without a run: delete",
@@ -115,6 +118,11 @@ def test_job_campaign_reaches_risky_situations() -> None:
         "switch replaced",
         "work stopped because nothing is known of switches",
     ]
+    for seed in range(
+        JOBS["jobs"], 60
+    ):  # Any change to the product reshuffles the seeds, so a rare case may need more.
+        if not reached.issuperset(wanted):
+            run("jobs", seed)
     assert [what for what in wanted if what not in reached] == []
 
 

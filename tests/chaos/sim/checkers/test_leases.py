@@ -202,7 +202,11 @@ def test_good_history_has_no_violations() -> None:
 
 @pytest.mark.sim
 def test_lost_disk_profile_has_no_violations() -> None:
-    for seed in (5, 6, 7):
+    admissions = 0
+    for seed in range(5, 25):  # Any change to the product reshuffles the seeds, and not every run loses a disk.
         outcome = simulate("lost-disks", seed)
         assert not outcome.violations, outcome.violations
-        assert outcome.reached["empty node admitted as a voter"] > 0
+        admissions += "empty node admitted as a voter" in outcome.reached
+        if admissions == 3:
+            break
+    assert admissions == 3

@@ -208,7 +208,8 @@ async def test_unary_calls_leave_an_address_that_never_had_a_channel(connection,
     probed = []
 
     async def probe(address, timeout, **_):
-        probed.append(address)
+        if address in (down, up):  # The patch also reaches any other connection in this process.
+            probed.append(address)
         await asyncio.sleep(0)
         return addresses.ProbeResult(listening=address == up, gone=False)
 
