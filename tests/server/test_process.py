@@ -609,9 +609,11 @@ async def test_a_snapshot_that_cannot_be_encoded_ends_the_process(
     await sidecar.start()
     try:
         await eventually(lambda: not sidecar.runtime.ready())
+        take_snapshot = sidecar.runtime.node.take_snapshot
         # A picture of the state that has no ``encode``, which is called on another thread.
         monkeypatch.setattr(sidecar.runtime.proposer, "capture", object)
-        sidecar.runtime.node.take_snapshot(lambda index, size_bytes, error: None)
+        # The snapshot after the raise of the feature level may cover the whole log, so add an entry.
+        sidecar.runtime.proposer.submit(Tick(), lambda _: take_snapshot(lambda *_: None), timeout_ms=10_000)
         assert await asyncio.wait_for(sidecar.run(), 10) is Status.FAILED
     finally:
         await sidecar.stop()

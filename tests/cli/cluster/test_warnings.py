@@ -277,6 +277,7 @@ async def outdated_snapshot(site):
     with site.patch.context() as fault:
         fault.setattr(compaction._snapshots, "write", fail)
         site.patch.setattr(compaction._raft, "needs_snapshot", lambda: bool(compaction._error))
+        await apply(site.stubs, definition("a"))  # The snapshot after the raise of the level may cover the whole log.
         await paste("tenure cluster snapshot")
         yield
 
