@@ -117,7 +117,7 @@ class RestoredWork:
         operator = self._operator
         self._wait_for_repairs()
         if operator.unfinished and operator.have_all_lost_steps:
-            # Work that fills the step store by itself drafts anew in each attempt, and is held each time.
+            # An occurrence that has filled the step store cannot store its draft, so each attempt is held again.
             self._enlarge_step_store()
             self._wait_for_repairs()
         if operator.unfinished:

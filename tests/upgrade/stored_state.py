@@ -72,7 +72,7 @@ DRIFTING = (
     "*remaining_ms",
     "limits/*:held_for_ms",
     "leases/poller:election.terms.0.duration_ms",
-    "approvals/*:deadline_wall_ms",  # Cluster time stands still while the cluster is down.
+    "approvals/*:deadline_wall_ms",  # Cluster time does not advance while the cluster is down.
 )
 DRIFT_MAX_MS = HOUR_MS // 2
 # Fields that may be missing from the first reading, but may not be lost or changed.
