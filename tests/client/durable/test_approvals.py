@@ -386,13 +386,35 @@ async def test_skipped_approved_call_is_no_plain_success(start, style):
         assert (await job.reaches("SUCCEEDED")).reason == "effects_not_done: 1"
 
 
-async def test_none_means_no_with_a_warning(start, style, caplog):
+@pytest.mark.parametrize("is_caught", [False, True])
+async def test_approval_function_must_answer(start, style, mail, is_caught):
+    limits = {"usd": 100}
+    refund = style.effect(
+        lambda currency, amount: mail.send(currency),
+        name="refund",
+        approval=lambda currency, amount: limits.get(currency) and amount > limits[currency],
+    )
+
     async def handler(run):
-        await style.effect(lambda: None, name="refund", approval=lambda: None)()
+        with contextlib.suppress(Exception if is_caught else ()):
+            await refund("chf", 90_000)
+
+    async with start(handler, attempts_max=1) as job:
+        assert "approval function has returned None. Return True or False" in (await job.reaches("FAILED")).error
+    assert mail.received == []
+
+
+async def test_verdict_covers_a_masked_credential(start, style, mail):
+    refund = style.effect(lambda to, api_key, max_tokens: mail.send(api_key), name="refund", key="to", approval=True)
+
+    async def handler(run):
+        await refund("ann", "first" if run.attempt == 1 else "second", 5)
 
     async with start(handler) as job:
+        for _ in range(2):
+            assert await approve_all(job) == [{"to": "ann", "api_key": "***", "max_tokens": 5}]
         await job.reaches("SUCCEEDED")
-    assert "approval function of refund has returned None" in caplog.text
+    assert mail.received == ["second"]
 
 
 class Transfer:

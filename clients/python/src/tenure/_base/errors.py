@@ -14,6 +14,7 @@ from typing import Protocol
 import grpc
 from google.protobuf.message import DecodeError, Message
 
+from tenure._base.credentials import mask_error
 from tenure._base.escaping import escape_lines
 from tenure._base.marks import Suspension
 from tenure.v1 import error_pb2
@@ -118,8 +119,8 @@ def flatten_group(error: BaseException) -> list[BaseException]:
 
 
 def format_error(error: BaseException) -> str:
-    """Format an exception as the text that is stored in records. For a group, list the exceptions in it."""
-    text = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+    """Format an exception as the text that is stored, with credentials masked. For a group, list its exceptions."""
+    text = f"{type(error).__name__}: {mask_error(str(error))}" if str(error) else type(error).__name__
     if isinstance(error, BaseExceptionGroup):
         text += f": {'; '.join(map(format_error, flatten_group(error)))}"
     return text

@@ -3,8 +3,8 @@
 A *verdict* is the answer to a request for approval. Its *subject* is the effect together with its arguments.
 
 Rules (requirement 18 of docs/reference/protocol.md)
-  * A verdict is about one effect with exactly the arguments that the approver saw. Every later attempt gets it.
-    The public plain data of ``self`` counts as an argument.
+  * A verdict is about one effect with exactly the arguments of its request, which shows their credentials masked.
+    Every later attempt gets it. The public plain data of ``self`` counts as an argument.
   * A call without a verdict makes its run *wait*: no new effect starts, and the run's report files all requests,
     whatever the handler returns or raises.
   * A waiting call raises only once the run's other calls have finished, because the exception may cancel them.
@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from tenure._base import errors
-from tenure._base.notices import warn_once
+from tenure._base.credentials import mask_for_approver
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import Driver
 from tenure._durable import decisions
@@ -74,7 +74,7 @@ class Approval:
             return
         try:
             subject = self._find_subject()
-            shown = json.dumps(exactly(subject.arguments), ensure_ascii=False)
+            shown = json.dumps(mask_for_approver(exactly(subject.arguments)), ensure_ascii=False)
         except (TypeError, ValueError, RecursionError) as error:
             message = f"the arguments of {self._call.name} cannot be shown to an approver ({error})"
             raise run.reject(errors.UnsupportedType(f"{message}. Pass only plain data")) from None
@@ -111,8 +111,11 @@ class Approval:
         if failure is not None:
             raise failure
         if answer is None:
-            message = "the approval function of %s has returned None, so nobody is asked. Return True or False"
-            warn_once(message, self._call.name)
+            message = (
+                f"{self._call.name} has not started, because its approval function has returned None. "
+                "Return True or False on every path"
+            )
+            raise self._state.reject(errors.InvalidArgument(message, facts={"field": "approval"}))
         return bool(answer)
 
     def _find_subject(self) -> _Subject:

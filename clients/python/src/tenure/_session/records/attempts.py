@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.credentials import mask_error
 from tenure._base.durations import Seconds, resolve_timeout
 from tenure._base.text import shorten
 from tenure._session.connection.connection import Connection
@@ -161,7 +162,7 @@ class AttemptState:
         self.connection.spawn(self.report(failure))
 
     def _failure(self, text: str, **flags: Any) -> dedup_pb2.FailRecordRequest:
-        error = shorten(text, ERROR_BYTES_MAX)
+        error = shorten(mask_error(text), ERROR_BYTES_MAX)
         return dedup_pb2.FailRecordRequest(key=self.key, attempt=self.number, error=error, **flags)
 
     async def _send(self, kind: Kind[Any, Any], request: Any, timeout: Seconds | None = None) -> None:
