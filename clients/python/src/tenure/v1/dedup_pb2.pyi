@@ -171,6 +171,7 @@ class Placement(_message.Message):
     AFTER_LOSS_FIELD_NUMBER: _builtins.int
     WHOLE_PATH_FIELD_NUMBER: _builtins.int
     JOB_SCOPE_FIELD_NUMBER: _builtins.int
+    INPUTS_FIELD_NUMBER: _builtins.int
     decorated: _builtins.bool
     """True if the effect puts its occurrence under that requirement. Only sessions that have set
     `ServeJobsRequest.follows_paths` then continue the occurrence.
@@ -199,7 +200,8 @@ class Placement(_message.Message):
     If that key ends in "-merge-TOKEN" or "-state-TOKEN", with the run's fencing token, the record is a hold of one
     call. It asks whether identical calls may merge, or whether the handler may continue without a change that the
     call's replay lacks. It is accepted in the same way, but excuses only the call that `stands_for` names, and
-    `Record.cleared` stays false. In any hold, `stands_for` may name a step, or an effect that has no record.
+    `Record.cleared` stays false. If the key ends in "-inputs-state-TOKEN", it asks whether the call's stored outcome
+    may answer although its inputs differ. In any hold, `stands_for` may name a step, or an effect that has no record.
     """
     job_scope: _builtins.bool
     """True if the effect happens once across all occurrences of its job. Effects of two occurrences are the same if their
@@ -208,6 +210,11 @@ class Placement(_message.Message):
     So it does for 30 days after a person has rejected another occurrence's request. The error's `cause` is "doubt",
     "approval" or "rejection". If an earlier try may have happened, a new attempt has a number above 1. The record is
     kept for at least 30 days after its outcome. The key must belong to a run of the session.
+    """
+    inputs: _builtins.str
+    """Digests of the call's inputs by their names, which only clients compare. At most 2,048 bytes. Hidden from viewers.
+    Stored from feature level 10, and ignored before. From that level, an attempt that follows a try which may have
+    happened keeps that try's `arguments` and `inputs`, also if another occurrence has made it.
     """
     def __init__(
         self,
@@ -220,10 +227,11 @@ class Placement(_message.Message):
         after_loss: _builtins.bool = ...,
         whole_path: _builtins.bool = ...,
         job_scope: _builtins.bool = ...,
+        inputs: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_loss", b"after_loss", "arguments", b"arguments", "decorated", b"decorated", "inside", b"inside", "job_scope", b"job_scope", "key_definition", b"key_definition", "stands_for", b"stands_for", "whole_path", b"whole_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_loss", b"after_loss", "arguments", b"arguments", "decorated", b"decorated", "inputs", b"inputs", "inside", b"inside", "job_scope", b"job_scope", "key_definition", b"key_definition", "stands_for", b"stands_for", "whole_path", b"whole_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -259,6 +267,7 @@ class Record(_message.Message):
     CLEARED_FIELD_NUMBER: _builtins.int
     RESOLVED_FIELD_NUMBER: _builtins.int
     PAYLOAD_EXCERPT_FIELD_NUMBER: _builtins.int
+    FIRST_KEY_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     state: Global___RecordState.ValueType
@@ -296,6 +305,10 @@ class Record(_message.Message):
     """True if an operator, and not the owner, has given the latest attempt its outcome."""
     payload_excerpt: _builtins.str
     """Occurrence.payload_excerpt of the record's occurrence. Set only by GetRecord and ListRecords, for a record in doubt."""
+    first_key: _builtins.str
+    """With job scope, from feature level 10: the key of another occurrence's record, if that occurrence made the first of
+    the tries that may have happened. Send the receiver the idempotency key that this first try sent.
+    """
     @_builtins.property
     def fence(self) -> Global___Fence: ...
     @_builtins.property
@@ -329,10 +342,11 @@ class Record(_message.Message):
         cleared: _builtins.bool = ...,
         resolved: _builtins.bool = ...,
         payload_excerpt: _builtins.str = ...,
+        first_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence", "placement", b"placement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begun_ms", b"begun_ms", "cleared", b"cleared", "detail", b"detail", "due_wall_ms", b"due_wall_ms", "ended_ms", b"ended_ms", "ended_revision", b"ended_revision", "error", b"error", "expires_ms", b"expires_ms", "fence", b"fence", "fingerprint", b"fingerprint", "job", b"job", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "owner_session_id", b"owner_session_id", "payload_excerpt", b"payload_excerpt", "placement", b"placement", "rejected", b"rejected", "resolved", b"resolved", "result", b"result", "retention_ms", b"retention_ms", "run_token", b"run_token", "sequence", b"sequence", "state", b"state", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begun_ms", b"begun_ms", "cleared", b"cleared", "detail", b"detail", "due_wall_ms", b"due_wall_ms", "ended_ms", b"ended_ms", "ended_revision", b"ended_revision", "error", b"error", "expires_ms", b"expires_ms", "fence", b"fence", "fingerprint", b"fingerprint", "first_key", b"first_key", "job", b"job", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "owner_session_id", b"owner_session_id", "payload_excerpt", b"payload_excerpt", "placement", b"placement", "rejected", b"rejected", "resolved", b"resolved", "result", b"result", "retention_ms", b"retention_ms", "run_token", b"run_token", "sequence", b"sequence", "state", b"state", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
