@@ -161,6 +161,7 @@ class Step<T> {
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
     if (state.facts.doubts.size) this.#stopForCaughtDoubt();
+    context.calls.noteStepResult(quoted(call.name), value);
     if (call.keeps?.(value) === false) return value;
     if (state.facts.covered.has(callId(key))) await state.replay.saveBypassed(callId(key));
     return this.#store(value, performance.now() - started, isNew);

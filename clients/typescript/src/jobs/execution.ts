@@ -12,6 +12,7 @@ import { decodeValue } from "../base/codec/values.js";
 import { describe } from "../base/descriptions.js";
 import { warnOnce } from "../base/log.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
+import { explainUnfinished, findUnfinished } from "../base/unfinished.js";
 import type { Attempt } from "./attempt.js";
 import { activeRuns, currentRun } from "./current.js";
 import type { ProviderErrors } from "./extensions.js";
@@ -144,6 +145,7 @@ function wrapHandler(attempt: Attempt, handler: () => unknown): () => Promise<un
     calls.noteReturn();
     await waitAfterSuccess(attempt);
     checkUnawaited(attempt);
+    checkFinished(attempt, value);
     if (attempt.commandError) throw attempt.commandError;
     if (attempt.waits.cutShort) throw attempt.waits.cutShort;
     await attempt.durable?.checkSuccess();
@@ -168,6 +170,14 @@ function checkUnawaited({ log, label, calls }: Attempt): void {
     log.warn(`${label} did not await ${JSON.stringify(description)}${failure}. Write \`await\` before it`);
     if (hasFailed && kind !== "checkpoint") throw error;
   }
+}
+
+/** Throws if the handler's result, or that of a step, shows that its work was not done. */
+function checkFinished({ calls }: Attempt, value: unknown): void {
+  const [work] = findUnfinished(value);
+  if (work) throw new Permanent(explainUnfinished("the handler", work));
+  const [unread] = calls.unread.values();
+  if (unread) throw new Permanent(unread);
 }
 
 function waitAfterSuccess(attempt: Attempt): Promise<void> {

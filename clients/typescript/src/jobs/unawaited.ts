@@ -1,5 +1,7 @@
-/** Finds the steps and effects that a handler starts and does not await. */
+/** Finds the steps and effects that a handler starts and does not await, and the generators that it does not read. */
 
+import { isPromise } from "node:util/types";
+import { explainUnfinished, findUnfinished } from "../base/unfinished.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import { Waiter } from "./races.js";
 
@@ -48,6 +50,8 @@ interface CallingRun {
 export class Calls {
   readonly unawaited = new Set<Started>();
   readonly running = new Set<Started>();
+  /** The generators that steps have returned and nobody has started, with their errors. */
+  readonly unread = new Map<object, string>();
   #hasHandlerReturned = false;
 
   constructor(private readonly attempt: CallingRun) {}
@@ -75,6 +79,23 @@ export class Calls {
     for (const call of this.running) {
       if (call.kind === "effect") this.unawaited.add(call);
       for (const waiter of call.waiters) waiter.noteReturn();
+    }
+  }
+
+  /**
+   * Watches the generators in a step's result. Many SDKs stream through one, which the handler may still read. It is not
+   * stored, so no replay takes its work for done.
+   */
+  noteStepResult(label: string, value: unknown): void {
+    for (const work of findUnfinished(value)) {
+      if (isPromise(work)) continue;
+      const { next } = work as Iterator<unknown>;
+      const read = (...args: [] | [unknown]): unknown => {
+        this.unread.delete(work);
+        return next.apply(work, args);
+      };
+      this.unread.set(work, explainUnfinished(`step ${label}`, work));
+      Object.defineProperty(work, "next", { value: read, configurable: true, writable: true });
     }
   }
 

@@ -29,6 +29,7 @@ from tenure._inspection.codec.results import ResultSerializer
 from tenure._inspection.databases.lazy_values import NotLoadable
 from tenure._inspection.identity.message_ids import MessageIds
 from tenure._jobs.active_run import has_active_runs
+from tenure._jobs.threads import fail_starting_run
 from tenure._jobs.unawaited import as_coroutine_function
 from tenure._session.records.dedup import InDoubt
 
@@ -212,7 +213,7 @@ def effect(
         if run is None:
             message = f"{declared.name} uses tenure.effect, but was called outside a run, so it did nothing"
             remedy = "In a test, use tenure.testing.run. Elsewhere, use agent.idempotent(key=...)"
-            raise RuntimeError(f"{message}. {_IN_THREADS}. {remedy}")
+            raise fail_starting_run(RuntimeError(f"{message}. {_IN_THREADS}. {remedy}"))
 
         # Identify the call. If an older release has recorded it, it keeps that release's identity.
         definition = await choose_effect(run, driver, declared, (args, kwargs))

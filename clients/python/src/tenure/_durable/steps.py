@@ -214,6 +214,8 @@ class Step:
             failure = self._stop_for_caught_doubt()
         if failure is not None:
             raise cancelled or failure
+        if cancelled is None:
+            self._state.unawaited.check_step_result(self._call.name, value)
 
         # The step's creator can exclude a result from storage, so that the next attempt calls the function again.
         if cancelled is None and not self._keeps(value):

@@ -14,11 +14,12 @@ from typing import Any
 from tenure._base import errors
 from tenure._base.raised import as_exc_info
 from tenure._base.runtime import forks
+from tenure._base.runtime.host_process import exits
 from tenure._base.tracebacks import describe_error
 from tenure._election.key_waits import KeyWait
 from tenure._session.connection.session import GET_LEASE
 from tenure._session.leases.state import LeaseState
-from tenure._session.serving.handler_calls import SUCCESS, CallerContext, Handler, HandlerCall, is_async
+from tenure._session.serving.handler_calls import CallerContext, Handler, HandlerCall, is_async
 from tenure._session.serving.stall_reports import build_stall
 from tenure.v1 import election_pb2, lease_pb2
 
@@ -237,6 +238,13 @@ class Term:
                     return
             await asyncio.sleep(STANDBY_POLL_S)
 
+    def _stop_for_exit(self, error: RuntimeError) -> None:
+        """End the term after ``sys.exit`` in one of its tasks, which the function may never await."""
+        if not self._is_stopping and not self.call.outcome.done():
+            log.error("leader %s failed, and steps down", self._lease.name, exc_info=as_exc_info(error))
+            self._lease.term_error = describe_error(error)
+            self.stop(str(error), election_pb2.TERM_END_FAILED)
+
     def _set_outcome(self, error: BaseException | None) -> None:
         if isinstance(error, asyncio.CancelledError):
             # An event loop that ends cancels `work` too, whose request to stop arrives here first.
@@ -301,6 +309,7 @@ class Term:
 
     def _start(self, function: Handler, handle: object) -> None:
         def begin() -> Any:
+            exits.guard_tasks(self._post_exit)
             return function(handle)
 
         if is_async(function):
@@ -315,6 +324,10 @@ class Term:
             self._settle(error)
 
     # ---- in the user's thread or event loop ----------------------------------------------------------------------
+
+    def _post_exit(self, error: RuntimeError) -> None:
+        with suppress(errors.ClientClosed):  # the process is exiting
+            self._connection.io_thread.post(self._stop_for_exit, error)
 
     def _cancel_function(self) -> None:
         """Cancel the function, and allow the keys of its cleanup. The mailbox lets no task run between the two."""
@@ -372,8 +385,8 @@ class Term:
             if self._may_begin():
                 await begin()
         except SystemExit as end:  # Return it as the result, because raising it would stop the user's event loop.
-            if not self._connection.owner.is_current:
-                raise  # This is a child process that the function forked, so let it exit.
+            if not self._connection.owner.is_current or exits.is_for_process(end):
+                raise  # A child process that the function forked may exit, and so may a signal handler.
             return end
         return None
 
@@ -387,7 +400,7 @@ class Term:
         self._settle(error)
 
     def _settle(self, error: BaseException | None) -> None:
-        if isinstance(error, SystemExit) and error.code in SUCCESS:
+        if isinstance(error, SystemExit) and exits.is_success(error):
             error = None
         with suppress(errors.ClientClosed):  # the process is exiting
             self._connection.io_thread.post(self._set_outcome, error)

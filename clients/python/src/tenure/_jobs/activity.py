@@ -5,15 +5,19 @@ Any thread may use it. The collections are copied before they are iterated, so t
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from typing import Any
+from weakref import WeakValueDictionary
 
 from tenure._base.amounts import Cost
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
+from tenure._base.runtime.host_process.waits import waits_for_tasks
 
 __all__ = ["Activity", "Block"]
 
@@ -36,6 +40,7 @@ class Activity:
     def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
         self.calls: set[object] = set()  # the open steps and effects
+        self._callers: WeakValueDictionary[int, asyncio.Task[Any]] = WeakValueDictionary()  # the tasks that made one
         self._paid: set[object] = set()  # those that have finished a request, which a deferral would repeat
         self._blocks: set[Block] = set()
         # Each wait, with the calls and blocks around it. Some are queued for a limit or a budget. The others are paused
@@ -55,6 +60,15 @@ class Activity:
     def open_call(self, call: object) -> None:
         self.calls.add(call)
         self.started_at = self.clock()
+        if asyncio._get_running_loop() is not None and (task := asyncio.current_task()):
+            self._callers[id(task)] = task
+
+    def has_unfinished_work(self) -> bool:
+        """Return whether a call is open, or a task is between two calls. An idle consumer of a queue is not."""
+        if self.calls:
+            return True
+        tasks = (each() for each in self._callers.valuerefs())
+        return any(task is not None and not task.done() and not waits_for_tasks(task) for task in tasks)
 
     def close_call(self, call: object) -> None:
         self.calls.discard(call)

@@ -1,4 +1,4 @@
-"""Detects calls of asynchronous steps, effects and checkpoints that the handler never awaits."""
+"""Detects calls of asynchronous steps, effects and checkpoints that the handler never awaits, and unread generators."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 from tenure._base import errors
+from tenure._base.job_values.unfinished import FUTURES, GENERATORS, explain_unfinished, find_unfinished, has_started
 from tenure._jobs.proxies import is_proxy
 
 __all__ = ["CHECKPOINT_CALL", "Unawaited", "as_coroutine_function"]
@@ -29,6 +30,7 @@ class Unawaited:
     def __init__(self) -> None:
         self._calls: dict[Coroutine[Any, Any, Any], str] = {}
         self._prune_at = SLACK
+        self._generators: dict[object, str] = {}  # those that steps have returned, with the errors for not reading them
 
     def track(self, coroutine: Coroutine[Any, Any, T], description: str) -> Coroutine[Any, Any, T]:
         if len(self._calls) >= self._prune_at:
@@ -58,12 +60,30 @@ class Unawaited:
                     message = f"{description} was never awaited, so it did not run. Write `await` before it"
                     raise errors.InvalidArgument(message)
 
+    def check_step_result(self, name: str, value: object) -> None:
+        """Raise if a step's result shows that its work was not done.
+
+        Many SDKs stream through a generator, which the handler may still read, as it may wait for a future. Neither is
+        stored, so no replay takes that work for done.
+        """
+        for work in find_unfinished(value):
+            message = explain_unfinished(f"step {name!r}", work)
+            if isinstance(work, GENERATORS):
+                self._generators[work] = message
+            elif not isinstance(work, FUTURES):
+                raise errors.UnsupportedType(message)
+
+    def explain_unread(self) -> str:
+        """Return the error for a step's generator that nobody has started, or ""."""
+        return next((message for each, message in self._generators.copy().items() if not has_started(each)), "")
+
     def close(self) -> None:
         """Log the calls that never started, in place of Python's warning."""
         for coroutine, description in self.list().items():
             log.error("%s was never awaited, so it did nothing. Write `await` before it", description)
             coroutine.close()
         self._calls.clear()
+        self._generators.clear()
 
 
 def _leaves(value: object) -> Iterator[object]:

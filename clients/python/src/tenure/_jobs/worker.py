@@ -609,6 +609,7 @@ class Worker(Part):
         """Cancel a handler that is still active, at most once."""
         was_cancelled_before = not running.run.stopping.spares_effects
         if running.active and not was_cancelled_before:
+            running.leftovers.note_cut_off()
             running.call.cancel()
             running.leftovers.wake()
         running.run.stopping.spares_effects = False

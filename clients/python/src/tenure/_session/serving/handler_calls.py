@@ -17,8 +17,6 @@ from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.runtime.stalls import STALL_THRESHOLD_S
 
 Handler = Callable[[Any], Any]
-# The ``sys.exit`` codes that count as success.
-SUCCESS = (None, 0)
 
 
 def is_async(handler: Handler) -> bool:

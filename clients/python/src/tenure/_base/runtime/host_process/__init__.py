@@ -14,11 +14,13 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
   To find the class of a caught error, it reads the variables of its callers, and looks for botocore's clients.
   With an adapter, a replay follows the references from its handler, to find the objects that other runs share.
   An effect looks for an open transaction in its closure and in the attributes of its inputs.
+  An effect in a plain thread looks for that thread among the variables of the runs.
   `work` may look on its own stack for the main task of ``asyncio.run``.
 * ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
   inherited gRPC objects from being finalized.
 * ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time. For work in a
   daemon thread, it uses threading's private exit hook, to shut down before the standard executors close.
+  It wraps ``create_task`` of asyncio and uvloop, so that ``sys.exit`` in a handler's task ends only its run or term.
 
 ``_jobs/commands/guard.py`` also calls ctypes and exits, but in a process of its own, or on behalf of the CLI.
 """

@@ -5,15 +5,23 @@ from __future__ import annotations
 import functools
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
+from types import FrameType
 from typing import Any
 
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = ["Derive", "OnSubmit", "pass_to_thread_pools", "surround_pool_calls", "watch_executors"]
+__all__ = [
+    "Derive",
+    "OnSubmit",
+    "find_passed_context",
+    "pass_to_thread_pools",
+    "surround_pool_calls",
+    "watch_executors",
+]
 
 OnSubmit = Callable[[Future[Any], Callable[..., Any]], None]
 # Returns the value for a call in a pool, given that of its submitter, and the function with its arguments.
@@ -77,6 +85,16 @@ def surround_pool_calls(surround: Surround) -> None:
     """Run each call that inherits a variable inside a context manager. The submitter calls ``surround`` for it."""
     global _surround
     _surround = surround
+
+
+def find_passed_context(stack: Iterable[FrameType]) -> Context:
+    """Return the variables that a pool's thread has inherited for its present call. Any other thread has none."""
+    context = Context()
+    for frame in stack:
+        if frame.f_code is _call_with.__code__:
+            for variable, value in frame.f_locals["values"].items():
+                context.run(variable.set, value)
+    return context
 
 
 def _call_with(

@@ -9,11 +9,13 @@ import operator
 import queue
 import sys
 import threading
-from collections.abc import Iterator
+import traceback
+from collections.abc import Iterable, Iterator
 from contextvars import Context
-from types import CodeType, FrameType
+from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
+from tenure._base.runtime.host_process.exits import GuardedCoroutine
 from tenure._base.runtime.host_process.techniques import enabled
 
 __all__ = [
@@ -26,9 +28,15 @@ __all__ = [
     "list_instances",
     "list_names",
     "list_referents",
+    "list_stacks",
     "read_frames",
+    "refers_to",
     "task_arguments",
+    "task_frames",
 ]
+
+# Enough references to lead from a variable to an item of a list in an attribute.
+REFERENCES_MAX = 3
 
 
 def read_frames() -> dict[int, FrameType]:
@@ -42,6 +50,36 @@ def read_frames() -> dict[int, FrameType]:
     # This function's own frame would form a reference cycle with the result.
     frames[threading.get_ident()] = sys._getframe(1)
     return frames
+
+
+def list_stacks() -> dict[int, list[FrameType]]:
+    """Return the frames of the other threads, innermost first."""
+    frames = read_frames() if enabled("inspection") else {}
+    frames.pop(threading.get_ident(), None)
+    return {ident: [each for each, _ in traceback.walk_stack(frame)] for ident, frame in frames.items()}
+
+
+def task_frames(task: asyncio.Task[Any], stacks: Iterable[list[FrameType]] = ()) -> list[FrameType]:
+    """Return a task's frames, outermost first. Those of a running task are on one of the ``stacks``."""
+    frames: list[FrameType] = []
+    coroutine: Any = task.get_coro() if enabled("inspection") else None
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        frames.append(frame)
+        coroutine = coroutine.cr_await
+    for stack in stacks:
+        if frames and frames[0] in stack:
+            return stack[stack.index(frames[0]) :: -1]
+    return frames
+
+
+def refers_to(frames: Iterable[FrameType], target: object) -> bool:
+    """Return whether a variable is ``target``, or is close to it. Tenure's own variables and globals do not count."""
+    foreign = (each for each in frames if not each.f_globals.get("__name__", "").startswith("tenure."))
+    found = [value for each in foreign for value in list(each.f_locals.values())]
+    for _ in range(REFERENCES_MAX):
+        data = (each for each in found if not issubclass(type(each), type | ModuleType | FunctionType))
+        found += gc.get_referents(*data)
+    return any(each is target for each in found)
 
 
 def anyio_calls() -> Iterator[tuple[str, Context]]:
@@ -80,6 +118,8 @@ def _call_contexts(worker: threading.Thread, frame: FrameType | None) -> list[Co
 
 def list_referents(value: object) -> list[Any]:
     """Return the objects that an object refers to, without running any of its code."""
+    if type(value) is GuardedCoroutine:
+        value = value.__wrapped__
     return gc.get_referents(value) if enabled("inspection") else []
 
 
@@ -152,12 +192,7 @@ def is_at_breakpoint(thread_id: int) -> bool:
 
 def awaiting_line(task: asyncio.Task[Any]) -> str:
     """Return the innermost line of application code at which a task waits, or "" if it is not known."""
-    line = ""
-    coroutine: Any = task.get_coro() if enabled("inspection") else None
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        line = _application_line(frame) or line
-        coroutine = coroutine.cr_await
-    return line
+    return next(filter(None, map(_application_line, reversed(task_frames(task)))), "")
 
 
 def _application_line(frame: FrameType) -> str:
