@@ -333,6 +333,8 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=F
     # True if the record is no effect, but asks whether the occurrence may leave its recorded path.
     whole_path: Annotated[bool, Since(Feature.LOST_ANSWERS)] = False
     job_scope: Annotated[bool, Since(Feature.JOB_SCOPE)] = False
+    # Digests of the call's inputs by their names, which only clients compare.
+    inputs: Annotated[str, Since(Feature.FIRST_TRIES)] = ""
 
 
 NO_PLACEMENT = Placement()
@@ -343,6 +345,7 @@ _PLACEMENT: tuple[bounds.Check, ...] = (
     ("inside", 0, bounds.INSIDE_BYTES_MAX),
     ("stands_for", 0, bounds.KEY_BYTES_MAX),
     ("arguments", 0, bounds.ARGUMENT_DIGESTS_BYTES_MAX),
+    ("inputs", 0, bounds.INPUT_DIGESTS_BYTES_MAX),
 )
 
 
@@ -369,7 +372,8 @@ class BeginRecord(Command, frozen=True, tag=30):
     peek: Annotated[bool, Since(Feature.JOB_SCOPE)] = False
 
     def normalized(self) -> Self:
-        return replace(self, keep_long=False)
+        # A request lacks its inputs below their feature level, which may rise before the retry.
+        return replace(self, keep_long=False, placement=replace(self.placement, inputs=""))
 
     def problem(self) -> str | None:
         if self.peek and not self.placement.job_scope:

@@ -200,6 +200,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     counted_until_ms: Annotated[int, Since(Feature.EXTENDED_KEYS)] = 0
     # True if a second call of the owner has received this attempt (requests.py).
     grant_shared: Annotated[bool, Since(Feature.SHARED_GRANTS)] = False
+    # If this attempt follows tries that may have happened: the key of the first one's record, which can be this record.
+    first_key: Annotated[str, Since(Feature.FIRST_TRIES)] = ""
 
     @property
     def is_counted(self) -> bool:
@@ -229,6 +231,15 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
         if self.effect is None or self.effect.rejected:  # A clearly rejected effect cannot have happened.
             return False
         return self.state is RecordState.RETRYABLE and self.owner_loss is OwnerLoss.RETRY
+
+    @property
+    def has_open_try(self) -> bool:
+        """True if this effect is retryable, and nobody has ruled out that it has happened."""
+        if self.effect is None or self.effect.rejected or self.state is not RecordState.RETRYABLE:
+            return False
+        if self.effect.placement.stands_for:  # A hold is no try, but it may have replaced the record of one.
+            return bool(self.first_key)
+        return not self.resolved and (self.needs_lookup or bool(self.first_key))
 
     @property
     def holds_whole_path(self) -> bool:
@@ -344,7 +355,7 @@ class Records(Part):
         # even if another caller has completed the work.
         return self._stale_fence(command.tenant, command.fence_lease, command.fence_token)
 
-    def begin(self, command: BeginRecord, earlier_tries: int = 0) -> RecordBegun | Rejected:
+    def begin(self, command: BeginRecord, earlier_tries: int = 0, first_key: str = "") -> RecordBegun | Rejected:
         """Begin an attempt, or return the known outcome. A new attempt gets a number above ``earlier_tries``."""
         if refusal := self.check_caller(command):
             return refusal
@@ -353,9 +364,11 @@ class Records(Part):
             return reject_other_payload()
         if record is not None and record.state is not RecordState.RETRYABLE:
             return self.answer_from(record)
-        return self._begin_attempt(command, record, earlier_tries)
+        return self._begin_attempt(command, record, earlier_tries, first_key)
 
-    def _begin_attempt(self, command: BeginRecord, before: Record | None, earlier_tries: int) -> RecordBegun | Rejected:
+    def _begin_attempt(
+        self, command: BeginRecord, before: Record | None, earlier_tries: int, first_key: str
+    ) -> RecordBegun | Rejected:
         """Store a new running attempt. ``before`` is the key's retryable record, or None for a new key."""
         new_rows = 0 if before is not None and before.is_counted else 1
         refusal = self._rows.refusal(command.tenant, new_rows)
@@ -382,6 +395,7 @@ class Records(Part):
             fence_lease=command.fence_lease,
             fence_token=command.fence_token,
             effect=effect,
+            first_key=first_key,
         )
 
         # ``link`` stores the placement afterwards and cannot reject it, so it must fit now.
@@ -1000,14 +1014,15 @@ def _size(record: Record) -> int:
     """Return the number of bytes that a record counts against record_bytes_max."""
     may_get_outcome = record.state in _AWAITING_OUTCOME or record.orphaned
     reserve = OUTCOME_RESERVE_BYTES if may_get_outcome else 0
-    texts = len(record.key.encode()) + len(record.error.encode())
+    texts = len(record.key.encode()) + len(record.error.encode()) + len(record.first_key.encode())
     if record.effect is not None:
         texts += len((record.effect.name + record.effect.detail).encode()) + _placement_size(record.effect.placement)
     return RECORD_OVERHEAD_BYTES + texts + len(record.fingerprint) + len(record.result) + reserve
 
 
 def _placement_size(placement: Placement) -> int:
-    return len((placement.key_definition + placement.inside + placement.stands_for + placement.arguments).encode())
+    digests = placement.arguments + placement.inputs
+    return len((placement.key_definition + placement.inside + placement.stands_for + digests).encode())
 
 
 def _as_required(placement: Placement, *, after_loss: bool) -> Placement:

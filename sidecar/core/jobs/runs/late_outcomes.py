@@ -97,6 +97,8 @@ class LateOutcomes(Part):
 
         That is possible only with the policy RETRY, under which a new attempt starts without an operator's answer.
         """
+        if record.first_key:  # The earlier attempt had that policy, even if this one has another.
+            return True
         if record.owner_loss is not OwnerLoss.RETRY:
             return False
         if record.attempt > 1:

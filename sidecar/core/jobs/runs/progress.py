@@ -12,6 +12,9 @@ Rules
     follow. The client checks that, from the placements that the cluster stores. If an attempt leaves the path, the
     client puts the new effect in doubt without starting it, and names the earlier effect that it may repeat. Only
     workers that follow paths get such an occurrence (starts.py).
+  * An attempt that follows tries which may have happened keeps the digests of the *first try*, and names its record.
+    With job scope, another occurrence may have made that try. The client can then compare its inputs, and send the
+    receiver the same idempotency key. A clear rejection or an operator's answer rules out the tries of one record.
   * If an operator adds the missing result of an effect, the effects after it may change, so later attempts must reach
     them. That is rejected during a run, which may have received the old answer.
   * A run reads the completed effects of its recorded path ahead of their calls. They cannot be forgotten until it ends.
@@ -34,6 +37,7 @@ from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.commands import CheckpointRun, SaveStep
 from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.jobs.runs.scope_index import ScopeIndex
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
@@ -72,6 +76,7 @@ class Progress(Part):
         self._occurrences = context.part(Occurrences)
         self._restoration = context.part(Restoration)
         self._scope = context.part(JobScope)
+        self._scope_index = context.part(ScopeIndex)
 
     def handlers(self) -> Handlers:
         return {
@@ -88,7 +93,18 @@ class Progress(Part):
         if run is not None and self._scope.is_inherited(progress_key(run), command.key):
             command = replace(command, placement=replace(command.placement, job_scope=True))
 
-        begun = self._scope.begin(command, run) if command.placement.job_scope else self._records.begin(command)
+        first_key = ""
+        if run is not None and (earlier := self._find_open_try(command, run, before)):
+            assert earlier.effect is not None
+            first_key = earlier.first_key or earlier.key
+            first = earlier.effect.placement
+            placement = replace(command.placement, arguments=first.arguments, inputs=first.inputs)
+            command = replace(command, placement=placement)
+
+        if command.placement.job_scope:
+            begun = self._scope.begin(command, run, first_key)
+        else:
+            begun = self._records.begin(command, first_key=first_key)
         # A shared record belongs to another occurrence, so it is not linked to this one.
         if run is None or isinstance(begun, Rejected | RecordShared):
             return begun
@@ -108,6 +124,18 @@ class Progress(Part):
         if begun.outcome is BeginOutcome.NEW and self._may_be_lost_by_restore(command, run, before):
             return self._records.put_in_doubt(command.tenant, command.key, UNRECORDED)
         return begun
+
+    def _find_open_try(self, command: BeginRecord, run: Run, before: Record | None) -> Record | None:
+        """Return a record that describes the first of the effect's tries that may have happened, or None."""
+        if not self._context.has(Feature.FIRST_TRIES):
+            return None
+        records = [] if before is None else [before]
+        if command.placement.job_scope and not command.placement.stands_for:
+            records += self._scope_index.list_others(progress_key(run), command.key)
+        # Records from before this feature or before their job scope may each be a first try. The oldest is chosen, and
+        # the record that has made that choice then passes it on.
+        tries = (each for each in records if each.has_open_try)
+        return min(tries, key=lambda each: (not each.first_key, each.begun_ms), default=None)
 
     def _may_be_lost_by_restore(self, command: BeginRecord, run: Run, before: Record | None) -> bool:
         """Return whether the effect may have happened between the backup and the restore, and is still unresolved."""

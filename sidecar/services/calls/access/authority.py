@@ -187,7 +187,7 @@ UNRESTRICTED: Mapping[str, str] = {
     """,
     "Changes only the session's running attempt. A record that an operator resolved has none.": """
         BeginRecord: key fingerprint owner_loss retention_ms wait_ms fence name detail placement peek
-        Placement: decorated key_definition inside stands_for arguments after_loss whole_path job_scope
+        Placement: decorated key_definition inside stands_for arguments after_loss whole_path job_scope inputs
         Fence: lease_name token
         CompleteRecord: key attempt result
         FailRecord: key attempt retryable error took_effect in_doubt rejected

@@ -48,7 +48,7 @@ _TABLE: Mapping[Visibility, str] = {
         Occurrence error result
         OperatorHold reason
         Period detail
-        Placement key_definition inside arguments
+        Placement key_definition inside arguments inputs
         ProgressEntry detail error
         Record fingerprint result error detail
         ResolveOccurrenceRequest result error
@@ -157,7 +157,7 @@ _TABLE: Mapping[Visibility, str] = {
         ProblemFact label
         ProgressEntry name key
         Question heading text notes brief_notes remark
-        Record tenant key owner_session_id job name
+        Record tenant key owner_session_id job name first_key
         RememberedKey tenant job reason outcome
         Requester identity unverified_actor reason
         ResolveOccurrenceRequest tenant job actor reason request_id

@@ -29,6 +29,8 @@ interface Progress {
   journalSince?: bigint;
 }
 
+/** The feature level whose rules the test doubles follow. */
+export const FEATURE_LEVEL = 10;
 const FULL_RESPONSE_BYTES = 256 * 1024;
 
 const OUTCOMES: Partial<Record<RecordState, BeginOutcome>> = {
@@ -44,6 +46,8 @@ const PRECEDENCE = [RecordState.COMPLETED, RecordState.UNKNOWN, RecordState.IN_P
 /** An occurrence is identified by its idempotency key. */
 export class Store {
   readonly #occurrences = new Map<string, Progress>();
+  /** The records whose attempt follows a try that may have happened. */
+  readonly #followers = new WeakSet<RecordMessage>();
   /** Counts the changes. It serves as the revision and as cluster time. */
   #revision = 0n;
   lastToken = 0n;
@@ -96,8 +100,30 @@ export class Store {
       runToken: run.token,
     });
     if (known?.placement?.afterLoss) requireOnPath(record, { afterLoss: true });
+    this.#keepFirstTry(record, [...(known ? [known] : []), ...(placement?.standsFor ? [] : others)]);
     effects.set(key, record);
     return { outcome: BeginOutcome.NEW, record };
+  }
+
+  /** Gives a new attempt the digests and the key of the first try that may have happened, if `records` have one. */
+  #keepFirstTry(record: RecordMessage, records: RecordMessage[]): void {
+    const tries = records.filter((each) => this.#hasOpenTry(each)).sort((a, b) => Number(a.begunMs - b.begunMs));
+    const earlier = tries.find((each) => this.#followers.has(each)) ?? tries[0];
+    if (!earlier) return;
+    this.#followers.add(record);
+    record.placement ??= create(PlacementSchema);
+    record.placement.arguments = earlier.placement?.arguments ?? "";
+    record.placement.inputs = earlier.placement?.inputs ?? "";
+    const firstKey = earlier.firstKey || earlier.key;
+    record.firstKey = firstKey === record.key ? "" : firstKey;
+  }
+
+  /** Returns whether an effect is retryable, and nobody has ruled out that it has happened. */
+  #hasOpenTry(record: RecordMessage): boolean {
+    if (record.rejected || record.state !== RecordState.RETRYABLE) return false;
+    const followsTry = this.#followers.has(record);
+    if (record.placement?.standsFor) return followsTry; // A hold is no try, but it may have replaced the record of one.
+    return !record.resolved && (followsTry || record.ownerLoss !== OwnerLossPolicy.UNKNOWN);
   }
 
   /** Returns the records that the job's other occurrences have for the same effect. */

@@ -24,6 +24,7 @@ from tenure.v1.dedup_pb2 import (
     Record,
 )
 
+FEATURE_LEVEL = 10  # whose rules the doubles follow
 PAGE_FULL_BYTES = 256 * 1024
 _OUTCOMES = {
     RECORD_STATE_IN_PROGRESS: dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS,
@@ -50,6 +51,7 @@ class Store:
         self.pages: dict[str, dict[str, bytes]] = {}  # of the journals, by occurrence and then by key
         self._step_revisions: dict[tuple[str, str], int] = {}
         self._journal_revisions: dict[str, int] = {}  # of the first page that each occurrence has saved
+        self._followers: set[str] = set()  # the keys of the records whose attempt follows a try that may have happened
         self.scope = JobScope(self.records)
         self._now_ms = now_ms
         self._on_finished = on_finished
@@ -101,6 +103,7 @@ class Store:
         record = self._start_attempt(request, tenant, session_id, before, tries_elsewhere)
         if run is not None:
             self._attach_to_run(record, run, request, before)
+            self._keep_first_try(record, run, before)
         return dedup_pb2.BeginRecordResponse(outcome=dedup_pb2.BEGIN_OUTCOME_NEW, record=record)
 
     def _start_attempt(
@@ -138,6 +141,31 @@ class Store:
         record.sequence = run.sequence
         record.run_token = run.token
         self.occurrence_of[record.key] = run.idempotency_key
+
+    def _keep_first_try(self, record: Record, run: job_pb2.Run, before: Record) -> None:
+        """Give a new attempt the digests and the key of the first try that may have happened, if there is one."""
+        records = [before]
+        if record.placement.job_scope and not record.placement.stands_for:
+            records += self.scope.list_records(run, record.key)
+        tries = filter(self._has_open_try, records)
+        earlier = min(tries, key=lambda each: (each.key not in self._followers, each.begun_ms), default=None)
+        if earlier is None:
+            self._followers.discard(record.key)
+            return
+        self._followers.add(record.key)
+        record.placement.arguments = earlier.placement.arguments
+        record.placement.inputs = earlier.placement.inputs
+        first_key = earlier.first_key or earlier.key
+        record.first_key = "" if first_key == record.key else first_key
+
+    def _has_open_try(self, record: Record) -> bool:
+        """Return whether an effect is retryable, and nobody has ruled out that it has happened."""
+        if not record.job or record.rejected or record.state != RECORD_STATE_RETRYABLE:
+            return False
+        follows_try = record.key in self._followers
+        if record.placement.stands_for:  # A hold is no try, but it may have replaced the record of one.
+            return follows_try
+        return not record.resolved and (follows_try or record.owner_loss == dedup_pb2.OWNER_LOSS_POLICY_RETRY)
 
     def finish(self, record: Record, state: Any, result: bytes = b"", error: str = "") -> None:
         if record.job and record.state == RECORD_STATE_IN_PROGRESS:
@@ -288,7 +316,8 @@ class Store:
             run.checkpoint_revision = self._next_revision()
 
     def announce_progress(self, run: job_pb2.Run) -> None:
-        """Set the fields that tell a new run about the steps and effects of earlier attempts."""
+        """Set the fields that tell a new run about the feature level, and the progress of earlier attempts."""
+        run.feature_level = FEATURE_LEVEL
         self.scope.occurrences[run.idempotency_key] = Standing(run)
         effects = self.effects(run.idempotency_key)
         run.may_have_steps |= run.idempotency_key in self.steps or run.idempotency_key in self.pages

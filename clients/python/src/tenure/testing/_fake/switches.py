@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from tenure._session.connection.level_check import LEVEL_NEEDED
 from tenure.testing._fake.checks import DAY_MS, check_range, check_reason, conflict, not_found, unsupported_error
 from tenure.testing._fake.sessions import FakeSessions, Session
+from tenure.testing._fake.store import FEATURE_LEVEL
 from tenure.v1 import cluster_pb2, session_pb2, switch_pb2
 
 KILL = switch_pb2.SWITCH_MODE_KILL
@@ -16,7 +16,7 @@ KILL = switch_pb2.SWITCH_MODE_KILL
 class FakeSwitches(FakeSessions):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.switches = session_pb2.SwitchesChanged(feature_level=LEVEL_NEEDED)
+        self.switches = session_pb2.SwitchesChanged(feature_level=FEATURE_LEVEL)
         self._switch_count = 0
 
     def _fill_attached(self, session: Session, attached: session_pb2.Attached) -> None:
@@ -61,7 +61,7 @@ class FakeSwitches(FakeSessions):
         """Stop the work that a kill switch applies to. An empty ``job`` means the tenant. Subclasses extend this."""
 
     def _replace_switches(self, active: list[switch_pb2.Switch]) -> None:
-        self.switches = session_pb2.SwitchesChanged(switches=active, feature_level=LEVEL_NEEDED)
+        self.switches = session_pb2.SwitchesChanged(switches=active, feature_level=FEATURE_LEVEL)
         self.push(session_pb2.Push(switches=self.switches))
 
     def _end_switch(self, switch_id: str) -> None:
