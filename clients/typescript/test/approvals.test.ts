@@ -26,11 +26,28 @@ const requestsOf = (job: string) =>
   });
 
 describe("on a sidecar", { concurrency: true }, () => {
+  test("a verdict covers a credential that its request masks", async (t) => {
+    const mail = await startMailServer(t);
+    const pay = effect("pay", (_to: string, apiKey: string, _maxTokens: number, _more: object) => mail.send(apiKey), {
+      key: (to) => to,
+      approval: true,
+    });
+    const job = await start(t, sidecar, (run: Run) =>
+      pay("ann", `key-${Math.min(run.attempt, 2)}`, 5, { password: "p" }),
+    );
+    for (let asked = 0; asked < 2; asked++) {
+      const [request] = await requestsOf(job.name);
+      assert.equal(request?.arguments, '["ann","***",5,{"password":"***"}]');
+      await operator.decideApproval(request.id, { approve: true });
+    }
+    assert.deepEqual([(await job.ended()).state, mail.accepted], ["succeeded", ["key-2"]]);
+  });
+
   test("an operator decides each call with its exact arguments", async (t) => {
     const mail = await startMailServer(t);
-    type Refund = { to: string; cents: number; token?: string; at?: Date };
+    type Refund = { to: string; cents: number; note?: string; at?: Date };
     const refund = effect("refund", ({ to }: Refund) => mail.send(to), { approval: async ({ cents }) => cents > 100 });
-    const large = { to: "bob", cents: 500, token: "é".repeat(9_000), at: new Date(0) };
+    const large = { to: "bob", cents: 500, note: "é".repeat(9_000), at: new Date(0) };
     let results: unknown[] = [];
     const handler = async () => {
       await refund({ to: "ann", cents: 5 });

@@ -2,7 +2,7 @@
 
 import { inspect } from "node:util";
 import { escapeAscii, isPlainObject, typeName } from "./codec/json.js";
-import { isSecretName, MASK, maskPairs, maskText } from "./codec/secrets.js";
+import { isSecretName, MASK, maskError, maskPairs, maskText } from "./codec/secrets.js";
 
 /** The most that the cluster accepts for an error, and for the reason why a result is not stored. */
 export const ERROR_BYTES_MAX = 4_096;
@@ -33,11 +33,11 @@ export function shorten(text: string, size: number): string {
   return new TextDecoder().decode(bytes.subarray(0, size), { stream: true });
 }
 
-/** Cuts out the middle of a long error, whose cause can be at either end. */
-export function shortenError(text: string): string {
+/** Masks an error's credentials. Cuts out the middle of a long one, whose cause can be at either end. */
+export function shortenError(whole: string): string {
+  const text = maskError(whole);
   if (Buffer.byteLength(text) <= ERROR_BYTES_MAX) return shorten(text, ERROR_BYTES_MAX);
-  // After the cut, the rest of a credential could not be recognized.
-  const end = shorten(` ... ${maskText(text.slice(-ERROR_BYTES_MAX)).slice(-ERROR_END_LENGTH)}`, ERROR_BYTES_MAX);
+  const end = shorten(` ... ${text.slice(-ERROR_END_LENGTH)}`, ERROR_BYTES_MAX);
   return shorten(text, ERROR_BYTES_MAX - Buffer.byteLength(end)) + end;
 }
 
@@ -46,9 +46,11 @@ export function quoted(text: string): string {
   return JSON.stringify(text).replace(/[\p{C}\p{Zl}\p{Zp}]/gu, escapeAscii);
 }
 
+/** Returns the text of anything that can be thrown, with credentials masked. Never throws. */
 export function errorText(error: unknown): string {
   try {
-    return error instanceof Error && error.cause instanceof Error ? `${error} (${error.cause})` : String(error);
+    const hasCause = error instanceof Error && error.cause instanceof Error;
+    return maskError(hasCause ? `${error} (${error.cause})` : String(error));
   } catch {
     return "an error without a text";
   }
@@ -109,9 +111,9 @@ function toSafeText(value: unknown, shownLength: number): string {
   return maskText(String(value).slice(0, shownLength + ARGUMENTS_BYTES_MAX));
 }
 
-/** Returns one line for anything that can be thrown. */
+/** Returns one line for anything that can be thrown, with credentials masked. */
 export function describe(error: unknown): string {
-  if (!(error instanceof Error)) return typeof error === "string" ? error : inspect(error, { depth: 2 });
+  if (!(error instanceof Error)) return maskError(typeof error === "string" ? error : inspect(error, { depth: 2 }));
   const cause = error.cause instanceof Error ? ` (${error.cause.message})` : "";
-  return `${error.name}: ${error.message}${cause}`;
+  return `${error.name}: ${maskError(error.message + cause)}`;
 }

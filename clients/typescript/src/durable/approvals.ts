@@ -8,8 +8,9 @@
 import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
 import { invalid, wrongValue } from "../base/arguments.js";
 import { publicData } from "../base/codec/instances.js";
-import { isPlainObject, writeJson } from "../base/codec/json.js";
+import { isPlainObject, readJson, writeJson } from "../base/codec/json.js";
 import { callId, digest, identify } from "../base/codec/keys.js";
+import { listParameters, maskForApprover } from "../base/codec/secrets.js";
 import { quoted, shorten } from "../base/descriptions.js";
 import { ApprovalRejected, RunEnded } from "../base/errors.js";
 import type { ActionDecision } from "../base/generated/tenure/v1/job_pb.js";
@@ -34,6 +35,8 @@ export interface Approval {
   shown: unknown;
   /** The object that the effect is called on. */
   self: unknown;
+  /** The source of the effect's function, which has the names of its parameters. */
+  source: string;
 }
 
 /** One call of an effect, and the ids of the calls that enclose it. */
@@ -186,20 +189,34 @@ interface Described {
 }
 
 /** Returns the request that an approver sees, and the keys by which verdicts are matched to it. */
-function describe({ name, key }: Site, { values, shown, self }: Approval): Described {
+function describe({ name, key }: Site, approval: Approval): Described {
+  const { values, self } = approval;
   const exact = identify(values, `remove what an approver of ${quoted(name)} cannot be shown`, "arguments");
   const data = publicData(self);
   const argumentsKey = digest([key, exact]);
   const fieldsKey = digest([argumentsKey, Object.keys(data ?? {}).sort()]);
+  const shown = maskArguments(approval);
   // The object's data is shown as "this" beside the arguments, which must be named and not use that name.
   const named = isPlainObject(shown) && !("this" in shown) ? shown : { arguments: shown };
   const action = {
     // A method's key starts with `fieldsKey`, so that `#checkMayAsk` finds the verdicts about other field values.
     key: data ? fieldsKey + digest(data) : argumentsKey,
     function: shorten(name, 128),
-    arguments: writeJson(data ? { this: data, ...named } : shown, "arguments", { replace: asJson }),
+    arguments: writeJson(data ? { this: mask(data), ...named } : shown, "arguments", {}),
   };
   return { action, argumentsKey, fieldsKey };
+}
+
+/** Masks the credentials among the arguments, which may be known only by the names of their parameters. */
+function maskArguments({ values, shown, source }: Approval): unknown {
+  const names = listParameters(source);
+  const maskArgument = (each: unknown) => mask(each, names[values.indexOf(each)]?.trim());
+  const isList = Array.isArray(shown) && !values.includes(shown);
+  return isList ? shown.map(maskArgument) : maskArgument(shown);
+}
+
+function mask(value: unknown, name?: string): unknown {
+  return maskForApprover(readJson(writeJson(value, "arguments", { replace: asJson })), name);
 }
 
 /** Converts the plain data that JSON lacks, without shortening or masking any part of it. */

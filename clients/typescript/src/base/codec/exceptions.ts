@@ -13,7 +13,7 @@ import { get } from "../properties.js";
 import { describeClass, findClasses, type Lineage, listClasses } from "./error-classes.js";
 import { isPlainObject } from "./json.js";
 import { isResponse } from "./results.js";
-import { isCredentialName, MASK, maskPairs, maskText } from "./secrets.js";
+import { isCredentialName, MASK, maskError, maskPairs } from "./secrets.js";
 
 const PREFIX = "js:1:";
 const LENGTH_MAX = 200_000;
@@ -82,7 +82,7 @@ async function readBody(response: Response): Promise<string | null> {
   while (body.length < LENGTH_MAX / 2) {
     const chunk = await Promise.race([reader.read().catch(() => {}), timeout]);
     if (!chunk) break; // The read has failed or timed out.
-    if (chunk.done) return maskText(body.toString());
+    if (chunk.done) return maskError(body.toString());
     body = Buffer.concat([body, chunk.value]);
   }
   reader.cancel().catch(() => {});
@@ -99,7 +99,7 @@ class Encoder {
   encode(value: unknown): Stored {
     this.#count += 1;
     if (this.#count > VALUES_MAX) throw new RangeError("the error has too many values");
-    if (typeof value === "string") return maskText(value);
+    if (typeof value === "string") return maskError(value);
     if (typeof value === "number") return Number.isFinite(value) ? value : ["number", String(value)];
     if (typeof value === "boolean" || value === null) return value;
     if (typeof value === "bigint") return ["bigint", String(value)];
@@ -121,10 +121,10 @@ class Encoder {
       return ["error", this.#encodeFields(value), describeClass(value)];
     if (Array.isArray(value)) return ["list", items(maskPairs(value, isCredentialName))];
     if (isDate(value)) return ["date", String(value.getTime())];
-    if (isUint8Array(value)) return ["bytes", maskText(Buffer.from(value).toString("latin1"))];
+    if (isUint8Array(value)) return ["bytes", maskError(Buffer.from(value).toString("latin1"))];
     if (isSet(value)) return ["set", items(value)];
     if (isMap(value)) return ["map", items(value)];
-    if (value instanceof URL) return ["url", maskText(value.href)];
+    if (value instanceof URL) return ["url", maskError(value.href)];
     if (kind === "Headers") return ["headers", items(value)];
     if (kind === "AxiosHeaders") return ["axiosHeaders", items(value)];
     if (kind === "Metadata" && "getMap" in value)

@@ -111,7 +111,7 @@ export function effect<A extends unknown[], T, This = unknown>(
     return performEffect(state, call, effectSuffix(name, values, key), {
       policy,
       lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
-      approval: checksApproval ? { isNeeded, values, shown, self } : undefined,
+      approval: checksApproval ? { isNeeded, values, shown, self, source: String(fn) } : undefined,
       arguments: key === undefined ? "" : looseFingerprint(values),
       keyDefinition: keySourceDigest + shapeOf(key),
       keyFor: key === undefined ? undefined : keyFor,

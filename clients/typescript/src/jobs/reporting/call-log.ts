@@ -8,6 +8,7 @@
 
 import { AMOUNT_MAX, type Amount } from "../../base/amounts.js";
 import { now } from "../../base/clock.js";
+import { maskError } from "../../base/codec/secrets.js";
 import { describeArguments, errorText, shorten } from "../../base/descriptions.js";
 import { ApprovalRejected, Indefinite, RunEnded, Unavailable } from "../../base/errors.js";
 import type { Run as RunMessage } from "../../base/generated/tenure/v1/job_pb.js";
@@ -83,7 +84,7 @@ export class Entry {
     const isAlreadyDescribed = this.state === CallState.FAILED || this.state === state;
     if (!isAlreadyDescribed) {
       const text = shorten(errorText(error), ERROR_BYTES_MAX);
-      const traceback = formatStack(error, this.sites);
+      const traceback = formatMasked(error, this.sites);
       this.state = state;
       this.failure = { error: text, arguments: describeArguments(this.shown.input), traceback };
     }
@@ -269,7 +270,7 @@ export class CallLog {
   blame(error: unknown, waits: boolean): void {
     const found = this.#fatal ?? this.#findInnermostThrower(error);
     if (found) {
-      found.failure.traceback = formatStack(error, found.sites);
+      found.failure.traceback = formatMasked(error, found.sites);
       this.#fatal = found;
     } else {
       this.#handler.fail(error);
@@ -384,4 +385,9 @@ export class CallLog {
       fatal: entry === this.#fatal,
     };
   }
+}
+
+function formatMasked(error: unknown, sites: Site[]): string {
+  const stack = formatStack(error, sites);
+  return shorten(maskError(stack), Math.max(Buffer.byteLength(stack), ERROR_BYTES_MAX));
 }

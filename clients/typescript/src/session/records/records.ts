@@ -1,6 +1,7 @@
 /** One attempt at an idempotency key: doing its work, recording the outcome, or replaying an earlier outcome. */
 
 import { isResponse, readResult, storeResult } from "../../base/codec/results.js";
+import { maskError } from "../../base/codec/secrets.js";
 import { ERROR_BYTES_MAX, errorText, quoted, shorten } from "../../base/descriptions.js";
 import {
   Indefinite,
@@ -15,6 +16,7 @@ import {
 import { BeginOutcome, type BeginRecordResponse, RecordState } from "../../base/generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../../base/log.js";
 import { isMarkedAsDoubt } from "../../base/older-formats.js";
+import { explainUnfinished, findUnfinished } from "../../base/unfinished.js";
 import { persist } from "../connection/resending.js";
 import type { Session } from "../connection/types.js";
 import type { ErrorOutcome } from "./error-outcomes.js";
@@ -131,6 +133,9 @@ export class Attempt {
     try {
       value = await requests.observe(work);
       if (requests.open.length) await requests.waitForOpen();
+      // The function has run, and may have acted before it returned that. So this is judged like any other error.
+      const [unfinished] = findUnfinished(value);
+      if (unfinished) throw new TypeError(explainUnfinished(this.name || "the function", unfinished));
       failure = failureIn(value, requests, policy.tool !== undefined);
       if (failure && !policy.skipsProof) throw failure;
     } catch (error) {
@@ -210,14 +215,15 @@ export class Attempt {
   }
 
   private sendWithoutResult(send: Send, whyNot: string): Promise<unknown> {
-    const error = shorten(`it was done, but its result cannot be stored: ${whyNot}`, ERROR_BYTES_MAX);
+    const error = shorten(`it was done, but its result cannot be stored: ${maskError(whyNot)}`, ERROR_BYTES_MAX);
     if (!this.whyNotKept) this.log.warn(`${this}: ${quoted(error)}`);
     this.whyNotKept = whyNot;
     return send("failRecord", { error, tookEffect: true });
   }
 
   /** Ends the attempt without a result. Never rejects, because the caller has an error of its own to throw. */
-  async fail(text: string, outcome: ErrorOutcome | "final" | "held", certain = true): Promise<void> {
+  async fail(why: string, outcome: ErrorOutcome | "final" | "held", certain = true): Promise<void> {
+    const text = maskError(why);
     const inDoubt = outcome === "inDoubt" || outcome === "held";
     const which = this.name ? `effect ${quoted(this.name)}: ${this}` : this;
     if (inDoubt) this.log.warn(`${which} is in doubt, and is not repeated until that is settled: ${quoted(text)}`);
@@ -228,7 +234,7 @@ export class Attempt {
     this.isUncertain = inDoubt || (retryable && !rejected);
     await this.report(
       (send) => send("failRecord", { error: shorten(text, ERROR_BYTES_MAX), retryable, inDoubt, rejected }),
-      (why) => this.log.warn(`${this} could not be ended: ${why}`),
+      (failure) => this.log.warn(`${this} could not be ended: ${failure}`),
     );
   }
 
