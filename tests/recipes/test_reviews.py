@@ -6,6 +6,7 @@ import pytest
 import tenure
 from tenure import testing
 
+from tests.client.models.days import today
 from tests.docs.page import block
 from tests.docs.reader import ROOT
 from tests.docs.reviews import assert_no_avoidable_review
@@ -80,7 +81,7 @@ def test_graph_resumed_from_its_checkpointer_is_held(resumes, state, actions):
     assert (testing.run(order, attempts=2).state, done) == (state, actions)
 
 
-async def test_loop_continues_on_another_date():
+async def test_loop_continues_on_another_date(monkeypatch):
     model = scripted_model(("refund", {"order": 7}))
     from pydantic_ai import Agent
     from tenure.frameworks.pydantic_ai import TenureDurability
@@ -91,8 +92,8 @@ async def test_loop_continues_on_another_date():
         refunds.append(order)
 
     async def answer(run):
-        today = f"Today is 2030-01-0{run.attempt}."
-        await Agent(model, instructions=today, tools=[refund], capabilities=[TenureDurability()]).run("Refund 7")
+        prompt = f"Today is {today(monkeypatch, run.attempt)}."
+        await Agent(model, instructions=prompt, tools=[refund], capabilities=[TenureDurability()]).run("Refund 7")
         if run.attempt == 1:
             raise tenure.Retry
 

@@ -525,9 +525,10 @@ describe("identity", { concurrency: true }, () => {
   });
 
   for (const [before, after, turns, isNamed] of [
-    ["At 9:15 AM", "At 3:20 PM", 1, false],
-    ["On 2030-01-02", "On 2030-01-03", 1, true],
-    ["Wed Jan 02 2030", "Thu Jan 03 2030", 1, true],
+    ["At 9:15 AM", "At 3:20 PM", 2, false],
+    ["On 2041-03-04 at 09:30", "On 2041-03-04 at 14:30", 2, false],
+    ["On 2041-01-02", "On 2041-01-03", 2, false],
+    ["Wed Jan 02 2041", "Thu Jan 03 2041", 2, false],
     ["Book 9780000000001", "Book 9780000000002", 2, false],
   ] as const) {
     test(`"${after}" after "${before}" takes ${turns} turns`, async (t) => {

@@ -133,10 +133,17 @@ for (const first of ["completed", "in_progress", "failed"]) {
   });
 }
 
-test("a date in the system prompt counts only between requests", async () => {
+test("a moved date gets its own answer", async () => {
+  const { results } = await twice(async ({ attempt }) => askAt(`2041-03-0${attempt} at 09:30`));
+  assert.equal(new Set(results).size, 2);
+});
+
+test("today's date in the system prompt counts only between requests", async (t) => {
+  t.mock.timers.enable({ apis: ["Date"] });
   const ask = async (day: number, input: string) =>
     (await openai.responses.create({ model, input, instructions: `It is 2030-01-0${day}` })).id;
   const { results } = await twice(async ({ attempt }) => {
+    t.mock.timers.setTime(Date.UTC(2030, 0, attempt, 12));
     const ids = [await ask(attempt, "today")];
     for (const day of attempt === 1 ? [1, 2] : [2, 1]) ids[day] = await ask(day, "report");
     return ids;

@@ -12,6 +12,7 @@ from tenure._jobs import views
 from tenure._models.loops.tools import SETTLED
 from tenure.v1 import job_pb2, job_pb2_grpc, story_pb2, story_pb2_grpc
 
+from tests.client.models.days import today
 from tests.recipes.loops.handlers import all_modes, handler_for, tool
 from tests.recipes.loops.jobs import fail_first, triggered
 from tests.recipes.loops.spec import AgentSpec
@@ -205,6 +206,21 @@ async def test_concurrent_customers_keep_their_own_turns(framework, address, wor
         await job.reaches("succeeded")
     assert all(first == second and first.endswith(name) for name, (first, second) in answers.items())
     assert (len(case.turns), case.done) == (4, ["refund"] * 2)
+
+
+@pytest.mark.parametrize(("later", "turns"), [("04 at 09:30", 1), ("05 at 09:30", 2), ("04 at 14:30", 2)])
+async def test_only_a_moved_appointment_is_asked_again(framework, address, world, monkeypatch, later, turns):
+    case = world.case()
+
+    async def handler(run):
+        when = "04 at 09:30" if run.attempt == 1 else later
+        instructions = f"Today is {today(monkeypatch, run.attempt)}. The appointment is on 2041-03-{when}."
+        await framework.run(AgentSpec(case.base_url, instructions=instructions), "Write the reminder.")
+        fail_first(run)
+
+    async with triggered(address, handler) as job:
+        await job.reaches("succeeded")
+    assert len(case.turns) == turns
 
 
 @pytest.mark.parametrize("decorate", [lambda function: function, tenure.step], ids=["effect", "step"])

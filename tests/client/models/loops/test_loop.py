@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import uuid
+from datetime import UTC, datetime
 
 import pytest
 import tenure
@@ -75,7 +76,7 @@ class Customer:
 
 CUSTOMERS = {
     "message": lambda name, now: {"message": name, "prompt": name},
-    "prompt": lambda name, now: {"prompt": f"{name} at 2027-01-01T10:{now:02}:00"},
+    "prompt": lambda name, now: {"prompt": f"{name} at {datetime.now(UTC).isoformat()}"},
     "data": lambda name, now: {"data": {"customer": name}},
     "list": lambda name, now: {"data": {"orders": [name]}},
     "nested object": lambda name, now: {"data": Context(Customer(name))},

@@ -8,6 +8,7 @@ from tenure._models.loops.loop import Framework, Loop
 from tenure._models.loops.tools import Kind
 
 from tests.client.durable.support import Sync, fail_first
+from tests.client.models.days import today
 
 pytestmark = pytest.mark.process
 
@@ -78,16 +79,41 @@ async def test_customers_keep_their_loops_through_a_deploy(start, writer, caplog
     assert NOTICE not in caplog.text
 
 
-@pytest.mark.parametrize(("text", "is_named"), [("At 1:0{} PM", False), ("On May {}", True), ("2030-01-0{}", True)])
-async def test_other_time_continues_a_finished_loop(start, writer, caplog, text, is_named):
+@pytest.mark.parametrize("is_finished", [True, False])
+@pytest.mark.parametrize("text", ["At {}:30 PM", "On May {}, 2041", "2041-01-0{}"])
+async def test_other_time_gets_a_new_loop(start, writer, text, is_finished):
     async def handler(run):
-        await writer.run(text.format(run.attempt))
+        await writer.run(text.format(run.attempt), between=lambda: is_finished or fail_first(run))
         fail_first(run)
 
     async with start(handler) as job:
         await job.reaches("SUCCEEDED")
-    assert writer.asked == [text.format(1)]
-    assert (NOTICE in caplog.text) == is_named
+    assert writer.asked == [text.format(1), text.format(2)]
+
+
+@pytest.mark.parametrize("form", ["%Y-%m-%d", "%A, %B %d"])
+async def test_todays_date_continues_a_finished_loop(start, writer, caplog, monkeypatch, form):
+    async def handler(run):
+        await writer.run(today(monkeypatch, run.attempt).strftime(form))
+        fail_first(run)
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert len(writer.asked) == 1
+    assert NOTICE in caplog.text
+
+
+async def test_loop_recorded_without_times_continues(start, writer, monkeypatch):
+    async def handler(run):
+        with monkeypatch.context() as patch:
+            if run.attempt == 1:
+                patch.setattr("tenure._models.loops.numbering.list_moments", lambda _: [])
+            await writer.run(f"2041-01-0{run.attempt}")
+        fail_first(run)
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert writer.asked == ["2041-01-01"]
 
 
 @pytest.mark.parametrize("is_sole", [True, False])
@@ -106,16 +132,17 @@ async def test_only_a_sole_unfinished_loop_takes_other_input(start, writer, capl
     assert (NOTICE in caplog.text) == is_sole
 
 
-async def test_one_answer_continues_the_recorded_loop(start, writer, mail):
+@pytest.mark.parametrize("text", ["balance {}", "2041-01-0{}", "May {}, 2041"])
+async def test_one_answer_continues_the_recorded_loop(start, writer, mail, text):
     answers = []
 
     async def handler(run):
-        answers.append(await writer.run(f"balance {run.attempt}", tool=mail.send))
+        answers.append(await writer.run(text.format(run.attempt), tool=mail.send))
         fail_first(run)
 
     async with start(handler) as job:
         hold = await job.settle(happened=True)
         assert "continues the recorded loop" in hold.error
         await job.reaches("SUCCEEDED")
-    assert answers == ["balance 1", "balance 1"]
+    assert answers == [text.format(1)] * 2
     assert len(mail.received) == 1

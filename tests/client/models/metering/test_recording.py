@@ -11,10 +11,12 @@ import pytest
 import tenure
 import tenure.metering
 from tenure import testing
-from tenure._models.metering.recording import steps
+from tenure._models.metering.recording import steps, transport
+from tenure._models.providers.body_errors import BodyError
 
 from tests.client.durable.conftest import start, style  # noqa: F401
 from tests.client.durable.support import Async, Sync, approve_all, fail_first, triggered
+from tests.client.models.days import today
 from tests.support.waiting import eventually
 
 # ruff: noqa: F811
@@ -86,7 +88,7 @@ class Model:
         """Return the number of the answer, or None after a fault."""
         try:
             text = (await self.style.done(self.http.send(self.request(*args, **kwargs)))).text
-        except httpx2.ReadError:
+        except (httpx2.ReadError, BodyError):
             return None
         return int(text.partition("<")[2].partition(">")[0]) if "stop" in text else None
 
@@ -154,9 +156,30 @@ async def test_request_inside_a_step_is_not_recorded(start, model, style):
         assert (await job.reaches("FAILED")).progress.steps == 1
 
 
-async def test_changed_date_continues_with_a_notice(twice, model, caplog):
-    assert await twice(lambda run: model.ask(system=f"Now:\n2030-01-0{run.attempt}")) == [1, 1]
+async def test_todays_date_continues_with_a_notice(twice, model, caplog, monkeypatch):
+    assert await twice(lambda run: model.ask(system=f"Now:\n{today(monkeypatch, run.attempt)}")) == [1, 1]
     assert steps.OTHER_TIME in caplog.text
+
+
+@both_forms
+@pytest.mark.parametrize("days", [[5], [5, 4], [4, 5]], ids=str)
+async def test_moved_date_gets_its_own_answer(twice, model, stream, days):
+    async def work(run):
+        return [await model.ask("hi", stream, f"On 2041-03-0{day} at 09:30") for day in ([4], days)[run.attempt - 1]]
+
+    assert await twice(work) == [[1], [day - 3 for day in days]]
+
+
+async def test_moved_date_replays_in_any_order():
+    model = Model(Async())
+    answers = []
+
+    async def handler(run):
+        answers.append([await model.ask(system=f"On 2041-03-0{day}") for day in ([1], [2], [1, 2])[run.attempt - 1]])
+        raise tenure.Retry
+
+    await testing.run(handler, attempts=3)
+    assert answers == [[1], [2], [1, 2]]
 
 
 @pytest.mark.parametrize("now", [lambda: datetime.now(UTC).isoformat(), time.time], ids=["iso", "unix"])
@@ -200,7 +223,9 @@ async def test_answer_stored_without_clocks_replays_with_a_notice(twice, model, 
     async def work(run):
         with monkeypatch.context() as patch:
             if run.attempt == 1:
-                patch.setattr(steps, "read_times", lambda identity, _: {"dates": identity.dates})
+                identify = transport.identify
+                patch.setattr(transport, "identify", lambda *request: identify(*request)._replace(clocks=()))
+                patch.setattr(steps, "read_times", lambda *_: {})
             return [await model.ask(system=f"At {at}") for at in ("09:00", "14:30")]
 
     assert await twice(work) == [[1, 2], [1, 2]]

@@ -3,7 +3,8 @@
  *
  * Rules
  *   * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
- *   * A loop continues a recorded one whose prompt has the same input (prompts.ts). Times are no input.
+ *   * A loop continues a recorded one whose prompt has the same input (prompts.ts).
+ *   * It never continues one for other times than the current ones (times.ts), unless a person has confirmed that.
  *   * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
  *   * Any other loop is new, and *replaces* a recorded one. decisions.ts keeps it from repeating that loop's effects. If a
  *     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
@@ -16,6 +17,7 @@
 
 import { setTimeout as delay } from "node:timers/promises";
 import { invalid } from "../../base/arguments.js";
+import { now } from "../../base/clock.js";
 import { callId, digest, runKey } from "../../base/codec/keys.js";
 import { readResult } from "../../base/codec/results.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
@@ -25,8 +27,14 @@ import { TOGETHER_MS } from "../../durable/path.js";
 import type { RunState } from "../../durable/state.js";
 import { loadStep, performStep } from "../../durable/steps.js";
 import { digestForKey, digestForOlderKey, digestParts, type Prompt, type PromptDigests } from "./prompts.js";
+import { listMoments, mayReplay, readTimes, type Times } from "./times.js";
+
+/** The times of a whole prompt, and of its built part. */
+type InputTimes = readonly [whole: Times, built: Times];
 
 interface Input extends PromptDigests {
+  /** Missing before release 0.10.0. */
+  readonly times?: InputTimes;
   /** The run that has stored it. */
   readonly token: number;
   readonly replaces?: number;
@@ -73,14 +81,16 @@ export class Numbering {
     const hasOlderKey = this.#seats.some((each) => !each.input && each.prompt === older);
     const ownPrompt = hasOlderKey ? older : digestForKey(prompt);
     const digests = digestParts(prompt);
+    const timesOf = (text: string) => readTimes(listMoments(text), now() - this.state.context.receivedAt);
+    const times: InputTimes = [timesOf(prompt.text), timesOf(prompt.built)];
 
-    const standsFor = await this.#matchPrompt(ownPrompt, digests);
-    const free = this.#listFree().filter((each) => each.prompt === standsFor);
+    const standsFor = await this.#matchPrompt(ownPrompt, digests, times);
+    const free = this.#listFree().filter((each) => each.prompt === standsFor && this.#fitsTimes(each, times));
     // The digest omits dates, so prefer the seat that was recorded for the same ones.
     const recorded = free.find((each) => each.input?.dates === digests.dates) ?? free[0];
     const seat = recorded ?? this.#addSeat(standsFor);
     seat.isTaken = true;
-    if (!recorded) await this.#saveNew(seat, digests);
+    if (!recorded) await this.#saveNew(seat, digests, times);
 
     const { key, input } = seat;
     if (input?.replaces !== undefined) this.state.facts.replacedLoops.set(input.token, this.agent);
@@ -89,10 +99,20 @@ export class Numbering {
     if (hasOtherDates || hasOtherInput) {
       this.state.notices.add(CallNotice.OTHER_PROMPT, { key, name: this.agent, detail: "" });
     }
-    // Another date stays a notice, because any retry can pass midnight. Other input can name another customer.
-    const isConfirmed = this.#seats.some((each) => each.isWithdrawn && each.input?.replaces === seat.number);
-    if (hasOtherInput && !isConfirmed) await this.#holdForPrompt(seat);
+    // Today's date stays a notice, because any retry can pass midnight. Other input can name another customer.
+    if (hasOtherInput && !this.#isConfirmed(seat)) await this.#holdForPrompt(seat);
     return seat;
+  }
+
+  /** Returns whether a person has confirmed that a loop with another prompt is the same work as this seat's. */
+  #isConfirmed(seat: Seat): boolean {
+    return this.#seats.some((each) => each.isWithdrawn && each.input?.replaces === seat.number);
+  }
+
+  /** Returns whether each time in a prompt's input is the recorded one, was the current time in both, or is confirmed. */
+  #fitsTimes(seat: Seat, [whole, built]: InputTimes): boolean {
+    const recorded = seat.input?.times;
+    return !recorded || mayReplay(recorded[0], whole) || mayReplay(recorded[1], built) || this.#isConfirmed(seat);
   }
 
   #holdForPrompt(seat: Seat): Promise<never> | undefined {
@@ -133,7 +153,7 @@ export class Numbering {
   }
 
   /** Returns the recorded prompt that a prompt of this attempt stands for. */
-  async #matchPrompt(ownPrompt: string, digests: PromptDigests): Promise<string> {
+  async #matchPrompt(ownPrompt: string, digests: PromptDigests, times: InputTimes): Promise<string> {
     const prompts = this.#recordedPromptOf;
     const isNewPrompt = !prompts.has(ownPrompt);
     const isTakenByOtherPrompt = isNewPrompt && [...prompts.values()].includes(ownPrompt);
@@ -141,22 +161,22 @@ export class Numbering {
       const problem = `two loops of agent ${quoted(this.agent)} differ only in their system prompts`;
       throw invalid("key", `${problem}, so one may have the other's turns. Pass { key } to the adapter`);
     }
-    if (isNewPrompt && this.#findContinued(ownPrompt, digests)) {
+    if (isNewPrompt && this.#findContinued(ownPrompt, digests, times)) {
       // A concurrent loop that starts a little later may have exactly the recorded prompt.
       this.#waitingPrompts.add(ownPrompt);
       await delay(TOGETHER_MS);
     }
     // Search again, because other loops may have taken seats during the delay.
     let standsFor = prompts.get(ownPrompt);
-    standsFor ??= this.#findContinued(ownPrompt, digests)?.prompt ?? ownPrompt;
+    standsFor ??= this.#findContinued(ownPrompt, digests, times)?.prompt ?? ownPrompt;
     prompts.set(ownPrompt, standsFor);
     return standsFor;
   }
 
   /** Returns the recorded loop that a loop continues although its prompt differs. */
-  #findContinued(ownPrompt: string, digests: PromptDigests): Seat | undefined {
-    const unclaimed = this.#listUnclaimed();
-    const hasExactMatch = unclaimed.some((each) => each.prompt === ownPrompt);
+  #findContinued(ownPrompt: string, digests: PromptDigests, times: InputTimes): Seat | undefined {
+    const hasExactMatch = this.#listUnclaimed().some((each) => each.prompt === ownPrompt);
+    const unclaimed = this.#listUnclaimed().filter((each) => this.#fitsTimes(each, times));
     if (!unclaimed.length || hasExactMatch) return undefined;
 
     // The first match wins: the same text at another time, the same input, an operator's decision, the sole loop.
@@ -192,15 +212,16 @@ export class Numbering {
   }
 
   /**
-   * Stores a new seat. It replaces the first unclaimed one that no other loop replaces. A constant prompt needs no
-   * digests, which saves its loop two commits.
+   * Stores a new seat. It replaces one for other times, or else an unclaimed one, that no other loop replaces. A
+   * constant prompt needs no digests, which saves its loop two commits.
    */
-  async #saveNew(seat: Seat, digests: PromptDigests): Promise<void> {
+  async #saveNew(seat: Seat, digests: PromptDigests, times: InputTimes): Promise<void> {
     const replaced = new Set(this.#seats.filter((each) => each.isTaken).map((each) => each.input?.replaces));
-    const replaces = this.#listUnclaimed().find((each) => !replaced.has(each.number))?.number;
-    const isConstantPrompt = !digests.built && !digests.dates;
+    const forOtherTimes = this.#listFree().filter((each) => each.prompt === seat.prompt);
+    const replaces = [...forOtherTimes, ...this.#listUnclaimed()].find((each) => !replaced.has(each.number))?.number;
+    const isConstantPrompt = !digests.built && !digests.dates && !times[1].moments?.length;
     if (!isConstantPrompt || replaces !== undefined) {
-      seat.input = { ...digests, token: Number(this.state.context.message.token), replaces };
+      seat.input = { ...digests, times, token: Number(this.state.context.message.token), replaces };
       await this.#saveStep(stepNameOf(seat, "input"), seat.input);
     }
     // This step makes the seat exist for `#loadSeats`, so it is saved last.

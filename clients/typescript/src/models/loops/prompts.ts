@@ -11,12 +11,12 @@ const MONTH =
   String.raw`|(?:Jan|Feb|Mar|Apr|Jun|Jul|Aug|Sept?|Oct|Nov|Dec)\.?)`;
 const DAY = String.raw`\d{1,2}(?:st|nd|rd|th)?`;
 const WEEKDAY = "(?:(?:Mon|Tues|Wednes|Thurs|Fri|Satur|Sun)day|Mon|Tue|Wed|Thu|Fri|Sat|Sun)";
-const DATES = new RegExp(
+export const DATES = new RegExp(
   String.raw`\b(?:${WEEKDAY},? )?(?:\d{4}[-/]\d\d[-/]\d\dT?|\d{1,2}[./]\d{1,2}[./]\d{4}\b` +
     String.raw`|(?:${MONTH} {1,2}${DAY}|${DAY} ${MONTH})\b(?:,? \d{4}\b)?)(?:,? \(?${WEEKDAY}\b)?`,
   "g",
 );
-const CLOCKS = /\d{1,2}:\d\d(?::\d\d(?:\.\d+)?)?(?:\s?[AaPp][Mm]\b)?/g;
+export const CLOCKS = /\d{1,2}:\d\d(?::\d\d(?:\.\d+)?)?(?:\s?[AaPp][Mm]\b)?/g;
 const TIMESTAMPS = /\b(\d{10})(?:\d{3}|\.\d+)?\b/g;
 
 export interface Prompt {

@@ -2,7 +2,8 @@
 
 Rules
   * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
-  * A loop continues a recorded one whose prompt has the same input (prompts.py). Times are no input.
+  * A loop continues a recorded one whose prompt has the same input (prompts.py).
+  * It never continues one for other times than the current ones (times.py), unless a person has confirmed that.
   * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
   * Any other loop is new, and *replaces* a recorded one. decisions.py keeps it from repeating its effects. If a
     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
@@ -17,6 +18,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import threading
+from collections.abc import Callable
 from concurrent.futures import Future
 
 from tenure._base import errors
@@ -26,6 +28,7 @@ from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
 from tenure._inspection.identity.arguments import digest
 from tenure._models.loops.prompts import Prompt, PromptDigests
+from tenure._models.loops.times import PromptTimes, list_moments, may_replay, read_times
 
 __all__ = ["Numbering", "Seat"]
 
@@ -34,11 +37,13 @@ LOAD_POLL_S = 1.0
 
 @dataclasses.dataclass
 class Seat:
-    """One number among the loops of an identity. Steps store its prompt, its input and its end."""
+    """One number among the loops of an identity. Steps store its prompt, its input, its times and its end."""
 
     number: int
     prompt: str  # as in the loop's key
     digests: PromptDigests = dataclasses.field(default_factory=PromptDigests)
+    # Those of the whole prompt and of its built part. Empty if its input has none, and before release 0.10.0.
+    times: list[PromptTimes] = dataclasses.field(default_factory=list)
     token: int = 0  # the run that stored the digests, if any has
     replaces: int | None = None
     is_taken: bool = False
@@ -58,6 +63,12 @@ class Seat:
         if prompt.is_agent_new:  # The agent was built inside the run, so its constant text is input too.
             return False
         return present.built == self.digests.built
+
+    def has_same_times(self, prompt: Prompt, times: list[PromptTimes]) -> bool:
+        """Return whether each time in a prompt's input is the recorded one, or was the current time in both."""
+        if not self.times or may_replay(self.times[0], times[0]):
+            return True
+        return not prompt.is_agent_new and may_replay(self.times[1], times[1])
 
     def has_changed(self, prompt: Prompt) -> bool:
         """Return whether a loop that continues here has another date or other input than was recorded."""
@@ -94,22 +105,29 @@ class Numbering:
         await self._load(run, driver)
         own_digest = "" if prompt is None else prompt.digest_for_key()
         prompt = prompt or Prompt()
+        attempt_age_s = run.session.clock() - run.active.received_at
+        times = [read_times(list_moments(each), attempt_age_s) for each in (prompt.text, prompt.built)]
+
+        def fits_times(seat: Seat) -> bool:
+            return seat.has_same_times(prompt, times) or self.is_confirmed(seat)
+
         is_unmatched = own_digest not in self._prompts
         if is_unmatched:
-            await self._match(run, driver, own_digest, prompt, is_alone)
+            find = functools.partial(self._find_continued, own_digest, prompt, is_alone, fits_times)
+            await self._match(run, driver, own_digest, find)
 
         # Take a free seat that has the matched prompt, or add one.
-        digests = prompt.digest_parts()
+        dates = prompt.digest_dates()
         with self._lock:
             matched_prompt = self._prompts[own_digest]
-            free = [each for each in self._list_free() if each.prompt == matched_prompt]
-            with_same_dates = [each for each in free if each.digests.dates == digests.dates]
+            free = [each for each in self._list_free() if each.prompt == matched_prompt and fits_times(each)]
+            with_same_dates = [each for each in free if each.digests.dates == dates]
             candidates = with_same_dates or free
             seat = candidates[0] if candidates else self._add(matched_prompt)
             seat.is_taken = True
         try:
             if not candidates:
-                await self._save(run, driver, seat, prompt)
+                await self._save(run, driver, seat, prompt, times)
         except BaseException:
             seat.is_taken = False
             raise
@@ -138,28 +156,29 @@ class Numbering:
         return [each for each in list(self._seats) if not (each.is_taken or each.is_withdrawn)]
 
     def _add(self, prompt: str) -> Seat:
-        """Append a new seat. It replaces the first unclaimed one that no other loop of this attempt replaces."""
+        """Append a new seat. It replaces one for other times, or else an unclaimed one, that no other loop replaces."""
         replaced = {each.replaces for each in self._seats if each.is_taken}
-        left = (each.number for each in self._list_unclaimed() if each.number not in replaced)
+        for_other_times = [each for each in self._list_free() if each.prompt == prompt]
+        left = (each.number for each in for_other_times + self._list_unclaimed() if each.number not in replaced)
         seat = Seat(len(self._seats), prompt, replaces=next(left, None))
         self._seats.append(seat)
         return seat
 
     # ---- changed prompts -----------------------------------------------------------------------------------------
 
-    async def _match(self, run: RunState, driver: Driver, own_digest: str, prompt: Prompt, is_alone: bool) -> None:
+    async def _match(self, run: RunState, driver: Driver, own_digest: str, find: Callable[[], Seat | None]) -> None:
         """Map this attempt's prompt, in ``_prompts``, to the recorded prompt whose loops it continues, or to itself."""
         is_claimed_by_other_prompt = own_digest in self._prompts.values()
         if is_claimed_by_other_prompt:
             message = f"two loops of agent {self._agent!r} differ only in their system prompts, so one may have the"
             raise run.reject(errors.InvalidArgument(f"{message} other's turns. Pass key= to the adapter"))
-        if self._find_continued(own_digest, prompt, is_alone):
+        if find():
             # The match is not exact. Wait briefly, in case a concurrent loop starts with exactly the recorded prompt.
             self._waiting.add(own_digest)
             short_quiet_s, _ = run.connection.replay_quiet_s
             await driver.wait(Future(), short_quiet_s)  # a sleep, since the future never ends
         with self._lock:
-            continued = self._find_continued(own_digest, prompt, is_alone)
+            continued = find()
             self._prompts.setdefault(own_digest, own_digest if continued is None else continued.prompt)
 
     def _list_unclaimed(self) -> list[Seat]:
@@ -167,10 +186,13 @@ class Numbering:
         claimed = set(self._prompts.values())
         return [each for each in self._list_free() if each.prompt not in claimed]
 
-    def _find_continued(self, own_digest: str, prompt: Prompt, is_alone: bool) -> Seat | None:
+    def _find_continued(
+        self, own_digest: str, prompt: Prompt, is_alone: bool, fits_times: Callable[[Seat], bool]
+    ) -> Seat | None:
         """Return the seat that a starting loop continues although it was recorded with another prompt, or None."""
         unclaimed = self._list_unclaimed()
         has_exact_match = any(each.prompt == own_digest for each in unclaimed)
+        unclaimed = list(filter(fits_times, unclaimed))
         if not unclaimed or has_exact_match:
             return None
 
@@ -200,14 +222,18 @@ class Numbering:
 
     # ---- storage -------------------------------------------------------------------------------------------------
 
-    async def _save(self, run: RunState, driver: Driver, seat: Seat, prompt: Prompt) -> None:
-        """Store a new seat: first its input, if it needs that, and then the step that marks its start."""
+    async def _save(self, run: RunState, driver: Driver, seat: Seat, prompt: Prompt, times: list[PromptTimes]) -> None:
+        """Store a new seat: first its input and its times, if needed, and then the step that marks its start."""
         digests = prompt.digest_parts()
         # Most loops have a constant prompt. They store neither an input nor an end, which saves two commits.
         if prompt.has_input or digests.dates or seat.replaces is not None:
             seat.digests = digests
             seat.token = run.token
             await self._fact(run, seat, "input", [seat.token, seat.replaces, *digests]).run(driver)
+        # The times have their own step, because release 0.9.0 cannot read an input with further fields.
+        if times[0 if prompt.is_agent_new else 1]["moments"]:
+            seat.times = times
+            await self._fact(run, seat, "times", times).run(driver)
         await self._step(run, self._start_key(run, seat.number), seat.prompt).run(driver)
 
     async def _load(self, run: RunState, driver: Driver) -> None:
@@ -248,6 +274,8 @@ class Numbering:
             seat.token, seat.replaces, *digests = stored
             seat.digests = PromptDigests(*digests)
             seat.is_withdrawn = seat.replaces is not None and run.facts.is_same_work_confirmed(seat.token)
+            times = await self._fact(run, seat, "times").load(driver)
+            seat.times = [] if times is MISSING else times
         if number == 0:  # Only a sole loop can continue with other input.
             seat.is_finished = await self._has_finished(run, driver, seat, start.saved_ms)
         return seat
@@ -264,7 +292,7 @@ class Numbering:
         return run.key(f"loop-{self._identity}-{number}")
 
     def _fact(self, run: RunState, seat: Seat, name: str, value: object = None) -> Step:
-        """Return the step that stores a seat's "input" or its "end"."""
+        """Return the step that stores a seat's "input", its "times" or its "end"."""
         # The key includes the prompt: after a crash before the seat is stored, another prompt can get its number.
         return self._step(run, f"{self._start_key(run, seat.number)}-{name}-{seat.prompt[:8]}", value)
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from tenure._inspection.identity.arguments import digest
 
-__all__ = ["Prompt", "PromptDigests"]
+__all__ = ["CLOCKS", "DATES", "Prompt", "PromptDigests"]
 
 DAY_S = 86_400
 
@@ -20,11 +20,11 @@ _MONTH = (
 )
 _DAY = r"\d{1,2}(?:st|nd|rd|th)?"
 _WEEKDAY = r"(?:(?:Mon|Tues|Wednes|Thurs|Fri|Satur|Sun)day|Mon|Tue|Wed|Thu|Fri|Sat|Sun)"
-_DATES = re.compile(
+DATES = re.compile(
     rf"\b(?:{_WEEKDAY},? )?(?:\d{{4}}[-/]\d\d[-/]\d\dT?|\d{{1,2}}[./]\d{{1,2}}[./]\d{{4}}\b"
     rf"|(?:{_MONTH} {{1,2}}{_DAY}|{_DAY} {_MONTH})\b(?:,? \d{{4}}\b)?)(?:,? \(?{_WEEKDAY}\b)?"
 )
-_CLOCKS = re.compile(r"\d{1,2}:\d\d(?::\d\d(?:\.\d+)?)?(?:\s?[AaPp][Mm]\b)?")
+CLOCKS = re.compile(r"\d{1,2}:\d\d(?::\d\d(?:\.\d+)?)?(?:\s?[AaPp][Mm]\b)?")
 _TIMESTAMPS = re.compile(r"\b(\d{10})(?:\d{3}|\.\d+)?\b")
 
 
@@ -52,16 +52,18 @@ class Prompt(NamedTuple):
 
     def list_clocks(self) -> list[str]:
         """Return the times of day and the Unix times that `digest_parts` omits."""
-        text = _DATES.sub("", self.text)
-        numbers = _TIMESTAMPS.finditer(_CLOCKS.sub("", text))
-        return _CLOCKS.findall(text) + [each.group() for each in numbers if not _omit_if_now(each)]
+        text = DATES.sub("", self.text)
+        numbers = _TIMESTAMPS.finditer(CLOCKS.sub("", text))
+        return CLOCKS.findall(text) + [each.group() for each in numbers if not _omit_if_now(each)]
+
+    def digest_whole(self) -> str:
+        return _digest_part(_without_times(self.text))
+
+    def digest_dates(self) -> str:
+        return _digest_part(" ".join(DATES.findall(self.text)))
 
     def digest_parts(self) -> PromptDigests:
-        return PromptDigests(
-            whole=_digest_part(_without_times(self.text)),
-            built=_digest_part(_without_times(self.built)),
-            dates=_digest_part(" ".join(_DATES.findall(self.text))),
-        )
+        return PromptDigests(self.digest_whole(), _digest_part(_without_times(self.built)), self.digest_dates())
 
 
 def _digest_part(text: str) -> str:
@@ -69,7 +71,7 @@ def _digest_part(text: str) -> str:
 
 
 def _without_times(text: str) -> str:
-    return _TIMESTAMPS.sub(_omit_if_now, _CLOCKS.sub("", _DATES.sub("", text)))
+    return _TIMESTAMPS.sub(_omit_if_now, CLOCKS.sub("", DATES.sub("", text)))
 
 
 def _omit_if_now(number: re.Match[str]) -> str:

@@ -2,6 +2,7 @@
 
 import { createHash } from "node:crypto";
 import { digestParts, listClocks } from "../../loops/prompts.js";
+import { listMoments } from "../../loops/times.js";
 import { entries, type Fields, fields, parse } from "../../providers/json.js";
 
 /** Frameworks put the IDs of their traces and sessions here. */
@@ -14,8 +15,9 @@ export interface Identity {
   digest: string;
   /** A digest of the system prompt's dates, or "". */
   dates: string;
-  /** As in times.ts. */
+  /** The system prompt's times, as in loops/times.ts. */
   clocks: string[];
+  moments: string[];
   isStream: boolean;
   isBackground: boolean;
   choices: number;
@@ -28,15 +30,16 @@ export function identify(url: string, content: string | Buffer): Identity {
   const messages = [...entries(body.messages), ...entries(body.input)];
   numberIds(messages, new Map());
   const dates: string[] = [];
-  const clocks: string[] = [];
-  for (const key of ["system", "instructions"]) body[key] = withoutTimes(body[key], dates, clocks);
+  const texts: string[] = [];
+  for (const key of ["system", "instructions"]) body[key] = withoutTimes(body[key], dates, texts);
   for (const each of messages) {
-    if (each.role === "system" || each.role === "developer") each.content = withoutTimes(each.content, dates, clocks);
+    if (each.role === "system" || each.role === "developer") each.content = withoutTimes(each.content, dates, texts);
   }
   return {
     digest: digest([url, isJson ? body : content.toString("hex")]),
     dates: dates.some(Boolean) ? digest(dates) : "",
-    clocks,
+    clocks: texts.flatMap(listClocks),
+    moments: texts.flatMap(listMoments),
     isStream: body.stream === true,
     isBackground: body.background === true,
     choices: Number(body.n) || 1,
@@ -57,14 +60,14 @@ function numberIds(parts: Fields[], numbers: Map<string, number>): void {
   }
 }
 
-/** Replaces each text of a system prompt with a digest that omits times. Collects its dates' digests and its clocks. */
-function withoutTimes(value: unknown, dates: string[], clocks: string[]): unknown {
+/** Replaces each text of a system prompt with a digest that omits times. Collects it and its dates' digest. */
+function withoutTimes(value: unknown, dates: string[], texts: string[]): unknown {
   if (Array.isArray(value))
-    return entries(value).map((each) => ({ ...each, text: withoutTimes(each.text, dates, clocks) }));
+    return entries(value).map((each) => ({ ...each, text: withoutTimes(each.text, dates, texts) }));
   if (typeof value !== "string") return value;
   const digests = digestParts({ text: value, built: "" });
   dates.push(digests.dates);
-  for (const clock of listClocks(value)) clocks.push(clock);
+  texts.push(value);
   return digests.whole;
 }
 

@@ -4,7 +4,7 @@
  * Identical requests are numbered like identical steps. One that fails frees its number, and is never replayed. The step
  * of a stream or of a background response returns when that begins, and its result is saved later. The end of a stream
  * has an entry of its own in the journal, so concurrent streams end in their recorded order.
- * Requests that differ only in clocks (times.ts) share their numbering, but none takes the number of another.
+ * Requests that differ only in times (loops/times.ts) share their numbering, but none takes the number of another.
  *
  * Identical requests share a key, apart from their numbers. A *ticket* is a step that stores the ID of
  * a background response, so that a later attempt can fetch that instead of asking again.
@@ -22,10 +22,9 @@ import type { RunState } from "../../../durable/state.js";
 import { loadStep, performJournaled, performStep } from "../../../durable/steps.js";
 import type { Entry } from "../../../jobs/reporting/call-log.js";
 import type { MeteredRun } from "../../current.js";
-import { fields, parse } from "../../providers/json.js";
+import { areEqual, mayReplay, readTimes, type Times } from "../../loops/times.js";
 import type { Identity } from "./identity.js";
 import type { Stored } from "./tape.js";
-import { areEqual, mayReplay, readTimes, type Times } from "./times.js";
 
 const NAME = "model";
 
@@ -70,7 +69,8 @@ export class RequestStep {
     readonly identity: Identity,
   ) {
     this.memory = memoryOf(run);
-    this.times = readTimes(identity, now() - run.context.receivedAt);
+    this.times = { ...readTimes(identity.moments, now() - run.context.receivedAt), dates: identity.dates };
+    if (identity.clocks.length) this.times.clocks = identity.clocks;
     this.memory.count += 1;
     this.#detail = `request ${this.memory.count}`;
   }
@@ -117,7 +117,7 @@ export class RequestStep {
     this.#takenNumbers = state.scope.taken.get(group) ?? this.#takenNumbers;
     state.scope.taken.set(group, this.#takenNumbers);
     this.#journaled = new JournaledCall(state, call, group);
-    const mayHaveOtherTimes = this.times.clocks && this.run.context.message.mayHaveSteps;
+    const mayHaveOtherTimes = this.identity.moments.length > 0 && this.run.context.message.mayHaveSteps;
     if (mayHaveOtherTimes) this.#journaled.foreignNumbers = await this.#findForeignNumbers(group);
     await this.#journaled.enter({ taken: this.#takenNumbers, isBare: false });
     this.#journaled.entry.request = true;
@@ -171,21 +171,24 @@ export class RequestStep {
     if (firstDates.get(digest) === dates) return undated;
     if (!mayBeStored) return dated;
     // This request is not the first now, but it may have been in the attempt that stored the undated key.
-    const { result } = await loadStep(this.run.state, `${undated}-0`, { peek: true });
-    if (!result) return dated;
-    const stored = fields(parse(Buffer.from(result).toString()));
-    return stored.dates === dates ? undated : dated;
+    const recorded = await this.#listTimes(undated);
+    return [...recorded.values()].some((each) => each.dates === dates) ? undated : dated;
   }
 
   /** Returns the numbers in the request's group whose answers were recorded for other times. */
   async #findForeignNumbers(group: string): Promise<Set<number>> {
+    const recorded = await this.#listTimes(group);
+    return new Set([...recorded].filter(([, times]) => !mayReplay(times, this.times)).map(([number]) => number));
+  }
+
+  /** Returns the times of a group's stored requests by their numbers. An attempt loads them only once. */
+  #listTimes(group: string): Promise<Map<number, Times>> {
     const loading = this.memory.recordedTimes.get(group) ?? this.#loadTimes(group);
     this.memory.recordedTimes.set(group, loading);
-    const recorded = await loading.catch((error) => {
+    return loading.catch((error) => {
       this.run.state.reject(group, error);
       throw error;
     });
-    return new Set([...recorded].filter(([, times]) => !mayReplay(times, this.times)).map(([number]) => number));
   }
 
   /** Fetches the times of a group's stored requests. Only the journal knows the numbers that follow a gap. */
@@ -198,8 +201,8 @@ export class RequestStep {
       const { result, savedMs } = await loadStep(state, `${group}-${number}`, { peek: true });
       if (!savedMs && number >= last) return recorded;
       if (!result?.length) continue;
-      const { dates, clocks, spans }: Times = JSON.parse(Buffer.from(result).toString());
-      recorded.set(number, { dates, clocks, spans });
+      const { dates, clocks, moments, spans }: Times = JSON.parse(Buffer.from(result).toString());
+      recorded.set(number, { dates, clocks, moments, spans });
     }
   }
 
@@ -253,7 +256,7 @@ export class RequestStep {
 
   async saveTicket(responseId: string): Promise<void> {
     await this.#loadOrSaveTicket("", responseId);
-    if (this.times.dates || this.times.clocks) await this.#loadOrSaveTicket("-times", this.times);
+    if (this.identity.moments.length) await this.#loadOrSaveTicket("-times", this.times);
   }
 
   /** Returns a stored part of the present ticket, or else stores `value`. Without a value, it only reads. */

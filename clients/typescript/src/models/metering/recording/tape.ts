@@ -1,8 +1,8 @@
 /** Collects a response while it passes by, and decides whether it is complete and successful. */
 
 import { deflateSync, inflateSync } from "node:zlib";
+import type { Times } from "../../loops/times.js";
 import { ResponseReader, UNFINISHED } from "../responses.js";
-import type { Times } from "./times.js";
 
 /** Other headers can hold cookies, or describe a rate limit that is long over. */
 const HEADERS = ["content-type", "request-id", "x-request-id"];

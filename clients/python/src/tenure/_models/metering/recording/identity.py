@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from tenure._models.loops.prompts import Prompt
+from tenure._models.loops.times import list_moments
 from tenure._models.metering.requests import as_object, count_choices, parse_json
 
 __all__ = ["Identity", "identify"]
@@ -29,7 +30,9 @@ class Identity(NamedTuple):
     is_stream: bool
     is_background: bool = False
     choices: int = 1
-    clocks: tuple[str, ...] = ()  # as in times.py
+    # The system prompt's times, as in loops/times.py.
+    clocks: tuple[str, ...] = ()
+    moments: tuple[str, ...] = ()
 
 
 def identify(url: str, content: bytes) -> Identity:
@@ -45,19 +48,20 @@ def identify(url: str, content: bytes) -> Identity:
         body.pop(key, None)
     messages = [each for key in CONVERSATION_KEYS for each in _objects(body.get(key))]
     _number_ids(messages, {})
-    dates: list[str] = []
-    clocks: list[str] = []
+    texts: list[str] = []
     prompts = [(body, key) for key in SYSTEM_KEYS if key in body]
     prompts += [(each, "content") for each in messages if each.get("role") in ("system", "developer")]
     for holder, key in prompts:
-        holder[key] = _without_times(holder.get(key), dates, clocks)
+        holder[key] = _without_times(holder.get(key), texts)
+    dates = [Prompt(each).digest_dates() for each in texts]
     return Identity(
         digest=_digest([url, body]),
         dates=_digest(dates) if any(dates) else "",
         is_stream=is_stream,
         is_background=body.get("background") is True,
         choices=count_choices(body),
-        clocks=tuple(clocks),
+        clocks=tuple(clock for each in texts for clock in Prompt(each).list_clocks()),
+        moments=tuple(moment for each in texts for moment in list_moments(each)),
     )
 
 
@@ -77,16 +81,14 @@ def _number_ids(parts: list[dict[str, Any]], numbers: dict[str, int]) -> None:
         _number_ids([each for key in PART_KEYS for each in _objects(part.get(key))], numbers)
 
 
-def _without_times(value: object, dates: list[str], clocks: list[str]) -> object:
-    """Replace each text in ``value`` by a digest that omits times. Collect its dates' digests and its clocks."""
+def _without_times(value: object, texts: list[str]) -> object:
+    """Replace each text in ``value`` by a digest that omits times, and collect it in ``texts``."""
     if isinstance(value, str):
-        digests = Prompt(value).digest_parts()
-        dates.append(digests.dates)
-        clocks += Prompt(value).list_clocks()
-        return digests.whole
+        texts.append(value)
+        return Prompt(value).digest_whole()
     if isinstance(value, dict):
-        return {key: _without_times(value[key], dates, clocks) for key in sorted(value)}
-    return [_without_times(each, dates, clocks) for each in value] if isinstance(value, list) else value
+        return {key: _without_times(value[key], texts) for key in sorted(value)}
+    return [_without_times(each, texts) for each in value] if isinstance(value, list) else value
 
 
 def _digest(value: object) -> str:

@@ -2,7 +2,7 @@
 
 Rules
   * Identical requests are numbered like identical steps. One that fails frees its number, and is never replayed.
-  * Requests that differ only in clocks (times.py) share their numbering, but none takes the number of another.
+  * Requests that differ only in times (loops/times.py) share their numbering, but none takes the number of another.
   * The step of a stream or of a background response returns when that begins, and its result is saved later.
   * The end of a stream has an entry of its own in the journal, so concurrent streams end in their recorded order.
 
@@ -29,9 +29,9 @@ from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
 from tenure._jobs.account import Account
+from tenure._models.loops.times import PromptTimes, are_equal, may_replay, read_times
 from tenure._models.metering.recording.identity import Identity
 from tenure._models.metering.recording.tape import Stored
-from tenure._models.metering.recording.times import Times, are_equal, may_replay, read_times
 from tenure._session.connection.resending import persist
 from tenure._session.connection.session import GET_STEP
 from tenure.v1 import job_pb2
@@ -55,7 +55,7 @@ class Memory:
         self.first_dates: dict[str, str] = {}  # by `Identity.digest`
         # The background responses by their URLs: the result, or the step that still waits for it.
         self.background: dict[str, Stored | RequestStep] = {}
-        self.recorded_times: dict[str, dict[int, Times]] = {}  # by group, and then by number
+        self.recorded_times: dict[str, dict[int, PromptTimes]] = {}  # by group, and then by number
         self.loading_times = asyncio.Lock()  # used on the I/O thread
         self.has_warned = False
 
@@ -79,7 +79,10 @@ class RequestStep:
     def __init__(self, run: RunState, identity: Identity) -> None:
         self.run = run
         self.identity = identity
-        self.times = read_times(identity, run.session.clock() - run.active.received_at)
+        self.times = read_times(identity.moments, run.session.clock() - run.active.received_at)
+        self.times["dates"] = identity.dates
+        if identity.clocks:
+            self.times["clocks"] = list(identity.clocks)
         self.memory = memory_of(run)
         self._detail = f"request {next(self.memory.count)}"
         self._tickets = 0  # A ticket is a step with the ID of a background response that this request has started.
@@ -137,7 +140,7 @@ class RequestStep:
             self._notice_changed_request()
         return stored
 
-    def reach(self, recorded: Times) -> None:
+    def reach(self, recorded: PromptTimes) -> None:
         """Note that the caller gets an earlier attempt's answer. Show a notice unless that was for the same times."""
         self._is_reached = True
         self.run.path.note_request_reached(self.key)
@@ -183,10 +186,8 @@ class RequestStep:
             return dated
         if is_first:
             return undated
-        undated_step = await self._peek(driver, undated)
-        if undated_step.result and json.loads(undated_step.result)["dates"] == dates:
-            return undated
-        return dated
+        recorded = await self._list_times(driver, undated)
+        return undated if any(each["dates"] == dates for each in recorded.values()) else dated
 
     async def _peek(self, driver: Driver, group: str) -> Any:
         """Fetch the first stored step of a group, without replaying it."""
@@ -200,34 +201,36 @@ class RequestStep:
 
     async def _find_foreign_numbers(self, driver: Driver) -> set[int]:
         """Return the numbers in the request's group whose answers were recorded for other times."""
-        run = self.run
-        if not self.identity.clocks or not run.message.may_have_steps:
+        if not self.identity.moments or not self.run.message.may_have_steps:
             return set()
+        recorded = await self._list_times(driver, self._group)
+        return {number for number, times in recorded.items() if not may_replay(times, self.times)}
 
-        async def load_once() -> dict[int, Times]:
+    async def _list_times(self, driver: Driver, group: str) -> dict[int, PromptTimes]:
+        """Return the times of a group's stored requests by their numbers. An attempt loads them only once."""
+        run = self.run
+
+        async def load_once() -> dict[int, PromptTimes]:
             known = self.memory.recorded_times
             async with run.connection.reading_page(self.memory.loading_times):
-                if self._group not in known:
-                    known[self._group] = await self._load_times()
-            return known[self._group]
+                if group not in known:
+                    known[group] = await self._load_times(group)
+            return known[group]
 
         try:
             await run.replay.load(driver)
             with run.replay.order.loading():
-                recorded = await driver.io(run.connection.io_thread, load_once)
+                return await driver.io(run.connection.io_thread, load_once)
         except errors.TenureError as error:
             raise run.reject(error) from None
-        return {number for number, times in recorded.items() if not may_replay(times, self.times)}
 
-    async def _load_times(self) -> dict[int, Times]:
+    async def _load_times(self, group: str) -> dict[int, PromptTimes]:
         """Fetch the times of the group's stored requests. Only the journal knows the numbers that follow a gap."""
         with self.run.replay.lock:
-            last = max(
-                (each.number for each in self.run.replay.journal.list_unclaimed(call_id(self._group))), default=0
-            )
-        recorded: dict[int, Times] = {}
+            last = max((each.number for each in self.run.replay.journal.list_unclaimed(call_id(group))), default=0)
+        recorded: dict[int, PromptTimes] = {}
         for number in itertools.count():
-            step = await self._fetch(f"{self._group}-{number}")
+            step = await self._fetch(f"{group}-{number}")
             if step.result:
                 recorded[number] = json.loads(step.result) | {"body": ""}
             elif not step.saved_ms and number >= last:
@@ -272,12 +275,12 @@ class RequestStep:
             self._journaled.has_number = False
             self.run.root.numbers.release(self._group, self._journaled.entry.number)
 
-    async def load_ticket(self, driver: Driver) -> tuple[str, Times] | None:
+    async def load_ticket(self, driver: Driver) -> tuple[str, PromptTimes] | None:
         """Return the ID and the times of the last background response that this request has started, if any."""
         last = None
         while (ticket := await self._ticket().load(driver)) is not MISSING:
             stored: Any = await self._ticket_times().load(driver) if self._has_times else MISSING
-            times = Times(dates="") if stored is MISSING else stored
+            times = PromptTimes(dates="") if stored is MISSING else stored
             if may_replay(times, self.times):
                 last = (ticket, times)
             self._tickets += 1
@@ -290,7 +293,7 @@ class RequestStep:
 
     @property
     def _has_times(self) -> bool:
-        return bool(self.identity.dates or self.identity.clocks)
+        return bool(self.identity.moments)
 
     def _ticket_times(self) -> Step:
         return self._fact(f"{self.key}-background-{self._tickets}-times", "start", self.times)

@@ -6,7 +6,7 @@ import base64
 import zlib
 from collections.abc import Mapping
 
-from tenure._models.metering.recording.times import Times
+from tenure._models.loops.times import PromptTimes
 from tenure._models.metering.responses import UNFINISHED, ResponseReader
 
 __all__ = ["Stored", "Tape", "split_body"]
@@ -15,7 +15,7 @@ __all__ = ["Stored", "Tape", "split_body"]
 HEADERS = ("content-type", "request-id", "x-request-id")
 
 
-class Stored(Times):
+class Stored(PromptTimes):
     """The result of a request's step."""
 
     headers: dict[str, str]
@@ -74,7 +74,7 @@ class Tape:
     def is_success(self) -> bool:
         return self._has_ended and not self.has_failed and not self.is_pending
 
-    def pack(self, times: Times, background: str = "") -> Stored:
+    def pack(self, times: PromptTimes, background: str = "") -> Stored:
         body = base64.b64encode(self._compressed + self._compressor.flush()).decode()
         return {"headers": self._headers, "body": body, "live": self._live, "background": background, **times}
 
