@@ -14,7 +14,7 @@ import tenure
 from tenure import metering, testing
 from tenure._base import errors
 from tenure._base.marks import Mark
-from tenure._base.notices import warn_once
+from tenure._models.providers.body_errors import BodyError
 from tenure.providers import not_now, patient
 
 from tests.client.failing_servers import Handler, serving
@@ -151,7 +151,7 @@ def raise_after(send, exception, *paths):
 
     async def work(url):
         for path in paths:
-            with contextlib.suppress(TypeError):
+            with contextlib.suppress(BodyError):
                 await send(f"{url}/{path}")
         raise exception
 
@@ -187,7 +187,7 @@ async def test_any_exception_defers_while_only_temporary_errors_stand(send, path
 )
 async def test_exception_with_its_own_meaning_is_kept(send, form):
     async def work(url):
-        with contextlib.suppress(TypeError):
+        with contextlib.suppress(BodyError):
             await send(url)
         assert not_now(form(KeyError("ann")))
         with urllib.error.HTTPError(url, 404, "Not Found", {}, None) as rejection:
@@ -206,7 +206,7 @@ async def test_bug_fails_once_the_provider_answers(send):
 @pytest.mark.parametrize("code", [429, 500, 502, 503])
 async def test_wait_is_bounded_as_in_an_outage(send, code):
     async def work(url):
-        with contextlib.suppress(TypeError):
+        with contextlib.suppress(BodyError):
             await send(url)
         assert Mark.PROVIDER_FAILED.is_on(not_now(KeyError("ann")))
 
@@ -247,7 +247,7 @@ async def test_patient_request_defers_a_pool_that_continues(send):
 
 async def test_bad_answer_of_a_fallback_fails(send):
     async def work(url):
-        with contextlib.suppress(ValueError):
+        with contextlib.suppress(BodyError):
             await send(url)
         await send(f"{url}/fallback")
 
@@ -265,7 +265,7 @@ async def test_cut_answer_is_asked_again(send):
 async def test_healthy_model_is_not_paused(send, replies):
     async def work(url):
         for _ in range(4):
-            with contextlib.suppress(TypeError):
+            with contextlib.suppress(BodyError):
                 await send(url)
 
     assert (await run_patiently(work, *replies * 4)).state == "succeeded"
@@ -285,10 +285,37 @@ async def test_connections_are_kept_alive(library):
 
 
 @pytest.mark.parametrize("code", [400, "odd"])
-async def test_reason_of_a_permanent_error_is_logged_once(send, code, caplog):
-    warn_once.cache_clear()
-    response = reply({"error": {"code": code, "message": "Bad URL /a?api_key=hunter2"}})
-    for _ in range(2):
-        await run_patiently(send, response)
-    assert caplog.text.count(f"{code}: Bad URL") == 1
-    assert "hunter2" not in caplog.text
+async def test_error_shows_its_masked_reason(send, code):
+    ended = await run_patiently(send, reply({"error": {"code": code, "message": "Bad URL /a?api_key=hunter2"}}))
+    assert f"{code}: Bad URL" in str(ended.exception)
+    assert "hunter2" not in str(ended.exception)
+
+
+USAGE = {"usage": {"prompt_tokens": 10, "completion_tokens": 5}}
+HALF_ANSWERS = {
+    "body": ("chat", reply(choice("stop", "{}") | error("odd") | USAGE)),
+    "finish": ("chat", reply(choice("error", "{}") | USAGE)),
+    "choice": ("chat", reply(choice(None, "{}", **error("odd")) | USAGE)),
+    "stream": ("stream", reply([choice(None, "{}"), choice("error", "{}"), {"choices": []} | USAGE])),
+}
+
+
+@pytest.mark.parametrize("case", HALF_ANSWERS)
+async def test_half_an_answer_raises_counts_and_is_not_recorded(send, case):
+    api, response = HALF_ANSWERS[case]
+
+    async def work(url):
+        with pytest.raises(BodyError):
+            await send(url, api)
+        raise ValueError("asked")
+
+    ended = await run_patiently(work, response, response, attempts=2)
+    assert ("asked" in ended.error, ended.spent.tokens) == (True, 15)
+
+
+async def test_anthropic_does_not_take_the_error_for_a_lost_connection():
+    async def work(url):
+        async with metering.async_client() as http:
+            await anthropic.AsyncAnthropic(base_url=url, api_key="none", http_client=http).messages.create(**ASK)
+
+    assert "Sorry" in (await run_patiently(work, reply(error("odd")))).error

@@ -1,5 +1,6 @@
 """Responses with status 200 that are not an ordinary answer, through a metered client."""
 
+import contextlib
 import json
 
 import httpx2
@@ -7,6 +8,7 @@ import pytest
 import tenure
 import tenure.metering
 from tenure import testing
+from tenure._models.providers.body_errors import BodyError
 
 REQUEST = {"model": "gpt-4o", "max_tokens": 2_000, "messages": []}
 TEXT = {"choices": [{"delta": {"content": "hi"}}]}
@@ -24,7 +26,8 @@ def asking(body, times, **headers):
         transport = httpx2.MockTransport(lambda request: httpx2.Response(200, content=body, headers=headers))
         with tenure.metering.client(transport=transport) as http:
             for _ in range(times):
-                http.post("http://127.0.0.1/v1/chat/completions", json=REQUEST)
+                with contextlib.suppress(BodyError):
+                    http.post("http://127.0.0.1/v1/chat/completions", json=REQUEST)
 
     return handler
 

@@ -99,7 +99,10 @@ for (const record of [false, true]) {
       );
     }
     check(`the wait after a ${code} is bounded`, "succeeded", [reply], ({ chat }) =>
-      assert.rejects(patient(chat), (deferral: NotNow) => providerErrors.isOutage(deferral)),
+      assert.rejects(
+        patient(() => chat().catch(() => assert.fail("a bug"))),
+        (deferral: NotNow) => providerErrors.isOutage(deferral),
+      ),
     );
     check(`errors keep their own meaning after a ${code}`, "succeeded", [reply], async ({ chat }) => {
       await chat().catch(ignore);
@@ -159,12 +162,28 @@ for (const record of [false, true]) {
 }
 
 for (const code of [400, "odd"]) {
-  test(`the reason of the permanent error ${code} is logged once`, async () => {
-    const lines: string[] = [];
-    const logger = { info: ignore, error: ignore, warn: (line: string) => lines.push(line) };
+  test(`the permanent error ${code} shows its masked reason`, async () => {
     const { chat } = callsOf(false, [whole({ error: { code, message: "Bad URL /a?api_key=hunter2" } })]);
-    await runHandler(() => Promise.allSettled([chat(), chat()]), { logger });
-    assert.equal(lines.filter((line) => line.includes(`${code}: Bad URL`)).length, 1);
-    assert.doesNotMatch(lines.join(), /hunter2/);
+    const { result } = await runHandler(() => chat().catch(String));
+    assert.match(String(result), new RegExp(`${code}: Bad URL`));
+    assert.doesNotMatch(String(result), /hunter2/);
   });
+}
+
+const USAGE = { usage: { prompt_tokens: 10, completion_tokens: 5 } };
+const HALF_ANSWERS: typeof TEMPORARY = {
+  "an error in the body": ["chat", whole({ ...GOOD, ...error("odd"), ...USAGE })],
+  "a failed choice": ["chat", whole({ ...choice("error", "{}"), ...USAGE })],
+  "a failed choice of the AI SDK": ["ai", whole({ ...choice("error", "{}"), ...USAGE })],
+  "a failed stream": ["stream", stream(choice("", "{}"), choice("error", ""), { choices: [], ...USAGE })],
+};
+
+for (const record of [false, true]) {
+  for (const [name, [api, reply]] of Object.entries(HALF_ANSWERS)) {
+    test(`${name} throws, counts and is not recorded (record: ${record})`, async () => {
+      const calls = callsOf(record, [reply]);
+      const { state, spent } = await runHandler(() => calls[api](), { attempts: 2 });
+      assert.deepEqual([state === "succeeded", spent.tokens], [false, 15]);
+    });
+  }
 }

@@ -100,7 +100,7 @@ def test_an_aws_stream_is_complete_only_with_its_last_frame(body, expected):
         json.dumps({**RESPONSE, "status": "queued"}).encode(),
         sse(TEXT, STOP, "[DONE]"),
         sse({**TEXT, "usage": USAGE}),
-        sse({**TEXT, "usage": USAGE}, {"error": {"message": "no"}}, "[DONE]"),
+        sse({**TEXT, "usage": USAGE}, {"error": {"message": "no"}}),
         sse(START, {"type": "error", "error": {"type": "overloaded_error"}}),
         sse(DELTA, {"type": "message_stop"}),
         sse({"response": {"status": "failed", "usage": None}}),
@@ -112,6 +112,22 @@ def test_an_aws_stream_is_complete_only_with_its_last_frame(body, expected):
 def test_a_partial_or_missing_usage_is_not_complete(body):
     reader, passed = read(body, 5)
     assert (reader.complete, reader.final, passed) == (False, False, body)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_passed"),
+    [
+        ({"error": {"message": "no"}}, True),
+        ({"type": "error", "code": "no"}, True),
+        ({"choices": [{"finish_reason": "error"}]}, False),
+        ({"choices": [{"error": {"code": 502}}]}, False),
+        ({"type": "response.failed", "response": {"status": "failed"}}, False),
+    ],
+)
+def test_stream_is_cut_at_its_error(error, is_passed):
+    reader, passed = read(sse({**TEXT, "usage": USAGE}, error, TEXT, "[DONE]"), 9_999)
+    assert passed == sse({**TEXT, "usage": USAGE}, *[error] * is_passed)
+    assert not (reader.failed and reader.complete)
 
 
 def test_usage_is_complete_only_when_every_choice_has_finished():

@@ -11,9 +11,7 @@
 
 import { createHash } from "node:crypto";
 import { now } from "../../base/clock.js";
-import { maskText } from "../../base/codec/secrets.js";
 import { TenureError } from "../../base/errors.js";
-import { warnOnce } from "../../base/log.js";
 import type { RunContext } from "../../jobs/context.js";
 import { acquireLimit, holdLimit } from "../../jobs/limits.js";
 import type { BodyError, MeteredRun, RunRequests } from "../current.js";
@@ -21,7 +19,6 @@ import { BACKOFF_HEADER, RETRY_WITHHELD, WITHHELD } from "../providers/deferrals
 import { type Backoff, type Model, modelOf } from "../providers/outages.js";
 
 const REASON = "requests to this model time out or get gateway errors";
-const LOGGED_LENGTH_MAX = 500;
 
 /** One try of a metered request. Only its first outcome counts. */
 export class Try {
@@ -103,16 +100,8 @@ export class Try {
   /** Remembers an error inside a 200. A known kind ends the try, as the status of the same meaning would. */
   noteBodyError(error: BodyError): void {
     this.#runRequests.bodyErrors.set(this.#requestDigest, error);
-    if (error.kind === "temporary") {
-      this.fail({ needsPause: true });
-      return;
-    }
-    // The handler may only fail on the missing answer. The error's other fields can quote the prompt.
-    const { code, type, message } = error.error;
-    const shown = maskText([code, type, message].filter(Boolean).join(": ")).slice(0, LOGGED_LENGTH_MAX);
-    const text = `a model's provider reports an error in a response with status 200: ${JSON.stringify(shown)}`;
-    warnOnce(this.#context.log, text, text);
-    if (error.kind === "rejection") this.skip();
+    if (error.kind === "temporary") this.fail({ needsPause: true });
+    else if (error.kind === "rejection") this.skip();
   }
 
   /** Ends an aborted try. SDKs abort at their own timeouts, so it counts as a failure unless the run was stopped. */

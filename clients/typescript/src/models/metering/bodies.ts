@@ -1,16 +1,24 @@
 /** Reads the body of a response without taking it from the caller. */
 
 import { now } from "../../base/clock.js";
+import type { Fields } from "../providers/json.js";
 import { type ResponseReader, withBody } from "./responses.js";
 
 const ERROR_BYTES_MAX = 65_536;
+
+interface Watcher {
+  readonly progress?: { unreadSince?: number | undefined };
+  onChunk?(): void;
+  /** Returns the exception that ends a body with this error, once no usage can follow. */
+  toException(error: Fields): Error | undefined;
+}
 
 /** Passes the body through `reader`, and calls `settle` once: when the usage is final, or the body ends in any way. */
 export function observeBody(
   response: Response,
   reader: ResponseReader,
   settle: (hasBodyEnded: boolean, error: unknown) => void,
-  progress: { unreadSince?: number | undefined } = {},
+  { progress = {}, onChunk, toException }: Watcher,
 ): Response {
   let isOpen = true;
   const finish = ({ hasBodyEnded, error }: { hasBodyEnded: boolean; error?: unknown }): void => {
@@ -24,20 +32,26 @@ export function observeBody(
   }
   const source = response.body.getReader();
   source.closed.catch((error) => finish({ hasBodyEnded: false, error }));
+  let exception: Error | undefined;
   const body = new ReadableStream<Uint8Array>({
     async pull(controller) {
-      for (;;) {
+      while (!exception) {
         progress.unreadSince = undefined;
         const { done, value } = await source.read();
         if (isOpen) progress.unreadSince = now();
         const bytes = done ? reader.end() : reader.feed(value);
+        onChunk?.();
+        const isOver = done || reader.hasLastEvent || reader.isUsageFinal;
+        if (reader.error && isOver) exception = toException(reader.error);
         // Settle before the caller sees the last event, because it may stop reading there.
-        if (done || reader.isUsageFinal) finish({ hasBodyEnded: done });
+        if (done || reader.isUsageFinal || exception) finish({ hasBodyEnded: done });
         if (bytes.length) controller.enqueue(new Uint8Array(bytes));
-        if (done) controller.close();
+        if (done && !exception) return controller.close();
         // The reader withholds a partial event. Keep reading then, because a pull without a chunk is not repeated.
-        if (done || bytes.length) return;
+        if (bytes.length) return;
       }
+      source.cancel().catch(() => {});
+      throw exception;
     },
     cancel(reason) {
       finish({ hasBodyEnded: false });

@@ -7,6 +7,7 @@ import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument } from "../../base/errors.js";
 import { holdLimit } from "../../jobs/limits.js";
 import { currentMeteredRun, type MeteredRun } from "../current.js";
+import { ProviderError } from "../providers/body-errors.js";
 import { deferralOf, LIMIT_HEADER } from "../providers/deferrals.js";
 import { failWithoutRetry, lastFailures } from "../providers/rejections.js";
 import { countFinished } from "./background.js";
@@ -167,7 +168,10 @@ class MeteredSender {
     const hidesUsage = false;
     const reader = new ResponseReader(choices, hidesUsage);
     const charge = (wasStartedHere: boolean) => this.#chargeStored(run, reader, target.pricing, wasStartedHere);
-    return observeBody(response, reader, () => countFinished(`${target.host} ${id}`, reader, charge));
+    return observeBody(response, reader, () => countFinished(`${target.host} ${id}`, reader, charge), {
+      // The caller of a poll asks how the response stands, so it gets a failure as the answer.
+      toException: (error) => (reader.isStream ? new ProviderError(error, target.endpoint) : undefined),
+    });
   }
 
   /** Charges a background response without a reservation to the fetching run. Returns false without a live run. */

@@ -1,6 +1,6 @@
 /** One metered request to a model. It reserves the highest cost first, and settles that however the request ends. */
 
-import { AMOUNT_MAX, nothingOf } from "../../base/amounts.js";
+import { AMOUNT_MAX, type Amount, nothingOf, perUnit, UNITS } from "../../base/amounts.js";
 import { shorten } from "../../base/descriptions.js";
 import { InvalidArgument } from "../../base/errors.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
@@ -10,6 +10,7 @@ import type { CallLog, Entry } from "../../jobs/reporting/call-log.js";
 import { classifyError, outcomeOfStatus } from "../../session/records/error-outcomes.js";
 import { beforeRequest } from "../../session/records/observed-requests.js";
 import type { MeteredRun } from "../current.js";
+import { ProviderError } from "../providers/body-errors.js";
 import { isOwnError, judgeBodyError } from "../providers/deferrals.js";
 import { fields } from "../providers/json.js";
 import { lastFailures } from "../providers/rejections.js";
@@ -23,6 +24,8 @@ import { ResponseReader } from "./responses.js";
 import { reportedCost } from "./usage.js";
 import { warnAboutWebSockets } from "./websockets.js";
 
+/** A reservation grows this much beyond the output that has arrived, so that not every event has to be priced. */
+const GROWTH = 1.05;
 const NO_PRICE =
   'If that names a deployment or a router, pass its model: meteredFetch({ models: { NAME: "gpt-4o" } }). ' +
   "Otherwise, install or upgrade @pydantic/genai-prices, or pass meteredFetch({ price: { input, output } })";
@@ -40,6 +43,7 @@ export interface Target {
 export class ModelCall {
   readonly #report: CallReport;
   #claim!: Claim;
+  #reservedOutput = 0;
 
   constructor(
     private readonly run: MeteredRun,
@@ -56,13 +60,12 @@ export class ModelCall {
     const { run, request, callerSignal } = this;
     const { context, account } = run;
     const wait = async (): Promise<void> => {
-      const micros = this.meter.estimate(run, request, this.target.pricing);
-      this.#claim = new Claim({ micros, tokens: Math.min(request.input + request.output, AMOUNT_MAX) }, run.claim);
+      this.#claim = new Claim(this.#planReservation(request.output), run.claim);
       await account.take(this.#claim, waitMs, callerSignal);
       try {
         // These two checks follow `take`, because the account may only then know whether dollars are capped.
         warnAboutWebSockets(run);
-        if (micros === undefined) this.#rejectOrWarnUnpriced();
+        if (this.#claim.amount.micros === undefined) this.#rejectOrWarnUnpriced();
         if (limit) await this.#waitForLimit(limit);
         callerSignal?.throwIfAborted();
         context.throwIfEnded();
@@ -73,6 +76,28 @@ export class ModelCall {
       }
     };
     return context.callLog.inside(this.#report.entry, () => beforeRequest(wait));
+  }
+
+  /** Returns the amount to reserve for this many tokens of output. */
+  #planReservation(output: number): Partial<Amount> {
+    this.#reservedOutput = output;
+    const micros = this.meter.estimate(this.run, { ...this.request, output }, this.target.pricing);
+    return { micros, tokens: Math.min(this.request.input + output, AMOUNT_MAX) };
+  }
+
+  /** Keeps the reservation above the output that has arrived. However the response ends, that much then counts. */
+  #coverOutput(reader: ResponseReader): void {
+    // An estimate can be too high, so only a certain count shows that a provider has exceeded a stated maximum.
+    const arrived = this.request.isUnbounded ? reader.outputTokens : reader.outputEvents;
+    if (arrived <= this.#reservedOutput || this.#claim.state === "ended") return;
+    const { amount } = this.#claim;
+    const needed = this.#planReservation(Math.floor(arrived * GROWTH));
+    const more = perUnit((unit) => Math.max((needed[unit] ?? 0) - (amount[unit] ?? 0), 0));
+    for (const unit of UNITS.filter((each) => more[each])) {
+      amount[unit] = needed[unit];
+      // This is already being spent, so it cannot wait for an allowance. Freeing a negative amount reserves it at once.
+      this.run.account.free(new Claim({ [unit]: -more[unit] }, undefined));
+    }
   }
 
   noteSent(): void {
@@ -144,7 +169,15 @@ export class ModelCall {
     const settleBackground = (finished?: ResponseReader) => this.#settleUsage(finished ?? reader, "background");
     reader.onBackground = (id) => awaitUsage(this.run, `${this.target.host} ${id}`, settleBackground);
     const end = (hasBodyEnded: boolean, thrown: unknown) => this.#endBody(thisTry, reader, hasBodyEnded, thrown);
-    return observeBody(response, reader, end, this.#claim);
+    return observeBody(response, reader, end, {
+      progress: this.#claim,
+      onChunk: () => this.#coverOutput(reader),
+      toException: (error) => {
+        const exception = new ProviderError(error, this.target.endpoint);
+        lastFailures.set(this.run.account, exception);
+        return exception;
+      },
+    });
   }
 
   #endBody(thisTry: Try, reader: ResponseReader, hasBodyEnded: boolean, thrown: unknown): void {

@@ -32,6 +32,8 @@ export interface ModelRequest {
   /** Upper bounds in model tokens. */
   input: number;
   output: number;
+  /** True if `output` is only assumed, because the request states no maximum. */
+  isUnbounded?: boolean;
   /** The model tokens to take from a rate limit. An upper bound would waste three quarters of the limit. */
   typical: number;
   /** The number of alternative answers. */
@@ -101,7 +103,8 @@ export function readRequest(
 
   const bodyWithUsage = addUsageOption(path, body);
   const choices = (largest(body.n) || 1) * prompts;
-  return { ...named, input, output, typical: typical + generated * stated, choices, bodyWithUsage };
+  const isUnbounded = !stated;
+  return { ...named, input, output, isUnbounded, typical: typical + generated * stated, choices, bodyWithUsage };
 }
 
 /** Returns a body that asks a stream of completions for its usage, or undefined if the request needs no change. */

@@ -1,6 +1,7 @@
 /** Finds the usage in a provider's response while its body passes by, as JSON or as server-sent events. */
 
 import { entries, type Fields, fields, parse } from "../providers/json.js";
+import { BYTES_PER_TOKEN, estimateOutput } from "./output.js";
 import { reportedCost } from "./usage.js";
 
 /** A larger document or event passes unread, which bounds memory. */
@@ -23,7 +24,10 @@ function detectFormat(text: string): "json" | "events" | undefined {
   return first === "{" ? "json" : "events";
 }
 
-/** Reads bytes as Latin-1, so that a chunk can end anywhere and the caller gets the same bytes. */
+/**
+ * Reads bytes as Latin-1, so that a chunk can end anywhere and the caller gets the same bytes.
+ * Passes on nothing of a stream after an error, and the error's own event only if SDKs throw for that.
+ */
 export class ResponseReader {
   /** The latest object with a usage, in the format of a response that is not streamed. */
   answer?: Fields;
@@ -44,7 +48,12 @@ export class ResponseReader {
   backgroundId?: string;
   /** Called once, as soon as that ID is known. */
   onBackground?: (id: string) => void;
-  /** Called for the first error of the body or of a choice, before the caller sees it. */
+  /** The output so far: its estimated model tokens, and the events with output, each of which has at least one. */
+  outputTokens = 0;
+  outputEvents = 0;
+  /** The first error of the body or of a choice. */
+  error?: Fields;
+  /** Called for that error, before the caller sees it. */
   onError?: (error: Fields) => void;
   /** The number of choices that have not stated why they finished. */
   #unfinishedChoices: number;
@@ -59,6 +68,10 @@ export class ResponseReader {
     this.#hidesUsage = hidesUsage;
   }
 
+  get isStream(): boolean {
+    return this.#format === "events";
+  }
+
   /** Reads a chunk, and returns the bytes for the caller. Events are passed on whole. */
   feed(chunk: Uint8Array): Uint8Array {
     if (this.#format === "unread") return chunk;
@@ -66,6 +79,7 @@ export class ResponseReader {
     this.#format ??= detectFormat(added);
     if (!this.#format) return chunk;
     this.#buffered += added;
+    if (this.#format === "json") this.outputTokens = Math.floor(this.#buffered.length / BYTES_PER_TOKEN);
 
     // A blank line ends an event. A partial one stays in `#buffered`, and so does a JSON document until its end.
     let passed = "";
@@ -92,8 +106,8 @@ export class ResponseReader {
       return Buffer.from(isPassedOn ? this.#buffered : "", "latin1");
     }
     const document = fields(parse(this.#buffered.slice(this.#buffered.indexOf("{"))));
-    this.hasError = Boolean(document.error);
-    if (this.hasError) this.#noteError(document.error);
+    this.hasError = Boolean(document.error) || document.status === "failed";
+    if (this.hasError) this.#noteError(document.error || { code: "failed" });
     this.hasOutputEnded = this.#format === "unread" || Object.keys(document).length > 0;
     if (this.#noteAnswer(document)) this.hasFullUsage = !UNFINISHED.includes(document.status);
     return new Uint8Array();
@@ -105,6 +119,18 @@ export class ResponseReader {
     const dataLines = lines.filter((line) => line.startsWith("data:"));
     const data = dataLines.map((line) => line.slice("data:".length)).join("\n");
     const event = fields(parse(data));
+    const tokens = estimateOutput(event);
+    this.outputTokens += tokens;
+    if (tokens) this.outputEvents += 1;
+
+    const followsError = this.error !== undefined;
+    const isForCaller = this.#readState(event, data);
+    const makesSdkThrow = Boolean(event.error) || event.type === "error";
+    return isForCaller && !followsError && (!this.error || makesSdkThrow);
+  }
+
+  /** Notes an event's error, end and usage. Returns false for a usage that the caller has not asked for. */
+  #readState(event: Fields, data: string): boolean {
     this.hasError ||= Boolean(event.error) || event.type === "error" || event.type === "response.failed";
     if (this.hasError) this.#noteError(event.error || (event.response ? fields(event.response).error : event));
     this.hasLastEvent ||= data.trim() === "[DONE]" || LAST_EVENTS.includes(event.type);
@@ -156,13 +182,16 @@ export class ResponseReader {
   }
 
   #noteError(error: unknown): void {
-    this.onError?.(typeof error === "object" ? fields(error) : { message: error });
-    this.onError = undefined;
+    if (this.error) return;
+    this.error = typeof error === "object" ? fields(error) : { message: error };
+    this.onError?.(this.error);
   }
 
   /** Notes the status, the background ID and the usage of an answer. Returns whether it has a usage. */
   #noteAnswer(answer: Fields): boolean {
-    const failedChoice = entries(answer.choices).find((choice) => FAILED_FINISHES.includes(choice.finish_reason));
+    const failedChoice = entries(answer.choices).find(
+      (each) => each.error || FAILED_FINISHES.includes(each.finish_reason),
+    );
     if (failedChoice) this.#noteError(failedChoice.error || { code: failedChoice.finish_reason });
     this.status = failedChoice ? "failed" : (answer.status ?? this.status);
     // An unfinished status shows background work only in a JSON document, because every stream starts as unfinished.

@@ -16,8 +16,6 @@ from contextlib import suppress
 from typing import Any
 
 from tenure._base import errors
-from tenure._base.credentials import mask_text
-from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.state import RunState
 from tenure._jobs.library_errors.provider_errors import LEFT_LIMIT, RETRY_WITHHELD, WITHHELD
@@ -29,7 +27,6 @@ from tenure._session.connection import causes
 __all__ = ["Try"]
 
 REASON = "requests to this model time out or get gateway errors"
-LOGGED_LENGTH_MAX = 500
 
 
 class Try:
@@ -98,12 +95,7 @@ class Try:
         self._requests.body_errors[self._request] = error
         if error.kind == "temporary":
             self.fail(is_free=False)
-            return
-        # The handler may only fail on the missing answer. The error's other fields can quote the prompt.
-        reason = ": ".join(str(error.body[key]) for key in ("code", "type", "message") if error.body.get(key))
-        shown = mask_text(reason)[:LOGGED_LENGTH_MAX]
-        warn_once("a model's provider reports an error in a response with status 200: %r", shown)
-        if error.kind == "rejection":
+        elif error.kind == "rejection":
             self.skip()
 
     def cancel(self) -> None:

@@ -242,6 +242,16 @@ def note_sending(reservation: Reservation) -> None:
     reservation._requests.billable.add(object())
 
 
+def enlarge(reservation: Reservation, usd_micros: int | None, tokens: int) -> None:
+    """Raise an open reservation to these amounts, even beyond the allowance, because they are already being spent."""
+    more_micros = (usd_micros or 0) - (reservation._usd_micros or 0)
+    more_tokens = tokens - (reservation._tokens or 0)
+    reservation._usd_micros = usd_micros
+    reservation._tokens = tokens
+    reservation._account.charge(None, None, freed_usd=-more_micros, freed_tokens=-more_tokens)
+    reservation._account._schedule_report()  # If the process dies, only the allowance that the cluster knows counts.
+
+
 def leave_unconfirmed(reservation: Reservation, cause: str) -> None:
     """Count the whole reservation as unconfirmed. ``cause`` is a code of `CostCause`."""
     reservation._doubt(cause)

@@ -29,12 +29,19 @@ from tenure._jobs.call_log import NAME_BYTES_MAX
 from tenure._jobs.library_errors.provider_errors import classify_response
 from tenure._jobs.waits import Wait, before_request, check_not_closing
 from tenure._models.metering import prices
-from tenure._models.metering.budgets import ANSWERED, Reservation, leave_unconfirmed, note_sending, open_for_request
+from tenure._models.metering.budgets import (
+    ANSWERED,
+    Reservation,
+    enlarge,
+    leave_unconfirmed,
+    note_sending,
+    open_for_request,
+)
 from tenure._models.metering.fees import warn_if_capped
 from tenure._models.metering.limits import Limit, limit_of, take_for_run, try_hold
 from tenure._models.metering.request_log import cause_of, current_logs
 from tenure._models.metering.requests import Assumptions, ModelRequest, as_object, read_request
-from tenure._models.metering.responses import stored_sizes
+from tenure._models.metering.responses import ResponseReader, stored_sizes
 from tenure._models.metering.usage import Price, max_cost, read_usage
 from tenure.v1 import job_pb2
 
@@ -47,6 +54,8 @@ NOTES_MAX = 100
 # A fee that raises reservations expires. Otherwise one costly call could keep all later ones from fitting a budget.
 FEES_MAX = 1_000
 FEE_AGE_S = 3_600
+# A reservation grows this much beyond the output that has arrived, so that not every event has to be priced.
+GROWTH = 1.05
 MODEL_SOCKETS = re.compile(r"/(responses|realtime|live)(/|$)|BidiGenerate")
 
 # A shared limit's name, the longest wait for it, and the priority in its queue.
@@ -211,13 +220,10 @@ class MeteredCall:
         self._meter = meter
         self._url = url
 
-        provider = meter.provider_of(url, request.model if request.alias else None)
-        self._ceiling_micros = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
+        self._provider = meter.provider_of(url, request.model if request.alias else None)
         self._kind = hash((url, request.alias, request.model, repr(request.hosted), request.unpriced))
-        self._reserved_micros: int | None = None  # None if the model's price is unknown
-        if self._ceiling_micros is not None:
-            self._reserved_micros = min(self._ceiling_micros + meter.fee_of(self._kind), AMOUNT_MAX)
-        self._reserved_tokens = min(request.input + request.output, AMOUNT_MAX)
+        self._fee_micros = meter.fee_of(self._kind)
+        self._ceiling_micros = self._plan_reservation(request.output)
 
         # A request directly inside a loop's turn is shown as that turn.
         self._entry = run.calls.current()
@@ -237,6 +243,15 @@ class MeteredCall:
         self._ended = threading.Lock()  # acquired by the call that ends the request, and never released
         self.cause = "no_usage"  # why the cost is unconfirmed, if it ends that way
         self._limit = None if meter.limit is None else self._make_limit(meter.limit)
+
+    def _plan_reservation(self, output: int) -> int | None:
+        """Set the amounts to reserve for this many tokens of output. Return their ceiling, or None without a price."""
+        request = self.request
+        ceiling_micros = max_cost(request.model, request.input, output, self._meter.price, provider=self._provider)
+        self._reserved_micros = None if ceiling_micros is None else min(ceiling_micros + self._fee_micros, AMOUNT_MAX)
+        self._reserved_tokens = min(request.input + output, AMOUNT_MAX)
+        self._reserved_output = output
+        return ceiling_micros
 
     def _make_limit(self, use: LimitUse) -> Limit:
         name, wait, priority = use
@@ -291,6 +306,14 @@ class MeteredCall:
             )
 
     # ---- after the request ---------------------------------------------------------------------------------------
+
+    def cover_output(self, reader: ResponseReader) -> None:
+        """Keep the reservation above the output that has arrived. However the response ends, that much then counts."""
+        # An estimate can be too high, so only a certain count shows that a provider has exceeded a stated maximum.
+        arrived = reader.output_tokens if self.request.is_unbounded else reader.output_events
+        if arrived > self._reserved_output and self.is_open:
+            self._plan_reservation(int(arrived * GROWTH))
+            enlarge(self._reservation, self._reserved_micros, self._reserved_tokens)
 
     def report(self, error: BaseException | str | None = None) -> None:
         """End the request's entry in the run's call log, and remember the cause of an error."""

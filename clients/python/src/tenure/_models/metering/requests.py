@@ -97,6 +97,8 @@ class ModelRequest:
     # The requested service tier, if it may cost more than the standard one.
     tier: str | None = None
     background: bool = False
+    # True if ``output`` is only assumed, because the request states no maximum.
+    is_unbounded: bool = False
 
 
 def kind_of(method: str, path: str) -> Kind:
@@ -153,6 +155,7 @@ def read_request(
         unpriced=tuple(unpriced_in_request(path, body)),
         tier=None if PLAIN_TIERS.search(tier) else tier,
         background=body.get("background") is True,
+        is_unbounded=not stated_output,
     )
 
 

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tenure._models.metering.event_stream import EventStream
+from tenure._models.metering.output import BYTES_PER_TOKEN, estimate_output
 from tenure._models.metering.requests import as_object
 
 __all__ = ["ResponseReader", "stored_sizes"]
@@ -136,6 +137,8 @@ class ResponseReader:
     ``choices`` is the number of answers that were requested. With ``hide_usage``, `feed` removes the event that only
     reports usage, because a caller that did not ask for it may expect a choice in each event. ``cost`` is the value of
     the response's `COST_HEADER`.
+
+    `feed` passes on nothing of a stream after an error. It passes the error's own event only if SDKs raise for that.
     """
 
     def __init__(self, *, choices: int = 1, hide_usage: bool = False, cost: str | None = None) -> None:
@@ -153,6 +156,11 @@ class ResponseReader:
         # The ID under which the provider stores the response, and whether it has said that it works in the background.
         self.id: str | None = None
         self.background = False
+        # The output so far: its estimated model tokens, and the events with output, each of which has at least one.
+        self.output_tokens = 0
+        self.output_events = 0
+        self._document_bytes = 0
+        self.is_cut = False  # True once the caller gets no further event
         self._unfinished_choices = choices  # the answers that have no finish reason yet
         self._hide_usage = hide_usage
         self._cost = cost
@@ -187,6 +195,8 @@ class ResponseReader:
             return padding + self.feed(rest)
         if not self._has_events:
             self._document.add(chunk)
+            self._document_bytes += len(chunk)
+            self.output_tokens = self._document_bytes // BYTES_PER_TOKEN
             return chunk
         return self._feed_events(chunk)
 
@@ -201,24 +211,28 @@ class ResponseReader:
             is_rest_of_break = self._after_cr and line == b"\n"
             self._after_cr = line.endswith(b"\r")
             ends_event = not is_rest_of_break and self._read_line(line)
-            if not self._hide_usage:
+            if self.is_cut:
                 continue
 
             self._withheld += line
             # The late "\n" of an event's blank line is passed or dropped like that event.
             completes_blank_line = is_rest_of_break and len(self._withheld) == 1 and not self._is_oversized
             if ends_event or completes_blank_line:
-                is_dropped = self._is_usage_only and not self._is_oversized
+                is_dropped = self._hide_usage and self._is_usage_only and not self._is_oversized
                 if not is_dropped:
                     passed += self._withheld
                 self._withheld.clear()
                 self._is_oversized = False
+                self.is_cut = self.error is not None
             elif self._is_oversized or len(self._withheld) > WITHHELD_BYTES_MAX:
                 # This event is too large to be a usage report, so its lines pass at once.
                 passed += self._withheld
                 self._withheld.clear()
                 self._is_oversized = True
-        return bytes(passed) if self._hide_usage else chunk
+        if not self._hide_usage and not self.is_cut:
+            passed += self._withheld
+            self._withheld.clear()
+        return bytes(passed)
 
     def end(self) -> bytes:
         """Note that the body has ended without an error. Return the remaining bytes for the caller.
@@ -236,14 +250,14 @@ class ResponseReader:
             self._read_whole_response(value)
         self._document = Document()
         # The last event may lack its blank line, and then it is still withheld.
-        return b"" if self._is_usage_only else bytes(self._withheld)
+        return b"" if self._is_usage_only or self.is_cut else bytes(self._withheld)
 
     def _read_whole_response(self, response: dict[str, Any]) -> None:
         """Read a response that was not streamed."""
         self._note_id_and_status(response, waiting=UNFINISHED)
-        self.failed = bool(response.get("error"))
+        self.failed = bool(response.get("error")) or self.status == "failed"
         if self.failed:
-            self._note_error(response["error"])
+            self._note_error(response.get("error") or {"code": "failed"})
         self._note_failed_choice(response.get("choices"))
         self.ended = True
         has_usage = self._keep_if_usage(response)
@@ -288,6 +302,10 @@ class ResponseReader:
         if not isinstance(event, dict):
             return
 
+        if self._has_events and (tokens := estimate_output(event)):
+            self.output_tokens += tokens
+            self.output_events += 1
+
         # First note how the stream stands, and then take the usage from where this provider puts it.
         kind = event.get("type")
         inner = event.get("response") or event.get("interaction")
@@ -295,6 +313,7 @@ class ResponseReader:
             self.failed = True
             error = event.get("error") or (as_object(inner).get("error") if inner else event)
             self._note_error(error)
+            self.is_cut |= not event.get("error") and kind != "error"
         if kind in ("message_stop", "response.completed", "response.incomplete"):
             self.ended = True
             self.closed = True
@@ -348,8 +367,9 @@ class ResponseReader:
 
     def _note_failed_choice(self, choices: object) -> None:
         for choice in map(as_object, choices if isinstance(choices, list) else ()):
-            if choice.get("finish_reason") in FAILED_FINISHES:
+            if choice.get("finish_reason") in FAILED_FINISHES or choice.get("error"):
                 self.status = "failed"
+                self.is_cut |= not self.failed
                 self._note_error(choice.get("error") or {"code": choice["finish_reason"]})
 
     def _note_error(self, error: object) -> None:

@@ -27,7 +27,7 @@ from tenure._inspection.library_errors.error_outcomes import (
 )
 from tenure._jobs import views
 from tenure._jobs.library_errors.provider_errors import LEFT_LIMIT, is_own_error
-from tenure._jobs.library_errors.rejections import carried
+from tenure._jobs.library_errors.rejections import add_base, carried
 from tenure._models.metering import background
 from tenure._models.metering.backoff import Try
 from tenure._models.metering.meter import Meter, MeteredCall
@@ -184,6 +184,8 @@ class Exchange:
         if self._reader is None:
             return chunk
         chunk = self._reader.feed(chunk)
+        if self._call is not None:
+            self._call.cover_output(self._reader)
         self._notice_background()
         self._notice_body_error()
         # Settle before the caller sees the last event, because it may stop reading there and never close the stream.
@@ -196,6 +198,8 @@ class Exchange:
         if (reader := self._reader) is None:
             return b""
         rest = reader.end()
+        if self._call is not None:
+            self._call.cover_output(reader)
         self._notice_background()
         self._notice_body_error()
         if reader.latest is None and self._background_key is None:
@@ -205,6 +209,21 @@ class Exchange:
         else:
             self.finish(ConnectionResetError("the response was cut off"))
         return rest
+
+    def end_if_failed(self, *, is_at_end: bool) -> BodyError | None:
+        """Return the exception for an error in the response, once no usage can follow."""
+        reader = self._reader
+        if reader is None or reader.error is None:
+            return None
+        is_poll = self._call is None and not reader.is_cut  # Its caller asks how a stored response stands.
+        if is_poll or not (is_at_end or reader.closed or reader.final):
+            return None
+        self.finish()
+        error = BodyError(reader.error, self._url)
+        # Anthropic's SDK would take any other exception for a failed connection.
+        if _is_from_anthropic(self._request) and "anthropic" in sys.modules:
+            add_base(error, sys.modules["anthropic"].AnthropicError)
+        return error
 
     def _notice_body_error(self) -> None:
         """Pass on an error before the caller sees it, because the caller may raise without closing the stream."""
@@ -311,12 +330,12 @@ class Body:
         self._exchange = exchange
         self._response = response
         self._ended = False
-        # The start of an error response that was read ahead, and the exception that ended that reading.
+        # The bytes that were read ahead of the caller, and the exception that follows them.
         self._ahead = b""
         self._failure = list[Exception]()
 
     def _take_ahead(self) -> bytes:
-        """Return the bytes that were read ahead, once. After them, raise the error that ended that reading."""
+        """Return the bytes that were read ahead, once. After them, raise the error that follows."""
         ahead = self._ahead
         self._ahead = b""
         if not ahead and self._failure:
@@ -326,7 +345,11 @@ class Body:
     def _pass(self, chunk: bytes | None) -> bytes:
         """Give the exchange a chunk, or None at the end of the body. Return the bytes for the caller."""
         self._ended = chunk is None
-        return self._exchange.end() if chunk is None else self._exchange.feed(chunk)
+        self._ahead = self._exchange.end() if chunk is None else self._exchange.feed(chunk)
+        if error := self._exchange.end_if_failed(is_at_end=self._ended):
+            self._ended = True
+            self._failure.append(error)
+        return self._take_ahead()
 
 
 class SyncBody(Body):

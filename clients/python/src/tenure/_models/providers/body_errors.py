@@ -1,8 +1,8 @@
 """The errors that a metered client has read in responses with status 200, and the exceptions that they cause.
 
-An SDK often returns such a response as an answer, and the handler then fails on its missing parts. Nothing links that
-exception to the response, so any exception counts while the error *stands*: until a request that started after it has
-been answered. For an exception that carries or quotes the error, it stands after that too.
+The client raises such an error, unless the SDK does. A framework or the handler may replace that exception with one
+that has no link to it. So any exception counts while the error *stands*: until a request that started after it has been
+answered. For an exception that carries or quotes the error, it stands after that too.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.credentials import mask_error
 from tenure._jobs.library_errors.provider_errors import causes_of, classify, judge_body_error
 from tenure._jobs.library_errors.rejections import rejection_in
 from tenure._jobs.library_errors.retry_after import attribute, status_of
@@ -18,19 +19,28 @@ from tenure._jobs.library_errors.retry_after import attribute, status_of
 __all__ = ["BodyError", "find_temporary_cause"]
 
 QUOTE_LENGTH_MIN = 10
+SHOWN_LENGTH_MAX = 500
 
 
 class BodyError(Exception):
-    """An error in the form that provider_errors.py reads. It is never raised."""
+    """An error inside a response with status 200, in the form that provider_errors.py reads."""
 
     status_code = 200
 
     def __init__(self, body: dict[str, Any], url: str) -> None:
-        super().__init__()
+        super().__init__(body, url)
         self.body = body
         self.url = url
         self.kind = judge_body_error(body)
         self.is_overtaken = False  # True once a later request of the run has been answered, as after a fallback
+
+    def __str__(self) -> str:
+        # The error's other fields can quote the prompt.
+        reason = ": ".join(str(self.body[key]) for key in ("code", "type", "message") if self.body.get(key))
+        return (
+            "the model's provider reports an error in a response with status 200, so its answer is missing or "
+            f"incomplete: {mask_error(reason)[:SHOWN_LENGTH_MAX]!r}. Send the request again, or let the run retry"
+        )
 
     def stands_for(self, error: BaseException) -> bool:
         return not self.is_overtaken or any(map(self._is_shown_by, causes_of(error)))

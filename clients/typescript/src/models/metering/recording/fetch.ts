@@ -3,6 +3,7 @@
 import { TenureError } from "../../../base/errors.js";
 import { attach } from "../../../durable/attachment.js";
 import { currentMeteredRun } from "../../current.js";
+import { ProviderError } from "../../providers/body-errors.js";
 import { failWithoutRetry, lastFailures } from "../../providers/rejections.js";
 import { kindOf } from "../requests.js";
 import { withBody } from "../responses.js";
@@ -75,7 +76,9 @@ class Recording {
     try {
       stored = await step.begin(() => this.#ask());
     } catch (error) {
-      if (error instanceof RequestFailed && this.#response) return this.#response;
+      // The caller finds these in the response. An SDK would take an error of `fetch` itself for a failed connection.
+      const isInResponse = error instanceof RequestFailed || error instanceof ProviderError;
+      if (isInResponse && this.#response) return this.#response;
       this.#response?.body?.cancel().catch(() => {});
       throw error;
     }
