@@ -348,7 +348,7 @@ async def test_manually_started_thread_does_not_inherit_run_context(address, cap
         thread.join()
 
     async with triggered(address, handler) as job:
-        assert not (await job.reaches("SUCCEEDED")).progress.entries
+        assert not (await job.reaches("FAILED")).progress.entries
     assert caplog.text.count("was called outside a run") == 1 and "ThreadPoolExecutor" in raised[0]
 
 

@@ -33,7 +33,7 @@ async def test_second_lost_step_does_not_hide_the_first(start, style, mail, monk
     assert mail.received == ["bank"]
 
 
-@pytest.mark.parametrize("value", ["x" * 1_000_000, (word for word in ("a", "stream"))], ids=["large", "stream"])
+@pytest.mark.parametrize("value", ["x" * 1_000_000, iter(("a", "stream"))], ids=["large", "stream"])
 async def test_unstorable_result_reaches_its_caller(address, caplog, value):
     seen = []
     make = tenure.step(lambda: value, name="make")

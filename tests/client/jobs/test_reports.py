@@ -48,3 +48,13 @@ async def test_outcome_report_is_retried_after_call_timeout(connection):
     connection.call = AsyncMock(side_effect=[tenure.Unavailable("away"), tenure.OperationTimeout("silent"), None])
     await Reports(connection).report_failure(run_of(connection), "failed")
     assert connection.call.call_count == 3
+
+
+@pytest.mark.parametrize("kind", [ValueError, tenure.Permanent, tenure.Retry, tenure.NotNow])
+@pytest.mark.parametrize("padding", [0, 3_770, 9_000])
+async def test_report_masks_credentials(connection, kind, padding):
+    connection.call = AsyncMock()
+    body = asyncio.Future()
+    body.set_exception(kind(f"{'x' * padding} https://ann:hunter2@api.example/v1?api_key=hunter2 {'y' * padding}"))
+    await Reports(connection).report_outcome(run_of(connection), body)
+    assert "hunt" not in connection.call.call_args.args[1]().error

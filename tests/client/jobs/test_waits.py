@@ -85,6 +85,25 @@ async def test_race_loser_does_not_delay_a_success(world):
     assert (occurrence.state, ended_at) == ("succeeded", pytest.approx(11, abs=2))
 
 
+@pytest.mark.parametrize("is_raced", [False, True], ids=["forgotten step", "raced task"])
+@in_virtual_time
+async def test_success_waits_for_other_steps(world, is_raced):
+    ask = step_of(world)
+
+    async def ask_twice():
+        await ask(1, 13)
+        await asyncio.sleep(15)
+        await ask(2, 2)
+
+    async def handler(run):
+        world.rivals.append(asyncio.ensure_future(ask_twice() if is_raced else ask(1, 30)))
+        if is_raced:
+            await asyncio.wait(world.rivals, timeout=1)
+
+    ended_at, occurrence = await end_of_first_attempt(world, handler)
+    assert (occurrence.state, ended_at) == ("succeeded", pytest.approx(30, abs=2))
+
+
 @pytest.mark.parametrize(
     ("error", "timeout", "expected_s"),
     [(ConnectionError, 180, 91), (ConnectionError, 3_600, 606), (tenure.NotNow, 180, 91), (tenure.Permanent, 180, 11)],

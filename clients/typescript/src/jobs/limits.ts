@@ -3,6 +3,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { checkOptions, text, whole } from "../base/arguments.js";
 import { now } from "../base/clock.js";
+import { maskError } from "../base/codec/secrets.js";
 import { shorten } from "../base/descriptions.js";
 import { type Duration, toMs } from "../base/durations.js";
 import { LimitReached, TenureError } from "../base/errors.js";
@@ -131,7 +132,7 @@ function delayAfter(error: unknown): number {
 
 /** Blocks a limit on all replicas, for at most a day. */
 export async function holdLimit(connection: Connection, name: string, ms: number, reason = ""): Promise<void> {
-  const line = text(reason, "reason").replace(/[\s\p{C}]+/gu, " ");
+  const line = maskError(text(reason, "reason")).replace(/[\s\p{C}]+/gu, " ");
   // `read` is the length of the longest start of the line that fits, without cutting a character.
   const { read } = new TextEncoder().encodeInto(line, new Uint8Array(REASON_BYTES_MAX));
   const forMs = BigInt(Math.min(Math.max(Math.ceil(ms), 1), DAY_MS));

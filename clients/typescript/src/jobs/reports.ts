@@ -7,6 +7,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../base/clock.js";
+import { maskError } from "../base/codec/secrets.js";
 import { encodeJobValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
 import { describe, ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten, shortenError } from "../base/descriptions.js";
 import {
@@ -92,7 +93,7 @@ export class Report {
       if (result.length <= VALUE_BYTES_MAX) return await this.#send("completeRun", report, "has succeeded");
       problem = `it has ${result.length} bytes, at most ${VALUE_BYTES_MAX} are kept. ${STORE_ELSEWHERE}`;
     } catch (error) {
-      problem = error instanceof Error ? error.message : describe(error);
+      problem = error instanceof Error ? maskError(error.message) : describe(error);
     }
     this.attempt.log.error(`${this.attempt.label} is done, but its result is not stored: ${JSON.stringify(problem)}`);
     await this.#send("completeRun", { notKept: shorten(problem, NOT_STORED_BYTES_MAX) }, "has succeeded");
@@ -150,7 +151,7 @@ export class Report {
 
   /** Asks for another attempt at once, and for this one not to count. */
   replayed(text: string): Promise<void> {
-    const error = shorten(text, ERROR_BYTES_MAX);
+    const error = shortenError(text);
     const escapedWithoutQuotes = JSON.stringify(error).slice(1, -1);
     return this.#send("failRun", { error, retryable: true, replayedErrors: true }, escapedWithoutQuotes);
   }
@@ -214,9 +215,9 @@ export class Report {
   }
 
   #fail(cause: string, failure: Failure): Promise<void> {
-    const text = [cause, this.attempt.durable?.keptError].filter(Boolean).join("; ");
-    const request = { error: shortenError(text), retryable: true, ...failure };
-    const how = `${describeEnding(failure)} (${JSON.stringify(shorten(text, 500))})`;
+    const error = shortenError([cause, this.attempt.durable?.keptError].filter(Boolean).join("; "));
+    const request = { error, retryable: true, ...failure };
+    const how = `${describeEnding(failure)} (${JSON.stringify(shorten(error, 500))})`;
     return this.#send("failRun", request, how);
   }
 

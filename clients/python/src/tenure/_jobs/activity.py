@@ -12,14 +12,19 @@ from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from tenure._base.amounts import Cost
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
-from tenure._base.runtime.host_process.waits import waits_for_tasks
+from tenure._base.runtime.host_process.waits import is_racing_call, waits_for_tasks
 
 __all__ = ["Activity", "Block"]
+
+
+class OpenCall(Protocol):
+    is_effect: bool
+    parent: Any
 
 
 @dataclass(eq=False, slots=True)
@@ -41,6 +46,7 @@ class Activity:
         self.clock = clock
         self.calls: set[object] = set()  # the open steps and effects
         self._callers: WeakValueDictionary[int, asyncio.Task[Any]] = WeakValueDictionary()  # the tasks that made one
+        self._racing: set[object] = set()  # the open steps that a race may leave behind, and the steps inside them
         self._paid: set[object] = set()  # those that have finished a request, which a deferral would repeat
         self._blocks: set[Block] = set()
         # Each wait, with the calls and blocks around it. Some are queued for a limit or a budget. The others are paused
@@ -57,21 +63,28 @@ class Activity:
         self._has_drained = False
         self._listeners: set[Future[None]] = set()
 
-    def open_call(self, call: object) -> None:
+    def open_call(self, call: OpenCall) -> None:
+        task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
+        if not call.is_effect and (call.parent in self._racing or (task is not None and is_racing_call(task))):
+            self._racing.add(call)
+        elif task is not None:
+            self._callers[id(task)] = task
         self.calls.add(call)
         self.started_at = self.clock()
-        if asyncio._get_running_loop() is not None and (task := asyncio.current_task()):
-            self._callers[id(task)] = task
 
     def has_unfinished_work(self) -> bool:
-        """Return whether a call is open, or a task is between two calls. An idle consumer of a queue is not."""
-        if self.calls:
+        """Return whether a call is open, or a task is between two calls.
+
+        An idle consumer of a queue does not count. Nor does a step that has lost a race, if nothing follows it.
+        """
+        if self.calls - self._racing:
             return True
         tasks = (each() for each in self._callers.valuerefs())
         return any(task is not None and not task.done() and not waits_for_tasks(task) for task in tasks)
 
     def close_call(self, call: object) -> None:
         self.calls.discard(call)
+        self._racing.discard(call)
         self._paid.discard(call)
 
     def enter(self, block: Block) -> None:

@@ -10,10 +10,10 @@ from enum import Enum, auto
 from types import FrameType
 from typing import Any
 
-from tenure._base.runtime.host_process.inspection import read_frames
+from tenure._base.runtime.host_process.inspection import read_frames, task_frames
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = ["ThreadState", "is_loop_at_rest", "thread_states", "waits_for_lock", "waits_for_tasks"]
+__all__ = ["ThreadState", "is_loop_at_rest", "is_racing_call", "thread_states", "waits_for_lock", "waits_for_tasks"]
 
 _OWN_WAITS = "tenure._base.runtime.drivers"
 _SYNCHRONIZING = {f"asyncio.{name}" for name in ("locks", "queues", "taskgroups", "tasks", "threads")}
@@ -24,6 +24,15 @@ def is_loop_at_rest() -> bool:
     # asyncio keeps the callbacks that are due in ``_ready``. Other event loops do not show them.
     ready = getattr(asyncio.get_running_loop(), "_ready", None)
     return ready is not None and not ready and enabled("inspection")
+
+
+def is_racing_call(task: asyncio.Task[Any]) -> bool:
+    """Return whether a task is a single call of Tenure, and is in `asyncio.wait` or `asyncio.as_completed`."""
+    # asyncio keeps the callbacks of those who wait for a task in ``_callbacks``.
+    for callback, _ in getattr(task, "_callbacks", None) or ():
+        if getattr(callback, "__name__", "") in ("_on_completion", "_handle_completion"):
+            return any(each.f_globals.get("__name__", "").startswith("tenure.") for each in task_frames(task)[:1])
+    return False
 
 
 def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
