@@ -10,6 +10,7 @@ import asyncio
 import functools
 import logging
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from contextvars import copy_context
 from types import TracebackType
 from typing import Any
@@ -248,8 +249,20 @@ def enlarge(reservation: Reservation, usd_micros: int | None, tokens: int) -> No
     more_tokens = tokens - (reservation._tokens or 0)
     reservation._usd_micros = usd_micros
     reservation._tokens = tokens
-    reservation._account.charge(None, None, freed_usd=-more_micros, freed_tokens=-more_tokens)
-    reservation._account._schedule_report()  # If the process dies, only the allowance that the cluster knows counts.
+    account = reservation._account
+    account.charge(None, None, freed_usd=-more_micros, freed_tokens=-more_tokens)
+
+    async def raise_allowance() -> None:
+        """Ask the cluster to cover the open reservations. If the process dies, only its allowance counts."""
+        with suppress(errors.TenureError):
+            await account.take_more(None, None, wait=0)
+
+    def start() -> None:
+        if not account.connection.closed:
+            account.connection.spawn(raise_allowance())
+
+    with suppress(errors.ClientClosed):
+        account.connection.io_thread.post(start)
 
 
 def leave_unconfirmed(reservation: Reservation, cause: str) -> None:
