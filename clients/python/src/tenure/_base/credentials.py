@@ -5,8 +5,18 @@ from __future__ import annotations
 import base64
 import functools
 import re
+from collections.abc import Iterator
 
-__all__ = ["MASK", "has_secret", "is_credential", "mask_error", "mask_for_approver", "mask_text", "name_of_pair"]
+__all__ = [
+    "MASK",
+    "find_labelled_secrets",
+    "has_secret",
+    "is_credential",
+    "mask_error",
+    "mask_for_approver",
+    "mask_text",
+    "name_of_pair",
+]
 
 MASK = "***"
 
@@ -114,15 +124,26 @@ def _mask_first_word(found: re.Match[str]) -> str:
     return found[1] + MASK + found[0][word.end() :] if word and _is_secret_match(found) else found[0]
 
 
+def find_labelled_secrets(text: str) -> list[str]:
+    """Return the values that follow the names of credentials."""
+    return [value[0] for value in _find_labelled(text, _VALUE)]
+
+
 def _mask_labelled(text: str, value_form: re.Pattern[str]) -> str:
-    """Mask the values that follow the names of credentials."""
     parts: list[str] = []
+    end = 0
+    for value in _find_labelled(text, value_form):
+        parts += [text[end : value.start()], MASK]
+        end = value.end()
+    return "".join(parts) + text[end:]
+
+
+def _find_labelled(text: str, value_form: re.Pattern[str]) -> Iterator[re.Match[str]]:
     end = 0
     for label in _LABEL.finditer(text):
         if label.start() >= end and (value := _find_secret_after(label, value_form)):
-            parts += [text[end : value.start()], MASK]
             end = value.end()
-    return "".join(parts) + text[end:]
+            yield value
 
 
 def _find_secret_after(label: re.Match[str], value_form: re.Pattern[str]) -> re.Match[str] | None:

@@ -27,10 +27,11 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.amounts import AMOUNT_MAX
+from tenure._base.credentials import mask_error
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.text import shorten
 from tenure._base.tracebacks import describe_error, identify_error, list_causes
-from tenure._jobs.tracebacks import format_traceback
+from tenure._jobs.tracebacks import TRACEBACK_BYTES_MAX, format_traceback
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import REPORT_CALLS, Operation, Session
 from tenure.v1 import job_pb2
@@ -136,11 +137,11 @@ class LogEntry:
             state = state or self._state_after(error)
             # Keep the first text for a state. An interrupt explains more than the CancelledError that follows it.
             if state != message.state:
-                message.error = describe_error(error)
+                message.error = describe_error(mask_error(error) if isinstance(error, str) else error)
                 message.state = state
             if self.log.is_open:
                 message.arguments = self.log.describe_arguments(self.arguments)
-                message.traceback = "" if isinstance(error, str) else format_traceback(error)
+                message.traceback = "" if isinstance(error, str) else _format_masked(error)
         if not isinstance(error, str):
             self.log.note_error(self, error)
 
@@ -392,7 +393,7 @@ class CallLog:
         # A handler that defers by itself has no failure to show.
         is_own_deferral = found is self._handler and found.message.state == job_pb2.CALL_STATE_DEFERRED
         if not is_own_deferral:
-            found.message.traceback = format_traceback(shown) if self.is_open else ""
+            found.message.traceback = _format_masked(shown) if self.is_open else ""
             self._set_fatal(found)
 
     def _find_origin(self, error: BaseException) -> tuple[LogEntry | None, BaseException]:
@@ -507,3 +508,7 @@ class _Report(Operation[job_pb2.ReportCallsResponse]):
 
     def deliver(self, value: Any, error: Exception | None) -> None:
         self.log.on_response(self.entries, error)
+
+
+def _format_masked(error: BaseException) -> str:
+    return shorten(mask_error(format_traceback(error)), TRACEBACK_BYTES_MAX)

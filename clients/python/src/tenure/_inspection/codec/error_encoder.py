@@ -13,7 +13,7 @@ from enum import Enum, auto
 from types import SimpleNamespace
 from typing import Any
 
-from tenure._base.credentials import MASK, is_credential, mask_text, name_of_pair
+from tenure._base.credentials import MASK, find_labelled_secrets, is_credential, mask_error, mask_text, name_of_pair
 from tenure._base.stored_response import summarize_response
 from tenure._inspection.codec import object_state
 from tenure._inspection.codec.encoder import Encoder, Unbounded, Unsupported
@@ -235,7 +235,8 @@ class ErrorEncoder(Encoder):
         for secret in sorted(self._secrets, key=len, reverse=True):
             if len(secret) >= QUOTED_SECRET_MIN or secret == text:
                 text = text.replace(secret, MASK)
-        return mask_text(text)
+        self._secrets.update(find_labelled_secrets(mask_text(text)))
+        return mask_error(text)
 
 
 def _is_client(name: str, value: object) -> bool:
