@@ -230,9 +230,9 @@ print(testing.run(lambda run: welcome(), attempts=3).state)
 """
 
 
-@pytest.mark.parametrize(("disabled", "delivered"), [("", 1), ("requests", 3)])
-def test_django_imported_late_is_observed_unless_disabled(disabled, delivered):
+@pytest.mark.parametrize("disabled", ["", "requests", "all"])
+def test_django_imported_late_is_always_observed(disabled):
     environment = os.environ | {"TENURE_DISABLE_PATCHES": disabled}
     with mail_server() as mail:
         state = subprocess.check_output([sys.executable, "-c", PROGRAM, str(mail.port)], env=environment, text=True)
-    assert (state == "held\n", mail.delivered) == (not disabled, delivered)
+    assert (state, mail.delivered) == ("held\n", 1)

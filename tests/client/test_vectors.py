@@ -12,10 +12,13 @@ from typing import Any
 import pytest
 import tenure
 import tenure.testing
+from tenure._base.credentials import mask_error, mask_for_approver
+from tenure._base.runtime.sent_requests import SentRequest
 from tenure._base.serialization import encode_value
 from tenure._durable.calls import current_call
 from tenure._inspection.codec import codec
 from tenure._inspection.library_errors.error_outcomes import NOT_DONE, outcome_of_status
+from tenure._inspection.library_errors.request_outcomes import read_request
 from tenure._jobs.active_run import ActiveRun
 from tenure.v1 import job_pb2
 
@@ -80,3 +83,23 @@ def test_not_done_http_statuses_match_shared_vectors() -> None:
     assert [status for status in range(300, 600) if outcome_of_status(status) == NOT_DONE] == [
         status for first, last in VECTORS["statuses_not_done"] for status in range(first, last + 1)
     ]
+
+
+@pytest.mark.parametrize("vector", VECTORS["approval_masks"], ids=lambda vector: str(vector["data"]))
+def test_approver_sees_all_but_credentials(vector: dict[str, Any]) -> None:
+    assert mask_for_approver(vector["data"]) == vector["shown"]
+
+
+@pytest.mark.parametrize("vector", VECTORS["error_masks"], ids=lambda vector: vector["text"])
+def test_stored_error_has_no_credential(vector: dict[str, Any]) -> None:
+    assert mask_error(vector["text"]) == mask_error(vector["stored"]) == vector["stored"]
+
+
+@pytest.mark.parametrize("vector", VECTORS["requests"], ids=lambda vector: f"{vector['method']} {vector['path']}")
+def test_request_kinds_match_shared_vectors(vector: dict[str, Any]) -> None:
+    body = vector.get("body", "").encode()
+    request = read_request(
+        SentRequest(vector["method"], f"//shop.test{vector['path']}", vector.get("headers", {}), body)
+    )
+    kind = request.purpose.name.lower()
+    assert ("incidental" if kind == "write" and request.is_incidental else kind) == vector["kind"]

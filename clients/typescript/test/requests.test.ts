@@ -13,7 +13,8 @@ after(() => sidecar.stop());
 const OTHERS: Record<string, (url: string) => Promise<unknown>> = {
   "a read": (url) => fetch(url),
   "a login": (url) => fetch(`${url}/oauth/token`, { method: "POST" }),
-  "an export of spans": (url) => fetch(`${url}/v1/traces`, { method: "POST" }),
+  "an export of spans": (url) =>
+    fetch(`${url}/v1/traces`, { method: "POST", headers: { "User-Agent": "OTel-OTLP-Exporter/1" } }),
 };
 
 describe("the requests of an effect", { concurrency: 4 }, () => {
@@ -32,6 +33,20 @@ describe("the requests of an effect", { concurrency: 4 }, () => {
       const { url, send, accepted } = await startMailServer(t, { refund: [429] });
       const refund = effect("refund", () => other(url).then(() => send("refund")), { oneWrite: true });
       assert.deepEqual([await outcome(t, sidecar, refund), accepted.filter(Boolean)], ["succeeded", ["refund"]]);
+    });
+  }
+
+  for (const ending of ["returns", "throws"]) {
+    test(`an effect that ${ending} after a POST to /token and a rejection is held`, async (t) => {
+      const { url, post, send, accepted } = await startMailServer(t, { refund: [429] });
+      const act = async () => {
+        await fetch(`${url}/token`, { method: "POST", body: "mint" });
+        await (ending === "throws" ? send : post)("refund");
+      };
+      assert.deepEqual(
+        [await outcome(t, sidecar, effect("act", act, { oneWrite: true })), accepted],
+        ["held", ["mint"]],
+      );
     });
   }
 

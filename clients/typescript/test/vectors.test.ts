@@ -6,12 +6,14 @@ import { test } from "node:test";
 import { digestArguments, publicData } from "../src/base/codec/instances.js";
 import { checkIdentity, fingerprint, looseFingerprint, runKey } from "../src/base/codec/keys.js";
 import { readResult, storeResult } from "../src/base/codec/results.js";
+import { maskError, maskForApprover } from "../src/base/codec/secrets.js";
 import { decodeValue, encodeValue } from "../src/base/codec/values.js";
 import { describeCall } from "../src/base/descriptions.js";
 import { effect, InvalidArgument, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import { outcomeOfStatus } from "../src/session/records/error-outcomes.js";
+import { isIncidental, kindOf } from "../src/session/records/request-kinds.js";
 
 const NOTATION: Record<string, (of: never) => unknown> = {
   int: BigInt,
@@ -166,4 +168,20 @@ test("a checkpoint comes back as it was given, or is refused", () => {
 test("the description of a call masks secrets and fits its limits", () => {
   assert.equal(describeCall("a", { to: "ann", apiKey: "sk-1" }, undefined).detail, '{"to":"ann","apiKey":"***"}');
   assert.deepEqual(describeCall("é".repeat(99), 1, "日".repeat(99)), { name: "é".repeat(64), detail: "日".repeat(85) });
+});
+
+test("an approver sees all but credentials", () => {
+  for (const { data, shown } of vectors.approval_masks) assert.deepEqual(maskForApprover(data), shown);
+});
+
+test("a stored error has no credential", () => {
+  for (const { text, stored } of vectors.error_masks) assert.deepEqual([text, stored].map(maskError), [stored, stored]);
+});
+
+test("the kinds of requests match the shared vectors", () => {
+  for (const { method, path, body = "", headers = {}, kind } of vectors.requests) {
+    const request = { method, path, body: Buffer.from(body), headers: Object.entries(headers).flat() };
+    const found = kindOf(request);
+    assert.equal(found === "write" && isIncidental(request) ? "incidental" : found, kind, `${method} ${path}`);
+  }
 });

@@ -18,7 +18,7 @@ OTHER_REQUESTS = {
     "lookup": ("GET", "/orders/7"),
     "login": ("POST", "/oauth/token"),
     "grant": ("POST", "/sso", b"client_id=shop&grant_type=client_credentials"),
-    "span": ("POST", "/v1/traces"),
+    "span": ("POST", "/v1/traces", b"", {"User-Agent": "OTel-OTLP-Exporter-Python/1"}),
     "log": ("POST", "/v1/logs", b"", {"User-Agent": "OTel-OTLP-Exporter-Python/1"}),
 }
 
@@ -65,7 +65,11 @@ async def test_refused_connection_after_a_login_is_retried():
 @pytest.mark.gate
 @pytest.mark.parametrize(
     ("method", "path"),
-    [*[("POST", each) for each in ("/v1/tokens", "/users/7/token", "/v1/logs", "/pay?next=/login")], ("GET", "/sms")],
+    [
+        *[("POST", each) for each in ("/v1/tokens", "/users/7/token", "/v1/logs", "/pay?next=/login")],
+        *[("POST", each) for each in ("/token", "/login", "/v1/traces")],
+        ("GET", "/sms"),
+    ],
 )
 async def test_success_before_a_rejection_is_never_repeated(method, path):
     async def act():
@@ -75,6 +79,31 @@ async def test_success_before_a_rejection_is_never_repeated(method, path):
     with serving(Http, "200", "429") as server:
         assert await run_effect(act) == "held"
     assert server.requests == 2
+
+
+@pytest.mark.parametrize(
+    ("sent", "state"),
+    [
+        ("POST /token 200", "succeeded"),
+        ("POST /token 429", "held"),
+        ("POST /login 200, POST /refunds 200", "succeeded"),
+        ("POST /login 200, POST /refunds 429", "held"),
+        ("POST /login 200, POST /token 429", "held"),
+        ("POST /login 200, GET /sms 429", "held"),
+        ("POST /login 429, POST /login 200, GET /sms 200", "succeeded"),
+        ("POST /token 429, GET /orders 200", "held"),
+    ],
+)
+async def test_login_excuses_no_other_failure(sent, state):
+    steps = [each.split() for each in sent.split(", ")]
+
+    async def act():
+        for method, path, _ in steps:
+            await with_requests(method, server.url + path)
+
+    with serving(Http, *(status for *_, status in steps)) as server:
+        assert await run_effect(act) == state
+    assert server.requests == len(steps)
 
 
 @pytest.mark.gate

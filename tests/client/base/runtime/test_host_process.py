@@ -86,9 +86,9 @@ def test_executor_submit_is_patched_only_if_enabled(setting: str, wrapped: bool)
 
 
 def test_misspelled_patch_name_is_reported(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setenv(techniques.VARIABLE, "exit,executor")
+    monkeypatch.setenv(techniques.VARIABLE, "exit,executor,requests")
     assert techniques.enabled("executors") and not techniques.enabled("exit")
-    assert "ignoring executor. Use all, or any of executors" in caplog.text
+    assert "ignoring executor, requests, which cannot be turned off. Use all, or any of executors" in caplog.text
 
 
 def test_a_call_in_a_process_pool_is_tracked() -> None:

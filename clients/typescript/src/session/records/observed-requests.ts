@@ -8,7 +8,7 @@ import { subscribe } from "node:diagnostics_channel";
 import { type EventEmitter, errorMonitor } from "node:events";
 import { classifyError, outcomeOfStatus } from "./error-outcomes.js";
 import { type Caller, ConcurrentWrites, noteWrite } from "./queued-writes.js";
-import { identityOf, isIdempotent, kindOf, type Outgoing, originOf } from "./request-kinds.js";
+import { identityOf, isIdempotent, isIncidental, kindOf, type Outgoing, originOf } from "./request-kinds.js";
 import {
   allowsReturn,
   hasSucceeded,
@@ -19,6 +19,7 @@ import {
   isWrite,
   NO_ANSWER,
   type Request,
+  withoutIncidental,
 } from "./request-states.js";
 
 interface Answer {
@@ -86,9 +87,10 @@ export class RequestLog {
 
   /** The last write or login, if no deciding request has succeeded. Logins decide only if nothing else was sent. */
   get failedWrite(): Request | undefined {
-    const ignored = this.#queued.find((each) => each.rejected);
-    if (ignored && !this.#queued.some(allowsReturn)) return ignored;
-    let requests = this.#deciding.length ? this.#deciding : this.all;
+    const queued = withoutIncidental(this.#queued);
+    const ignored = queued.find((each) => each.rejected);
+    if (ignored && !queued.some(allowsReturn)) return ignored;
+    let requests = withoutIncidental(this.#deciding.length ? this.#deciding : this.all);
     // The success of a stray does not make up for the failure that the function has seen.
     if (requests.some((each) => !each.isStray)) requests = requests.filter((each) => !each.isStray);
     if (requests.some(allowsReturn)) return undefined;
@@ -209,6 +211,7 @@ export class RequestLog {
       origin: originOf(request),
       identity: identityOf(request),
       isIdempotent: isIdempotent(request),
+      isIncidental: isIncidental(request),
       followsRedirect: all.some(({ status }) => status === 307 || status === 308),
       status: NO_ANSWER,
       rejected: false,

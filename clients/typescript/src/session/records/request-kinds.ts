@@ -3,9 +3,13 @@
 import { shortHash } from "../../base/codec/keys.js";
 
 const TELEMETRY = /\/(v1|v0\.\d)\/traces$|\/api\/v2\/spans$|\/api\/\d+\/envelope\/?$/;
-const LOGIN =
-  /(\/(oauth2?|connect|openid-connect)(\/v[\d.]+)?\/(access_?)?token|^(\/(api|auth|latest|v[\d.]+))*\/(token|login|sign_?in|authenticate))\/?$/i;
-const GRANT = /(^|&)grant_type=(client_credentials|refresh_token|password|urn)/;
+const TELEMETRY_HEADERS = ["x-sentry-auth", "datadog-meta-lang"];
+const OAUTH = /\/(oauth2?|connect|openid-connect)(\/v[\d.]+)?\/(access_?)?token\/?$/i;
+const LOGIN = /\/(token|login|sign_?in|authenticate)\/?$/i;
+const GRANT_TYPE = /\bgrant_type(=|": ?")(client_credentials|refresh_token|password|urn)\b/;
+/** A form with any other field may be a write that only mentions a grant, such as the registration of a client. */
+const GRANT_FORM =
+  /^((grant_type|client_(id|secret|assertion(_type)?)|scope|audience|resource|username|password|assertion|\w+_token(_type)?)=[^&]*(&|$))+$/;
 
 /** A request of undici, or of `node:http`. */
 export interface Outgoing {
@@ -22,16 +26,36 @@ export type Kind = "telemetry" | "tunnel" | "login" | "read" | "write";
 
 export function kindOf(request: Outgoing): Kind {
   if (request.method === "CONNECT") return "tunnel"; // The request that goes through the proxy is observed itself.
-  const path = String(request.path).replace(/\?.*/s, "");
-  if (TELEMETRY.test(path) || header(request, "user-agent").startsWith("OTel-OTLP")) return "telemetry";
-  if (isLogin(request, path)) return "login";
-  return /^(GET|HEAD|OPTIONS)$/.test(request.method) ? "read" : "write";
+  if (/^(GET|HEAD|OPTIONS)$/.test(request.method)) return "read";
+  if (isTelemetry(request)) return "telemetry";
+  return isLogin(request) ? "login" : "write";
 }
 
-function isLogin(request: Outgoing, path: string): boolean {
-  if (request.method === "DELETE") return false; // Revoking an access token is a write.
-  return LOGIN.test(path) || GRANT.test(bodyOf(request));
+/**
+ * Returns whether the path merely suggests a login or telemetry. Such a write may be the work itself, so it is never
+ * repeated. It may also be no part of the work, so its success excuses no other failure.
+ */
+export function isIncidental(request: Outgoing): boolean {
+  return request.method === "POST" && (LOGIN.test(pathOf(request)) || TELEMETRY.test(pathOf(request)));
 }
+
+function isTelemetry(request: Outgoing): boolean {
+  if (header(request, "user-agent").includes("OTel-OTLP")) return true;
+  if (!TELEMETRY.test(pathOf(request))) return false;
+  return /[?&]sentry_key=/.test(request.path) || TELEMETRY_HEADERS.some((name) => header(request, name));
+}
+
+/** Recognizes an OAuth grant, and the request with which AWS's SDKs reach a machine's credentials. */
+function isLogin(request: Outgoing): boolean {
+  const path = pathOf(request);
+  if (request.method !== "POST") return request.method === "PUT" && path === "/latest/api/token";
+  // Node shows few bodies, so most grants are known only by their address.
+  if (OAUTH.test(path) || (path === "/token" && /(^|\/)oauth2\./.test(originOf(request)))) return true;
+  const body = bodyOf(request);
+  return GRANT_TYPE.test(body) && (LOGIN.test(path) || GRANT_FORM.test(body));
+}
+
+const pathOf = ({ path }: Outgoing): string => String(path).replace(/\?.*/s, "");
 
 export function isIdempotent(request: Outgoing): boolean {
   return /^(PUT|DELETE)$/.test(request.method) || header(request, "idempotency-key") !== "";

@@ -11,6 +11,7 @@ export interface Request {
   readonly origin: string;
   readonly identity: string;
   readonly isIdempotent: boolean;
+  readonly isIncidental: boolean;
   /** Any failure after a followed redirect is in doubt. */
   readonly followsRedirect: boolean;
   /** An HTTP status, or `NO_ANSWER`. */
@@ -36,3 +37,10 @@ export const hasSucceeded = ({ status }: Request): boolean => status > 0 && !isE
 export const isUnknownWrite = (each: Request): boolean => isWrite(each) && !each.rejected && !hasSucceeded(each);
 /** A function that returns after a 404, a 409 or a 410 has usually found that its work was done already. */
 export const allowsReturn = (each: Request): boolean => hasSucceeded(each) || [404, 409, 410].includes(each.status);
+
+/** Leaves out each incidental write that allows a return, together with its other tries. */
+export function withoutIncidental(requests: Request[]): Request[] {
+  const settled = requests.filter((each) => each.isIncidental && allowsReturn(each));
+  const isTryOf = (one: Request, other: Request) => one === other || (one.identity && one.identity === other.identity);
+  return requests.filter((each) => !settled.some((other) => isTryOf(each, other)));
+}

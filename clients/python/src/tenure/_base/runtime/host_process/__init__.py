@@ -5,9 +5,6 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
 
 * ``executors``: wraps ``submit`` of the standard executors, to find calls that outlive a cancelled ``await``, and
   to give the calls of a thread pool the run that submitted them, with its connections of Django.
-* ``requests``: wraps the methods of HTTP libraries that send a request, to learn whether a reservation was billed,
-  and whether an effect that raised may have happened. For effects, it also wraps ``mail``, ``rcpt`` and ``data`` of
-  smtplib. A metered client wraps the handshake of ``websockets``, to warn about model calls that bypass it.
 * ``inspection``: reads the stacks of anyio's worker threads and of a blocked event loop, and on Python 3.11 the context
   of a task. Before Python 3.14, it reads asyncio's set of tasks, which is faster than `asyncio.all_tasks`.
   A replay also reads the arguments of a handler's tasks, and whether its tasks and threads only wait.
@@ -21,6 +18,11 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
 * ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time. For work in a
   daemon thread, it uses threading's private exit hook, to shut down before the standard executors close.
   It wraps ``create_task`` of asyncio and uvloop, so that ``sys.exit`` in a handler's task ends only its run or term.
+
+One technique cannot be turned off. requests.py wraps the methods of HTTP libraries that send a request, to learn
+whether a reservation was billed, and whether an effect may have happened. For effects, it also wraps ``mail``,
+``rcpt`` and ``data`` of smtplib. A metered client wraps the handshake of ``websockets``, to warn about model calls that
+bypass it.
 
 ``_jobs/commands/guard.py`` also calls ctypes and exits, but in a process of its own, or on behalf of the CLI.
 """
