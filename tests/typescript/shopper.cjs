@@ -45,7 +45,8 @@ agent.job("approved", async () => {
 });
 
 agent.job("run_keys", async (run) => {
-  const send = agent.idempotent((to) => console.log(`key-${to}`), { key: (to) => run.key(to) });
+  // Release 0.9.0 can repeat a later release's call only if that has compared nothing but the arguments.
+  const send = agent.idempotent((to) => console.log(`key-${to}`), { key: (to) => run.key(to), payload: (to) => [to] });
   await send("al");
   await stopHalfway();
   await send("bo");

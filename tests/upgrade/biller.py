@@ -157,7 +157,8 @@ async def main() -> None:
     async with tenure.connect(sys.argv[1], **OPTIONS) as client:
 
         async def keys(run: tenure.Run) -> None:
-            @client.idempotent(key=run.key)
+            # Release 0.9.0 can repeat a later release's call only if that has compared nothing but the arguments.
+            @client.idempotent(key=run.key, payload=lambda to: {"to": to})
             async def send(to: str) -> None:
                 report(f"key-{to}")
 
@@ -167,7 +168,7 @@ async def main() -> None:
             await post("ended")
 
         async def pickled(run: tenure.Run) -> None:
-            @client.idempotent(key=lambda: "pickled", serializer=pickle)
+            @client.idempotent(key=lambda: "pickled", payload=dict, serializer=pickle)
             async def measure() -> list[object]:
                 report("pickle")
                 return [tenure.Cost(1, 2), tenure.NotNow("later")]

@@ -16,7 +16,8 @@ def post(text: str) -> None:
 
 @agent.job("keys")
 def keys(run: tenure.SyncRun) -> None:
-    send = agent.idempotent(key=run.key)(lambda to: print(f"key-{to}", flush=True))
+    # Release 0.9.0 can repeat a later release's call only if that has compared nothing but the arguments.
+    send = agent.idempotent(key=run.key, payload=lambda to: {"to": to})(lambda to: print(f"key-{to}", flush=True))
     send("al")
     post("first")
     if IS_FIRST:

@@ -2,9 +2,10 @@
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
-import { randomUUID } from "node:crypto";
+import { randomBytes, randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { after, before, describe, type TestContext, test } from "node:test";
+import { fingerprint } from "../src/base/codec/keys.js";
 import { BeginOutcome } from "../src/base/generated/tenure/v1/dedup_pb.js";
 import { silent } from "../src/base/log.js";
 import {
@@ -58,18 +59,86 @@ test("an idempotent function takes effect once for all agents, and closing waits
   const second = newAgent(t);
   type Order = { id: string; cents: number };
   const key = (order: Order) => order.id;
-  const unused = (_: Order) => timeOut();
   let finish: ((receipt: string) => void) | undefined;
   const slow = (_: Order) => new Promise<string>((done) => (finish = done));
   const charged = first.idempotent(slow, { key })({ id: "o1", cents: 5 });
   await eventually(() => finish);
   const closed = first.close();
-  await assert.rejects(second.idempotent(unused, { key })({ id: "o1", cents: 5 }), RecordInProgress);
-  const patient = second.idempotent(unused, { key, wait: "60s" });
+  await assert.rejects(second.idempotent(slow, { key })({ id: "o1", cents: 5 }), RecordInProgress);
+  const patient = second.idempotent(slow, { key, wait: "60s" });
   const waiting = patient({ cents: 5, id: "o1" });
   finish?.("receipt");
   assert.deepEqual(await Promise.all([charged, waiting, closed]), ["receipt", "receipt", undefined]);
   await assert.rejects(patient({ id: "o1", cents: 6 }), RecordMismatch);
+});
+
+test("a key answers no other function, named or not", async (t) => {
+  const agent = newAgent(t);
+  const charge = async (_order: number) => "charged";
+  const refund = async (_order: number) => "refunded";
+  for (const [first, second] of [
+    [charge, refund],
+    [async () => "charged", async () => "refunded"],
+  ] as const) {
+    const id = randomUUID();
+    const key = (_order: number) => id;
+    assert.equal(await agent.idempotent(first, { key })(7), "charged");
+    await assert.rejects(agent.idempotent(second, { key })(7), { name: "RecordMismatch", message: /another function/ });
+    assert.equal(await agent.idempotent(second, { key, payload: (order) => [order] })(7), "charged");
+  }
+});
+
+test("a key answers no other object, but counters, clocks and clients may differ", async (t) => {
+  const id = randomUUID();
+  const agent = newAgent(t);
+  let age = 0;
+  class Shop {
+    calls = 0;
+    client: AbortController | null = null;
+    opened = new Date(++age);
+    startedMs = Date.now() - age;
+    apiKey = randomUUID();
+    constructor(readonly customer: string) {}
+    pings = 0;
+    log: string[] = [];
+    ping() {
+      this.log.push(`ping ${++this.pings}`);
+      return this;
+    }
+    count() {
+      return ++this.calls;
+    }
+    charge = agent.idempotent(
+      async (_order: number) => {
+        this.client ??= new AbortController();
+        return `${this.customer}: receipt ${this.count()}`;
+      },
+      { key: () => id },
+    );
+  }
+  const ann = new Shop("ann");
+  for (const shop of [ann, ann, new Shop("ann").ping()]) assert.equal(await shop.charge(7), "ann: receipt 1");
+  await assert.rejects(new Shop("bob").charge(7), { name: "RecordMismatch", message: /another object/ });
+});
+
+test("a record of release 0.9.0, or of an edited function, still answers", async (t) => {
+  const session = await connect(t, sidecar.address).connection.session();
+  const payloadHash = fingerprint([7]);
+  const edited = Buffer.concat([
+    payloadHash,
+    Buffer.from("tenure:1"),
+    Buffer.alloc(8),
+    randomBytes(8),
+    Buffer.alloc(8),
+  ]);
+  for (const stored of [payloadHash, edited]) {
+    const key = randomUUID();
+    const { record } = await session.call("beginRecord", { key, fingerprint: stored });
+    await session.call("completeRecord", { key, attempt: record?.attempt, result: Buffer.from('"earlier"') });
+    const charge = newAgent(t).idempotent(async (_order: number) => "charged", { key: () => key });
+    assert.equal(await charge(7), "earlier");
+    await assert.rejects(charge(8), RecordMismatch);
+  }
 });
 
 test("the options of an idempotent function decide what an error leaves behind", async (t) => {

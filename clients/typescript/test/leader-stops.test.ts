@@ -67,7 +67,7 @@ describe("leaders", { concurrency: 3 }, () => {
 
   test("a key that is granted after a loss is freed without starting", async (t) => {
     const { opened, open } = gate();
-    const options = { key: () => "contended", wait: "1m", onOwnerLoss: "retry" } as const;
+    const options = { key: () => "contended", payload: () => null, wait: "1m", onOwnerLoss: "retry" } as const;
     const started: string[] = [];
     const { agent } = cluster.candidate(t, "contender");
     const fail = () => opened.then(() => Promise.reject(new Error("no")));

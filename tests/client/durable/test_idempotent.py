@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import subprocess
 import sys
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 
 import pytest
 import requests
@@ -277,3 +279,127 @@ async def test_run_key_inside_a_replayed_step_is_reached(job, style, send, mail)
     async with serve(job, style.handler(handler)):
         ended = await job.reaches("SUCCEEDED")
     assert (ended.attempt, ended.reason, mail.received) == (2, "", ["ann", "bob"])
+
+
+@contextlib.asynccontextmanager
+async def sharing_a_key(is_sync, address):
+    """Yield a decorator whose functions share one key, and an async function that calls one of them."""
+    key = uuid.uuid4().hex
+    agent = tenure.Agent("shop", address)
+    try:
+        client = agent if is_sync else await agent.connect()
+
+        def once(function, **options):
+            return client.idempotent(key=lambda *_: key, **options)(function)
+
+        yield once, asyncio.to_thread if is_sync else lambda function, *args: function(*args)
+    finally:
+        await agent.close()
+
+
+sync_and_async = pytest.mark.parametrize("is_sync", [False, True])
+
+
+def charge(order):
+    return "charged"
+
+
+def refund(order):
+    return "refunded"
+
+
+class Charge:
+    def run(self, order):
+        return "charged"
+
+
+class Refund:
+    def run(self, order):
+        return "refunded"
+
+
+class Shop:
+    def __init__(self, customer):
+        self.customer = customer
+        self.api_key = uuid.uuid4().hex
+        self.opened = datetime.now(UTC)
+        self.started_s = time.time()
+        self.last_used = time.monotonic()
+        self.session = None
+        self.calls = 0
+        self.receipts = {}
+        self.pings = 0
+        self.log = []
+
+    def ping(self):
+        self.pings += 1
+        self.log.append(f"ping {self.pings} after {self.log[-1:]}")
+        return self
+
+    def charge(self, order):
+        self.session = self.session or requests.Session()
+        self.receipts[order] = f"{self.customer}: receipt {self.count()}"
+        return self.receipts[order]
+
+    def count(self):
+        self.calls += 1
+        return self.calls
+
+
+@sync_and_async
+@pytest.mark.parametrize(
+    ("first", "second", "difference"),
+    [
+        (charge, refund, "function"),
+        (lambda order: "charged", lambda order: "refunded", "function"),
+        (Charge().run, Refund().run, "function"),
+        (Shop("ann").charge, Shop("bob").charge, "object"),
+        (Shop({"name": "ann"}).charge, Shop({"name": "bob"}).charge, "object"),
+        (Shop(["ann"]).charge, Shop(["bob"]).charge, "object"),
+    ],
+)
+async def test_key_answers_no_other_function_or_object(sidecar, is_sync, first, second, difference):
+    async with sharing_a_key(is_sync, sidecar.address) as (once, call):
+        result = await call(once(first), 7)
+        with pytest.raises(tenure.RecordMismatch, match=f"by another {difference}"):
+            await call(once(second), 7)
+        assert await call(once(second, payload=lambda order: {"order": order}), 7) == result
+
+
+@sync_and_async
+async def test_counter_clock_and_client_may_differ(sidecar, is_sync):
+    async with sharing_a_key(is_sync, sidecar.address) as (once, call):
+        method, shop = once(Shop.charge), Shop("ann")
+        assert [await call(method, each, 7) for each in (shop, shop, Shop("ann").ping())] == ["ann: receipt 1"] * 3
+        with pytest.raises(tenure.RecordMismatch, match="another object"):
+            await call(method, Shop("bob"), 7)
+
+
+@pytest.mark.parametrize(("is_done", "result"), [(True, "earlier"), (False, "charged")])
+async def test_record_with_only_a_payload_hash_matches(sidecar, is_done, result):
+    """Release 0.9.0 stored such fingerprints."""
+    key = uuid.uuid4().hex
+    async with tenure.connect(sidecar.address) as client:
+        attempt = await client.begin(key, {"order": 7})
+        await (attempt.complete(b'"earlier"') if is_done else attempt.fail(retryable=True))
+        once = client.idempotent(key=lambda order: key)(charge)
+        assert [await once(7), await once(7)] == [result] * 2
+        with pytest.raises(tenure.RecordMismatch, match="another payload"):
+            await once(8)
+
+
+@sync_and_async
+async def test_begun_key_is_in_doubt_after_its_client_closes(sidecar, is_sync):
+    key = uuid.uuid4().hex
+
+    def begin_and_close():
+        with tenure.connect_sync(sidecar.address) as client:
+            client.begin(key)
+
+    if is_sync:
+        await asyncio.to_thread(begin_and_close)
+    else:
+        async with tenure.connect(sidecar.address) as client:
+            await client.begin(key)
+    async with tenure.connect(sidecar.address) as second:
+        assert isinstance(await second.begin(key, wait=20), tenure.UnknownOutcome)

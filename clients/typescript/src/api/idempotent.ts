@@ -4,12 +4,14 @@ import { checkChoice, checkOptions, invalid } from "../base/arguments.js";
 import { checkFunction } from "../base/checks.js";
 import { isPlainObject } from "../base/codec/json.js";
 import { identify } from "../base/codec/keys.js";
+import { quoted } from "../base/descriptions.js";
 import { type Duration, toMs } from "../base/durations.js";
-import { AgentClosed, SessionLost } from "../base/errors.js";
+import { AgentClosed, NotFound, RecordMismatch, SessionLost } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../base/log.js";
+import { withOwnModules } from "../base/own-modules.js";
 import type { Place } from "../durable/forms/run-keys.js";
-import type { Connection } from "../session/connection/types.js";
+import type { Connection, Session } from "../session/connection/types.js";
 import type { ErrorOutcome } from "../session/records/error-outcomes.js";
 import { ANSWER_MS, Attempt, type Policy, replay } from "../session/records/records.js";
 import { currentContext, currentTerm, durable, jobs } from "./wiring.js";
@@ -23,11 +25,17 @@ const WAIT_MIN_MS = 10;
 /** For each connection, the calls outside runs whose function has started. The worker waits for those in runs. */
 const running = new WeakMap<Connection, Set<Promise<unknown>>>();
 const closing = new WeakSet<Connection>();
+/** Only a program with an idempotent function loads this. */
+const callees = (): typeof import("../base/codec/callees.js") =>
+  withOwnModules(() => require("../base/codec/callees.js"));
 
 export interface IdempotentOptions<A extends unknown[] = never> {
   /** Returns the idempotency key of a call. A later attempt must reach a key from `run.key` before any new effect. */
   key: (...args: A) => string;
-  /** Returns the data that must be equal in all calls with one key. Defaults to the arguments. */
+  /**
+   * Returns the data that must be equal in all calls with one key. By default, these are the arguments, the function's
+   * name and the public plain data of `this`, without times and the fields that the function changes.
+   */
   payload?: (...args: A) => unknown;
   /** How long to keep the result, at most 90 days. Defaults to 30 days, or one day if there are very many records. */
   retention?: Duration;
@@ -50,7 +58,7 @@ export interface IdempotentOptions<A extends unknown[] = never> {
 
 interface Identity {
   readonly key: string;
-  readonly fingerprint: ReturnType<typeof identify>;
+  readonly fingerprint: Uint8Array;
 }
 
 export function idempotent<A extends unknown[], T>(
@@ -76,12 +84,14 @@ export function idempotent<A extends unknown[], T>(
   const waitMs = toMs(options.wait ?? 0, "wait");
   const retentionMs = options.retention === undefined ? undefined : BigInt(toMs(options.retention, "retention"));
   const ownerLoss = policy.repeat ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN;
+  const callee = new (callees().Callee)(fn);
 
   return async function (this: unknown, ...args: A): Promise<T> {
     const key = options.key(...args);
     if (typeof key !== "string" || /\p{Surrogate}/u.test(key)) throw invalid("key", "key must return valid text");
     const payload = options.payload ? options.payload(...args) : defaultPayload(args);
-    const fingerprint = identify(payload, "pass { payload } to select the arguments to compare");
+    const payloadHash = identify(payload, "pass { payload } to select the arguments to compare");
+    const fingerprint = options.payload ? payloadHash : callee.fingerprint(payloadHash, this);
     const work = () => fn.apply(this, args);
     const call = (whyStopped?: () => unknown): Promise<T> => {
       const begin = (place?: Place) => callOnce({ key, fingerprint }, work, whyStopped, place);
@@ -92,18 +102,25 @@ export function idempotent<A extends unknown[], T>(
   };
 
   async function callOnce(
-    { key, fingerprint }: Identity,
+    identity: Identity,
     work: () => T | PromiseLike<T>,
     whyStopped?: () => unknown,
     place?: Place,
   ): Promise<T> {
+    const { key } = identity;
+    let { fingerprint } = identity;
     const session = await connection.session();
     const waitUntil = performance.now() + waitMs;
     for (;;) {
       const wait = Math.ceil(Math.min(Math.max(waitUntil - performance.now(), 0), WAIT_MAX_MS));
       const request = { key, fingerprint, ownerLoss, retentionMs, waitMs: BigInt(wait), ...place?.fields };
       const timeoutMs = wait ? wait + ANSWER_MS : undefined;
-      const begun = await session.call("beginRecord", request, { timeoutMs, startsWork: true });
+      const begun = await session.call("beginRecord", request, { timeoutMs, startsWork: true }).catch(async (error) => {
+        const stored = error instanceof RecordMismatch ? await findMatching(session, identity) : undefined;
+        if (!stored || Buffer.from(stored).equals(fingerprint)) throw error;
+        fingerprint = stored;
+      });
+      if (!begun) continue;
       if (begun.outcome === BeginOutcome.NEW && begun.record) {
         const attempt = new Attempt(session, log, { key, attempt: begun.record.attempt }, fn);
         await place?.start(attempt);
@@ -126,6 +143,24 @@ export function idempotent<A extends unknown[], T>(
       if (!asksAgain) return replay(key, begun) as T;
     }
   }
+}
+
+/**
+ * Returns the record's fingerprint if it stands for the same call, or undefined if it has another payload.
+ * The cluster compares all bytes, although some parts may be missing. Throws `RecordMismatch` for another caller.
+ */
+async function findMatching(session: Session, { key, fingerprint }: Identity): Promise<Uint8Array | undefined> {
+  const found = await session.call("getRecord", { key }).catch((error: unknown) => {
+    if (!(error instanceof NotFound)) throw error;
+  });
+  const stored = found?.record?.fingerprint;
+  const difference = stored ? callees().findDifference(stored, fingerprint) : "payload";
+  if (difference === "payload") return undefined;
+  if (!difference) return stored;
+  const message =
+    `the key ${quoted(key)} was used before, with the same arguments but by another ${difference}. Give each piece ` +
+    "of work its own key. If it is the same work, pass { payload } a function that returns the arguments";
+  throw new RecordMismatch(message, { reason: "RECORD_MISMATCH", facts: { key } });
 }
 
 function choosePolicy<A extends unknown[]>(options: IdempotentOptions<A>): Policy {

@@ -131,7 +131,11 @@ class IdempotentOptions(TypedDict, total=False):
     """The optional keyword arguments of `Agent.idempotent` and `Client.idempotent`."""
 
     payload: Callable[..., object] | None
-    """Takes the call's arguments and returns the data that must be equal for one key. Defaults to all arguments."""
+    """Takes the call's arguments and returns the data that must be equal for one key, or RecordMismatch is raised.
+
+    By default, these are the arguments, the function's name and the public plain data of ``self``, without times and
+    the attributes that the function changes. To compare only the arguments, return a dict of them by name.
+    """
     retention_ms: int | timedelta | None
     """How long the result is kept after the call, in milliseconds, at most 90 days.
 

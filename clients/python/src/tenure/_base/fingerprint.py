@@ -131,3 +131,54 @@ def _canonical_mapping(value: Mapping[Any, object], exclude: frozenset[str], pat
         if item_path not in exclude:
             result[key] = _canonical(item, exclude, item_path)
     return result
+
+
+# ---- the fingerprint of an idempotent call ---------------------------------------------------------------------------
+#
+# It is the payload's hash, a marker, and a short digest each of the function's name, of its definition, and of its
+# object. A digest that is missing on either side matches, so a bare payload hash matches any function.
+
+_PAYLOAD_BYTES = 32
+_MARKER = b"tenure:1"
+_PART_BYTES = 8
+_MISSING = bytes(_PART_BYTES)
+# A deploy can change a definition. It thus tells two functions apart only if this process has both.
+_definitions: set[bytes] = set()
+
+
+def register_definition(definition: str) -> bytes:
+    """Note that this process has an idempotent function, and return the digest of its definition."""
+    digest = _digest_part(definition)
+    _definitions.add(digest)
+    return digest
+
+
+def fingerprint_call(payload: object, name: str, definition: bytes, instance: object) -> bytes:
+    """Return the fingerprint of a call. ``name`` and the data of its ``instance`` may be empty."""
+    return fingerprint(payload) + _MARKER + _digest_part(name) + definition + _digest_part(instance)
+
+
+def find_difference(stored: bytes, wanted: bytes) -> str:
+    """Return what two fingerprints disagree on: "payload", "function" or "object", or "" if they match."""
+    payload, name, definition, instance = _split(stored)
+    own_payload, own_name, own_definition, own_instance = _split(wanted)
+    if payload != own_payload:
+        return "payload"
+    if _differ(name, own_name) or (_differ(definition, own_definition) and definition in _definitions):
+        return "function"
+    return "object" if _differ(instance, own_instance) else ""
+
+
+def _digest_part(value: object) -> bytes:
+    return fingerprint(value)[:_PART_BYTES] if value else _MISSING
+
+
+def _split(whole: bytes) -> list[bytes]:
+    payload, rest = whole[:_PAYLOAD_BYTES], whole[_PAYLOAD_BYTES:]
+    if not rest.startswith(_MARKER):
+        return [whole, _MISSING, _MISSING, _MISSING]
+    return [payload, *(rest[at * _PART_BYTES : (at + 1) * _PART_BYTES] for at in (1, 2, 3))]
+
+
+def _differ(one: bytes, other: bytes) -> bool:
+    return one != other and _MISSING not in (one, other)

@@ -17,6 +17,7 @@ from tenure._durable.calls import Call, idempotent_call
 from tenure._durable.error_policy import ErrorPolicy
 from tenure._durable.idempotency import EffectOptions, check_one_write, perform, reject_generator
 from tenure._inspection.codec.results import ResultSerializer
+from tenure._inspection.identity.callees import Callee
 from tenure._session.records.dedup import (
     Attempt,
     BeginResult,
@@ -81,10 +82,11 @@ class Idempotency:
     ) -> Callable[P, Coroutine[Any, Any, Any]]:
         """Wrap ``function`` in a coroutine function that takes effect once per key."""
         options = self._adapt_to(function)
+        callee = Callee(function)
 
         @functools.wraps(function)
         async def once(*args: P.args, **kwargs: P.kwargs) -> Any:
-            key, digest = self._identify(function, args, kwargs)
+            key, digest = self._identify(callee, args, kwargs)
             begun = await begin(key, fingerprint=digest, **self._begin_options)
             if not isinstance(begun, Attempt):
                 return options.replay(begun)
@@ -95,10 +97,11 @@ class Idempotency:
     def decorate_sync(self, begin: Callable[..., SyncBeginResult], function: Callable[P, T]) -> Callable[P, T]:
         """Wrap ``function`` likewise. It runs in the caller's thread, because it may use thread-local state."""
         options = self._adapt_to(function)
+        callee = Callee(function)
 
         @functools.wraps(function)
         def once(*args: P.args, **kwargs: P.kwargs) -> T:
-            key, digest = self._identify(function, args, kwargs)
+            key, digest = self._identify(callee, args, kwargs)
             begun = begin(key, fingerprint=digest, **self._begin_options)
             if not isinstance(begun, SyncAttempt):
                 return cast(T, options.replay(begun))
@@ -116,10 +119,9 @@ class Idempotency:
         serializer = self._serializer or ResultSerializer(function, exact=False)
         return EffectOptions(serializer, self._owner_loss, self._policy)
 
-    def _identify(
-        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[str, bytes]:
+    def _identify(self, callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
         """Return the key and fingerprint of a call. Call this before the function can modify its arguments."""
+        function = callee.function
         key = self._key(*args, **kwargs)
         if not isinstance(key, str):
             raise TypeError(f"the key of {function.__qualname__} must be a string, not {type(key).__name__}")
@@ -128,10 +130,11 @@ class Idempotency:
         bound = inspect.signature(function).bind(*args, **kwargs)
         bound.apply_defaults()
         first_parameter = next(iter(bound.arguments), "")
-        if first_parameter == "self":  # the instance of a method is not part of the payload
-            del bound.arguments["self"]
+        instance = function.__self__ if inspect.ismethod(function) else None
+        if first_parameter == "self":
+            instance = bound.arguments.pop("self")
         try:
-            return key, fingerprint(bound.arguments)
+            return key, callee.fingerprint(bound.arguments, instance)
         except TypeError as error:
             raise errors.UnsupportedType(f"{error}; {_PASS_PAYLOAD}") from None
 

@@ -15,11 +15,12 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.durations import Seconds, parse_milliseconds, resolve_timeout, seconds
+from tenure._base.fingerprint import find_difference
 from tenure._base.fingerprint import fingerprint as fingerprint_of
 from tenure._base.names import normalize_name
 from tenure._base.runtime.loop import IOThread
 from tenure._session.connection.connection import WAIT_MAX, Connection
-from tenure._session.connection.session import BEGIN, Session
+from tenure._session.connection.session import BEGIN, GET_RECORD, Session
 from tenure._session.leases.lease import Lease
 from tenure._session.records.attempts import AttemptState, Owner, current_owner
 from tenure._session.records.dedup import (
@@ -112,6 +113,7 @@ async def begin_record(
         raise errors.InvalidArgument("on_owner_loss must be 'retry' or 'unknown'", facts={"field": "on_owner_loss"})
     if fingerprint is None:
         fingerprint = fingerprint_of(payload, exclude) if payload is not None else b""
+    sent_fingerprint = fingerprint
     response_timeout = resolve_timeout(timeout, connection.options.timeout)
     key = normalize_name(key, "key")
     # Treat a negative wait as 0. A caller that passes its remaining time may be slightly past its deadline.
@@ -136,7 +138,7 @@ async def begin_record(
         lease = None if fence is None else dedup_pb2.Fence(lease_name=fence.name, token=fence.token)
         return dedup_pb2.BeginRecordRequest(
             key=key,
-            fingerprint=fingerprint,
+            fingerprint=sent_fingerprint,
             owner_loss=OWNER_LOSS[owner_loss],
             retention_ms=kept_ms,
             wait_ms=round(min(wait_left(), WAIT_MAX) * 1000),
@@ -173,12 +175,42 @@ async def begin_record(
         # One request waits at most WAIT_MAX for another owner, so a longer wait repeats it.
         while result is None or (isinstance(result, InProgress) and wait_left() > NEGLIGIBLE_WAIT_S):
             time_left = min(wait_left(), WAIT_MAX) + response_timeout
-            result = await connection.call(BEGIN, request, timeout=time_left, session=session, accept=accept, undo=undo)
+            try:
+                result = await connection.call(
+                    BEGIN, request, timeout=time_left, session=session, accept=accept, undo=undo
+                )
+            except errors.RecordMismatch:
+                stored = await _find_matching(connection, key, fingerprint, response_timeout)
+                if stored is None or stored == sent_fingerprint:
+                    raise
+                sent_fingerprint = stored
     finally:
         _pass_to_attempt(opened, result)
     if not isinstance(result, Attempt):
         return result
     return await _apply_admission(result, admitted, on_owner_loss)
+
+
+async def _find_matching(connection: Connection, key: str, wanted: bytes, timeout: float) -> bytes | None:
+    """Return the record's fingerprint if it stands for the same call, or None if it has another payload.
+
+    The cluster compares all bytes, although some parts may be missing. Raises RecordMismatch for another caller.
+    """
+    if not wanted:
+        return None
+    try:
+        found = await connection.call(GET_RECORD, lambda: dedup_pb2.GetRecordRequest(key=key), timeout=timeout)
+    except errors.NotFound:
+        return None
+    stored: bytes = found.record.fingerprint
+    difference = find_difference(stored, wanted)
+    if difference in ("function", "object"):
+        message = (
+            f"the key {key!r} was used before, with the same arguments but by another {difference}. Give each piece "
+            "of work its own key. If it is the same work, pass payload= a function that returns the arguments by name"
+        )
+        raise errors.RecordMismatch(message, reason="RECORD_MISMATCH", facts={"key": key}) from None
+    return None if difference else stored
 
 
 def _pass_to_attempt(opened: OpenKey, result: BeginResult | None) -> None:
