@@ -104,6 +104,24 @@ async def test_success_waits_for_other_steps(world, is_raced):
     assert (occurrence.state, ended_at) == ("succeeded", pytest.approx(30, abs=2))
 
 
+@pytest.mark.parametrize(("caught", "state"), [((), "retrying"), ((ValueError,), "succeeded")])
+@in_virtual_time
+async def test_forgotten_task_that_fails_prevents_success(world, caught, state):
+    @tenure.step
+    async def draft():
+        await asyncio.sleep(13)
+        raise ValueError("no draft")
+
+    async def flow():
+        with suppress(*caught):
+            await asyncio.gather(draft())
+
+    async def handler(run):
+        world.rivals.append(asyncio.ensure_future(flow()))
+
+    assert (await end_of_first_attempt(world, handler))[1].state == state
+
+
 @pytest.mark.parametrize(
     ("error", "timeout", "expected_s"),
     [(ConnectionError, 180, 91), (ConnectionError, 3_600, 606), (tenure.NotNow, 180, 91), (tenure.Permanent, 180, 11)],

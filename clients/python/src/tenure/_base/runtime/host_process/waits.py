@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import traceback
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from types import FrameType
 from typing import Any
@@ -13,7 +13,15 @@ from typing import Any
 from tenure._base.runtime.host_process.inspection import read_frames, task_frames
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = ["ThreadState", "is_loop_at_rest", "is_racing_call", "thread_states", "waits_for_lock", "waits_for_tasks"]
+__all__ = [
+    "ThreadState",
+    "find_unread_error",
+    "is_loop_at_rest",
+    "is_racing_call",
+    "thread_states",
+    "waits_for_lock",
+    "waits_for_tasks",
+]
 
 _OWN_WAITS = "tenure._base.runtime.drivers"
 _SYNCHRONIZING = {f"asyncio.{name}" for name in ("locks", "queues", "taskgroups", "tasks", "threads")}
@@ -24,6 +32,12 @@ def is_loop_at_rest() -> bool:
     # asyncio keeps the callbacks that are due in ``_ready``. Other event loops do not show them.
     ready = getattr(asyncio.get_running_loop(), "_ready", None)
     return ready is not None and not ready and enabled("inspection")
+
+
+def find_unread_error(tasks: Iterable[asyncio.Task[Any]]) -> BaseException | None:
+    """Return the exception of a task that has failed without anybody retrieving it."""
+    # asyncio keeps ``_log_traceback`` true until then.
+    return next((each.exception() for each in tasks if each.done() and getattr(each, "_log_traceback", False)), None)
 
 
 def is_racing_call(task: asyncio.Task[Any]) -> bool:
