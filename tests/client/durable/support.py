@@ -13,6 +13,7 @@ import uuid
 import grpc
 import requests
 import tenure
+import tenure.testing
 from tenure._base.runtime.drivers import run_blocking
 from tenure.v1 import dedup_pb2, dedup_pb2_grpc, job_pb2, job_pb2_grpc
 
@@ -209,6 +210,11 @@ class Sync(Async):
 
     def handler(self, handler):
         return lambda run: run_blocking(handler(run))
+
+
+def run_in_memory(style, handler, **given):
+    ended = tenure.testing.run(style.handler(handler), **given)
+    return asyncio.run(ended) if inspect.isawaitable(ended) else ended
 
 
 def fail_first(run):

@@ -14,10 +14,11 @@ from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blockin
 from tenure._durable.approvals import Approval
 from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, call_id, current_call
-from tenure._durable.definitions import Definition, Identity, Key
+from tenure._durable.definitions import Definition, Identity, Key, Names
 from tenure._durable.effects import FINGERPRINT_DIGITS, Effect, bind
 from tenure._durable.error_policy import ErrorPolicy
 from tenure._durable.idempotency import EffectOptions, check_one_write, owner_loss_of, reject_generator
+from tenure._durable.inputs import Inputs
 from tenure._durable.journal.locations import find_location
 from tenure._durable.journal.sites import Site, find_site
 from tenure._durable.journaled_calls import JournaledCall
@@ -27,6 +28,7 @@ from tenure._durable.state import RunState
 from tenure._durable.steps import Step
 from tenure._inspection.codec.results import ResultSerializer
 from tenure._inspection.databases.lazy_values import NotLoadable
+from tenure._inspection.identity.captured import list_captured
 from tenure._inspection.identity.message_ids import MessageIds
 from tenure._jobs.active_run import has_active_runs
 from tenure._jobs.threads import fail_starting_run
@@ -44,15 +46,19 @@ _IN_THREADS = "In a handler, use a ThreadPoolExecutor, or start your own thread 
 
 
 @overload
-def step(function: F, /, *, name: str | None = None, key: Key = None) -> F: ...
+def step(function: F, /, *, name: str | None = None, key: Key = None, varies: Names = ()) -> F: ...
 @overload
-def step(*, name: str | None = None, key: Key = None) -> Callable[[F], F]: ...
-def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -> Any:
+def step(*, name: str | None = None, key: Key = None, varies: Names = ()) -> Callable[[F], F]: ...
+def step(function: Any = None, /, *, name: str | None = None, key: Key = None, varies: Names = ()) -> Any:
     """Decorate a function that is expensive but safe to repeat, such as a model call. Later attempts get its result.
 
     The function's name and its arguments identify a call, and every call counts: the third identical call is a third
     step. ``key`` stands for the arguments. It is the name of a parameter, several names, or a function that takes the
     arguments. ``name`` keeps the identity when you rename the function.
+
+    A stored result answers only a call with the same *inputs*: the arguments, the public plain data of ``self``, and
+    the attempt's variables that the function captures. With other inputs the step runs again, or is held inside an
+    agent loop. ``varies`` names those that may differ, such as ``"prompt"`` or ``["self.worker", "order.status"]``.
 
     The result is durable when the call returns. If the handler catches an exception and then starts an effect, later
     attempts get that exception too. If a result exceeds 900,000 bytes or
@@ -64,8 +70,8 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
     """
     # `function` is None if the decorator is written with options. A static or class method must be unwrapped first.
     if function is None or isinstance(function, staticmethod | classmethod):
-        return _decorate_indirectly(function, functools.partial(step, name=name, key=key))
-    declared = Definition(function, "step", name, key)
+        return _decorate_indirectly(function, functools.partial(step, name=name, key=key, varies=varies))
+    declared = Definition(function, "step", name, key, varies)
 
     async def perform(
         run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], site: Site
@@ -109,6 +115,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         try:
             call = Call(key_of(number) if number else first_key, definition.name, identity.detail)
             call.site = site
+            call.inputs = _read_inputs(run, definition, identity)
             this_step = Step(run, call, functools.partial(ids.marking(function), *args, **kwargs))
             this_step.journaled = journaled
             return ids.resolve(await this_step.run(driver))
@@ -128,6 +135,7 @@ def effect(
     *,
     name: str | None = None,
     key: Key = None,
+    varies: Names = (),
     in_doubt: InDoubt = "raise",
     approval: Needed = False,
     scope: Literal["occurrence", "job"] = "occurrence",
@@ -138,6 +146,7 @@ def effect(
     *,
     name: str | None = None,
     key: Key = None,
+    varies: Names = (),
     in_doubt: InDoubt = "raise",
     approval: Needed = False,
     scope: Literal["occurrence", "job"] = "occurrence",
@@ -149,6 +158,7 @@ def effect(
     *,
     name: str | None = None,
     key: Key = None,
+    varies: Names = (),
     in_doubt: InDoubt = "raise",
     approval: Needed = False,
     scope: Literal["occurrence", "job"] = "occurrence",
@@ -159,7 +169,8 @@ def effect(
     Make one request in each effect. The function's name and its arguments identify a call within its occurrence.
     ``key`` stands for the arguments. It is the name of a parameter, several names, or a function that takes the
     arguments. ``name`` keeps the identity when you rename the function. If a later attempt starts a new effect without
-    having reached the earlier ones, the occurrence is held for review.
+    having reached the earlier ones, the occurrence is held for review. So it is if a call has other inputs than its
+    stored outcome. ``varies`` names the inputs that may differ, as for a `step`.
 
     Viewers of the cluster can read a ``key``. Without one, ``self`` counts by its fields in a dataclass or a pydantic
     model, and otherwise by its class. Put a decorator that supplies arguments outside this one.
@@ -193,11 +204,9 @@ def effect(
 
     # `function` is None if the decorator is written with options. A static or class method must be unwrapped first.
     if function is None or isinstance(function, staticmethod | classmethod):
-        decorate = functools.partial(
-            effect, name=name, key=key, in_doubt=in_doubt, approval=approval, scope=scope, one_write=one_write
-        )
-        return _decorate_indirectly(function, decorate)
-    declared = Definition(function, "effect", name, key)
+        decorate = functools.partial(effect, name=name, key=key, varies=varies, in_doubt=in_doubt, approval=approval)
+        return _decorate_indirectly(function, functools.partial(decorate, scope=scope, one_write=one_write))
+    declared = Definition(function, "effect", name, key, varies)
     owner_loss = owner_loss_of(in_doubt)
 
     # Read the function's annotations at its first call, because they may name classes that are defined later.
@@ -227,6 +236,7 @@ def effect(
         call.key_for = (lambda other: run.key(f"{other}/{which}")) if definition.has_key else None
         call.arguments = definition.digest_arguments(args, kwargs)
         call.site = site
+        call.inputs = _read_inputs(run, definition, identity)
         call.has_job_scope = scope == "job"
         if (call.name, identity.digest) in run.mutated:
             raise _changed_arguments(run, call, "an earlier call has changed them to these, so it may be the same call")
@@ -244,7 +254,6 @@ def effect(
         bound = bind(ids.marking(function), args, kwargs)
         this_effect = Effect(run, call, identity.caller, options, bound, lookup, request if may_have_decision else None)
         this_effect.arguments = functools.partial(function, *args, **kwargs)
-        this_effect.digest_loaded_arguments = lambda: definition.digest_arguments(args, kwargs, may_load=True)
         try:
             return ids.resolve(await this_effect.run(driver, check_arguments_unchanged))
         finally:
@@ -321,6 +330,14 @@ def _identify(run: RunState, definition: Definition, args: tuple[Any, ...], kwar
         raise run.reject(errors.UnsupportedType(message, facts={"field": "key"})) from None
 
 
+def _read_inputs(run: RunState, definition: Definition, identity: Identity) -> Inputs | None:
+    captured = list_captured(definition.function) if definition.is_of_run else {}
+    if not (captured or definition.has_key or definition.varies) and identity.instance is None:
+        return None
+    reducer = run.make_reducer()
+    return Inputs(reducer, definition.function, identity.instance, captured, identity.arguments, definition.varies)
+
+
 def _digest_now(
     run: RunState, definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any], before: Identity
 ) -> str:
@@ -328,7 +345,7 @@ def _digest_now(
     with suppress(Exception):
         if definition.has_expired_key(args, kwargs):
             return before.digest
-        return definition.identify(args, kwargs, run.conversations).digest
+        return definition.digest_identity(args, kwargs, run.conversations)
     return ""
 
 

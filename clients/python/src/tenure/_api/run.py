@@ -187,12 +187,15 @@ class Run:
         """The idempotency key of this occurrence. It is the same in every attempt and in a backfill of the due time.
 
         The key is unique across tenants and clusters, and is safe to use in HTTP headers and file names.
+
+        Inside an effect with ``scope="job"`` that another occurrence may already have done, it is that occurrence's
+        key, so that the receiver recognizes the repeat.
         """
-        return self._message.idempotency_key
+        return self._state.durable.first_occurrence or self._message.idempotency_key
 
     def key(self, suffix: str) -> str:
         """Return an idempotency key for one of several effects of this occurrence. See `idempotency_key`."""
-        return self._state.key(suffix)
+        return self.idempotency_key + self._state.key(suffix).removeprefix(self._message.idempotency_key)
 
     @property
     def traceparent(self) -> str:

@@ -4,7 +4,7 @@ A *verdict* is the answer to a request for approval. Its *subject* is the effect
 
 Rules (requirement 18 of docs/reference/protocol.md)
   * A verdict is about one effect with exactly the arguments of its request, which shows their credentials masked.
-    Every later attempt gets it. The public plain data of ``self`` counts as an argument.
+    Every later attempt gets it. Its other inputs (inputs.py) count as arguments.
   * A call without a verdict makes its run *wait*: no new effect starts, and the run's report files all requests,
     whatever the handler returns or raises.
   * A waiting call raises only once the run's other calls have finished, because the exception may cancel them.
@@ -124,6 +124,12 @@ class Approval:
         verdicts = self._state.decisions
         named, instance = self._arguments()
         self_data = plain_data(public_attributes(instance))
+        shown: dict[str, object] = {"self": self_data} if self_data else {}
+        # Captured variables and the fields of inner objects count like those of ``self``.
+        if self._call.inputs is not None:
+            further = self._call.inputs.describe_further([*named, *(f"self.{each}" for each in self_data)])
+            shown |= further
+            self_data = self_data | further
         key = digest([effect, named])
         if self_data:
             # Only the second part depends on the values of ``self``. `_check_self_is_stable` uses the first part to
@@ -138,8 +144,7 @@ class Approval:
             older_verdict = verdicts.get(released_action_key(effect, named, instance))
             if older_verdict is not None and not older_verdict.effect:  # Only older releases omit ``effect``.
                 verdict = older_verdict
-        shown = {"self": self_data, **named} if self_data else named
-        return _Subject(key, shown, verdict)
+        return _Subject(key, {**shown, **named}, verdict)
 
     def _check_self_is_stable(self, key: str) -> None:
         """Raise if people keep deciding this call, and each verdict is voided by new values of ``self``."""

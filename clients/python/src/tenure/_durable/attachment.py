@@ -13,6 +13,7 @@ from tenure._durable.facts import CHECKPOINT
 from tenure._durable.journal.locations import find_location
 from tenure._durable.state import RunState
 from tenure._inspection.identity.arguments import describe_arguments
+from tenure._inspection.long_lived import LongLived
 from tenure._jobs import views
 from tenure._jobs.active_run import ActiveRun, DurableCalls
 from tenure._session.records.records import Admission
@@ -43,11 +44,19 @@ def attach(run: ActiveRun) -> RunState:
     return state
 
 
-def enter(run: ActiveRun) -> None:
+def enter(run: ActiveRun, handler: object) -> None:
     """Attach in the context in which the handler is about to start."""
     current_call.set(None)
-    attach(run).path.handler_thread = run.handler_thread
+    state = attach(run)
+    state.path.handler_thread = run.handler_thread
     find_location()
+    if run.started:  # Its plain handler has returned a coroutine.
+        return
+    state.long_lived = LongLived(handler)
+    # A replay searches before the handler can add objects. A first attempt rarely needs the search, and puts it off.
+    state.changes.find_reachable = state.long_lived.find
+    if run.message.may_have_steps or run.message.has_effects:
+        state.changes.older.update(state.long_lived.find())
 
 
 def current_run() -> RunState | None:
@@ -82,12 +91,23 @@ class _Attached(DurableCalls):
     def kept_error(self) -> str:
         return self._state.kept_error
 
+    @property
+    def first_occurrence(self) -> str:
+        call = current_call.get()
+        return (
+            ""
+            if call is None
+            else next((each.first_occurrence for each in call.with_parents() if each.first_occurrence), "")
+        )
+
     def note_checkpoint_loaded(self) -> None:
         self._state.facts.note_checkpoint_loaded()
 
     async def prepare_checkpoint(self, driver: Driver) -> None:
         # A handler may have caught the error of a stop, a hand-over or a wait for approval, and continued.
         self._state.check_not_stopped(Call("", "the checkpoint"))
+        if error := self._state.unfinished.find_error():
+            raise error
         if self._state.stopping.stopped_before:
             raise HandedOver("the checkpoint was not saved, because another replica continues the run")
         if self._state.has_raised_wait:

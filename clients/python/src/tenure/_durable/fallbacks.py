@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from tenure._durable.calls import Call, call_id
 from tenure._durable.facts import Facts, enclosing_ids, may_have_happened
 from tenure._durable.journal.entries import Entry, Outcome
-from tenure._durable.journal.handling import list_handled, list_handled_in_task
+from tenure._durable.journal.handling import list_handled
 from tenure._durable.journal.locations import TaskLocation
 
 __all__ = ["Fallbacks"]
@@ -45,9 +45,7 @@ class Fallbacks:
         self.calls: dict[Entry, _Seen] = {}
 
     def note_call(self, entry: Entry, call: Call, location: TaskLocation, started: int) -> None:
-        inherited = list(location.handled)
-        for task in filter(None, (*location.starters, location.owner)):
-            inherited += list_handled_in_task(task())
+        inherited = location.list_inherited()
         first_start = self._first_starts.setdefault(location.lineage[-1], started)
         # A task that was at work before an error is no fallback for it.
         handled = {each for each in self._find(inherited) if each.ended < first_start or each.task == location.task}

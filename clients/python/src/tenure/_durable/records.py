@@ -8,7 +8,9 @@ from contextlib import suppress
 
 from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
+from tenure._durable import decisions
 from tenure._durable.calls import Call
+from tenure._durable.decisions import Action
 from tenure._durable.facts import Question
 from tenure._durable.state import RunState
 from tenure._session.connection.session import FAIL, GET_RECORD
@@ -16,23 +18,35 @@ from tenure._session.records.late_outcomes import report_late, send_in_any_sessi
 from tenure._session.records.records import Admission, begin_record
 from tenure.v1 import dedup_pb2
 
-__all__ = ["hold_path", "hold_try", "report_never_started"]
+__all__ = ["check_inputs", "hold_path", "hold_try", "report_never_started"]
 
 
 async def hold_path(
-    run: RunState, driver: Driver, about: Call, why: str, question: Question = Question.PATH
+    run: RunState, driver: Driver, about: Call, why: str, question: Question = Question.PATH, tags: str = ""
 ) -> errors.RecordUnknown:
     """Hold the occurrence until a person has answered the question. Return the error for the handler."""
     is_first = run.path.claim_hold(why)
     run.stop_effects(why)
     if is_first:
         key = run.key(f"{question}-{run.token}")
-        admission = Admission(key, dedup_pb2.Placement(decorated=True, stands_for=about.key, whole_path=True), why)
+        placement = dedup_pb2.Placement(decorated=True, stands_for=about.key, whole_path=True, arguments=tags)
+        admission = Admission(key, placement, why)
         begin = functools.partial(begin_record, run.connection, key, name=about.name, detail=about.detail)
         await driver.io(run.connection.io_thread, lambda: begin(admission=admission))
     job = shlex.quote(f"{run.message.tenant}/{run.job}")
     message = f"{why}. `tenure job held {job}` shows how to settle that"
     return run.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN"))
+
+
+async def check_inputs(
+    run: RunState, driver: Driver, call: Call, other: list[str], *, can_run_again: bool = False
+) -> str:
+    """Hold the occurrence for the inputs in ``other``. Return why the call has to run again instead, or ""."""
+    decision = decisions.decide_inputs(run.facts, call, other, can_run_again=can_run_again)
+    if decision.action is Action.HOLD:
+        tags = ".".join(map(run.facts.tag_of, decision.inputs))
+        raise await hold_path(run, driver, call, decision.why, Question.INPUTS, tags)
+    return decision.why
 
 
 async def hold_try(run: RunState, record: dedup_pb2.Record, why: str) -> None:

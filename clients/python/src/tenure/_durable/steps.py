@@ -32,6 +32,7 @@ from tenure._durable.decisions import Action
 from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
 from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.polls import is_pending_poll
+from tenure._durable.records import check_inputs
 from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.state import RunState
 from tenure._inspection.changes.stored import detach
@@ -121,15 +122,15 @@ class Step:
             else:
                 step = await driver.io(state.connection.io_thread, self._load)
         self.saved_ms = step.saved_ms
-        value, lost_changes = await self._decode(driver, step)
-        is_usable = value is not MISSING and not lost_changes
+        value, why_repeated = await self._decode(driver, step)
+        is_usable = value is not MISSING and not why_repeated
         decision = decisions.decide_step(was_saved=bool(step.saved_ms), is_usable=is_usable)
         if decision.action is Action.REPLAY:
             self._note_replayed(step, value)
             return value
         # An earlier attempt may already have run the step again, and stored that result under a further key.
-        if lost_changes:
-            repeated = await self._load_repeat(driver, step.saved_ms, lost_changes)
+        if why_repeated:
+            repeated = await self._load_repeat(driver, step.saved_ms, why_repeated)
             if repeated is not MISSING:
                 return repeated
         if decision.is_loss:
@@ -138,7 +139,7 @@ class Step:
         return MISSING
 
     async def _decode(self, driver: Driver, step: job_pb2.GetStepResponse) -> tuple[Any, str]:
-        """Return the result or MISSING, and a description of the changes to a loop's state that are lost, if any."""
+        """Return the result or MISSING, and the reason why this call cannot use that result, if any."""
         if not step.HasField("result"):
             return MISSING, ""
         try:
@@ -152,10 +153,16 @@ class Step:
             return MISSING, ""
         if self.journaled is None:
             return value, ""
-        return value, await self.journaled.changes.load(driver, changes)
+        other = self.journaled.changes.list_other_inputs(changes)
+        # The later turns of a loop would still replay their answers to the old result.
+        is_in_loop = self._call.loop.stand_in is not None
+        if why := await check_inputs(self._state, driver, self._call, other, can_run_again=not is_in_loop):
+            return value, f"because {why}"
+        lost = await self.journaled.changes.load(driver, changes)
+        return value, lost and f"to repeat what it has changed in {lost}"
 
     async def _load_repeat(self, driver: Driver, lost_ms: int, why: str) -> Any:
-        """Move on to the step's next key, because the changes under the present one are lost.
+        """Move on to the step's next key, because the result under the present one has other inputs or lost changes.
 
         Return the result that an earlier repeat has stored under the new key, or MISSING.
         """
@@ -166,8 +173,8 @@ class Step:
         self.journaled.changes.store_as(self._stored_as)
         self.journaled.changes.forget()
         value = await self.load(driver)
-        if value is MISSING:
-            log.warning("step %r runs again, to repeat what it has changed in %s", self._call.name, why)
+        if value is MISSING and not self.saved_ms:
+            log.warning("step %r runs again, %s", self._call.name, why)
         return value
 
     def _note_replayed(self, step: job_pb2.GetStepResponse, value: object) -> None:

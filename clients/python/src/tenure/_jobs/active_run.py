@@ -66,6 +66,11 @@ class DurableCalls:
         """The explanation for a failed call that its fallback keeps from being tried again, or ""."""
         return ""
 
+    @property
+    def first_occurrence(self) -> str:
+        """The idempotency key of the occurrence from which the enclosing effect was taken over, or ""."""
+        return ""
+
     def note_checkpoint_loaded(self) -> None: ...
 
     async def prepare_checkpoint(self, driver: Driver) -> None:

@@ -282,7 +282,7 @@ class _Case:
                 raise
             return await_and_record(value) if inspect.isawaitable(value) else value
 
-        return coroutine if is_async(handler) else call_and_record
+        return functools.wraps(handler, updated=())(coroutine if is_async(handler) else call_and_record)
 
     # ---- methods for the I/O thread ----------------------------------------------------------------------------
 

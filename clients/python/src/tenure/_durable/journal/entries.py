@@ -21,9 +21,7 @@ class Owed(IntEnum):
     # The call ran beside an uncaught error, in another task. The retried task does not wait for it.
     BESIDE = 1
     # The call followed a caught error. No new effect waits for it, but a success does.
-    CALL = 2
-    # Also, its arguments were those of its record just before the release.
-    ARGUMENTS = 3
+    CALL = 3
 
 
 @dataclass(eq=False, slots=True)

@@ -112,6 +112,6 @@ def _decode(data: bytes) -> Page:
     for stored in fields["entries"]:
         entry = Entry(**{name: value for name, value in stored.items() if name in _DEFAULTS})
         entry.outcome = Outcome(entry.outcome)
-        entry.owed = Owed(entry.owed)
+        entry.owed = Owed.CALL if entry.owed > Owed.BESIDE else Owed(entry.owed)  # Older clients also wrote 2.
         page.entries.append(entry)
     return page

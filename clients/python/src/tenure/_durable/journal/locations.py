@@ -21,7 +21,7 @@ from weakref import ref
 
 from tenure._base.runtime.host_process.inspection import task_arguments
 from tenure._durable.calls import call_id
-from tenure._durable.journal.handling import list_handled
+from tenure._durable.journal.handling import list_handled, list_handled_in_task
 from tenure._inspection.identity.arguments import name_mapped_row, stored_fields
 from tenure._jobs.origins import Origin, current_location
 from tenure._jobs.proxies import is_proxy
@@ -61,6 +61,13 @@ class TaskLocation:
         while each is not None:
             yield each
             each = each.before
+
+    def list_inherited(self) -> list[object]:
+        """Return the errors that were or are being handled where this task was started."""
+        inherited = list(self.handled)
+        for task in filter(None, (*self.starters, self.owner)):
+            inherited += list_handled_in_task(task())
+        return inherited
 
     def advance(self, place: str, *, is_retry: bool = False) -> TaskLocation:
         """Return the location of the same task after one more call."""

@@ -73,12 +73,13 @@ def decide_ending(attempt: AttemptFacts[Call], failure: FailureFacts[Call] | Non
         ending = Ending({}, counts=not attempt.needs_trial_replay)
     elif attempt.outdated:
         # Rule "Settled error": those that an operator has settled or retried are released alone, at no cost.
-        ending = Ending({Owed.ARGUMENTS: attempt.outdated}, counts=False)
+        ending = Ending({Owed.CALL: attempt.outdated}, counts=False)
     else:
         ending = _decide_failure(attempt, failure)
     # Rule "Inside a doubt": the errors inside an effect in doubt are released, or its next try would fail alike.
     if not _has_progressed(attempt):
-        ending.releases[Owed.CALL] = attempt.inside_doubts.difference(*ending.releases.values())
+        inside_doubts = attempt.inside_doubts.difference(*ending.releases.values())
+        ending.releases[Owed.CALL] = inside_doubts.union(ending.releases.get(Owed.CALL, ()))
     return ending
 
 
@@ -116,7 +117,7 @@ def _decide_failure(attempt: AttemptFacts[Call], failure: FailureFacts[Call]) ->
         is_free = retries_replayed or (is_partly_retried and not failure.is_deferral)
     # Rule "Uncaught error": it is released, or the occurrence could never recover. The calls after it have only run
     # beside it, whereas those after a caught error may depend on that.
-    releases = {Owed.BESIDE: failure.uncaught & failure.failed, Owed.ARGUMENTS: released}
+    releases = {Owed.BESIDE: failure.uncaught & failure.failed, Owed.CALL: released}
     asks = bool(kept) and attempt.is_retried_by_operator and not (failure.is_deferral or is_free)
     return Ending(releases, not is_free, kept, asks)
 

@@ -11,6 +11,7 @@ from tenure._base.runtime.drivers import Driver
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
 from tenure._durable.decisions import Action
+from tenure._durable.explanations import advise_varies
 from tenure._durable.facts import Question, enclosing_ids
 from tenure._durable.records import hold_path
 from tenure._durable.restoring.call_arguments import ARGUMENTS, list_omitted_arguments
@@ -89,7 +90,9 @@ class OmittedChanges:
         return [self._describe(change, edit, HIDDEN) for change, edit in edits if edit.operation == "omit"]
 
     def _list_arguments(self, edits: list[Edit], *, skips_present: bool) -> list[Omission]:
-        return list_omitted_arguments(self._arguments, edits, is_effect=not self._is_step, skips_present=skips_present)
+        found = list_omitted_arguments(self._arguments, edits, is_effect=not self._is_step, skips_present=skips_present)
+        inputs = self._call.inputs
+        return [each for each in found if inputs is None or not inputs.varies(each.name)]
 
     def name_changed(self, changes: list[StoredChange]) -> str:
         return name_fields(self._describe(change, edit, UNSTORED) for change, edit in self._list_edits(changes))
@@ -132,6 +135,12 @@ class OmittedChanges:
 
     def add(self, change: StoredChange, edit: Edit, remedy: str, why: str = "") -> None:
         self._omissions.append(self._describe(change, edit, remedy, why))
+
+    def add_lost(self, names: list[str]) -> None:
+        """Add the inputs that the call has changed, and that have their old values."""
+        if names:
+            remedy = f"Return that data, and assign it outside the call. If no work needs it, {advise_varies(names)}"
+            self._omissions += (Omission(each, None, (), remedy) for each in names)
 
     def add_all(self, changes: list[StoredChange], remedy: str) -> None:
         for change, edit in self._list_edits(changes):

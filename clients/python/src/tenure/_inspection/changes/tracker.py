@@ -192,7 +192,7 @@ class Tracker:
         self.lock = threading.RLock()
         self.identity = object()
         self.handles = Handles()
-        self.older: dict[int, object] = {}  # see sharing.py
+        self.older: dict[int, object] = {}  # see long_lived.py
         self.find_reachable: Callable[[], dict[int, object]] = dict  # stands in for ``older`` in a first attempt
         self.loaded: dict[str, Any] = {}  # the stored changes of other calls, by their keys (overlaps.py)
         self._nodes: dict[int, _Node] = {}  # by the ids of their objects

@@ -45,7 +45,6 @@ from tenure._models.loops.identity import digest_texts
 from tenure._models.loops.numbering import Numbering, Seat
 from tenure._models.loops.prompts import Prompt
 from tenure._models.loops.shared_data import identify_data, remember_data
-from tenure._models.loops.sharing import predates
 from tenure._models.loops.tools import Kind, ToolCall, find_stop, tool_key
 from tenure._session.records.records import begin_record
 from tenure.v1 import job_pb2
@@ -137,7 +136,7 @@ class Loop:
 
     def predates(self, value: object) -> bool:
         """Return whether an object is known to have existed before this attempt."""
-        return predates(self._run, value)
+        return id(value) in self._run.changes.older
 
     def _with_roots(self, state: Mapping[str, object] | None, *, is_counter: bool = False) -> tuple[Root, ...]:
         """Return the loop's roots, plus a new root for each object in ``state`` that is not among them."""
@@ -460,7 +459,7 @@ class Loop:
         self._adopt_seat(seat)
         if not has_key and seat.has_changed(prompt):
             run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, self._agent, "", self._call.key)
-            # Another date stays a notice, because any retry can pass midnight. Other input can name another customer.
+            # Today's date stays a notice, because any retry can pass midnight. Other input can name another customer.
             if seat.has_other_input(prompt) and not self._numbering.is_confirmed(seat):
                 await self._hold_for_prompt(driver, seat)
         return seat

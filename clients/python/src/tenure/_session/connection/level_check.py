@@ -18,11 +18,20 @@ import grpc
 import grpc.aio
 
 from tenure._base import errors
-from tenure.v1 import cluster_pb2, cluster_pb2_grpc, session_pb2, session_pb2_grpc
+from tenure.v1 import cluster_pb2, cluster_pb2_grpc, job_pb2, session_pb2, session_pb2_grpc
 
-__all__ = ["LEVEL_NEEDED", "ChannelCheck", "check_attached", "check_status", "is_too_old", "too_old_error"]
+__all__ = [
+    "LEVEL_NEEDED",
+    "ChannelCheck",
+    "check_attached",
+    "check_status",
+    "is_too_old",
+    "keeps_inputs",
+    "too_old_error",
+]
 
 LEVEL_NEEDED = 9
+LEVEL_OF_INPUTS = 10
 REASON = "NOT_ENABLED_YET"
 CALL_TIMEOUT_S = 10.0
 # A call that is not retried has no time of its own to wait for the check.
@@ -81,3 +90,8 @@ class ChannelCheck:
                     self._has_passed = True
         except TimeoutError:
             raise errors.Unavailable("the sidecar did not report its status in time", reason="NO_ANSWER") from None
+
+
+def keeps_inputs(run: job_pb2.Run) -> bool:
+    """Return whether a run's cluster stores `Placement.inputs`. A sidecar before 0.10.0 rejects that field."""
+    return run.feature_level >= LEVEL_OF_INPUTS

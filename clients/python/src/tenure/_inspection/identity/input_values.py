@@ -1,0 +1,162 @@
+"""Reduces one input of a call to JSON data that is equal in every attempt at the same work.
+
+Rules
+  * A plain argument is *exact*. Inside an object or a captured variable, credentials are left out, and a large
+    collection counts by its size and a sample.
+  * A database row counts by its primary key, because its other columns may have expired.
+  * A library's object that is no plain data, such as a client, does not count. Nor does a loop's state, which a replay
+    restores. Nothing is loaded.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from enum import Enum
+from types import BuiltinMethodType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any
+
+from tenure._base.credentials import is_credential, mask_text, name_of_pair
+from tenure._inspection.changes.objects import is_secret
+from tenure._inspection.databases.lazy_values import name_row
+from tenure._inspection.identity.arguments import digest, exactly, fields_of
+from tenure._inspection.identity.instances import public_attributes
+from tenure._inspection.identity.tool_contexts import data_of, is_context
+from tenure._inspection.long_lived import LongLived
+from tenure._jobs.proxies import is_proxy
+
+__all__ = ["IGNORED", "Reducer"]
+
+IGNORED = object()
+DEPTH_MAX = 6
+ITEMS_MAX = 200  # of one input
+SAMPLED_MAX = 20
+CLOCK_MARGIN_S = 1.0
+_NOW = "$now"
+_COLLECTIONS = (Mapping, list, tuple, deque, set, frozenset)
+_UNREADABLE = (TypeError, ValueError, RecursionError)
+
+
+class Reducer:
+    """``age_s`` is the attempt's age. ``is_restored`` recognizes the objects of a loop's state."""
+
+    def __init__(self, age_s: float, long_lived: LongLived, is_restored: Callable[[object], bool]) -> None:
+        self._since = time.time() - age_s - CLOCK_MARGIN_S
+        self.long_lived = long_lived
+        self._is_restored = is_restored
+        self._left = 0
+        self._hides_clocks = False
+        self.has_clock = False  # True if the last value has a time that this attempt may have read from a clock
+        self.is_plain = True  # False if it has a row or any object whose data is not exact
+
+    def reduce(self, value: object, *, is_exact: bool, hides_clocks: bool = False) -> object:
+        """Return JSON data, or IGNORED."""
+        self._left = ITEMS_MAX
+        self._hides_clocks = hides_clocks
+        self.has_clock = False
+        self.is_plain = True
+        return self._reduce(value, DEPTH_MAX, is_exact)
+
+    def list_fields(self, value: object, *, is_exact: bool, is_self: bool = False) -> dict[str, Any] | None:
+        """Return the fields of an object that count, or None for any other value."""
+        cls = type(value)
+        if cls.__module__ == "builtins" or is_proxy(value) or name_row(value) or self._is_restored(value):
+            return None
+        if is_context(value):
+            return {"data": data_of(value)}
+        fields = fields_of(value)
+        is_own = is_self or cls is SimpleNamespace or self.long_lived.is_own(str(cls.__module__))
+        if not is_own and (fields is None or not _can_digest(value)):
+            return None
+        if fields is not None and is_exact:
+            return fields
+        is_value = issubclass(cls, (*_COLLECTIONS, Enum, str, int, float, type)) and not is_self
+        if is_value or str(cls.__module__).startswith("tenure."):
+            return None
+        return {name: each for name, each in public_attributes(value).items() if not is_secret(name, each)}
+
+    def _reduce(self, value: Any, depth: int, is_exact: bool) -> object:
+        cls = type(value)
+        if value is None or cls is bool:
+            return value
+        if cls in (str, int, float) or issubclass(cls, datetime):
+            if self._is_clock(value):
+                self.has_clock = True
+                if self._hides_clocks:
+                    return _NOW
+            if cls is str:
+                return value if is_exact else mask_text(value)
+            if cls is int:
+                return value
+        if is_proxy(value) or self._is_restored(value):
+            self.is_plain = False
+            return IGNORED
+        if row := name_row(value):
+            self.is_plain = False
+            return row
+        if depth and issubclass(cls, _COLLECTIONS):
+            return self._reduce_collection(value, depth - 1, is_exact)
+        if depth and (fields := self.list_fields(value, is_exact=is_exact)) is not None:
+            is_data = fields_of(value) is not None
+            self.is_plain &= is_data
+            return self._reduce_collection(fields, depth - 1, is_exact and is_data)
+        if cls in (MethodType, BuiltinMethodType) and not isinstance(value.__self__, ModuleType):
+            self.is_plain = False
+            return self._reduce(value.__self__, depth - 1, is_exact=False) if depth else IGNORED
+        if (is_exact or cls is not FunctionType) and _can_digest(value):
+            return (
+                {"$digest": digest(value)} if isinstance(value, (bytes, bytearray, *_COLLECTIONS)) else exactly(value)
+            )
+        self.is_plain = False
+        return IGNORED
+
+    def _reduce_collection(self, value: Any, depth: int, is_exact: bool) -> object:
+        is_mapping = isinstance(value, Mapping)
+        is_set = isinstance(value, set | frozenset)
+        if not is_exact and is_credential(name_of_pair(value)):
+            return IGNORED
+        items = value.items() if is_mapping else enumerate(value)
+        self._left -= len(value)
+        if self._left < 0:
+            if is_exact:
+                with suppress(*_UNREADABLE):
+                    return {"$digest": digest(value, may_load=False)}
+            self.is_plain = False
+            # A set has another order in every process.
+            items = itertools.islice(items, 0 if is_set else SAMPLED_MAX)
+            depth = min(depth, 1)
+        parts = {}
+        for key, each in list(items):
+            part = IGNORED if not is_exact and is_secret(key, each) else self._reduce(each, depth, is_exact)
+            if part is not IGNORED:
+                parts[key if type(key) is str or not is_mapping else digest(key)] = part
+        reduced = parts if is_mapping else sorted(parts.values(), key=repr) if is_set else list(parts.values())
+        return reduced if self._left >= 0 else {"$size": len(value), "$sample": reduced}
+
+    def _is_clock(self, value: Any) -> bool:
+        """Return whether a value is a time of this attempt: a datetime, its ISO text, or seconds or milliseconds."""
+        now = time.time()
+        if type(value) is str:
+            if not (len(value) in range(19, 36) and value[4] == "-" and value[13] == ":"):
+                return False
+            with suppress(ValueError):
+                return self._is_clock(datetime.fromisoformat(value))
+            return False
+        if isinstance(value, datetime):
+            is_near = abs(value.year - time.gmtime(now).tm_year) <= 1
+            stamps = [value.timestamp(), value.replace(tzinfo=value.tzinfo or UTC).timestamp()] if is_near else []
+            return any(self._since <= each <= now for each in stamps)
+        # An amount may happen to be the machine's uptime, but then has fewer digits.
+        if type(value) is float and 0 <= time.monotonic() - value <= now - self._since and round(value, 4) != value:
+            return True
+        return bool(self._since <= value <= now or self._since * 1000 <= value <= now * 1000)
+
+
+def _can_digest(value: object) -> bool:
+    with suppress(*_UNREADABLE):
+        return bool(digest(value, may_load=False))
+    return False

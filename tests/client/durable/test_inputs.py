@@ -1,0 +1,378 @@
+"""A stored outcome answers only a call with the same inputs, and a change outside the result is restored or held."""
+
+import dataclasses
+import datetime
+import functools
+import os
+import time
+import types
+import uuid
+
+import pydantic
+import pytest
+import tenure
+import tenure.testing
+
+from tests.client.durable.support import approve_all, asked, fail_first, retry, run_in_memory, wait_for_successes
+from tests.support.waiting import eventually
+
+
+def play(style, handler, **given):
+    return run_in_memory(style, handler, **{"attempts": 2} | given)
+
+
+class Person:
+    def __init__(self, name):
+        self.name = name
+
+
+class Model(pydantic.BaseModel):
+    name: str
+
+
+@dataclasses.dataclass
+class Data:
+    name: str
+
+
+HOLDERS = {
+    "text": str,
+    "object": Person,
+    "inner object": lambda name: Person(Person(Person(Person(name)))),
+    "namespace": lambda name: types.SimpleNamespace(name=name),
+    "dataclass": Data,
+    "model": lambda name: Model(name=name),
+    "dict": lambda name: {"customer": name},
+    "objects in a list": lambda name: [Person(name)],
+    "set": lambda name: {name, "x"},
+    "large list": lambda name: [name, *range(10_000)],
+    "bytes": str.encode,
+    "id": lambda name: uuid.uuid5(uuid.NAMESPACE_DNS, name),
+}
+
+
+def carry(how, decorator, work, value):
+    """Return a call of ``work`` that has ``value`` as one kind of input, and the same identity for every value."""
+    if how == "self":
+
+        class Drafter(Person):
+            def draft(self):
+                return work(self.name)
+
+        return functools.partial(decorator(Drafter.draft), Drafter(value))
+    if how == "key":
+
+        def draft(customer):
+            return work(customer)
+
+        return functools.partial(decorator(draft, key=lambda customer: 1), value)
+    if how == "default":
+        return decorator(lambda customer=value: work(customer), name="x")
+    if how == "inner function":
+
+        def read():
+            return value
+
+        return decorator(lambda: work(read()), name="x")
+    return decorator(lambda: work(value), name="x")
+
+
+WAYS = ["self", "key", "closure", "default", "inner function"]
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("how", WAYS)
+def test_step_runs_again_for_another_customer(style, how, holder):
+    drafted = []
+
+    async def handler(run):
+        name = "ann" if run.attempt < 3 else "bob"
+        statement = await carry(how, style.step, lambda _: drafted.append(0) or len(drafted), HOLDERS[holder](name))()
+        if run.attempt < 4:
+            raise ValueError("later")
+        return statement
+
+    assert play(style, handler, attempts=4).json() == 2
+    assert len(drafted) == 2
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("how", WAYS)
+def test_effect_is_held_for_another_customer(style, how, holder):
+    charged = []
+
+    async def handler(run):
+        await carry(how, style.effect, lambda _: charged.append(0), HOLDERS[holder](names[run.attempt - 1]))()
+        fail_first(run)
+
+    names = ["ann", "ann"]
+    assert play(style, handler).state == "succeeded"
+    names = ["ann", "bob"]
+    assert (play(style, handler).state, len(charged)) == ("held", 2)
+
+
+@pytest.mark.parametrize("in_doubt", ["repeat", lambda *_: "found"], ids=["repeat", "lookup"])
+@pytest.mark.parametrize("how", WAYS)
+def test_crashed_try_is_not_continued_for_another_customer(style, how, in_doubt):
+    charged = []
+
+    async def handler(run):
+        effect = functools.partial(style.effect, in_doubt=in_doubt)
+        await carry(how, effect, charged.append, "ann" if run.attempt == 1 else "bob")()
+
+    assert play(style, handler, crash_in_effect=1).state == "held"
+    assert charged == ["ann"]
+
+
+def test_recorded_error_is_not_raised_for_another_customer(style):
+    @style.effect(key="order")
+    def charge(order, card):
+        raise tenure.NotDone(f"{card} was declined")
+
+    bill = style.effect(lambda order: None, name="bill")
+
+    async def handler(run):
+        try:
+            await charge(7, f"card {run.attempt}")
+        except tenure.NotDone:
+            await bill(7)
+        fail_first(run)
+
+    assert 'varies="card"' in play(style, handler).error
+
+
+@pytest.mark.parametrize(("varies", "state"), [((), "held"), ("text", "held"), (["text", "amount"], "succeeded")])
+def test_varies_excuses_only_what_it_names(style, varies, state):
+    refund = style.effect(lambda order, amount, text: amount, name="refund", key="order", varies=varies)
+
+    async def handler(run):
+        await refund(7, 20 * run.attempt, f"wording {run.attempt}")
+        fail_first(run)
+
+    ended = play(style, handler)
+    assert ended.state == state
+    assert varies != "text" or "refund (7) has a stored outcome for another value of amount," in ended.error
+
+
+@pytest.mark.parametrize("varies", ["txet", "order", 7, ["self", None]])
+def test_mistaken_varies_is_rejected(varies):
+    with pytest.raises(tenure.InvalidArgument, match="varies"):
+        tenure.effect(lambda order, text: None, name="send", key="order", varies=varies)
+    with pytest.raises(tenure.InvalidArgument, match="Pass a key="):
+        tenure.step(lambda text: None, name="draft", varies="text")
+
+
+def test_newly_passed_argument_is_held(style):
+    old = style.effect(lambda order: None, name="refund", key="order")
+    new = style.effect(lambda order, amount=None: None, name="refund", key="order")
+
+    async def handler(run):
+        await (old(7) if run.attempt == 1 else new(7, *passed))
+        fail_first(run)
+
+    passed = []
+    assert play(style, handler).state == "succeeded"
+    passed = [50]
+    assert play(style, handler).state == "held"
+
+
+CLOCKS = {
+    "datetime": datetime.datetime.now,
+    "aware": lambda: datetime.datetime.now(datetime.UTC),
+    "text": lambda: datetime.datetime.now(datetime.UTC).isoformat(),
+    "seconds": time.time,
+    "milliseconds": lambda: time.time_ns() // 1_000_000,
+    "monotonic": time.monotonic,
+    "inside": lambda: {"at": [time.time()], "to": "ann"},
+}
+
+
+@pytest.mark.parametrize("clock", CLOCKS)
+@pytest.mark.parametrize("how", ["self", "key", "closure"])
+def test_clock_value_may_differ(style, how, clock):
+    async def handler(run):
+        await carry(how, style.effect, lambda _: None, CLOCKS[clock]())()
+        fail_first(run)
+
+    assert play(style, handler).state == "succeeded"
+
+
+def test_moved_appointment_is_held(style):
+    remind = style.effect(lambda to, at: None, name="remind", key="to")
+
+    async def handler(run):
+        await remind("ann", datetime.datetime.now() + datetime.timedelta(hours=run.attempt))
+        fail_first(run)
+
+    assert play(style, handler).state == "held"
+
+
+@pytest.mark.parametrize(("how", "state"), [("self", "succeeded"), ("closure", "succeeded"), ("key", "held")])
+def test_credential_counts_only_as_an_argument(style, how, state):
+    async def handler(run):
+        await carry(how, style.effect, lambda _: None, {"user": "ann", "password": f"hunter{run.attempt}"})()
+        fail_first(run)
+
+    ended = play(style, handler)
+    assert (ended.state, "hunter" in ended.error) == (state, False)
+
+
+class Service:
+    def __init__(self):
+        self.worker = os.urandom(4).hex()
+        self.customer = self.last_run = None
+        self.runs = self.total = 0
+        self.is_connected = False
+
+    def select(self, customer):
+        self.customer = customer
+
+    def connect(self):
+        self.is_connected = True
+
+    @tenure.effect
+    def charge(self):
+        if not self.is_connected:
+            self.connect()
+        self.total += 100
+        return f"{self.customer} by {self.worker} in run {self.runs}"
+
+    def serve(self, run):
+        self.runs += 1
+        self.last_run = run.run_id
+        self.select(run.json()[run.attempt - 1])
+        self.charge()
+        self.__init__()  # The next attempt is in a new process.
+        fail_first(run)
+
+
+@pytest.mark.parametrize(("customers", "state"), [(["ann", "ann"], "succeeded"), (["ann", "bob"], "held")])
+def test_service_counts_only_by_switched_fields(customers, state):
+    assert tenure.testing.run(Service().serve, attempts=2, payload=customers).state == state
+
+
+def test_last_object_in_a_queue_is_no_service():
+    queue = [Service(), Service()]
+
+    def handler(run):
+        queue.pop(0).charge()
+        fail_first(run)
+
+    assert tenure.testing.run(handler, attempts=2).state == "held"
+
+
+@pytest.mark.parametrize("varies", [False, True])
+@pytest.mark.parametrize("where", ["self", "nonlocal", "list", "object"])
+@pytest.mark.parametrize("kind", ["step", "effect"])
+def test_total_is_never_reported_short(style, kind, where, varies):
+    name = {"self": "self.name", "nonlocal": "total", "list": "amounts", "object": "books"}[where]
+    decorate = functools.partial(getattr(style, kind), varies=name if varies else ())
+
+    async def handler(run):
+        total = 0
+        amounts = []
+        books = Person(0)
+
+        def in_self(self, item):
+            self.name += 100
+
+        def in_variable(item):
+            nonlocal total
+            total += 100
+
+        def in_object(item):
+            books.name += 100
+
+        functions = {"nonlocal": in_variable, "list": lambda item: amounts.append(100), "object": in_object}
+        add = functools.partial(decorate(in_self), books) if where == "self" else decorate(functions[where], name="add")
+        for item in range(3):
+            await add(item)
+            if item == 1:
+                fail_first(run)
+        return total + sum(amounts) + books.name
+
+    assert play(style, handler, attempt=2, attempts=3).json() == 300
+    ended = play(style, handler)
+    assert ended.state == ("succeeded" if varies else "held")
+    assert varies or name in ended.error
+
+
+@pytest.mark.process
+async def test_accepting_excuses_one_input_of_one_call(start, style):
+    bank = []
+    refund = style.effect(lambda order, amount, to: bank.append(amount) or amount, name="refund", key="order")
+
+    async def handler(run):
+        receipts = [await refund(order, amount, to) for order in (7, 8)]
+        if is_failing:
+            raise tenure.Permanent("later")
+        return receipts
+
+    amount, to, is_failing = 20, "ann", True
+    async with start(handler) as job:
+        await job.reaches("FAILED")
+        amount = 50
+        await retry(job)
+        for order in (7, 8):
+            assert f"refund ({order}) has a stored outcome for another value of amount" in (await job.doubt()).error
+            await job.settle(happened=True)
+        await job.reaches("FAILED")
+        to, is_failing = "bob", False
+        await retry(job)
+        for _ in (7, 8):
+            assert 'varies="to"' in (await job.doubt()).error
+            await job.settle(happened=True)
+        assert (await job.reaches("SUCCEEDED")).result == b"[20,20]"
+    assert bank == [20, 20]
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("amount", [20, 50])
+@pytest.mark.parametrize("first", ["completes", "times out"])
+async def test_later_occurrence_needs_the_same_inputs(start, style, first, amount):
+    keys = []
+
+    @style.effect(key="order", scope="job", in_doubt="repeat")
+    def refund(order, amount):
+        keys.append(runs[-1].key(f"refund-{order}"))
+        if first == "times out" and len(runs) == 1:
+            raise TimeoutError
+
+    async def handler(run):
+        runs.append(run)
+        await refund(7, amount if runs[1:] else 20)
+
+    runs = []
+    async with start(handler, attempts_max=1) as job:
+        await job.ended()
+        await job.client.trigger_job(job.name)
+        if amount == 20:
+            await wait_for_successes(job, 1 if first == "times out" else 2)
+        else:
+            (doubt,) = await wait_for_doubts(job)
+            assert 'varies="amount"' in doubt.error
+    assert keys == [runs[0].key("refund-7")] * (2 if (first, amount) == ("times out", 20) else 1)
+
+
+async def wait_for_doubts(job):
+    await eventually(lambda: job.client.effects_in_doubt(job.name), 60, "an occurrence is held")
+    return await job.client.effects_in_doubt(job.name)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("how", ["closure", "self"])
+async def test_changed_input_needs_another_approval(start, style, how):
+    refunded = []
+
+    async def handler(run):
+        effect = functools.partial(style.effect, approval=True)
+        await carry(how, effect, lambda order: refunded.append(order.name), Person(amount))()
+
+    amount = 20
+    async with start(handler) as job:
+        await asked(job)
+        amount = 9_000
+        assert "20" in str(await approve_all(job))
+        assert "9000" in str(await approve_all(job))
+        await job.reaches("SUCCEEDED")
+    assert refunded == [9_000]
