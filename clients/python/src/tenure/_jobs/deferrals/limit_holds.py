@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Sequence
 
 from tenure._base import errors
+from tenure._base.credentials import mask_error
 from tenure._base.durations import Seconds, milliseconds
 from tenure._base.text import shorten
 from tenure._jobs.deferrals.deferrals import find_hold
@@ -35,7 +36,7 @@ async def hold_limits(run: RunRight, deferrals: Sequence[Retry]) -> None:
         found = find_hold(deferral, run.message.limits)
         if found is not None:
             name, after = found
-            holds.setdefault(name, []).append((after, str(deferral)))
+            holds.setdefault(name, []).append((after, mask_error(str(deferral))))
     for name in sorted(holds):
         after, reason = max(holds[name])
         await try_hold(functools.partial(hold, run.connection, name), name, after, reason)

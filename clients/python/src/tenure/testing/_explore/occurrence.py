@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import copy
+import functools
 import inspect
 import itertools
 from collections.abc import Awaitable, Callable
@@ -22,11 +23,14 @@ from tenure._api.run import Run, SyncRun, current, state_of
 from tenure._base import errors
 from tenure._base.marks import HandedOver
 from tenure._base.runtime.django_connections import ConnectionScope, share_transactions
+from tenure._base.runtime.host_process import exits
+from tenure._base.runtime.host_process.waits import find_unread_error
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._durable.attachment import attach
 from tenure._durable.definitions import Caller
 from tenure._jobs.active_run import ActiveRun
-from tenure._jobs.leftovers import may_be_replayed
+from tenure._jobs.handler_errors import Retry
+from tenure._jobs.leftovers import CUT_OFF, may_be_replayed
 from tenure._jobs.reports import TRIAL_REPLAY, Reports
 from tenure._jobs.views import enter, make_asynchronous
 from tenure._jobs.waits import Wait
@@ -316,6 +320,7 @@ class Occurrence:
         wall_clock.ahead_s.set(day * wall_clock.BETWEEN_ATTEMPTS_S)
         SpawnTracker().enter()
         enter(view if is_async(self._job.handler) else SyncRun.of(view))
+        exits.guard_tasks(functools.partial(state_of(view).rejections.setdefault, ""))
 
     def _run_handler(self, run: ActiveRun) -> Future[Any]:
         """Return the handler's result or error. Raise a failed assertion, which ends the exploration."""
@@ -326,10 +331,10 @@ class Occurrence:
         except asyncio.CancelledError:
             outcome.cancel()
         except SystemExit as end:
-            if end.code:
-                outcome.set_exception(end)
-            else:
+            if exits.is_success(end):
                 outcome.set_result(None)
+            else:
+                outcome.set_exception(end)
         except (Exception, Crash, BaseExceptionGroup, errors.AwaitingApproval, HandedOver) as error:
             outcome.set_exception(error)
             if not self._scenario.crashed:
@@ -361,6 +366,18 @@ class Occurrence:
 
     def _finish_tasks(self, run: ActiveRun) -> None:
         """Wait for leftover tasks and their begun calls, as a worker does, and then cancel them."""
+        task = self._task
+        if task is not None and task.done() and not task.cancelled() and task.exception() is None:
+            working: set[asyncio.Task[Any]] = set()
+            until = self._loop.time() + run.remaining()
+            while run.activity.has_unfinished_work() and not run.stopping.is_unwinding:
+                if run.cancelled or self._loop.time() >= until:
+                    run.rejections.setdefault("", Retry(CUT_OFF))
+                    break
+                working |= asyncio.all_tasks(self._loop)
+                self._loop.run_until_complete(asyncio.sleep(1))
+            if (error := find_unread_error(working)) is not None:
+                run.rejections.setdefault("", error)
         leftover = asyncio.all_tasks(self._loop)
         if leftover and not run.stopping.is_unwinding:
             wait = Wait(run)
