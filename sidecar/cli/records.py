@@ -44,6 +44,7 @@ class Cause(StrEnum):
     LEFT_PATH = "left-path"
     IDENTICAL_CALL = "identical-call"
     UNRESTORED_STATE = "unrestored-state"
+    OTHER_INPUTS = "other-inputs"
 
 
 class ResolveAs(StrEnum):
@@ -203,9 +204,9 @@ async def resolve(
             metavar="OUTCOME",
             parser=OneOf(ResolveAs),
             help="The outcome: completed, failed, retry (it may run again), forget (frees the key), new-path (like "
-            "retry, and a changed handler need no longer reach its earlier effects; also accepts a merge or "
-            "unrestored state, for that call only) or stopped-before (like retry, "
-            "and after a restore, the remaining effects of its occurrence have not happened either).",
+            "retry, and a changed handler need no longer reach its earlier effects; also accepts a merge, "
+            "unrestored state or a stored outcome for other inputs, for that call only) or stopped-before (like "
+            "retry, and after a restore, the remaining effects of its occurrence have not happened either).",
         ),
     ] = None,
     attempt: Annotated[

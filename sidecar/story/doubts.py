@@ -104,6 +104,15 @@ _WITHOUT_CHANGE = Action(
         resolution=RESOLUTION_RETRY, new_path=True, reason="checked: the change is not needed"
     ),
 )
+_STORED_OUTCOME = Action(
+    name="stored_outcome",
+    label="Accept the stored outcome",
+    text="Accept the stored outcome if both are the same work. A finished call does NOT run with the new inputs. "
+    "One whose last try has an unknown outcome is looked up, or repeated WITH them under the same idempotency key.",
+    resolve_record=ResolveRecordRequest(
+        resolution=RESOLUTION_RETRY, new_path=True, reason="checked: it is the same work"
+    ),
+)
 _ADD_RESULT = Action(
     kind=story_pb2.NEXT_ACTION_ADD_RESULT,
     name="add_result",
@@ -184,6 +193,15 @@ _DOUBTS = {
         question="Can the handler continue without the change at {}?",
         notes=("No answer restores the change. If it is needed, give the occurrence up.",),
         answers=(_WITHOUT_CHANGE,),
+    ),
+    job_pb2.DOUBT_CAUSE_OTHER_INPUTS: _Doubt(
+        why="it has a stored outcome for other inputs",
+        heading="changed",
+        question="Is the stored outcome of {} right for its new inputs?",
+        notes=("If the new inputs are other work, give the occurrence up, and do that work by hand.",),
+        answers=(_STORED_OUTCOME,),
+        remark="For the job's author: name an input that may differ for the same work in varies=, and add one that "
+        "makes it other work to key=.",
     ),
 }
 

@@ -37,10 +37,21 @@ WORDS = {
         accepted="the loss of the change is accepted",
         advice=f"Continue only if the remaining work does not need that change. {_GIVE_UP}",
     ),
+    job_pb2.DOUBT_CAUSE_OTHER_INPUTS: Words(
+        why="a call has a stored outcome for other inputs",
+        until="accepts that outcome or gives it up",
+        accepted="the stored outcome is accepted",
+        advice=f"If the call is the same work as before, accept its stored outcome. {_GIVE_UP}",
+    ),
 }
-_CAUSES = {"merge": job_pb2.DOUBT_CAUSE_IDENTICAL_CALL, "state": job_pb2.DOUBT_CAUSE_UNRESTORED_STATE}
+_CAUSES = {
+    "merge": job_pb2.DOUBT_CAUSE_IDENTICAL_CALL,
+    "state": job_pb2.DOUBT_CAUSE_UNRESTORED_STATE,
+    "inputs-state": job_pb2.DOUBT_CAUSE_OTHER_INPUTS,
+}
 OF_ONE_CALL = frozenset(_CAUSES.values())
-_CALL_KEY = re.compile(r"-(merge|state)-(\d+)\Z")
+# A hold for other inputs also ends like one for state, so that release 0.9.0 takes it for a hold of one call.
+_CALL_KEY = re.compile(r"-(merge|state|inputs-state)-(\d+)\Z")
 _ACCEPTANCES = ("answered_new_path", "answered_new_work", "answered_same_work")
 
 
@@ -61,7 +72,7 @@ def rename_answers(occurrence: job_pb2.Occurrence) -> list[job_pb2.OccurrenceSte
     kinds = {}
     for entry in occurrence.progress.entries:
         if entry.whole_path and (found := _CALL_KEY.search(entry.key)):
-            kinds[attempts.get(f"r{found[2]}"), entry.name] = found[1]
+            kinds[attempts.get(f"r{found[2]}"), entry.name] = found[1].removesuffix("-state")
     steps = list(job_pb2.Occurrence(steps=occurrence.steps).steps)
     for step in steps:
         if step.what in _ACCEPTANCES and (kind := kinds.get((step.attempt, step.cause))):

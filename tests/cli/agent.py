@@ -75,7 +75,8 @@ class Agent:
 
     async def hold(self, run: job_pb2.Run, kind: str, name: str, why: str) -> str:
         """Hold the path or one call, at a call that has no record. Return the hold's key."""
-        key = f"{run.idempotency_key}-{kind}-{run.token}"
+        ending = "inputs-state" if kind == "inputs" else kind
+        key = f"{run.idempotency_key}-{ending}-{run.token}"
         owner: dict[str, Any] = {"tenant": self.tenant, "session_id": self.session, "key": key}
         placement = dedup_pb2.Placement(stands_for="a-step", whole_path=True)
         await self.dedup.BeginRecord(dedup_pb2.BeginRecordRequest(**owner, name=name, placement=placement), timeout=10)

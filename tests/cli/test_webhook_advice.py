@@ -139,10 +139,14 @@ async def test_retirement_forgets_the_election(chat, monkeypatch):
     assert not (await get_lease(chat.cluster.stubs(), "mail.poller")).HasField("election")
 
 
-async def test_hold_of_one_call_is_no_doubt_and_no_path(chat):
+@pytest.mark.parametrize(
+    ("kind", "warning", "label"),
+    [("state", "WITHOUT", "Continue without the change"), ("inputs", "does NOT run", "Accept the stored outcome")],
+)
+async def test_hold_of_one_call_is_no_doubt_and_no_path(chat, kind, warning, label):
     run = await chat.start()
-    await chat.worker.hold(run, "state", "book", "book has changed deps.token")
+    await chat.worker.hold(run, kind, "book", "book has changed deps.token")
     await chat.worker.fail(run, "book has changed deps.token", retryable=True)
-    assert "WITHOUT" in await chat.run(await chat.find("explain"))
+    assert warning in await chat.run(await chat.find("explain"))
     text = "\n".join(chat.messages)
-    assert "Continue without the change / Give up" in text and not re.search("doubt|path", text), text
+    assert f"{label} / Give up" in text and not re.search("doubt|path", text), text

@@ -29,7 +29,12 @@ async def test_quiet_line_leads_to_the_occurrence(cluster, browser, server, toke
 
 
 @pytest.mark.parametrize(
-    ("kind", "label"), [("merge", "Merge the calls into one"), ("state", "Continue without the change")]
+    ("kind", "label"),
+    [
+        ("merge", "Merge the calls into one"),
+        ("state", "Continue without the change"),
+        ("inputs", "Accept the stored outcome"),
+    ],
 )
 async def test_hold_of_one_call_shows_its_text_beside_each_answer(cluster, browser, server, visit, kind, label):
     await apply(cluster.stubs(), definition("work"))

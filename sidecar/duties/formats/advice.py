@@ -75,7 +75,7 @@ def describe_advice(rows: Iterable[Notification]) -> str:
 def is_call_held(row: Notification) -> bool:
     """Return whether a notification is about a hold of one call. The core stores that like an effect in doubt."""
     (diagnosis,) = _read([row], "diagnosis")
-    return bool(diagnosis) and diagnosis.get("cause") in ("identical_call", "unrestored_state")
+    return bool(diagnosis) and diagnosis.get("cause") in ("identical_call", "unrestored_state", "other_inputs")
 
 
 def _settle_command(rows: Iterable[Notification]) -> str:

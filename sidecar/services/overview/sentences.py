@@ -26,6 +26,7 @@ DOUBTS = {
     job_pb2.DOUBT_CAUSE_LEFT_PATH: "the handler has left its recorded path",
     job_pb2.DOUBT_CAUSE_IDENTICAL_CALL: "{} was called twice with identical arguments",
     job_pb2.DOUBT_CAUSE_UNRESTORED_STATE: "the replay of {} lacks a change",
+    job_pb2.DOUBT_CAUSE_OTHER_INPUTS: "{} has a stored outcome for other inputs",
 }
 
 

@@ -38,6 +38,7 @@ CASES = {
     "left_path": ("has left its recorded path", "--as new-path", "DOUBT_CAUSE_LEFT_PATH"),
     "identical_call": ("pay was called twice", "Merge the calls into one", "DOUBT_CAUSE_IDENTICAL_CALL"),
     "unrestored_state": ("the replay of pay lacks a change", "2 effects selected", "DOUBT_CAUSE_UNRESTORED_STATE"),
+    "other_inputs": ("pay has a stored outcome for other inputs", "does NOT run", "DOUBT_CAUSE_OTHER_INPUTS"),
     "changed_call": ("email may repeat an earlier call", "email (new)", "DOUBT_CAUSE_CHANGED_CALL"),
     "held": ("held for review: its replica was lost", "to=ann", ""),
     "failed": ("1 occurrence of mail failed (no route).", "no route", "JOB_CAUSE_FAILED ATTENTION_KIND_FAILED"),
@@ -150,6 +151,9 @@ class Scene:
 
     async def identical_call(self):
         await self.hold_call("merge")
+
+    async def other_inputs(self):
+        await self.hold_call("inputs")
 
     async def unrestored_state(self):
         await self.hold_call("state")

@@ -133,7 +133,7 @@ async def outlast_history(scene):
 
 REPAIRS = {
     settle: "in_doubt two_in_doubt agent_lost restored held_turn left_path identical_call unrestored_state "
-    "changed_call held two_held",
+    "other_inputs changed_call held two_held",
     retry: "failed failed_twice failed_jobs unproven_replica",
     retry_unknown: "lost_for_good",
     deploy_fix: "dying_agent losing",

@@ -14,7 +14,11 @@ from tests.cli.jobs.conftest import Terminal
 pytestmark = pytest.mark.process
 
 TEXT = f"book has changed deps.token. {'This is why it is held. ' * 15}Return that value instead"
-ANSWERS = {"merge": "Merge the calls into one", "state": "Continue WITHOUT the change"}
+ANSWERS = {
+    "merge": "Merge the calls into one",
+    "state": "Continue WITHOUT the change",
+    "inputs": "does NOT run with the new inputs",
+}
 
 
 def write_job_file(job: str) -> None:
@@ -40,7 +44,7 @@ def is_about_a_path(text: str) -> bool:
     return re.search("(new|recorded|whole) path|left-path", text) is not None
 
 
-@pytest.mark.parametrize("kind", ["merge", "state", "path", "doubt"])
+@pytest.mark.parametrize("kind", [*ANSWERS, "path", "doubt"])
 async def test_every_view_has_the_whole_text(terminal: Terminal, kind: str) -> None:
     job = f"shown-{kind}"
     key = await hold(terminal, job, kind)
@@ -49,6 +53,7 @@ async def test_every_view_has_the_whole_text(terminal: Terminal, kind: str) -> N
             text = await read(terminal, view + form)
             assert TEXT in text and ANSWERS.get(kind, "") in text
             assert is_about_a_path(text) == (kind == "path"), text
+            assert kind == "state" or "lacks a change" not in text
             assert kind != "doubt" or re.search("None.*change.*state", text)
 
 
@@ -66,11 +71,21 @@ async def test_acceptance_says_what_follows_and_clears_nothing(terminal: Termina
     assert "Settled: the" in text and not is_about_a_path(text)
 
 
+async def test_printed_command_accepts_the_stored_outcome(terminal: Terminal) -> None:
+    await hold(terminal, "refund", "inputs")
+    shown = (await terminal.paste("job held refund")).out
+    assert "varies=" in shown and "do that work by hand" in " ".join(shown.split())
+    (command,) = (line for line in shown.splitlines() if line.startswith("tenure dedup resolve"))
+    await terminal.paste(command.removeprefix("tenure "))
+    assert "no occurrences are held" in await read(terminal, "job held refund")
+    assert "the stored outcome of book is accepted" in await read(terminal, "explain refund -o wide")
+
+
 async def test_one_answer_cannot_settle_two_kinds(terminal: Terminal) -> None:
     for kind in ANSWERS:
         await hold(terminal, f"batch-{kind}", kind)
     assert not json.loads(await read(terminal, "dedup resolve --job batch-* --json"))["commands"]
-    for cause in ("identical-call", "unrestored-state"):
+    for cause in ("identical-call", "unrestored-state", "other-inputs"):
         preview = json.loads(await read(terminal, f"dedup resolve --job batch-* --cause {cause} --json"))
         (command,) = preview["commands"].values()
         await terminal.paste(command.removeprefix("tenure "))

@@ -12,6 +12,7 @@ export const doubtCount = (occurrence) => Number(occurrence.progress?.effectsInD
 const CALL_HOLDS = {
   DOUBT_CAUSE_IDENTICAL_CALL: { heading: "Called twice", why: "it called an effect twice with identical arguments" },
   DOUBT_CAUSE_UNRESTORED_STATE: { heading: "A change is missing at", why: "its replay lacks a change" },
+  DOUBT_CAUSE_OTHER_INPUTS: { heading: "Other inputs for", why: "a call has a stored outcome for other inputs" },
 };
 export const describeHold = (occurrence) =>
   CALL_HOLDS[occurrence.progress.holdCause] ?? {

@@ -356,6 +356,8 @@ class _DoubtCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DoubtCause
     """The remaining causes are holds of one call (Placement.whole_path). This effect has no key, and was called twice."""
     DOUBT_CAUSE_UNRESTORED_STATE: _DoubtCause.ValueType  # 8
     """A replay of the call lacks a change, such as one that it has made to an agent's state."""
+    DOUBT_CAUSE_OTHER_INPUTS: _DoubtCause.ValueType  # 9
+    """The call has a stored outcome for other inputs, which may belong to other work."""
 
 class DoubtCause(_DoubtCause, metaclass=_DoubtCauseEnumTypeWrapper):
     """The reason why an effect is in doubt."""
@@ -377,6 +379,8 @@ DOUBT_CAUSE_IDENTICAL_CALL: DoubtCause.ValueType  # 7
 """The remaining causes are holds of one call (Placement.whole_path). This effect has no key, and was called twice."""
 DOUBT_CAUSE_UNRESTORED_STATE: DoubtCause.ValueType  # 8
 """A replay of the call lacks a change, such as one that it has made to an agent's state."""
+DOUBT_CAUSE_OTHER_INPUTS: DoubtCause.ValueType  # 9
+"""The call has a stored outcome for other inputs, which may belong to other work."""
 Global___DoubtCause: _TypeAlias = DoubtCause  # noqa: Y015
 
 class _JobChange:
@@ -503,7 +507,7 @@ class _CallNoticeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallNotice
     CALL_NOTICE_MERGED: _CallNotice.ValueType  # 1
     """The attempt had already made an identical call, so this one did nothing."""
     CALL_NOTICE_OTHER_ARGUMENTS: _CallNotice.ValueType  # 2
-    """The effect had happened with the same key and other arguments."""
+    """The effect had happened with the same key and other arguments. Clients from 0.10.0 hold the call instead."""
     CALL_NOTICE_SKIPPED: _CallNotice.ValueType  # 3
     """An earlier attempt made the effect, and this attempt succeeded without calling it."""
     CALL_NOTICE_OTHER_PROMPT: _CallNotice.ValueType  # 4
@@ -524,7 +528,7 @@ CALL_NOTICE_UNSPECIFIED: CallNotice.ValueType  # 0
 CALL_NOTICE_MERGED: CallNotice.ValueType  # 1
 """The attempt had already made an identical call, so this one did nothing."""
 CALL_NOTICE_OTHER_ARGUMENTS: CallNotice.ValueType  # 2
-"""The effect had happened with the same key and other arguments."""
+"""The effect had happened with the same key and other arguments. Clients from 0.10.0 hold the call instead."""
 CALL_NOTICE_SKIPPED: CallNotice.ValueType  # 3
 """An earlier attempt made the effect, and this attempt succeeded without calling it."""
 CALL_NOTICE_OTHER_PROMPT: CallNotice.ValueType  # 4

@@ -120,8 +120,9 @@ export type Placement = Message<"tenure.v1.Placement"> & {
 
   /**
    * Digests of the call's inputs by their names, which only clients compare. At most 2,048 bytes. Hidden from viewers.
-   * Stored from feature level 10, and ignored before. From that level, an attempt that follows a try which may have
-   * happened keeps that try's `arguments` and `inputs`, also if another occurrence has made it.
+   * Send it only if `Run.feature_level` is at least 10: before, it is ignored, or rejected as unknown by release 0.9.0.
+   * From that level, an attempt that follows tries which may have happened keeps the `arguments` and `inputs` of the
+   * first, also if another occurrence has made it.
    *
    * @generated from field: string inputs = 9;
    */
