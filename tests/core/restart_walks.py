@@ -13,7 +13,7 @@ from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenS
 from sidecar.core.jobs import specification as s
 from sidecar.core.kernel.costs import Cost, Unit
 from sidecar.core.kernel.field_bounds import TTL_MAX_MS
-from sidecar.core.kernel.levels import LEVEL, RELEASES
+from sidecar.core.kernel.levels import LEVEL, RELEASES, Feature
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.core.machine import Machine
 from tests.core.job_world import EPOCH_MS, WHO
@@ -161,6 +161,15 @@ class Walk:
             self.do(c.SaveStep(tenant=tenant, session=run.session, run=run.run, token=run.token, key="s", result=b"r"))
             for effect in "xy":
                 self.attempt(tenant, run.session, f"{self.machine.idempotency_key(run)}-{effect}")
+            self.time_out(tenant, run)
+
+    def time_out(self, tenant, run):
+        """Try an effect with job scope, whose outcome stays open for the job's next run."""
+        about = {"tenant": tenant, "key": f"{self.machine.idempotency_key(run)}-z", "session": run.session}
+        inputs = run.run if self.machine.level >= Feature.FIRST_TRIES else ""
+        self.do(c.BeginRecord(**about, placement=c.Placement(job_scope=True, arguments=run.run, inputs=inputs)))
+        if record := self.machine.record(tenant, about["key"]):
+            self.do(c.FailRecord(**about, attempt=record.attempt, retryable=True))
 
     def record(self, tenant, name):
         """Do an occurrence's work outside its job."""

@@ -1,16 +1,20 @@
 """An attempt that follows tries which may have happened keeps the digests of the first, and names its record."""
 
+import random
+
 import pytest
 from msgspec.structs import replace
 
 from sidecar.core import commands as c
 from sidecar.core.coordination.requests import fingerprint_of
 from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.jobs.specification import Retry
 from sidecar.core.kernel.levels import Feature, required_level
 from sidecar.core.kernel.results import BeginOutcome, Reason
 from tests.core.replay_world import IN_DOUBT, KEYED, REJECTED, ReplayWorld
 
 TIMEOUT = {"retryable": True}
+HOUR_MS = 3_600_000
 BEFORE = Feature.FIRST_TRIES - 1
 
 
@@ -53,6 +57,33 @@ def test_every_try_names_the_first(chain):
     world = Refunds()
     assert {world.pay(name, amount) for amount, name in enumerate(chain, 20)} == {(chain[0], 20)}
     assert world.record("pay").effect.placement.inputs == "amount=20"
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_first_try_changes_only_when_no_try_can_have_happened(seed):
+    chance = random.Random(seed)
+    world = Refunds(retry=Retry(attempts_max=50))
+    first = None
+    open_tries = set()  # the occurrences whose tries nobody has ruled out
+    for amount in range(14):
+        name = chance.choice("abc")
+        ending = chance.choice(("timeout", "crash", "never started", "rejected", "rejected", "answered", "answered"))
+        if not open_tries:
+            first = (name, amount)
+        assert world.pay(name, amount, None) == first
+        is_ruled_out = ending in ("rejected", "answered")
+        if ending == "crash":
+            world.pass_time(HOUR_MS)
+        elif ending == "never started":
+            is_ruled_out = world.record("pay").attempt == 1
+            lost = {"session": world.session, "lost_session": world.session}
+            world.do(c.FailRecord(tenant="t", key=world.key("pay"), attempt=0, retryable=True, **lost))
+        elif ending == "answered":
+            world.end("pay", **IN_DOUBT)
+            world.settle("pay")
+        else:
+            world.end("pay", **REJECTED if is_ruled_out else TIMEOUT)
+        open_tries = open_tries - {name} if is_ruled_out else open_tries | {name}
 
 
 def test_without_job_scope_only_own_tries_count():
