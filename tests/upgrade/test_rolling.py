@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 import pytest
 import tenure
-from tenure.v1 import cluster_pb2
+from tenure.v1 import cluster_pb2, dedup_pb2
 
 from chaos.checking import check_history
 from chaos.history import History
 from chaos.sim import releases
 from chaos.sim.releases import Release
 from sidecar.core.kernel.levels import LEVEL
+from tests.cli.agent import agent
 from tests.upgrade.cluster import NODES, NOW, STOP_S, Cluster, Load, cluster, results
 from tests.upgrade.test_finish import FINISH, command
 
@@ -58,14 +60,35 @@ async def replace(nodes: Cluster, node: str, release: Release, load: Load) -> No
 async def raise_level(nodes: Cluster, load: Load) -> None:
     """Finish the upgrade under load. Each feature of the new level adds its checks at the two comments."""
     assert {(await nodes.status(node)).feature_level.level for node in NODES} == {releases.level_of(releases.LATEST)}
-    # Features of the new level, before the raise: each is rejected with NOT_ENABLED_YET.
+    # Features of the new level, before the raise: each is rejected with NOT_ENABLED_YET, or ignored.
+    assert await try_twice(nodes, "before") == dedup_pb2.Placement(arguments="second")
 
     status, output = await command(nodes, *FINISH)
     assert status == 0, output
     await until_level(nodes, LEVEL)
 
     # Features of the new level, after the raise: each works.
+    assert await try_twice(nodes, "after") == dedup_pb2.Placement(arguments="first", inputs="first")
     await load.goes_on()
+
+
+async def try_twice(nodes: Cluster, job: str) -> dedup_pb2.Placement:
+    """Let two tries of an effect with different digests time out. Return the placement that the second one gets."""
+    async with tenure.connect(nodes.address("n1"), timeout=STOP_S, connect_timeout=STOP_S) as client:
+        await client.apply_job(job, schedule="manual", owner="a", runbook_url="https://a.test")
+        await client.trigger_job(job, reason="test")
+    async with agent(nodes.address("n1")) as one:
+        run = await one.claim(job)
+        effect: dict[str, Any] = {"tenant": one.tenant, "session_id": one.session, "key": f"{run.idempotency_key}-pay"}
+        for digest in ("first", "second"):
+            begin = dedup_pb2.BeginRecordRequest(
+                **effect, placement=dedup_pb2.Placement(arguments=digest, inputs=digest)
+            )
+            record: dedup_pb2.Record = (await one.dedup.BeginRecord(begin, timeout=STOP_S)).record
+            fail = dedup_pb2.FailRecordRequest(**effect, attempt=record.attempt, retryable=True)
+            await one.dedup.FailRecord(fail, timeout=STOP_S)
+        await one.complete(run)
+    return record.placement
 
 
 async def until_level(nodes: Cluster, level: int) -> None:
