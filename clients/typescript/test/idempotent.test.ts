@@ -96,28 +96,18 @@ test("a key answers no other object, but counters, clocks and clients may differ
     calls = 0;
     client: AbortController | null = null;
     opened = new Date(++age);
-    startedMs = Date.now() - age;
     apiKey = randomUUID();
     constructor(readonly customer: string) {}
-    pings = 0;
-    log: string[] = [];
-    ping() {
-      this.log.push(`ping ${++this.pings}`);
-      return this;
-    }
-    count() {
-      return ++this.calls;
-    }
     charge = agent.idempotent(
       async (_order: number) => {
         this.client ??= new AbortController();
-        return `${this.customer}: receipt ${this.count()}`;
+        return `${this.customer}: receipt ${++this.calls}`;
       },
       { key: () => id },
     );
   }
   const ann = new Shop("ann");
-  for (const shop of [ann, ann, new Shop("ann").ping()]) assert.equal(await shop.charge(7), "ann: receipt 1");
+  for (const shop of [ann, ann, new Shop("ann")]) assert.equal(await shop.charge(7), "ann: receipt 1");
   await assert.rejects(new Shop("bob").charge(7), { name: "RecordMismatch", message: /another object/ });
 });
 

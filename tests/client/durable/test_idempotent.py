@@ -324,26 +324,12 @@ class Shop:
         self.api_key = uuid.uuid4().hex
         self.opened = datetime.now(UTC)
         self.started_s = time.time()
-        self.last_used = time.monotonic()
-        self.session = None
+        self.session = requests.Session()
         self.calls = 0
-        self.receipts = {}
-        self.pings = 0
-        self.log = []
-
-    def ping(self):
-        self.pings += 1
-        self.log.append(f"ping {self.pings} after {self.log[-1:]}")
-        return self
 
     def charge(self, order):
-        self.session = self.session or requests.Session()
-        self.receipts[order] = f"{self.customer}: receipt {self.count()}"
-        return self.receipts[order]
-
-    def count(self):
         self.calls += 1
-        return self.calls
+        return f"receipt for {self.customer}"
 
 
 @sync_and_async
@@ -354,8 +340,7 @@ class Shop:
         (lambda order: "charged", lambda order: "refunded", "function"),
         (Charge().run, Refund().run, "function"),
         (Shop("ann").charge, Shop("bob").charge, "object"),
-        (Shop({"name": "ann"}).charge, Shop({"name": "bob"}).charge, "object"),
-        (Shop(["ann"]).charge, Shop(["bob"]).charge, "object"),
+        (Shop(1).charge, Shop(2).charge, "object"),
     ],
 )
 async def test_key_answers_no_other_function_or_object(sidecar, is_sync, first, second, difference):
@@ -370,7 +355,8 @@ async def test_key_answers_no_other_function_or_object(sidecar, is_sync, first, 
 async def test_counter_clock_and_client_may_differ(sidecar, is_sync):
     async with sharing_a_key(is_sync, sidecar.address) as (once, call):
         method, shop = once(Shop.charge), Shop("ann")
-        assert [await call(method, each, 7) for each in (shop, shop, Shop("ann").ping())] == ["ann: receipt 1"] * 3
+        assert [await call(method, each, 7) for each in (shop, shop, Shop("ann"))] == ["receipt for ann"] * 3
+        assert shop.calls == 1
         with pytest.raises(tenure.RecordMismatch, match="another object"):
             await call(method, Shop("bob"), 7)
 

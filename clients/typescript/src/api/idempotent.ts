@@ -34,7 +34,7 @@ export interface IdempotentOptions<A extends unknown[] = never> {
   key: (...args: A) => string;
   /**
    * Returns the data that must be equal in all calls with one key. By default, these are the arguments, the function's
-   * name and the public plain data of `this`, without times and the fields that the function changes.
+   * name, and the texts and integers among the public fields of `this`.
    */
   payload?: (...args: A) => unknown;
   /** How long to keep the result, at most 90 days. Defaults to 30 days, or one day if there are very many records. */

@@ -6,18 +6,23 @@ import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
+from decimal import Decimal
+from enum import Enum
 from typing import Any, ParamSpec, TypeVar, cast
+from uuid import UUID
 
 from tenure._base import errors
 from tenure._base.durations import Seconds
-from tenure._base.fingerprint import fingerprint, incomparable
+from tenure._base.fingerprint import fingerprint, fingerprint_call, incomparable, register_definition
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._base.serialization import JsonSerializer, Serializer
 from tenure._durable.calls import Call, idempotent_call
 from tenure._durable.error_policy import ErrorPolicy
 from tenure._durable.idempotency import EffectOptions, check_one_write, perform, reject_generator
 from tenure._inspection.codec.results import ResultSerializer
-from tenure._inspection.identity.callees import Callee
+from tenure._inspection.identity.arguments import digest
+from tenure._inspection.identity.instances import plain_data, public_attributes
+from tenure._jobs.proxies import is_proxy
 from tenure._session.records.dedup import (
     Attempt,
     BeginResult,
@@ -35,6 +40,22 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _PASS_PAYLOAD = "pass payload=lambda ...: to select the arguments to compare"
+
+
+class _Callee:
+    """An idempotent function, with the name and the definition that tell it apart from others."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.function = function
+        inner = inspect.unwrap(function.func if isinstance(function, functools.partial) else function)
+        path = getattr(inner, "__qualname__", type(inner).__qualname__).rpartition("<locals>.")[2]
+        # Python's ``send_mail`` may share a key with TypeScript's ``sendMail``.
+        self.name = path.rpartition(".")[2].replace("_", "").lower()
+        if self.name == "<lambda>":
+            code = inner.__code__
+            self.name = ""
+            path = repr((code.co_code, code.co_names, [each for each in code.co_consts if isinstance(each, str)]))
+        self.definition = register_definition(f"{getattr(inner, '__module__', '')} {path}")
 
 
 class Idempotency:
@@ -82,12 +103,12 @@ class Idempotency:
     ) -> Callable[P, Coroutine[Any, Any, Any]]:
         """Wrap ``function`` in a coroutine function that takes effect once per key."""
         options = self._adapt_to(function)
-        callee = Callee(function)
+        callee = _Callee(function)
 
         @functools.wraps(function)
         async def once(*args: P.args, **kwargs: P.kwargs) -> Any:
-            key, digest = self._identify(callee, args, kwargs)
-            begun = await begin(key, fingerprint=digest, **self._begin_options)
+            key, hashed = self._identify(callee, args, kwargs)
+            begun = await begin(key, fingerprint=hashed, **self._begin_options)
             if not isinstance(begun, Attempt):
                 return options.replay(begun)
             return await self._perform(IN_LOOP, options, begun, functools.partial(function, *args, **kwargs))
@@ -97,12 +118,12 @@ class Idempotency:
     def decorate_sync(self, begin: Callable[..., SyncBeginResult], function: Callable[P, T]) -> Callable[P, T]:
         """Wrap ``function`` likewise. It runs in the caller's thread, because it may use thread-local state."""
         options = self._adapt_to(function)
-        callee = Callee(function)
+        callee = _Callee(function)
 
         @functools.wraps(function)
         def once(*args: P.args, **kwargs: P.kwargs) -> T:
-            key, digest = self._identify(callee, args, kwargs)
-            begun = begin(key, fingerprint=digest, **self._begin_options)
+            key, hashed = self._identify(callee, args, kwargs)
+            begun = begin(key, fingerprint=hashed, **self._begin_options)
             if not isinstance(begun, SyncAttempt):
                 return cast(T, options.replay(begun))
             bound = functools.partial(function, *args, **kwargs)
@@ -119,7 +140,7 @@ class Idempotency:
         serializer = self._serializer or ResultSerializer(function, exact=False)
         return EffectOptions(serializer, self._owner_loss, self._policy)
 
-    def _identify(self, callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
+    def _identify(self, callee: _Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
         """Return the key and fingerprint of a call. Call this before the function can modify its arguments."""
         function = callee.function
         key = self._key(*args, **kwargs)
@@ -134,7 +155,7 @@ class Idempotency:
         if first_parameter == "self":
             instance = bound.arguments.pop("self")
         try:
-            return key, callee.fingerprint(bound.arguments, instance)
+            return key, fingerprint_call(bound.arguments, callee.name, callee.definition, _digest_object(instance))
         except TypeError as error:
             raise errors.UnsupportedType(f"{error}; {_PASS_PAYLOAD}") from None
 
@@ -151,6 +172,13 @@ class Idempotency:
         finally:
             call.own_error = None  # An exception would keep the variables of its frames alive.
             idempotent_call.reset(token)
+
+
+def _digest_object(instance: object) -> str:
+    """Return a digest of the texts, numbers and IDs among an object's public attributes, or "" if it has none."""
+    attributes = [(name, each) for name, each in public_attributes(instance).items() if not is_proxy(each)]
+    data = plain_data({name: each for name, each in attributes if isinstance(each, str | int | Decimal | UUID | Enum)})
+    return digest(data) if data else ""
 
 
 def _check_own_rules(classify: Classify | None, other_errors: ErrorOutcome | None, *, may_repeat: bool) -> None:
