@@ -136,12 +136,6 @@ def ask_approval(call: Call, answers: Fields, given: list[str]) -> Decision:
     return decisions.decide_approval(verdicts.get(call.arguments), is_needed=is_needed)
 
 
-def ask_arguments(facts: Facts, call: Call, given: list[str]) -> Decision | str:
-    if not decisions.has_other_arguments(facts, call):
-        return "no difference"
-    return decisions.decide_other_arguments(facts, call, has_swapped_steps="hasSwappedSteps" in given)
-
-
 def ask_effect(facts: Facts, call: Call, given: list[str]) -> Decision:
     reach(facts, call)
     return decisions.decide_effect(facts, call, may_wait="hasWaited" not in given)
@@ -157,12 +151,12 @@ def ask(case: Fields) -> list[Any]:
         hand_overs = [StoppedCall(1, known["handedOverBefore"])] if "handedOverBefore" in known else []
         return decisions.decide_return(facts, hand_overs) or ["succeed"]
     asks = {
+        "inputs": lambda: decisions.decide_inputs(facts, call, fields["other"], can_run_again="canRunAgain" in given),
         "step": lambda: decisions.decide_step(was_saved="wasSaved" in given, is_usable="isUsable" in given),
         "step result": lambda: decisions.decide_step_result(
             facts, call_id(call.key), is_in_effect="isInEffect" in given
         ),
         "failed call": lambda: ask_failed_call(facts, call, case.get("error", {}), given),
-        "arguments": lambda: ask_arguments(facts, call, given),
         "after own doubt": lambda: "stop" if decisions.may_repeat_doubt(facts, call) else "continue",
         "after stop": lambda: decisions.decide_after_stop(facts, is_in_effect="isInEffect" in given),
         "approval": lambda: ask_approval(call, known.get("verdicts", {}), given),
@@ -198,6 +192,8 @@ def test_decision_matches_the_table(case: Fields) -> None:
     assert ", ".join(map(describe, answers)) == case["then"]
     if "why" in case:
         assert case["why"] in answers[0].why
+    if "inputs" in case:
+        assert answers[0].inputs == case["inputs"]
 
 
 def build_ending_facts(kind: Any, case: Fields) -> Any:
