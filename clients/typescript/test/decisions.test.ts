@@ -12,7 +12,13 @@ import { type EffectCall, Facts, type Lookup } from "../src/durable/facts.js";
 import { type Entry, newEntry, Owed } from "../src/durable/journal/entries.js";
 
 type Answer = decisions.Decision | string;
-type CallFields = Partial<EffectCall> & { key: string; arguments?: string; lookup?: Lookup; tryNumber?: number };
+type CallFields = Partial<EffectCall> & {
+  key: string;
+  arguments?: string;
+  lookup?: Lookup;
+  tryNumber?: number;
+  other?: string[];
+};
 
 interface Known {
   called?: string[];
@@ -50,6 +56,7 @@ interface Case {
   given?: string[];
   then: string;
   why?: string;
+  inputs?: string[];
   only?: string;
 }
 
@@ -167,9 +174,8 @@ function ask(row: Case): Answer | Answer[] {
       return decisions.decideStepResult(facts, call.key, { isInEffect: given("isInEffect") });
     case "failed call":
       return askFailedCall(facts, call, row);
-    case "arguments":
-      if (!decisions.hasOtherArguments(facts, call)) return "no difference";
-      return decisions.decideOtherArguments(facts, call, { hasSwappedSteps: given("hasSwappedSteps") });
+    case "inputs":
+      return decisions.decideInputs(facts, call, row.call?.other ?? [], { canRunAgain: given("canRunAgain") });
     case "after own doubt":
       return decisions.mayRepeatDoubt(facts, call) ? "stop" : "continue";
     case "after stop":
@@ -215,8 +221,9 @@ for (const [rule, cases] of Object.entries(RULES)) {
     test(`${rule}: ${row.case}`, () => {
       const answers = [ask(row)].flat();
       assert.equal(answers.map(describe).join(", "), row.then);
-      const { why } = answers[0] as decisions.Decision;
+      const { why, inputs } = answers[0] as decisions.Decision;
       if (row.why) assert.ok(why.includes(row.why), why);
+      if (row.inputs) assert.deepEqual(inputs, row.inputs);
     });
   }
 }

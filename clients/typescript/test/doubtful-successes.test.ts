@@ -47,20 +47,19 @@ test("status shows each kind, and no healthy job", async (t) => {
       await bill(7, 5);
     },
     (run) => bill(Math.min(run.attempt, 2), 5).then(() => failOnce(run)),
-    (run) => bill(7, run.attempt).then(() => failOnce(run)),
     (run) => fill({}).then(() => failOnce(run)),
     () => charge(5).then(() => charge(5)),
   );
-  assert.deepEqual(shown, ["", "a skipped effect", "changed arguments", "unrestored state", "merged effects"]);
+  assert.deepEqual(shown, ["", "a skipped effect", "unrestored state", "merged effects"]);
 });
 
 test("a success carries both notices of a lost report", async (t) => {
   t.mock.method(CallLog.prototype, "send", () => {});
   const noticed = step("noticed", () => {
     const { notices } = currentDurableRun()?.state ?? assert.fail();
-    for (const notice of [CallNotice.OTHER_ARGUMENTS, CallNotice.STATE_NOT_RESTORED] as const) {
+    for (const notice of [CallNotice.MERGED, CallNotice.STATE_NOT_RESTORED] as const) {
       notices.add(notice, { key: "k", name: "book", detail: "" });
     }
   });
-  assert.deepEqual(await listShown(t, () => noticed()), ["unrestored state, changed arguments"]);
+  assert.deepEqual(await listShown(t, () => noticed()), ["unrestored state, merged effects"]);
 });

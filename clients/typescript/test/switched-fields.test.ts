@@ -124,7 +124,7 @@ for (const [at, [field, change]] of REPORTED.entries()) {
     const shop = new Shop();
     const fields = new SwitchedFields(shop);
     change(shop);
-    assert.doesNotMatch(lost + JSON.stringify(fields.find([], [])), /hunter/);
+    assert.doesNotMatch(lost + JSON.stringify(fields.find([])), /hunter/);
   });
 }
 
@@ -191,5 +191,5 @@ test("a flag is stored as earlier releases store it", () => {
   const order = { paid: false, status: "open" };
   const fields = new SwitchedFields(order);
   Object.assign(order, { paid: true, status: "paid" });
-  assert.deepEqual(fields.find([], []), { paid: digestField([false], [0]), status: digestField(["open"], [0]) });
+  assert.deepEqual(fields.find([]), { paid: digestField([false], [0]), status: digestField(["open"], [0]) });
 });

@@ -8,7 +8,8 @@ import { durable, metering, providers } from "./wiring.js";
  * Wraps a function that is expensive but safe to repeat, such as a model call. Later attempts get the stored result.
  *
  * Every call counts, so the third identical call is a third step. If the handler catches an error and then starts an
- * effect, later attempts get that error too. Outside a run, it just calls `fn`.
+ * effect, later attempts get that error too. A call with other inputs than its stored result runs again. Define it
+ * outside the handler. Called outside a run, it just calls `fn`.
  */
 export function step<A extends unknown[], T, This = unknown>(
   name: string,
@@ -21,7 +22,8 @@ export function step<A extends unknown[], T, This = unknown>(
 /**
  * Wraps a function that must happen once, such as a payment, across all attempts at an occurrence.
  *
- * If `fn` throws without proof that it has done nothing, the effect is in doubt. Outside a run, the call rejects.
+ * If `fn` throws without proof that it has done nothing, the effect is in doubt. A call with other inputs than its
+ * stored outcome is held. Define it outside the handler. Outside a run, the call rejects.
  */
 export function effect<A extends unknown[], T, This = unknown>(
   name: string,

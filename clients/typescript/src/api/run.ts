@@ -32,8 +32,6 @@ export class Run<Payload = unknown> {
   readonly token: bigint;
   /** True if other runs of the job may be active. A receiver must then not reject older tokens. */
   readonly mayOverlap: boolean;
-  /** The same in all attempts at this occurrence, and unique otherwise. It is safe in headers and file names. */
-  readonly idempotencyKey: string;
   /**
    * Aborts with `RunEnded` after a kill, a timeout, `cancelOccurrence`, a shutdown or a lost session. Pass it to every
    * slow call. In the last three cases, it first lets a running effect finish.
@@ -58,15 +56,24 @@ export class Run<Payload = unknown> {
     this.attempt = message.attempt;
     this.token = message.token;
     this.mayOverlap = message.mayOverlap;
-    this.idempotencyKey = message.idempotencyKey;
     this.signal = attempt.cancellation;
     this.#attempt = attempt;
     this.#checkpoint = message.checkpoint;
   }
 
+  /**
+   * The same in all attempts at this occurrence, and unique otherwise. It is safe in headers and file names.
+   *
+   * Inside an effect with `scope: "job"` that another occurrence may already have done, it is that occurrence's key, so
+   * that the receiver recognizes the repeat.
+   */
+  get idempotencyKey(): string {
+    return this.#attempt.durable?.firstOccurrence || this.#attempt.message.idempotencyKey;
+  }
+
   /** Returns an idempotency key for one of several effects of this occurrence. */
   key(suffix: string): string {
-    return runKey(this.#attempt.message, suffix);
+    return runKey({ ...this.#attempt.message, idempotencyKey: this.idempotencyKey }, suffix);
   }
 
   /** True if the handler may act now. Unlike `signal`, this reads the clock, so it sees a deadline that has just passed. */

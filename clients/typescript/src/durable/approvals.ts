@@ -35,6 +35,8 @@ export interface Approval {
   shown: unknown;
   /** The object that the effect is called on. */
   self: unknown;
+  /** The fields of that object that have instances, which are no part of its plain data. */
+  describeInstances: () => Record<string, unknown> | undefined;
   /** The source of the effect's function, which has the names of its parameters. */
   source: string;
 }
@@ -192,7 +194,8 @@ interface Described {
 function describe({ name, key }: Site, approval: Approval): Described {
   const { values, self } = approval;
   const exact = identify(values, `remove what an approver of ${quoted(name)} cannot be shown`, "arguments");
-  const data = publicData(self);
+  const instances = approval.describeInstances() ?? {};
+  const data = Object.keys(instances).length ? { ...publicData(self), ...instances } : publicData(self);
   const argumentsKey = digest([key, exact]);
   const fieldsKey = digest([argumentsKey, Object.keys(data ?? {}).sort()]);
   const shown = maskArguments(approval);

@@ -55,6 +55,10 @@ class Attachment implements Durable {
     return this.state.keptError;
   }
 
+  get firstOccurrence(): string {
+    return this.state.scope.journaled?.firstOccurrence ?? "";
+  }
+
   get metDoubt(): Error | undefined {
     const error = this.state.findRejection()?.error;
     return error instanceof RecordUnknown ? error : undefined;
@@ -77,6 +81,7 @@ class Attachment implements Durable {
   }
 
   async beforeCheckpoint(): Promise<void> {
+    this.state.unfinished.throwIfAny();
     await this.state.handOver.beforeSaving();
     await this.state.replay.saveBypassed(CHECKPOINT);
   }

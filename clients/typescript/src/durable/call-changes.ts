@@ -128,7 +128,8 @@ export class Recording implements ChangingCall {
     const isIncomplete = named.length > 0 || this.#isBlind || this.#snapshot?.isPartial === true;
     const switched = this.omitted.collectSwitched();
     const isNeeded = this.#patches.length > 0 || this.whyLost !== "" || isIncomplete;
-    if (!isNeeded && !switched) return "";
+    const { inputs } = this.omitted;
+    if (!isNeeded && !switched && !inputs) return "";
 
     const origin = { occurrence: callId(context.message.idempotencyKey), token: restorer.token };
     const text = JSON.stringify({
@@ -136,10 +137,11 @@ export class Recording implements ChangingCall {
       patches: this.#patches,
       shared: isIncomplete,
       switched,
+      inputs,
       omitted: named,
     } satisfies Changes);
     if (measure(text) > VALUE_BYTES_MAX) {
-      if (!isNeeded) return "";
+      if (!isNeeded && !switched && this.omitted.mayDropInputs) return "";
       this.whyLost ||= "they are too large";
     }
     if (!this.whyLost) return text;
@@ -151,7 +153,7 @@ export class Recording implements ChangingCall {
     this.#omit("unstored", this.#changedFields);
     if (!this.#omissions.some((each) => each.cause === "unstored")) this.#omit("unstored", [[0]]);
     const omitted = this.omitted.collect(this.#omissions, { isLost: true });
-    return JSON.stringify({ ...origin, lost: this.whyLost, omitted } satisfies Changes);
+    return JSON.stringify({ ...origin, lost: this.whyLost, omitted, switched, inputs } satisfies Changes);
   }
 
   /** Takes the changes of a replayed outcome. They are restored when the call returns. */

@@ -1,7 +1,9 @@
 /** The description of a call that the wrappers and the agent loops give to the engine. */
 
 import type { Shown } from "../jobs/reporting/call-log.js";
+import type { Inputs } from "./inputs/inputs.js";
 import type { Entry } from "./journal/entries.js";
+import type { TaskLocation } from "./journal/locations.js";
 
 /** The user's function, and the object that it is called on. Calls that share a result must agree in both. */
 export interface Callee {
@@ -22,6 +24,8 @@ export interface Call<T> {
   readonly isWrapper?: boolean;
   /** The arguments and `this` of a step, which it should not change. */
   readonly given?: readonly unknown[];
+  /** Missing if its key already says all that it depends on. */
+  readonly inputs?: Inputs | undefined;
   readonly callee: Callee;
   readonly work: () => T | PromiseLike<T>;
   /** Throws if the call must not start after all. */
@@ -38,7 +42,10 @@ export type RunUserCode = <R>(code: () => R | PromiseLike<R>) => Promise<R>;
 /** The part of a call's `JournaledCall` (journaled-calls.ts) that the state of its run uses. */
 export interface OpenCall {
   readonly entry: Entry;
+  readonly location: TaskLocation;
   readonly ownErrors: Set<unknown>;
+  readonly isUnknown: boolean;
+  readonly firstOccurrence: string;
   run<T>(key: string, work: () => Promise<T>): Promise<T>;
   bindEarlierErrors(): void;
 }

@@ -12,26 +12,27 @@ import { isPlainObject } from "../base/codec/json.js";
 import { callId, runKey } from "../base/codec/keys.js";
 import { readChanges } from "../base/codec/results.js";
 import { quoted } from "../base/descriptions.js";
-import { ApprovalRejected, RecordInProgress, RecordUnknown, ResultNotKept, TenureError } from "../base/errors.js";
+import {
+  ApprovalRejected,
+  RecordFailed,
+  RecordInProgress,
+  RecordUnknown,
+  ResultNotKept,
+  TenureError,
+} from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy, type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
+import { warnOnce } from "../base/log.js";
 import { throwAsRunEnded } from "../jobs/context.js";
 import { mayAwaitApproval } from "../session/records/evidence.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
 import type { Call, RunUserCode } from "./calls.js";
-import {
-  decideLookup,
-  decideMerge,
-  decideOtherArguments,
-  hasOtherArguments,
-  isEarlierDoubt,
-  mayRepeatDoubt,
-} from "./decisions.js";
-import { REPEATED_TOOL } from "./explanations.js";
+import { decideLookup, decideMerge, isEarlierDoubt, mayRepeatDoubt } from "./decisions.js";
+import { explainFallback, REPEATED_TOOL } from "./explanations.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
-import { holdAttempt, holdPath } from "./holds.js";
+import { checkInputs, holdAttempt, holdPath } from "./holds.js";
 import { JournaledCall } from "./journaled-calls.js";
 import { explainNotKept } from "./oversized.js";
 import type { Admission } from "./path.js";
@@ -46,7 +47,7 @@ interface Rules<T> {
   approval?: Approval | undefined;
   /** A hold that the caller has already decided on. */
   admission?: Admission;
-  /** The fingerprint of the arguments, if a key identifies the effect. */
+  /** The fingerprint of the arguments, if a key identifies the effect and none of them varies. */
   arguments: string;
   keyDefinition: string;
   keyFor?: EffectCall["keyFor"];
@@ -66,7 +67,7 @@ export async function performEffect<T>(state: RunState, call: Call<T>, suffix: s
 
 /** One call of an effect. It gathers the facts for decisions.ts, and does the I/O. */
 class Effect<T> {
-  readonly #effect: EffectCall & { hasJobScope: boolean };
+  readonly #effect: EffectCall & { hasJobScope: boolean; inputs: string };
 
   constructor(
     private readonly state: RunState,
@@ -84,6 +85,7 @@ class Effect<T> {
       keyDefinition: rules.keyDefinition,
       keyFor: rules.keyFor,
       digests: rules.digests ?? "",
+      inputs: call.inputs?.digests ?? "",
       isRetry: journaled.location.isRetry,
       hasJobScope: rules.hasJobScope ?? false,
     };
@@ -134,11 +136,12 @@ class Effect<T> {
     const { context, facts, path, approvals, handOver } = this.state;
     handOver.isExpected = true;
     if (rules.approval) approvals.throwIfRejected(this.#effect, rules.approval);
-    await this.#compareArguments();
     const elsewhere = await this.#findInJob();
     if (elsewhere) return this.#replay(elsewhere);
 
     this.#throwIfStopped();
+    // Another try replaces the digests of the last one, unless the cluster keeps those.
+    if (facts.isUnknown(callId(key))) await this.#compareInputs(facts.effects.get(key));
     if (this.#isNewWork) await handOver.admitEffect(this.call, this.journaled);
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
     const mayWait = rules.approval || approvals.requests.size;
@@ -185,23 +188,22 @@ class Effect<T> {
     if (hold) return holdAttempt(this.state, attempt, hold);
     attempt.mayAwaitApproval = mayAwaitApproval(earlier);
     attempt.attach = (result) => this.journaled.attachChanges(result);
-    const value = await context.durations.measure(this.call.name, () => this.#start(attempt, isAfterRequest));
+    const { record } = begun;
+    this.journaled.omitted.recordedInputs = record.placement?.inputs ?? "";
+    const value = await context.durations
+      .measure(this.call.name, () => this.#start(attempt, record, isAfterRequest))
+      .finally(() => {
+        this.journaled.isUnknown = attempt.isUncertain;
+      });
     if (attempt.whyNotKept)
       replay.noteUnreplayable(`the result of ${show(this.#effect)} is not stored (${attempt.whyNotKept})`);
     return value;
   }
 
-  /**
-   * If the effect has happened with other arguments, holds the occurrence, or adds a notice if its key excuses that.
-   */
-  async #compareArguments(): Promise<void> {
-    const { state, key, journaled } = this;
-    if (!hasOtherArguments(state.facts, this.#effect)) return;
-    const hasSwappedSteps = state.replay.journal.followsSwappedStep(journaled.entry, journaled.location);
-    const { action, why } = decideOtherArguments(state.facts, this.#effect, { hasSwappedSteps });
-    if (action === "hold") throw await holdPath(state, this.#effect, why);
-    state.path.withOtherArguments.add(callId(key));
-    state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
+  /** Holds the occurrence if the record, or the `changes` beside its result, are those of a call with other inputs. */
+  async #compareInputs(record: Record | undefined, changes = ""): Promise<void> {
+    const other = this.journaled.omitted.listOtherInputs(changes, record?.placement);
+    if (other.length) await checkInputs(this.state, this.#effect, other);
   }
 
   /**
@@ -221,14 +223,27 @@ class Effect<T> {
     }
   }
 
-  /** Keeps a new effect from starting if the handler may have taken a doubt for a failure. */
+  /** Keeps a new effect from starting if the handler may have taken unfinished work for a failure. */
   #throwIfStopped(): void {
     const { state, call } = this;
+    if (this.#isNewWork && state.unfinished.size) this.#throwIfFallback();
+    state.unfinished.noteEffect(this.journaled.location);
     if (!this.#isNewWork) return;
     if (mayRepeatDoubt(state.facts, this.#effect)) {
       state.stopEffects(`a call of ${call.name} is in doubt, and without a key the next may be the same work`);
     }
     state.throwIfStopped(show(this.#effect));
+  }
+
+  /** Throws the error of an unfinished call again if this effect may be its fallback. */
+  #throwIfFallback(): void {
+    const { approvals, unfinished, context } = this.state;
+    const running = this.#effect.inside.findLast((id) => approvals.hasBegun([id]));
+    const replaced = unfinished.findReplaced(this.#effect, this.journaled.location, this.call.shown?.site, running);
+    if (!replaced) return;
+    const warning = quoted(explainFallback(this.#effect, replaced));
+    warnOnce(context.log, `fallback ${this.call.name} ${replaced.name}`, warning);
+    throw replaced.error;
   }
 
   /** Returns whether this call's approval, or that of another call, keeps the effect from starting. */
@@ -285,7 +300,7 @@ class Effect<T> {
   }
 
   /** Performs the effect, unless a lookup finds it or a check at the last moment stops it. */
-  async #start(attempt: Attempt, isAfterRequest: boolean): Promise<T> {
+  async #start(attempt: Attempt, record: Record, isAfterRequest: boolean): Promise<T> {
     const { state, call, key, rules } = this;
     const { context, facts } = state;
     const { message } = context;
@@ -297,6 +312,7 @@ class Effect<T> {
 
     // After a restore from a backup, even an effect with a new record may have happened.
     const mayHaveHappened = rules.policy.repeat && (attempt.id.attempt > 1 || message.restored);
+    if (mayHaveHappened) await this.#continueFirstTry(record).catch(giveUp);
     const found = mayHaveHappened ? await this.#lookUp(attempt.id.attempt).catch(giveUp) : undefined;
     const { action } = decideLookup(facts, this.#effect, classifyLookup(found), attempt.id.attempt);
     if (action === "hold") return holdAttempt(this.state, attempt, this.#explainUnclearLookup(found));
@@ -314,6 +330,13 @@ class Effect<T> {
     }
     if (waits) await attempt.fail("the run waits for an approval", "notDone").then(() => this.#awaitApproval());
     return this.#perform(attempt);
+  }
+
+  /** Takes the idempotency key of the first try that may have happened, if that try had the same inputs. */
+  async #continueFirstTry(record: Record): Promise<void> {
+    await this.#compareInputs(record);
+    const suffixLength = this.key.length - this.state.context.message.idempotencyKey.length;
+    if (record.firstKey) this.journaled.firstOccurrence = record.firstKey.slice(0, -suffixLength);
   }
 
   /** Completes the record with the result of an earlier try, which the lookup has found. */
@@ -373,6 +396,7 @@ class Effect<T> {
     try {
       result = replay(key, begun) as T;
     } catch (error) {
+      if (error instanceof RecordFailed) await this.#compareInputs(begun.record);
       if (error instanceof ResultNotKept) throw explainNotKept(error, this.#effect);
       if (error instanceof RecordUnknown && isEarlierDoubt(state.facts, this.#effect)) {
         state.stopEffects(`the effect ${show(this.#effect)} is in doubt`);
@@ -381,25 +405,23 @@ class Effect<T> {
     }
     const merge = decideMerge(state.facts, this.#effect, { wasCalled: state.effectArguments.has(key) });
     if (merge.action === "hold") throw await holdPath(state, this.#effect, merge.why, "merge");
-    this.#compareWithFirstCall(begun);
+    this.#compareWithFirstCall();
 
     const isSettledByOperator = begun.record?.resolved;
     const parent = this.#effect.inside.at(-1);
     if (parent && isSettledByOperator) state.aroundSettled.add(parent);
     const changes = readChanges(begun.record?.result);
+    // An operator may have given this call the result of another one.
+    await this.#compareInputs(begun.record, isSettledByOperator ? "" : changes);
     // An operator supplies only a result, so the effect's changes to its loop's state are reported as not restored.
     if (!changes && isSettledByOperator) this.journaled.changes?.omitted.reportUnknown();
     this.journaled.loadChanges(changes);
     return result;
   }
 
-  /** Reports a replay that shares its record with another call, of another occurrence or of this attempt. */
-  #compareWithFirstCall(begun: Begun): void {
+  /** Within this attempt, a second call with other arguments is a conflict, and an identical one is merged. */
+  #compareWithFirstCall(): void {
     const { state, call, key, rules } = this;
-    const recorded = rules.hasJobScope && begun.record?.placement?.arguments;
-    if (recorded && recorded !== rules.digests) state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
-
-    // Within this attempt, a second call with other arguments is a conflict, and an identical one is merged.
     const first = state.effectArguments.get(key);
     if (first === undefined) state.effectArguments.set(key, rules.arguments);
     else if (first !== rules.arguments) {

@@ -3,13 +3,12 @@
 import { callId } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
 import { RecordInProgress, TenureError } from "../base/errors.js";
-import { RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
 import { listCauses } from "../base/stacks.js";
 import { type RunContext, throwAsRunEnded } from "../jobs/context.js";
 import type { Action, ProviderErrors } from "../jobs/extensions.js";
 import { isDeferred, unwrap } from "../jobs/failures.js";
-import { decideReturn, listDropped, listSkipped } from "./decisions.js";
+import { decideReturn, listAbandoned, listDropped, listSkipped } from "./decisions.js";
 import { explainKept } from "./explanations.js";
 import { findReplaced } from "./fallbacks.js";
 import { holdPath, holdTry } from "./holds.js";
@@ -25,7 +24,10 @@ const FALLBACKS_MAX = 10;
 /** Throws if the handler has returned without an effect that it has to reach, because that work may be half done. */
 export async function checkSuccess(state: RunState): Promise<void> {
   const { context, facts, replay } = state;
-  if (!context.message.hasPath || state.approvals.requests.size) return;
+  if (state.approvals.requests.size) return;
+  // The attempt ends like a batch that throws its errors at the end, so that a later one tries those calls again.
+  state.unfinished.throwIfAny();
+  if (!context.message.hasPath) return;
   await replay.load();
   for (const id of findNeedlessFallbacks(replay.journal)) facts.caught.add(id);
   await reachTakenOver(state);
@@ -38,8 +40,7 @@ export async function checkSuccess(state: RunState): Promise<void> {
 
 /** Counts the unfinished effects with job scope as reached if another occurrence has taken them over. */
 async function reachTakenOver({ context, facts }: RunState): Promise<void> {
-  const abandoned = listSkipped(facts).filter((each) => each.state === RecordState.RETRYABLE);
-  for (const { key, placement } of [...abandoned, ...listDropped(facts)]) {
+  for (const { key, placement } of [...listAbandoned(facts), ...listDropped(facts)]) {
     // One effect that is still this occurrence's own is enough for a hold.
     if (!placement?.jobScope || !(await isTakenOver(context, key))) return;
     facts.reached.add(key);
@@ -71,7 +72,7 @@ export async function closeJournal(
   const asked = new Map([...state.approvals.requests.values()].map((it) => [callId(it.effect ?? ""), it.jobScope]));
   noteUnfinished(journal, new Set(described && [...described.ending, ...described.uncaught]), asked);
   for (const [owed, released] of ending.releases) {
-    if (released.length) journal.release(released, owed, state.path.withOtherArguments);
+    if (released.length) journal.release(released, owed);
   }
   // No retry has recovered from these errors, so they displace no call.
   for (const each of described?.ending ?? [])

@@ -7,12 +7,24 @@ import type { Stop } from "./journal/entries.js";
 const AFTER_LOSS = "a step has lost its result";
 const AFTER_REQUEST = "a recorded model request has changed or was not made";
 export const AFTER_RETRY = "a call whose error the handler had caught was tried again";
-export const AFTER_SWAP = "a task may have the result of another task's identical step";
-export const AFTER_USE = "a replayed call has already used this key";
 const KEEP_PATH =
   "Make the work list a step, and likewise any condition, race or value that decides which effects are called";
 export const REPEATED_TOOL =
   "If a model may call this tool twice, pass the tool call's ID to an effect without a key, or leave the tool unwrapped and use the adapter's oneWrite: docs/guide/agent-loops.md#a-tool-that-is-called-twice";
+
+export function explainOtherInputs(call: Named, names: string[]): string {
+  const problem = `${show(call)} has a stored outcome for another value of ${names.join(", ")}`;
+  return `${problem}, so that outcome may belong to other work. If that may differ, ${adviseVaries(names)}`;
+}
+
+export function adviseVaries(names: string[]): string {
+  return `pass { varies: ${JSON.stringify(names.length > 1 ? names : names[0])} } to its step or effect`;
+}
+
+export function explainFallback(call: Named, unfinished: Named): string {
+  const problem = `${show(call)} has not started, because it may be a fallback for ${show(unfinished)}`;
+  return `${problem}, which has neither failed nor succeeded. Make an alert or a best-effort message a step`;
+}
 
 export function explainKept(call: Named): string {
   const remedy = "If the handler needs that call, throw its error, or your own error with it as the cause";
@@ -65,7 +77,7 @@ export function explainUnreachable(record: Record): string {
 
 function advise({ placement }: Record): string {
   const isKnownByArguments = placement?.arguments && !placement.keyDefinition;
-  return isKnownByArguments ? `${KEEP_PATH}. If only its arguments vary, give the effect { key }` : KEEP_PATH;
+  return isKnownByArguments ? `${KEEP_PATH}. If only its arguments vary, give the effect { key, varies }` : KEEP_PATH;
 }
 
 export function explainLoss(facts: Facts, record: Record): string {

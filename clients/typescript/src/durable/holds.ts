@@ -5,6 +5,7 @@ import { RecordInProgress, type RecordUnknown } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy, type Placement } from "../base/generated/tenure/v1/dedup_pb.js";
 import { type RunContext, throwAsRunEnded } from "../jobs/context.js";
 import { Attempt } from "../session/records/records.js";
+import { decideInputs } from "./decisions.js";
 import type { Question } from "./facts.js";
 import { holdError } from "./path.js";
 import type { RunState } from "./state.js";
@@ -22,6 +23,7 @@ export async function holdPath(
   about: Subject,
   why: string,
   question: Question = "path",
+  tags = "",
 ): Promise<RecordUnknown> {
   const { context } = state;
   const error = holdError(why);
@@ -30,10 +32,19 @@ export async function holdPath(
   state.reject(Symbol(), error);
   if (isFirst) {
     const key = runKey(context.message, `${question}-${context.message.token}`);
-    const placement = { decorated: true, standsFor: about.key, wholePath: true };
+    const placement = { decorated: true, standsFor: about.key, wholePath: true, arguments: tags };
     await putInDoubt(context, { ...about, key, placement }, why);
   }
   return error;
+}
+
+/** Holds the occurrence for the inputs in `other`. Returns why the call has to run again instead, or "". */
+export async function checkInputs(state: RunState, call: Subject, other: string[], canRunAgain = false) {
+  const { action, why, inputs = [] } = decideInputs(state.facts, call, other, { canRunAgain });
+  if (action !== "hold") return why;
+  const tags = inputs.map((each) => state.facts.tagOf(each));
+  const { key, name, detail } = call;
+  throw await holdPath(state, { key, name, detail }, why, "inputs-state", tags.join("."));
 }
 
 /** Puts a begun record in doubt without calling its function, so that a person decides about it. */

@@ -16,7 +16,7 @@ import { Recording } from "./call-changes.js";
 import type { Call, OpenCall, TakenNumbers } from "./calls.js";
 import { decideFailedCall, isOutdated, isStillInDoubt } from "./decisions.js";
 import { show } from "./facts.js";
-import { holdPath } from "./holds.js";
+import { checkInputs, holdPath } from "./holds.js";
 import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome } from "./journal/entries.js";
 import type { Journal } from "./journal/journal.js";
 import { TaskLocation } from "./journal/locations.js";
@@ -37,6 +37,10 @@ export class JournaledCall implements OpenCall {
   readonly ownErrors = new Set<unknown>();
   /** True if this call has left its effect in doubt. */
   isInDoubt = false;
+  /** True if it has thrown although its effect, or one inside it, may have happened. */
+  isUnknown = false;
+  /** Inside an effect that has taken an unknown try over: the idempotency key of that try's occurrence. */
+  firstOccurrence: string;
   hasNumber = false;
   /** For a step with a key. */
   keyed: KeyedTry | undefined;
@@ -45,7 +49,7 @@ export class JournaledCall implements OpenCall {
   /** Set inside a tool that has a context. */
   changes: Recording | undefined;
   isStep = false;
-  #omitted!: OmittedChanges;
+  omitted!: OmittedChanges;
   readonly #replay: Replay;
   readonly #journal: Journal;
   readonly #scope: Scope;
@@ -75,6 +79,7 @@ export class JournaledCall implements OpenCall {
     this.#group = callId(identity);
     const parent = this.#scope.journaled instanceof JournaledCall ? this.#scope.journaled : undefined;
     this.#ancestors = parent ? [parent, ...parent.#ancestors] : [];
+    this.firstOccurrence = parent?.firstOccurrence ?? "";
     this.location = new TaskLocation(this.#scope, parent?.location, digestSite(call.name, call.shown?.site));
   }
 
@@ -245,7 +250,8 @@ export class JournaledCall implements OpenCall {
     if (isNewError && "error" in ending) {
       // This can wait for I/O, so it precedes the delivery, in which nothing may be awaited.
       encodedError = await encodeError(ending.error);
-      entry.patches = this.changes?.encode((text) => Buffer.byteLength(encodedError + text)) ?? this.#omitted.encode();
+      this.omitted.recordedInputs = ""; // A replayed error does not read its record.
+      entry.patches = this.changes?.encode((text) => Buffer.byteLength(encodedError + text)) ?? this.omitted.encode();
     }
 
     if (!this.#replaysError) {
@@ -254,7 +260,7 @@ export class JournaledCall implements OpenCall {
     }
     await state.path.whileBlocked([...this.#scope.inside, entry.call], order.waitUntilNext(this.#position));
     this.#deliver(ending, outcome, encodedError);
-    const holding = this.#omitted.holdIfIncomplete();
+    const holding = this.omitted.holdIfIncomplete();
     if (holding) await holding;
     if ("error" in ending) throw ending.error;
     return ending.value;
@@ -264,34 +270,32 @@ export class JournaledCall implements OpenCall {
   #setKey(key: string): void {
     this.#key = key;
     this.entry.call = callId(key);
-    if (this.entry.number) this.state.facts.groups.set(this.entry.call, this.#group);
     const { loop } = this.#scope;
     const [parent] = this.#ancestors;
     const { state, call, isStep } = this;
     const about = { ...call.description, key };
-    const { given = [] } = call;
+    const { given = [], inputs } = call;
     const self = !isStep && isSubject(call.callee.self) ? call.callee.self : undefined;
     const isNested = parent !== undefined && !parent.call.isWrapper;
     const caller = { inside: this.entry.inside, started: parent ? parent.#startEvent : 0 };
     const roots = loop?.roots ?? [];
-    this.#omitted = new OmittedChanges(state, { about, caller, isNested, given, self, roots, isStep });
-    this.changes = loop && new Recording(state, about, loop, parent?.changes, this.#omitted);
+    this.omitted = new OmittedChanges(state, { about, caller, isNested, given, self, inputs, roots, isStep });
+    this.changes = loop && new Recording(state, about, loop, parent?.changes, this.omitted);
   }
 
   /** Returns the result to store, with the call's changes. */
   attachChanges(result: Uint8Array): Uint8Array {
-    const stored = this.changes?.attachTo(result) ?? attachChanges(result, this.#omitted.encode());
-    // A change that is only reported must not cost the result.
-    if (stored.length > VALUE_BYTES_MAX && this.#omitted.hasOnlyReports && !this.changes) return result;
-    if (stored !== result) this.#omitted.noteResult();
+    const stored = this.changes?.attachTo(result) ?? attachChanges(result, this.omitted.encode());
+    if (stored.length > VALUE_BYTES_MAX && this.omitted.hasOnlyInputs && this.omitted.mayDropInputs) return result;
+    if (stored !== result) this.omitted.noteResult();
     return stored;
   }
 
   /** Takes the changes of a replayed outcome. */
   loadChanges(text: string, { isError = false } = {}): void {
     if (!text) return;
-    if (!isError) this.#omitted.noteResult();
-    this.#omitted.load(text);
+    if (!isError) this.omitted.noteResult();
+    this.omitted.load(text);
     this.changes?.load(text);
   }
 
@@ -317,8 +321,8 @@ export class JournaledCall implements OpenCall {
   /** Calls the user's function inside this call. */
   invoke<T>(work: () => T | PromiseLike<T>): T | PromiseLike<T> {
     const { changes } = this;
-    this.#omitted.watchArguments();
-    const watched = () => (changes ? changes.record(work) : this.#omitted.invoke(work));
+    this.omitted.watchArguments();
+    const watched = () => (changes ? changes.record(work) : this.omitted.invoke(work));
     return this.state.enter(this.#key, watched, this);
   }
 
@@ -353,10 +357,15 @@ export class JournaledCall implements OpenCall {
       throw await holdPath(state, about, `${why}. Its class must extend Error, and be loaded once before the call`);
     }
 
+    const otherInputs = this.omitted.listOtherInputs(entry.patches);
+    if (otherInputs.length) await checkInputs(state, about, otherInputs);
     this.loadChanges(entry.patches, { isError: true });
     this.#claimChildren();
     this.#replaysError = true;
-    state.facts.noteFailure([entry, ...this.#children].map((each) => each.call));
+    const ids = [entry, ...this.#children].map((each) => each.call);
+    state.facts.noteFailure(ids);
+    this.isUnknown = ids.some((id) => state.facts.isUnknown(id));
+    if (!this.isStep) state.unfinished.noteLine(this.location);
     this.#replay.replayedErrors.add(entry);
     const isRecovered = this.#replay.recovered.has(entry);
     if (isOutdated(state.facts, entry, { isRecovered })) this.#replay.outdatedErrors.add(entry);

@@ -8,7 +8,6 @@ import { show } from "./facts.js";
 const TEXTS = {
   [CallNotice.MERGED]:
     "was called again with identical arguments, and the calls were merged into one. If each should happen, pass an argument that tells them apart",
-  [CallNotice.OTHER_ARGUMENTS]: "has already happened with other arguments, so this call did nothing",
   [CallNotice.SKIPPED]:
     "happened in an earlier attempt, and this attempt has skipped it. If the rest of that work is missing, make the work list a step",
   [CallNotice.OTHER_PROMPT]:

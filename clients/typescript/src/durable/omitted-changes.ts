@@ -5,7 +5,6 @@
  *   * A context that is too large to compare is mostly a catalogue to read, and nothing can read `#private` fields.
  *   * A person who has supplied a result has already answered.
  *   * A lookup or job scope is the author's word that a result from elsewhere is enough.
- * So does most data in an effect's `this`, because a lost `paid` looks the same as a harmless `connected`.
  */
 
 import { callId } from "../base/codec/keys.js";
@@ -13,21 +12,23 @@ import { quoted } from "../base/descriptions.js";
 import { CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
 import type { Entry } from "../jobs/reporting/call-log.js";
-import { watchEmptyFields, watchFields } from "./changes/arguments.js";
+import { watchFields } from "./changes/arguments.js";
 import { readPart } from "./changes/containers.js";
 import { digestField } from "./changes/fields.js";
 import { type Caller, explain, type Field, findField, nameFields } from "./changes/omissions.js";
 import { type Changes, listOmissions, type Omission } from "./changes/patches.js";
 import { Plan } from "./changes/plans.js";
-import { Snapshot } from "./changes/snapshots.js";
 import { nameField, SwitchedFields } from "./changes/switched-fields.js";
 import { decideUnrestored } from "./decisions.js";
+import { adviseVaries } from "./explanations.js";
 import type { Named } from "./facts.js";
 import { holdPath } from "./holds.js";
+import type { Inputs } from "./inputs/inputs.js";
 import type { RunState } from "./state.js";
 
 /** Of the stored omissions of one call, as JSON. */
 const LENGTH_MAX = 20_000;
+const ADVISED_MAX = 5;
 /** An older client has stored this as the changes of a step that changed a private or secret part of an argument. */
 const UNNAMED = '{"occurrence":"","token":0}';
 
@@ -44,18 +45,20 @@ interface Subject {
   given: readonly unknown[];
   /** An effect's `this`, which is also the first of `given`. */
   self: object | undefined;
+  inputs: Inputs | undefined;
   roots: readonly object[];
   isStep: boolean;
 }
 
 export class OmittedChanges {
-  /** True if the encoded changes hold no replay. */
-  hasOnlyReports = false;
+  /** True if the encoded changes have only the digests of the inputs. */
+  hasOnlyInputs = false;
+  /** The digests that an effect's record has, and that its result needs not. */
+  recordedInputs = "";
   readonly #entry: Entry;
   #omissions: Omission[] = [];
   #compareArguments: ((roots: readonly object[]) => Omission[]) | undefined;
   #switched: SwitchedFields | undefined;
-  #filled: Omission[] = [];
   #whyLost = "";
   #isMerged = false;
 
@@ -70,15 +73,19 @@ export class OmittedChanges {
   watchArguments(): void {
     const { given, self } = this.call;
     if (!given.length || this.#compareArguments) return;
-    const compare = watchFields(given.map((each) => (each === self ? undefined : each)));
+    this.#compareArguments = watchFields(given.map((each) => (each === self ? undefined : each)));
     this.#switched = self && new SwitchedFields(self);
-    const listFilled = self && watchEmptyFields(self);
-    this.#compareArguments = (roots) => {
-      const filled = listFilled?.() ?? [];
-      this.#filled = filled;
-      const isInContext = filled.length > 0 && new Snapshot(roots).visits.has(self);
-      return isInContext ? compare(roots) : [...compare(roots), ...filled];
-    };
+  }
+
+  /** The digests to store beside the outcome, if any. */
+  get inputs(): string | undefined {
+    const digests = this.call.inputs?.digests;
+    return digests && digests !== this.recordedInputs ? digests : undefined;
+  }
+
+  /** A step can run again. An effect must keep its result, and its record has the digests of its arguments. */
+  get mayDropInputs(): boolean {
+    return !this.call.isStep;
   }
 
   /** Runs the function of a call that has no loop's context. */
@@ -88,36 +95,53 @@ export class OmittedChanges {
 
   /** Returns the omissions to store: these, and those in the arguments. Warns of them unless the changes are lost. */
   collect(inContext: Omission[], { isLost = false } = {}): Omission[] {
+    const omissions = shorten([...inContext, ...(this.#compareArguments?.(this.call.roots) ?? [])]);
+    this.#warn(omissions, { isLost, isShown: true });
+    return omissions;
+  }
+
+  /** An enclosing call's replay skips this one, so then only a notice from now can make that success doubtful. */
+  #warn(all: Omission[], { isLost = false, isShown = false }): void {
     const { context, replay, handOver, restorer } = this.state;
-    const { about, roots } = this.call;
-    const omissions = shorten([...inContext, ...(this.#compareArguments?.(roots) ?? [])]);
+    const { about } = this.call;
+    const omissions = all.filter((each) => !this.#isExcused(each));
     const fields = omissions.map((each) => this.#find(each));
     for (const each of fields) restorer.omissions.made.add(each, about.key);
-    if (!fields.length || isLost) return omissions;
+    if (!fields.length || isLost) return;
 
     handOver.hasUnstoredChanges = true;
     // A trial replay then meets the hold before anybody approves a call that rests on this state.
     if (omissions.some((each) => each.cause !== "shared")) {
       replay.noteUnreplayable(`${about.name} has changed ${nameFields(fields)}`);
     }
-    const warning = quoted(`${about.name} ${explain(fields, "A replay that lacks the change is held for review")}`);
+    const warning = quoted(this.#explain(fields, "A replay that lacks the change is held for review"));
     warnOnce(context.log, warning, warning);
-    this.showNotice();
-    return omissions;
+    if (isShown) this.showNotice();
+  }
+
+  #explain(fields: Field[], consequence: string): string {
+    const own = fields.flatMap(({ omission }) => this.#findOwnField(omission) ?? []);
+    const names = [...new Set(own)].slice(0, ADVISED_MAX).map((each) => `this.${each}`);
+    const advice = names.length ? `. If the change does not matter, ${adviseVaries(names)}` : "";
+    return `${this.call.about.name} ${explain(fields, consequence + advice, this.#whyLost)}`;
+  }
+
+  /** Returns the field of `this` that an omission is in. */
+  #findOwnField({ cause, path: [root, field = ""] }: Omission): string | undefined {
+    return cause === "argument" && this.call.inputs?.hasThis && root === 0 ? String(field) : undefined;
+  }
+
+  #isExcused(omission: Omission): boolean {
+    const field = this.#findOwnField(omission);
+    return field !== undefined && Boolean(this.call.inputs?.mayLose(field, this.state.context.handler));
   }
 
   /** Returns the switched fields to store, if there are any, and warns of them. */
   collectSwitched(): Changes["switched"] {
-    const { about, roots, isNested } = this.call;
-    const held = this.#filled.map((each) => each.path[1]);
-    const switched = this.#switched?.find(roots, held) ?? {};
-    const fields = Object.keys(switched).map((key) => this.#find({ cause: "argument", path: [0, nameField(key)] }));
-    if (!fields.length) return undefined;
-    const warning = quoted(`${about.name} ${explain(fields, "A replay continues with the old value")}`);
-    warnOnce(this.state.context.log, warning, warning);
-    // An enclosing call's replay skips this one, so only a notice from now can make that success doubtful.
-    if (isNested) this.showNotice();
-    return switched;
+    const switched = this.#switched?.find(this.call.roots) ?? {};
+    const fields = Object.keys(switched).map(nameField);
+    this.#warn(fields.map(inThis), { isShown: this.call.isNested });
+    return fields.length ? switched : undefined;
   }
 
   /** Returns the stored changes of a call that has no loop's context, or "" if there are none. */
@@ -125,8 +149,9 @@ export class OmittedChanges {
     const { context, restorer } = this.state;
     const omitted = this.collect([]);
     const switched = this.collectSwitched();
-    this.hasOnlyReports = !omitted.length;
-    if (!omitted.length && !switched) return "";
+    const { inputs } = this;
+    this.hasOnlyInputs = !omitted.length && !switched;
+    if (this.hasOnlyInputs && !inputs) return "";
     const occurrence = callId(context.message.idempotencyKey);
     return JSON.stringify({
       occurrence,
@@ -135,6 +160,7 @@ export class OmittedChanges {
       shared: omitted.length > 0,
       omitted,
       switched,
+      inputs,
     } satisfies Changes);
   }
 
@@ -150,17 +176,29 @@ export class OmittedChanges {
   load(text: string): void {
     const { given, self, roots } = this.call;
     const { occurrence, patches = [], lost = "", shared, omitted, switched }: Changes = JSON.parse(text);
-    if (switched && self && new SwitchedFields(self).lacksAny(switched)) this.showNotice();
+    const lacking = switched && self ? new SwitchedFields(self).listLacking(switched).map(inThis) : [];
     if (text === UNNAMED) {
       const first = given.findIndex((each) => typeof each === "object");
       this.add([{ cause: "argument", path: [first] }]);
     } else if (occurrence !== callId(this.state.context.message.idempotencyKey)) {
-      this.showNotice();
+      if (patches.length || lost || shared || lacking.some((each) => !this.#isExcused(each))) this.showNotice();
     } else {
+      this.add(lacking);
       this.#whyLost = lost;
       this.add(omitted ?? (lost || shared ? [{ cause: lost ? "unstored" : "hidden", path: [0] }] : []));
       if (!roots.length) this.add(patches.flatMap((each) => listOmissions(each.targets, "misfit")));
     }
+  }
+
+  /** Returns the inputs that differ from those of a stored outcome, or else from those of an effect's record. */
+  listOtherInputs(text: string, placement?: { inputs: string; arguments: string }): string[] {
+    const { inputs } = this.call;
+    if (!inputs) return [];
+    const { inputs: stored, switched = {}, omitted = [] }: Partial<Changes> = JSON.parse(text || "{}");
+    // A field that the call has changed may have been saved and loaded again.
+    const changed = [...Object.keys(switched).map(nameField), ...omitted.flatMap((it) => this.#findOwnField(it) ?? [])];
+    const digests = stored || placement?.inputs;
+    return digests ? inputs.listOther(digests, changed) : inputs.listOtherArguments(placement?.arguments ?? "");
   }
 
   add(omissions: Omission[]): void {
@@ -171,18 +209,14 @@ export class OmittedChanges {
   holdIfIncomplete(): Promise<never> | undefined {
     const { made, accepted } = this.state.restorer.omissions;
     const { about, isStep } = this.call;
-    const lacking = this.#omissions.splice(0).filter((each) => !this.#isPresent(each));
+    const lacking = this.#omissions.splice(0).filter((each) => !this.#isPresent(each) && !this.#isExcused(each));
     const fields = lacking.map((each) => this.#find(each)).filter((each) => !made.has(each, about.key));
     if (!fields.length) return undefined;
     this.showNotice();
     if (this.#isMerged || (isStep && fields.every((each) => accepted.has(each)))) return undefined;
 
     const consequence = "Accepting continues without that change: the old value stays, even if it is undefined";
-    const holding = holdUnlessAccepted(
-      this.state,
-      about,
-      `${about.name} ${explain(fields, consequence, this.#whyLost)}`,
-    );
+    const holding = holdUnlessAccepted(this.state, about, this.#explain(fields, consequence));
     if (!holding && isStep) for (const each of fields) accepted.add(each);
     return holding;
   }
@@ -207,6 +241,8 @@ export class OmittedChanges {
     this.state.notices.add(CallNotice.STATE_NOT_RESTORED, this.call.about, this.#entry);
   }
 }
+
+const inThis = (field: string): Omission => ({ cause: "argument", path: [0, field] });
 
 /** Returns the distinct omissions. If they are too large to store, returns those of the objects around them. */
 function shorten(omissions: Omission[]): Omission[] {

@@ -16,6 +16,7 @@ import { OccurrenceOrigin } from "../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../jobs/context.js";
 import { persistInRun } from "../jobs/context.js";
 import { addToCounts } from "../jobs/waits.js";
+import { keepsInputs } from "../session/connection/level.js";
 import { reloadListeners } from "../session/reloads.js";
 import { decideEffect, decideLostTurn } from "./decisions.js";
 import { type EffectCall, Facts, mayHaveHappened, type Named } from "./facts.js";
@@ -31,6 +32,7 @@ const SLOW_POLL_MS = 1_000;
 const FAST_POLLERS_MAX = 20;
 /** The time that a run keeps for reporting that it waits for an approval. */
 const REPORT_MS = 5_000;
+const INPUTS_BYTES_MAX = 2_048;
 
 /** "SOURCE/NAME" for each effect with a key that this process has defined. A key's definition starts with its source. */
 export const definitions = new Set<string>();
@@ -72,8 +74,6 @@ export class Path {
   readonly effectScan: EffectScan;
   /** True once a step could not be stored. Later attempts must then reach the effects that follow. */
   stepNotStored = false;
-  /** The ids of the effects whose keys have excused other arguments. */
-  readonly withOtherArguments = new Set<string>();
   /** The order of replays must never cause a hold, so they count as work. */
   hasQueuedOutcomes = false;
   /** How many calls wait, or enclose one that does, by id. */
@@ -131,7 +131,7 @@ export class Path {
   }
 
   /** Returns the effect's place on the path, for later attempts. */
-  place(call: EffectCall & { hasJobScope?: boolean }, standsFor = "") {
+  place(call: EffectCall & { hasJobScope?: boolean; inputs?: string }, standsFor = "") {
     // A step that was not stored may answer differently in a later attempt, which must then reach this effect.
     // Recording the effect without a key definition enforces that.
     const keyDefinition = this.stepNotStored ? "" : call.keyDefinition;
@@ -141,6 +141,8 @@ export class Path {
       inside: call.inside.join("/"),
       standsFor,
       arguments: call.digests,
+      // Without these digests, a replay compares those beside the result, or else `arguments`.
+      inputs: keepsInputs(this.context.message) && Number(call.inputs?.length) <= INPUTS_BYTES_MAX ? call.inputs : "",
       afterLoss: this.stepNotStored,
       jobScope: call.hasJobScope,
     };

@@ -7,14 +7,23 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { isDeepStrictEqual } from "node:util";
 import { invalid } from "../base/arguments.js";
+import { now } from "../base/clock.js";
 import { RecentHashes } from "../base/codec/hashes.js";
 import { publicData } from "../base/codec/instances.js";
 import { callId } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
-import { ApprovalRejected, type InvalidArgument, RecordFailed, RecordUnknown } from "../base/errors.js";
+import {
+  ApprovalRejected,
+  type InvalidArgument,
+  LimitReached,
+  OverBudget,
+  RecordFailed,
+  RecordUnknown,
+} from "../base/errors.js";
 import type { CallKind } from "../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../jobs/context.js";
 import type { CallObserver } from "../jobs/extensions.js";
+import { unwrap } from "../jobs/failures.js";
 import type { Calls } from "../jobs/unawaited.js";
 import { Approvals } from "./approvals.js";
 import type { Call, Callee, OpenCall, RunUserCode, TakenNumbers } from "./calls.js";
@@ -23,11 +32,13 @@ import { Restorer } from "./changes/restorer.js";
 import { decideAfterStop } from "./decisions.js";
 import type { Facts } from "./facts.js";
 import { HandOver } from "./hand-overs.js";
+import type { Reading } from "./inputs/values.js";
 import type { Failures } from "./keyed-tries.js";
 import { Notices } from "./notices.js";
 import { Path } from "./path.js";
 import { StepScan } from "./read-ahead.js";
 import { Replay } from "./replay.js";
+import { UnfinishedCalls } from "./unfinished-calls.js";
 
 const DEPTH_MAX = 60;
 /** Makes the account treat a finished call like a failed try, whose cost the next attempt needs again. */
@@ -40,6 +51,8 @@ export interface Scope {
   readonly journaled?: OpenCall | undefined;
   /** Set inside a tool that has a context. */
   readonly loop?: LoopState | undefined;
+  /** True inside any tool. */
+  readonly isInLoop?: boolean | undefined;
   /** The ids of the enclosing calls, outermost first. */
   readonly inside: readonly string[];
   /** For each kind of identical steps, the numbers of those that are running or have returned. */
@@ -66,6 +79,7 @@ export class RunState {
   readonly stepScan: StepScan;
   readonly notices: Notices;
   readonly restorer: Restorer;
+  readonly unfinished = new UnfinishedCalls();
   /** The ids of the tool calls whose errors the model was told. It may try their work again. */
   readonly abandoned = new Set<string>();
   /** The ids of the calls directly around an effect that an operator has settled as done. */
@@ -106,12 +120,17 @@ export class RunState {
     return scope?.state === this ? scope : this.#root;
   }
 
+  /** What is needed to read the inputs of a call from the present scope. */
+  get reading(): Reading {
+    return { ageMs: now() - this.context.receivedAt, restored: this.scope.loop?.roots ?? [] };
+  }
+
   /** Calls a user's function inside the call with this key. */
   enter<T>(key: string, work: () => T, journaled = this.scope.journaled): T {
     this.observer.hasPerformed = true;
     this.context.waits.noteProgress();
     const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
-    return scopes.run({ state: this, journaled, loop: this.scope.loop, inside, taken: new Map() }, work);
+    return scopes.run({ ...this.scope, journaled, inside, taken: new Map() }, work);
   }
 
   /** Calls `work` in an earlier scope. A framework's callbacks may run in the context of another task. */
@@ -163,8 +182,19 @@ export class RunState {
       return await this.context.callLog.record({ kind, key, ...description, ...shown }, start);
     } catch (error) {
       this.#noteIfRejected(key, error, ownErrors);
+      if (journaled) this.#noteIfUnfinished(call, key, journaled, error);
       throw error;
     }
+  }
+
+  #noteIfUnfinished({ description, shown }: Call<unknown>, key: string, journaled: OpenCall, error: unknown): void {
+    const { inside, journaled: parent } = this.scope;
+    const isInDoubt = this.facts.doubts.has(key);
+    const isRefusal = (each: unknown) => each instanceof OverBudget || each instanceof LimitReached;
+    const isRefused =
+      !parent && journaled.ownErrors.has(error) && unwrap(error, this.context.providers).some(isRefusal);
+    if (!(journaled.isUnknown || isInDoubt || isRefused)) return;
+    this.unfinished.add({ ...description, key, error, inside, site: shown?.site, isInDoubt }, journaled.location);
   }
 
   async #countCost<T>(call: Call<T>, key: string, work: () => Promise<T>): Promise<T> {
@@ -203,6 +233,7 @@ export class RunState {
   forget(key: string): void {
     this.#rejected.delete(key);
     this.uncertainEffects.delete(key);
+    this.unfinished.forget(key);
   }
 
   /** Returns the first rejection that still stands: of the whole attempt, or of the calls inside the one with `key`. */

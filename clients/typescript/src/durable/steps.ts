@@ -17,6 +17,7 @@ import { RequestLog } from "../session/records/observed-requests.js";
 import { type Call, type RunUserCode, TakenNumbers } from "./calls.js";
 import { decideStep, decideStepResult } from "./decisions.js";
 import { show } from "./facts.js";
+import { checkInputs } from "./holds.js";
 import { JournaledCall } from "./journaled-calls.js";
 import type { KeyedTry } from "./keyed-tries.js";
 import { isPendingPoll } from "./polls.js";
@@ -67,7 +68,10 @@ export function performJournaled<T>(
   journaled?: JournaledCall,
   check?: () => void,
 ): Promise<T> {
-  if (journaled) journaled.isStep = true;
+  if (journaled) {
+    journaled.isStep = true;
+    state.unfinished.noteStep(journaled.location);
+  }
   return state.watch(call, CallKind.STEP, key, journaled, (runUserCode) => {
     const step = new Step(state, call, key, journaled, runUserCode);
     // Concurrent calls with one key run one after another, so that the later ones get the first one's result.
@@ -86,6 +90,10 @@ export function performJournaled<T>(
 /** One call of a step. It gathers the facts for decisions.ts, and does the I/O. */
 class Step<T> {
   #lacksPlace = false;
+  /** The key of its result. That is a further one if the result under its own key is for other inputs. */
+  #storedAs: string;
+  #repeats = 0;
+  #whyRepeated = "";
 
   constructor(
     private readonly state: RunState,
@@ -93,27 +101,46 @@ class Step<T> {
     private readonly key: string,
     private readonly journaled: JournaledCall | undefined,
     private readonly runUserCode: RunUserCode,
-  ) {}
+  ) {
+    this.#storedAs = key;
+  }
 
   async replayOrPerform(check?: () => void): Promise<T> {
-    const { state, call, key, journaled } = this;
+    const { state, call, journaled } = this;
     check?.();
     const { result, savedMs = 0n, position = 0n } = await this.#load();
     const decoded = result && this.#decode(result);
     const decision = decideStep({ wasSaved: savedMs > 0n, isUsable: decoded !== undefined });
     if (decision.action === "replay") {
+      const changes = readChanges(result);
+      const otherInputs = journaled?.omitted.listOtherInputs(changes) ?? [];
+      if (otherInputs.length && (await this.#mustRunAgain(otherInputs, savedMs))) return this.replayOrPerform();
       this.#noteReplay(savedMs, position, decoded?.value);
-      journaled?.loadChanges(readChanges(result));
-      state.storedSteps.add(key);
+      journaled?.loadChanges(changes);
+      state.storedSteps.add(this.#storedAs);
       return decoded?.value as T;
     }
     if (decision.isLoss) state.facts.noteStepLost(savedMs);
+    if (this.#whyRepeated) state.context.log.warn(`step ${quoted(call.name)} runs again: ${quoted(this.#whyRepeated)}`);
     await call.onMissing?.(savedMs);
     return await this.#perform({ isNew: !decision.isLoss });
   }
 
-  #load(): Promise<Stored> {
+  /** Moves on to the step's next key, unless a person has accepted the other inputs, or now has to. */
+  async #mustRunAgain(otherInputs: string[], savedMs: bigint): Promise<boolean> {
     const { state, call, key } = this;
+    // The later turns of a loop would still replay their answers to the old result.
+    const canRunAgain = !state.scope.isInLoop;
+    this.#whyRepeated = await checkInputs(state, { ...call.description, key }, otherInputs, canRunAgain);
+    if (!this.#whyRepeated) return false;
+    state.facts.noteStepLost(savedMs);
+    this.#storedAs = `${key}-repeat-${++this.#repeats}`;
+    return true;
+  }
+
+  #load(): Promise<Stored> {
+    const { state, call } = this;
+    const key = this.#storedAs;
     // The step around a tool is stored only after an error. Asking for it would cost each replayed tool a round trip.
     const isAbsent = call.isWrapper && state.stepScan.isAbsent(key) && !state.storedSteps.has(key);
     return isAbsent ? Promise.resolve({}) : loadStep(state, key);
@@ -160,6 +187,7 @@ class Step<T> {
 
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
+    state.unfinished.throwIfAny(key);
     if (state.facts.doubts.size) this.#stopForCaughtDoubt();
     context.calls.noteStepResult(quoted(call.name), value);
     if (call.keeps?.(value) === false) return value;
@@ -178,8 +206,9 @@ class Step<T> {
 
   /** Stores the result, or else the reason why it is not stored. Returns the value for the caller. */
   async #store(value: T, durationMs: number, isNew: boolean): Promise<T> {
-    const { call, key, journaled } = this;
+    const { call, journaled } = this;
     const { context, replay } = this.state;
+    const key = this.#storedAs;
     const stored = storeResult(value, "step", { instances: true });
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
     let whyNot: string;

@@ -49,6 +49,7 @@ export class Attempt implements RunContext {
   readonly waits: Waits = new Waits(this, currentRun);
   durable: Durable | undefined;
   readonly unfinished = new Set<object>();
+  handler: unknown;
   hasReadCheckpoint = false;
   hasNewCheckpoint = false;
   /** Fails a run that had no durable calls when one of its commands was stopped. */

@@ -26,6 +26,8 @@ export interface RunContext {
   durable: Durable | undefined;
   /** The open recorded streams and idempotent calls. They may be waiting for new work, and must not be cut off. */
   readonly unfinished: Set<object>;
+  /** The user's function, once it is called. */
+  readonly handler: unknown;
   readonly hasReadCheckpoint: boolean;
   readonly hasNewCheckpoint: boolean;
   readonly interrupted: boolean;

@@ -112,6 +112,7 @@ async function callHandler(attempt: Attempt, served: Served, extensions: Extensi
   const run = extensions.createRun(attempt, payload);
   const work = wrapHandler(attempt, () => served.handler(run as never));
 
+  attempt.handler = served.handler;
   attempt.working = true;
   activeRuns.add(attempt);
   const due = new Date(Number(message.dueWallMs));

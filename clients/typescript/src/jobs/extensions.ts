@@ -22,6 +22,8 @@ export interface Durable {
   readonly oversizedRepeat: string;
   /** The explanation for a failed call that its fallback keeps from being tried again, or "". */
   readonly keptError: string;
+  /** The idempotency key of the occurrence from which the enclosing effect was taken over, or "". */
+  readonly firstOccurrence: string;
   /** The error of a call that a doubt or a hold has stopped. */
   readonly metDoubt: Error | undefined;
   /** True while a step, an effect or a recorded request runs, and does not wait for the others. */

@@ -1,6 +1,6 @@
 /** Finds a call that changes its arguments or `this`. A replay skips its function, and with it those changes. */
 
-import { isCollection, publicParts, readContent } from "./containers.js";
+import { isCollection } from "./containers.js";
 import { digestField, fieldOf, followPath, listChangedFields } from "./fields.js";
 import type { Key, Omission } from "./patches.js";
 import { Snapshot, type Visit } from "./snapshots.js";
@@ -8,8 +8,6 @@ import { Unrestored } from "./unrestored.js";
 
 /** Every step pays for this check, so it covers only the outer parts of large arguments. */
 const VALUES_MAX = 2_000;
-/** Makes `publicParts` treat names that start with "_" as private, even in plain data. */
-const AS_ROOT = true;
 
 /**
  * Returns a function that lists the fields of `given` that have changed since. Returning a changed argument excuses
@@ -31,19 +29,6 @@ export function watchFields(given: readonly unknown[]): (roots: readonly object[
     const visible = own.flatMap(listArgumentFields).map(describe);
     return [...ownHidden.map(describe), ...visible.map((each) => ({ ...each, digest: digestField(given, each.path) }))];
   };
-}
-
-/**
- * Lists the public fields of an effect's `this` that were empty, and that it has filled with plain data. Its other
- * changes are only reported (switched-fields.ts), because they may be those of a counter or a cache.
- */
-export function watchEmptyFields(self: object): () => Omission[] {
-  const read = () => [...publicParts(self, readContent(self), AS_ROOT)].filter(([, value]) => value != null);
-  const before = new Map(read());
-  return () =>
-    read()
-      .filter(([key]) => typeof key === "string" && !before.has(key) && digestField([self], [0, key]))
-      .map(([key]) => ({ cause: "argument", path: [0, key as Key], wasEmpty: true }));
 }
 
 /** The keys of a collection inside an argument are data, so they all count as that collection's field. */

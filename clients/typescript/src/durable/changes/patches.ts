@@ -45,6 +45,8 @@ export interface Changes {
   omitted?: Omission[] | undefined;
   /** As from switched-fields.ts. */
   switched?: Record<string, string> | undefined;
+  /** As from inputs/inputs.ts. */
+  inputs?: string | undefined;
 }
 
 export type Cause = "hidden" | "argument" | "shared" | "misfit" | "unstored";
@@ -55,7 +57,7 @@ export interface Omission {
   path: Key[];
   /** The digest of an argument's new value, to tell whether a replay already has that. */
   digest?: string;
-  /** True for a field of an effect's `this`, which a replay has unless it is empty. */
+  /** From an older client: true for a field of an effect's `this`, which a replay has unless it is empty. */
   wasEmpty?: boolean;
   /** The edit of a shared object, to tell whether a replay already has that. */
   edit?: [target: Key[], edit: Edit];

@@ -63,26 +63,28 @@ export class SwitchedFields implements Owner {
     this.#budget = 0;
   }
 
-  /** Returns the digests to store, by their places. A replay restores what is in `roots`, and is held for `held`. */
-  find(roots: readonly object[], held: readonly unknown[]): Record<string, string> {
+  /** Returns the digests to store, by their places. A replay restores what is in `roots`. */
+  find(roots: readonly object[]): Record<string, string> {
     if (this.#budget <= 0) this.#readAgain({ isOwn: true });
     this.missSlices();
     if (!this.#ownFields.size) return {};
     const { visits } = new Snapshot(roots);
     const own = compare(this.#first, this.#last).filter(
-      ({ field, visit }) => this.#ownFields.has(field) && !held.includes(field) && !visits.has(visit.container),
+      ({ field, visit }) => this.#ownFields.has(field) && !visits.has(visit.container),
     );
     return Object.fromEntries(own.slice(0, PLACES_MAX).map(({ visit, key, old }) => [spell(visit, key), digest(old)]));
   }
 
-  lacksAny(switched: Record<string, string>): boolean {
+  /** Returns the fields that still have their old values. */
+  listLacking(switched: Record<string, string>): string[] {
     const fields = new Set(Object.keys(switched).map(nameField));
     const present = new Map<string, unknown>();
     for (const { visit, parts } of this.#first.values()) {
       if (visit.parent && !fields.has(nameOf(visit))) continue;
       for (const [key, value] of parts) present.set(spell(visit, key), value);
     }
-    return Object.entries(switched).some(([place, old]) => digest(present.get(place)) === old);
+    const lacking = Object.entries(switched).filter(([place, old]) => digest(present.get(place)) === old);
+    return [...new Set(lacking.map(([place]) => nameField(place)))];
   }
 
   #readAgain({ isOwn }: { isOwn: boolean }): void {

@@ -5,16 +5,18 @@ import { checkFunction, checkName } from "../../base/checks.js";
 import { digestArguments, isSubject } from "../../base/codec/instances.js";
 import { isPlainObject, typeName } from "../../base/codec/json.js";
 import { checkIdentity, effectSuffix, fingerprint, looseFingerprint, runKey } from "../../base/codec/keys.js";
-import { findSecretParameters, MASK } from "../../base/codec/secrets.js";
+import { findSecretParameters, listParameters, MASK } from "../../base/codec/secrets.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
 import { TenureError } from "../../base/errors.js";
 import { warnOnce } from "../../base/log.js";
-import { activeRuns } from "../../jobs/current.js";
+import { activeRuns, currentRun } from "../../jobs/current.js";
 import { isRun, toolContexts } from "../../jobs/marks.js";
 import { captureSite } from "../../jobs/reporting/sites.js";
-import { currentDurableRun } from "../attachment.js";
+import { attach, currentDurableRun } from "../attachment.js";
 import type { Call } from "../calls.js";
 import { performEffect } from "../effects.js";
+import { Inputs } from "../inputs/inputs.js";
+import { Method, wrappers } from "../inputs/services.js";
 import { KeyedTry } from "../keyed-tries.js";
 import { addDefinition } from "../path.js";
 import type { RunState } from "../state.js";
@@ -25,8 +27,9 @@ const FIXED_PARAMETERS = /^[\w\s$]*(\([\w\s$,:{}[\]]*\)|=>)/;
 /** Stands for a run or a signal among a call's arguments, because those are new in every attempt. */
 const RUN = { $name: "Run" };
 
-/** The functions that `step` and `effect` have returned. An adapter does not wrap them again. */
-export const wrappers = new WeakSet<object>();
+/** Matches a stack in which Node evaluates a module. The variables of that module outlast the run. */
+const LOADING = /^\s+at (?:Module\._compile|ModuleJob(?:Sync)?\.run(?:Sync)?) /m;
+
 type Property<A extends unknown[]> = A[0] extends object | undefined ? keyof NonNullable<A[0]> & string : never;
 
 /** The options of `step`. */
@@ -36,6 +39,12 @@ export interface KeyOptions<A extends unknown[] = never, This = unknown> {
    * argument. Use it when an argument may differ in the next attempt, or is not plain data.
    */
   key?: ((this: This, ...args: A) => unknown) | Property<A> | readonly Property<A>[];
+  /**
+   * A stored outcome answers only a call with the same inputs: the arguments, and the public data of `this`. This names
+   * those that may differ: a property of the first argument (`"text"`), a parameter, a position from `"0"`, or a field
+   * (`"this.worker"`, `"order.status"`). A minifier renames parameters, so use positions there.
+   */
+  varies?: string | readonly string[];
 }
 
 /** The options of `effect`. */
@@ -67,7 +76,7 @@ export function step<A extends unknown[], T, This = unknown>(
   fn: (this: This, ...args: A) => T,
   options: KeyOptions<A, This>,
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
-  checkOptions(options, "step", { key: "any" });
+  checkOptions(options, "step", { key: "any", varies: "any" });
   return wrap(define("step", name, fn, options), (state, call, { key, values, self }) => {
     // A bare step has no key or argument that says which item it is for.
     const isBare = key === undefined && values.every((each) => each === RUN);
@@ -84,6 +93,7 @@ export function effect<A extends unknown[], T, This = unknown>(
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
   checkOptions(options, "effect", {
     key: "any",
+    varies: "any",
     inDoubt: "any",
     approval: "any",
     scope: "string",
@@ -105,14 +115,15 @@ export function effect<A extends unknown[], T, This = unknown>(
   const keySourceDigest = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
   const wrapped = wrap(define("effect", name, fn, options), (state, call, { key, values, shown, self, args }) => {
     const isNeeded = () => (typeof approval === "boolean" ? approval : approval.apply(self, args));
+    const describeInstances = () => call.inputs?.describeInstances();
     // An approver's rejection still counts after a deploy has removed the option `approval`.
     const checksApproval = approval !== false || state.context.message.decisions.length > 0;
     const keyFor = (other: string) => runKey(state.context.message, effectSuffix(other, values, key));
     return performEffect(state, call, effectSuffix(name, values, key), {
       policy,
       lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
-      approval: checksApproval ? { isNeeded, values, shown, self, source: String(fn) } : undefined,
-      arguments: key === undefined ? "" : looseFingerprint(values),
+      approval: checksApproval ? { isNeeded, values, shown, self, describeInstances, source: String(fn) } : undefined,
+      arguments: key === undefined || options.varies?.length ? "" : looseFingerprint(values),
       keyDefinition: keySourceDigest + shapeOf(key),
       keyFor: key === undefined ? undefined : keyFor,
       digests: digestArguments(values, self),
@@ -148,6 +159,10 @@ interface Definition<A extends unknown[], T, This> {
   /** How many arguments the function can see, or undefined for all. */
   visibleCount: number | undefined;
   secretPositions: Set<number>;
+  /** A destructured parameter has a blank name. */
+  parameters: string[];
+  method: Method;
+  varies: string[];
 }
 
 /** Checks the arguments of `step` or `effect`, and reads the function's source. */
@@ -163,12 +178,45 @@ function define<A extends unknown[], T, This>(
   if (fn.constructor.name.includes("Generator")) {
     throw invalid("fn", `${label} is a generator, whose work starts after it has returned. Return an array instead`);
   }
+  rejectInsideRun(label);
   const keyOf = keyFunction(label, options.key);
   // `map` and agent frameworks pass further arguments. Those that the function cannot see do not identify a call.
   const source = Function.prototype.toString.call(fn);
   const hasFixedParameters = FIXED_PARAMETERS.test(source) && !/\barguments\b|\[native code]/.test(source);
   const visibleCount = hasFixedParameters ? fn.length : undefined;
-  return { kind, name, label, fn, source, keyOf, visibleCount, secretPositions: findSecretParameters(source) };
+  const parameters = listParameters(source).map((each) => (/^\s*[\w$]+\s*$/.test(each) ? each.trim() : ""));
+  const varies = readVaries(label, options);
+  const secretPositions = findSecretParameters(source);
+  const method = new Method(name, fn);
+  return { kind, name, label, fn, source, keyOf, visibleCount, secretPositions, parameters, method, varies };
+}
+
+/** Throws inside a run, where a function may capture data that no replay can compare. */
+function rejectInsideRun(label: string): void {
+  const context = currentRun.getStore()?.context;
+  if (!context || !activeRuns.has(context) || LOADING.test(String(new Error().stack))) return;
+  const error = invalid(
+    "fn",
+    `${label} is defined inside a run, so it may capture data, and a replay could give it the result for other data. ` +
+      "Define it at the top of a module, and pass that data as arguments. " +
+      "In place of a class field, wrap a `function` that uses `this` once, and assign it to the class's prototype. " +
+      "If a bundler loads its module lazily, import that module before the agent starts",
+  );
+  attach(context).reject(Symbol(), error); // The attempt fails even if the handler catches this.
+  throw error;
+}
+
+/** Checks the option `varies`. A minifier may have renamed a parameter, so an unknown name is no error. */
+function readVaries(label: string, { key, varies = [] }: { key?: unknown; varies?: unknown }) {
+  const names = [varies].flat();
+  if (!names.every((each): each is string => typeof each === "string" && each !== "")) {
+    throw wrongValue("varies", `the names of inputs of ${label}, such as "text" or ["text", "this.worker"]`, varies);
+  }
+  const isArgument = (name: string) => !/^this($|\.)/.test(name);
+  const fixed = names.find((each) => (key === undefined ? isArgument(each) : [key].flat().includes(each)));
+  if (fixed)
+    throw invalid("varies", `${fixed} identifies a call of ${label}, so it cannot vary. Pass a key without it`);
+  return names;
 }
 
 /** Returns the function that the user calls. In a run, it describes each call and passes it to `perform`. */
@@ -187,7 +235,7 @@ function wrap<A extends unknown[], T, This>(
     };
     return state.calls.start(`${kind}(${name})`, start, kind);
   }
-  wrappers.add(wrapped);
+  wrappers.set(wrapped, definition.method.source);
   return Object.defineProperties(wrapped, { name: { value: fn.name || name }, length: { value: fn.length } });
 }
 
@@ -231,7 +279,7 @@ function identify<A extends unknown[], T, This>(
 /** Describes one call for the replay engine. */
 function buildCall<A extends unknown[], T, This>(
   state: RunState,
-  { kind, name, label, fn, source, keyOf }: Definition<A, T, This>,
+  { kind, name, label, fn, source, keyOf, parameters, method, varies }: Definition<A, T, This>,
   { self, args, values, masked, key }: Invocation<A, This>,
 ): Call<Awaited<T>> {
   const description = describeCall(name, masked, key);
@@ -239,12 +287,16 @@ function buildCall<A extends unknown[], T, This>(
   const guard = new IdentityGuard(state, label, readIdentity);
   guard.rejectIfLeftByEffect();
   const invoke = () => fn.apply(self, args);
+  const subject = isSubject(self) ? self : undefined;
+  // Without a key, the arguments identify the call.
+  const given = { args: keyOf && args.slice(0, values.length), parameters, self: subject, method, varies };
   return {
     name,
     description,
-    shown: { input: masked, site: captureSite(state.context.message.mayHaveSteps) },
+    shown: { input: masked, site: captureSite(state.context.message.mayHaveSteps || state.unfinished.size > 0) },
     keepsError: () => true,
-    given: isSubject(self) ? [self, ...values] : values,
+    given: subject ? [subject, ...values] : values,
+    inputs: keyOf || subject ? new Inputs(state.reading, given) : undefined,
     // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.
     callee: kind === "step" && keyOf ? { fn: source } : { fn, self },
     work: () => (kind === "step" ? guard.runStep(invoke) : guard.runEffect(invoke)),

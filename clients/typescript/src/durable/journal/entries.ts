@@ -5,9 +5,7 @@ export enum Owed {
   /** The call ran beside an uncaught error, in another task. The retried task does not wait for it. */
   BESIDE,
   /** The call followed a caught error. No new effect waits for it, but a success does. */
-  CALL,
-  /** Also, its arguments were those of its record just before the release. */
-  ARGUMENTS,
+  CALL = 3,
 }
 
 /** "retry" is an error that is not thrown again. Only Python can cancel a call. */

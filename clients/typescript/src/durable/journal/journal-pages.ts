@@ -6,7 +6,7 @@ import type { GetStepResponse } from "../../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../../jobs/context.js";
 import { persistInRun } from "../../jobs/context.js";
 import { readPage } from "../read-ahead.js";
-import { type Entry, newEntry, type Page } from "./entries.js";
+import { type Entry, newEntry, Owed, type Page } from "./entries.js";
 
 const DEFAULTS = newEntry("", "");
 
@@ -83,5 +83,7 @@ function withoutDefaults(entry: Entry): object {
 
 function decode(data: Uint8Array): Page {
   const page: Page = JSON.parse(inflateSync(data).toString());
-  return { ...page, entries: page.entries.map((entry) => ({ ...DEFAULTS, ...entry })) };
+  const entries = page.entries.map((entry) => ({ ...DEFAULTS, ...entry }));
+  for (const each of entries) if (each.owed > Owed.BESIDE) each.owed = Owed.CALL; // Older clients also wrote 2.
+  return { ...page, entries };
 }

@@ -310,24 +310,6 @@ export class Journal {
     return children.filter((each) => compare(each, parent, "ended") < 0);
   }
 
-  /** Returns whether a step that has led to this call has swapped results with an identical step since the recording. */
-  followsSwappedStep(entry: Entry, location: TaskLocation): boolean {
-    // Walk back along the recorded calls and this attempt's calls together, for as long as they are identical.
-    let recorded = this.recorded.get(entry);
-    for (const { entry: present } of location.walkBack()) {
-      if (!recorded || recorded.group !== present?.group) return false;
-      if (recorded.number !== present.number && recorded.outcome === "result") return true;
-      recorded = this.#findRecordedPredecessor(recorded);
-    }
-    return false;
-  }
-
-  #findRecordedPredecessor({ after }: Readonly<Entry>): Readonly<Entry> | undefined {
-    // The first call inside another one has that call's label after ">".
-    const predecessor = this.entries.get(after.replace(">", ""));
-    return predecessor && this.recorded.get(predecessor);
-  }
-
   add(group: string): Entry {
     const entry = newEntry(`${this.token}.${++this.events}`, group);
     this.entries.set(entry.label, entry);
@@ -448,21 +430,15 @@ export class Journal {
   }
 
   /** Lets the next attempt try these calls again, and makes it owe the calls that have followed them. */
-  release(errors: Iterable<Entry>, owed: Owed, withOtherArguments?: Set<string>): void {
+  release(errors: Iterable<Entry>, owed: Owed): void {
     const released = new Set(errors);
     const own = this.listOwn();
     const first = own.findIndex((each) => released.has(each));
     if (first < 0) return;
     for (const entry of own.slice(first)) {
-      let nowOwed = owed;
-      if (released.has(entry)) {
-        markForRetry(entry);
-        nowOwed = Owed.BESIDE;
-      } else if (withOtherArguments?.has(entry.call)) {
-        nowOwed = Math.min(owed, Owed.CALL); // Its arguments differ already, so the retry is not the cause.
-      }
+      if (released.has(entry)) markForRetry(entry);
       // A higher `Owed` demands more, and an earlier release may have set one.
-      entry.owed = Math.max(entry.owed, nowOwed);
+      entry.owed = Math.max(entry.owed, released.has(entry) ? Owed.BESIDE : owed);
       this.#unsaved.add(entry);
     }
   }

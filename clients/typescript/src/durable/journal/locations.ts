@@ -26,6 +26,8 @@ export class TaskLocation {
   readonly isLate: boolean;
   /** True if the call, or one that has led to it, failed in an earlier attempt. */
   isRetry: boolean;
+  /** How many errors of unfinished calls had been thrown when its task last continued a batch (unfinished-calls.ts). */
+  passedErrors: number;
   /** The call whose outcome this call follows. In `await a(); b(); c()`, that is `a` for both `b` and `c`. */
   readonly predecessor: TaskLocation | undefined;
   /** The call that the same task started last, even if it still runs. In that example, it is `b` for `c`. */
@@ -48,7 +50,13 @@ export class TaskLocation {
     const startsTogetherWithLast = last !== undefined && last.#moment === this.#moment;
     this.isLate = !cause && !startsTogetherWithLast;
     this.isRetry = (this.predecessor ?? parent)?.isRetry ?? false;
+    this.passedErrors = (this.predecessor ?? parent)?.passedErrors ?? 0;
     lastStarted.enterWith(this);
+  }
+
+  /** The digest of the source line that makes the call. */
+  get line(): string {
+    return this.site.slice(0, this.site.indexOf("."));
   }
 
   /** This call once it has ended. Until then, a new call runs beside it, and shares its predecessor. */

@@ -63,13 +63,16 @@ export function decideEnding<Call>(attempt: AttemptFacts<Call>, failure?: Failur
     ending = { releases: new Map(), counts: !attempt.needsTrialReplay };
   } else if (attempt.outdated.size) {
     // Rule "Settled error": those that an operator has settled or retried are released alone, at no cost.
-    ending = { releases: new Map([[Owed.ARGUMENTS, [...attempt.outdated]]]), counts: false };
+    ending = { releases: new Map([[Owed.CALL, [...attempt.outdated]]]), counts: false };
   } else {
     ending = decideFailure(attempt, failure);
   }
   const released = new Set([...ending.releases.values()].flat());
   // Rule "Inside a doubt": the errors inside an effect in doubt are released, or its next try would fail alike.
-  if (!hasProgressed(attempt)) ending.releases.set(Owed.CALL, except(attempt.insideDoubts, released));
+  if (!hasProgressed(attempt)) {
+    const insideDoubts = except(attempt.insideDoubts, released);
+    ending.releases.set(Owed.CALL, [...(ending.releases.get(Owed.CALL) ?? []), ...insideDoubts]);
+  }
   return ending;
 }
 
@@ -102,7 +105,7 @@ function decideFailure<Call>(attempt: AttemptFacts<Call>, failure: FailureFacts<
 
   // Rule "Uncaught error": it is released, or the occurrence could never recover. The calls after it have only run
   // beside it, whereas those after a caught error may depend on that.
-  const releases = new Map([[Owed.BESIDE, among(failure.uncaught, failure.failed)]]).set(Owed.ARGUMENTS, released);
+  const releases = new Map([[Owed.BESIDE, among(failure.uncaught, failure.failed)]]).set(Owed.CALL, released);
   const asks = kept.length > 0 && attempt.isRetriedByOperator && !failure.isDeferral && !isFree;
   return { releases, counts: !isFree, kept, asks };
 }

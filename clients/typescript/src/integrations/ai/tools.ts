@@ -5,7 +5,7 @@ import type { Tool, ToolExecutionOptions } from "ai";
 import { looseFingerprint } from "../../base/codec/keys.js";
 import { NotDone } from "../../base/errors.js";
 import { get } from "../../base/properties.js";
-import { wrappers } from "../../durable/forms/decorators.js";
+import { wrappers } from "../../durable/inputs/services.js";
 import type { Loop } from "../../models/loops/loop.js";
 import type { Prompt } from "../../models/loops/prompts.js";
 import { isTold, SETTLED } from "../../models/loops/tools.js";

@@ -168,7 +168,8 @@ export class Loop {
       const roots = [...(this.#scope.loop?.roots ?? [])];
       if (typeof call.state === "object" && call.state && !isRun(call.state)) roots.push(call.state);
       for (const root of roots) noteFirstValues(this.#firstValues, root);
-      const scope = { ...state.scope, loop: roots.length ? { key, roots, firstValues: this.#firstValues } : undefined };
+      const loop = roots.length ? { key, roots, firstValues: this.#firstValues } : undefined;
+      const scope = { ...state.scope, loop, isInLoop: true };
 
       const which = digest([key, this.#turnNumber, call.index, call.name, call.input]);
       this.#openTools++;

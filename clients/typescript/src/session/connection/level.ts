@@ -8,6 +8,7 @@ import type { Failure } from "./failures.js";
 import type { Address, Settings } from "./options.js";
 
 const LEVEL_MIN = 9;
+const LEVEL_OF_INPUTS = 10;
 const TOO_OLD =
   `the cluster is below feature level ${LEVEL_MIN}, which this client needs. ` +
   "Upgrade it as docs/operate/upgrade.md describes";
@@ -37,3 +38,6 @@ function findProblem(status: Buffer): Failure | undefined {
   if (!ready) return { kind: "Unavailable", message: notReadyReason, reason: "NO_LEADER" };
   return { kind: "Unavailable", message: TOO_OLD, reason: "NOT_ENABLED_YET" };
 }
+
+/** Returns whether a run's cluster stores `Placement.inputs`. A sidecar before 0.10.0 rejects that field. */
+export const keepsInputs = (run: { featureLevel: number }): boolean => run.featureLevel >= LEVEL_OF_INPUTS;

@@ -1,0 +1,149 @@
+/**
+ * Reduces one input of a call to JSON data that is equal in every attempt at the same work.
+ *
+ * Rules
+ *   * A plain argument is *exact*. Inside an instance or `this`, credentials are left out, and a large collection counts
+ *     by its size and a sample.
+ *   * A client counts only by its texts, such as its URL. A loop's state does not count, because a replay restores it.
+ */
+
+import { createHash } from "node:crypto";
+import { isDate, isMap, isPromise, isProxy, isSet } from "node:util/types";
+import { isPlainObject } from "../../base/codec/json.js";
+import { isCredentialName, maskPairs, maskText } from "../../base/codec/secrets.js";
+import { isRun, toolContexts } from "../../jobs/marks.js";
+import { isClient, readContent } from "../changes/containers.js";
+
+const DEPTH_MAX = 6;
+/** Of one input, apart from its exact values. */
+const ITEMS_MAX = 200;
+const SAMPLED_MAX = 20;
+const CLOCK_MARGIN_MS = 1_000;
+const ISO_TIME = /^\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d[\d.:+Z-]{0,16}$/;
+
+/** One value as data. `data` is undefined if the value does not count. */
+export class Reduced {
+  readonly data: unknown;
+  /** True if it has a time that this attempt may have read from a clock. */
+  hasClock = false;
+  /** True if it has an object that is no plain data, or more exactly, one that is no client either. */
+  hasObject = false;
+  hasOwnObject = false;
+  #left = ITEMS_MAX;
+  readonly #enclosing = new Set<object>();
+
+  constructor(
+    value: unknown,
+    private readonly reading: Reading,
+    private readonly options: { isExact: boolean; hidesClocks?: boolean },
+  ) {
+    this.data = this.#reduce(value, DEPTH_MAX, options.isExact);
+  }
+
+  #reduce(value: unknown, depth: number, isExact: boolean): unknown {
+    if (isClock(value, this.reading.ageMs)) {
+      this.hasClock = true;
+      if (this.options.hidesClocks) return "$now";
+    }
+    if (typeof value === "string") return isExact ? value : maskText(value);
+    if (typeof value === "bigint" || (typeof value === "number" && !Number.isFinite(value))) return { $: `${value}` };
+    if (typeof value === "function" || typeof value === "symbol") return undefined;
+    if (typeof value !== "object" || value === null) return value;
+    if (isDate(value)) return value.toJSON();
+    if (ArrayBuffer.isView(value)) return { $bytes: digestBytes(value) };
+    this.hasObject ||= !isData(value);
+    if (isIgnored(value, this.reading) || this.#enclosing.has(value) || (depth <= 0 && !isExact)) return undefined;
+    this.#enclosing.add(value);
+    const data = this.#reduceObject(value, isExact && isData(value) ? depth : depth - 1, isExact && isData(value));
+    this.#enclosing.delete(value);
+    return data;
+  }
+
+  #reduceObject(value: object, depth: number, isExact: boolean): unknown {
+    // A URL, a decimal and a database's ID keep their data in private fields.
+    const hasJson = !isData(value) && typeof Reflect.get(value, "toJSON") === "function";
+    this.hasOwnObject ||= hasJson || !(isData(value) || isClient(value));
+    if (hasJson) return this.#reduce((value as Date).toJSON(), depth, false);
+
+    const isList = Array.isArray(value) || isSet(value) || isMap(value);
+    const all = isList ? listItems(value, isExact) : listFields(value, isExact);
+    if (!isExact) this.#left -= all.length;
+    const isSampled = !isExact && this.#left < 0;
+    const reduce = (each: unknown) => this.#reduce(each, isSampled ? Math.min(depth, 1) : depth, isExact);
+    const some = isSampled ? all.slice(0, SAMPLED_MAX) : all;
+    const data = isList
+      ? some.map(reduce)
+      : Object.fromEntries((some as Field[]).map(([name, each]) => [name, reduce(each)]));
+    // Concurrent tasks fill a set or a map in any order.
+    if (Array.isArray(data) && !Array.isArray(value)) data.sort(compareAsJson);
+    return isSampled && all.length > SAMPLED_MAX ? { $size: all.length, $sample: data } : data;
+  }
+}
+
+/** What the inputs of one call share. */
+export interface Reading {
+  /** The attempt's age. */
+  ageMs: number;
+  /** The state of the enclosing loops. */
+  restored: readonly object[];
+}
+
+export type Field = [name: string, value: unknown];
+
+/** Returns the fields of an object that count, by name. */
+export function listFields(value: object, isExact: boolean, isThis = false): Field[] {
+  const { keys = [], values } = isExact
+    ? { keys: Object.keys(value), values: Object.values(value) }
+    : readContent(value);
+  const hasOnlyTexts = !isThis && isClient(value);
+  const hasPrivateNames = isThis || !isPlainObject(value);
+  const counts = ([name, each]: Field): boolean => {
+    if (isExact) return each !== undefined;
+    const isPrivate = hasPrivateNames && name.startsWith("_") && name !== "_id";
+    const isSecret = typeof each !== "number" && isCredentialName(name);
+    return !isPrivate && !isSecret && (!hasOnlyTexts || typeof each === "string");
+  };
+  const fields = keys.map((key, at): Field => [String(key), values[at]]).filter(counts);
+  return fields.map(([name, each]): Field => [name, each ?? null]).sort(([a], [b]) => (a < b ? -1 : 1));
+}
+
+/** Returns whether a value is an object whose fields are its data. */
+export function hasFields(value: unknown, reading: Reading): value is object {
+  if (typeof value !== "object" || value === null || isIgnored(value, reading)) return false;
+  return isPlainObject(value) || !(isClient(value) || Symbol.iterator in value || "toJSON" in value);
+}
+
+function listItems(list: unknown[] | Set<unknown> | Map<unknown, unknown>, isExact: boolean): readonly unknown[] {
+  const items = Array.isArray(list) ? list : [...list];
+  return isExact || items.length > ITEMS_MAX ? items : maskPairs(items, isCredentialName);
+}
+
+function isData(value: object): boolean {
+  return Array.isArray(value) || isSet(value) || isMap(value) || isPlainObject(value);
+}
+
+function isIgnored(value: object, { restored }: Reading): boolean {
+  if (isProxy(value)) return !isData(value); // A library's proxy may answer any name with a request.
+  if (isPromise(value) || value instanceof AbortSignal || isRun(value)) return true;
+  return toolContexts.has(value) || restored.includes(value);
+}
+
+/** Returns whether a value is a time of this attempt: a date, its ISO text, or the number of a clock. */
+function isClock(value: unknown, ageMs: number): boolean {
+  const isRecent = (ms: number, nowMs: number) => ms <= nowMs && ms >= nowMs - ageMs - CLOCK_MARGIN_MS;
+  if (typeof value === "string") return ISO_TIME.test(value) && isRecent(Date.parse(value), Date.now());
+  if (typeof value !== "number") return isDate(value) && isRecent(value.getTime(), Date.now());
+  if (value > 1e9) return isRecent(value, Date.now()) || isRecent(value * 1_000, Date.now());
+  // An amount may happen to be the age of the process, but then has fewer digits.
+  return !Number.isInteger(value) && Number(value.toFixed(4)) !== value && isRecent(value, performance.now());
+}
+
+function digestBytes({ buffer, byteOffset, byteLength }: ArrayBufferView): string {
+  return createHash("sha256")
+    .update(new Uint8Array(buffer, byteOffset, byteLength))
+    .digest("hex");
+}
+
+function compareAsJson(one: unknown, other: unknown): number {
+  return JSON.stringify([one]) < JSON.stringify([other]) ? -1 : 1;
+}
