@@ -41,6 +41,7 @@ class LongLived:
         self._package = str(getattr(self._handler, "__module__", "")).partition(".")[0]
         self._objects: dict[int, object] | None = None
         self._items: set[int] = set()
+        self._switched: dict[object, bool] = {}
 
     def find(self) -> dict[int, object]:
         """Return the objects by their ids. The search is breadth first."""
@@ -79,16 +80,17 @@ class LongLived:
 
     def is_switched(self, field: str, reader: object) -> bool:
         """Return whether the handler assigns a field outside its steps and effects, and ``reader`` names that field."""
-        if field not in self._assigned:
-            return False
-        return any(field in each.co_names for each in self._list_code(_find_function(reader), skips_decorated=False))
+        function = _find_function(reader)
+        which = field, getattr(function, "__code__", None)
+        if which not in self._switched:
+            is_assigned = any(field in each.co_names and field in _list_assigned(each) for each in self._handler_code)
+            codes = self._list_code(function, skips_decorated=False) if is_assigned else []
+            self._switched[which] = any(field in each.co_names for each in codes)
+        return self._switched[which]
 
     @functools.cached_property
-    def _assigned(self) -> set[str]:
-        """The names of those fields. A SWAP comes before the store of ``+=``, which only counts."""
-        codes = self._list_code(self._handler, skips_decorated=True)
-        pairs = (pair for code in codes for pair in itertools.pairwise(dis.get_instructions(code)))
-        return {each.argval for before, each in pairs if each.opname == "STORE_ATTR" and before.opname != "SWAP"}
+    def _handler_code(self) -> list[CodeType]:
+        return self._list_code(self._handler, skips_decorated=True)
 
     def _list_code(self, function: object, *, skips_decorated: bool) -> list[CodeType]:
         """Return the code of a function, and of all the application's functions that it may call, by their names."""
@@ -110,6 +112,13 @@ class LongLived:
             if type(each) is FunctionType:
                 by_name[each.__name__].append(each)
         return by_name
+
+
+@functools.lru_cache(maxsize=1_024)
+def _list_assigned(code: CodeType) -> set[str]:
+    """Return the attributes that code assigns. A SWAP comes before the store of ``+=``, which only counts."""
+    pairs = itertools.pairwise(dis.get_instructions(code))
+    return {each.argval for before, each in pairs if each.opname == "STORE_ATTR" and before.opname != "SWAP"}
 
 
 def _find_function(value: Any) -> object:

@@ -24,7 +24,7 @@ from tenure._base.stored_modules import stored_module
 from tenure._inspection.changes.checksums import MEMORY_FILES, checksum_for, is_sampled
 from tenure._inspection.changes.rows import find_session, list_states
 from tenure._inspection.codec.loaded_classes import derives
-from tenure._inspection.codec.object_state import Layout, declares_fields, has, holds_access
+from tenure._inspection.codec.object_state import declares_fields, has, holds_access, layout_of
 from tenure._inspection.codec.standard_types import BY_CLASS, base_of
 
 __all__ = [
@@ -67,8 +67,6 @@ ITEMS_MAX = 100_000
 _MACHINERY = {"asyncio", "_asyncio", "concurrent", "threading", "_thread", "logging", "unittest", "random"}
 _EXTRA = "__pydantic_extra__"
 _PRIVATE = "__pydantic_private__"
-
-layout_of: Callable[[type], Layout] = functools.lru_cache(maxsize=1_024)(Layout)
 
 
 def read_parts(value: Any) -> Any:

@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from functools import cached_property
+from collections.abc import Callable
+from functools import cached_property, lru_cache
 from types import BuiltinFunctionType, MemberDescriptorType, SimpleNamespace
-from typing import Any, Generic, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from tenure._inspection.codec.standard_types import base_of
+
+T = TypeVar("T")
 
 _HEAP_TYPE = 1 << 9
 _IMMUTABLE_TYPE = 1 << 8
 _RESOURCE_METHODS = ("__enter__", "__aenter__", "close", "aclose")
 PLAIN_BASES = (str, bytes, int, float, list, tuple, dict, set, frozenset)
 _CACHED_HASH = "_attrs_cached_hash"
+
+
+def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:
+    return lru_cache(maxsize=1_024)(function)
 
 
 def has(cls: type, name: str) -> bool:
@@ -27,6 +34,7 @@ def is_model(cls: type) -> bool:
     return has(cls, "__pydantic_fields_set__") or has(cls, "__fields_set__")
 
 
+@_by_class
 def declares_fields(cls: type) -> bool:
     """Return whether a class is a pydantic model, a dataclass, an attrs class or a named tuple."""
     return is_model(cls) or any(has(cls, name) for name in ("__dataclass_fields__", "__attrs_attrs__", "_fields"))
@@ -58,6 +66,7 @@ def obstacle(cls: type) -> Obstacle | None:
     return None
 
 
+@_by_class
 def _is_resource(cls: type) -> bool:
     """Return whether a class has a finalizer, is an iterator, or can be closed and declares no fields."""
     if has(cls, "__del__") or has(cls, "__next__"):
@@ -145,6 +154,9 @@ class Layout:
                 self._slots[name].__set__(value, each)
             elif attributes is not None:
                 attributes[name] = each
+
+
+layout_of = _by_class(Layout)
 
 
 def _instance_dict(value: object) -> dict[str, Any] | None:

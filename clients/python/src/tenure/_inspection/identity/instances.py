@@ -13,7 +13,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from tenure._base.credentials import MASK, is_credential, mask_text, name_of_pair
-from tenure._inspection.codec.object_state import Layout
+from tenure._inspection.codec.object_state import layout_of
 from tenure._inspection.identity.arguments import digest, fields_of
 
 __all__ = ["plain_data", "public_attributes"]
@@ -24,7 +24,7 @@ def public_attributes(instance: Any) -> dict[str, object]:
     if instance is None or isinstance(instance, type | ModuleType):
         return {}
     cls: type = type(instance)
-    layout = Layout(cls)
+    layout = layout_of(cls)
     attributes = layout.read(instance) | (fields_of(instance) or {})
     if isinstance(instance, tuple) and hasattr(instance, "_asdict"):
         attributes |= instance._asdict()
