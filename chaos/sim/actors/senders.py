@@ -27,6 +27,7 @@ from chaos.sim.world.wire import Connection
 TTL_MS = 1_000
 _RELEASE_US = 3 * SECOND  # how often the code changes
 _DRAFT_BYTES = 600
+_WORDING = ("text", "release")  # Another draft or release does the same work.
 _EXPECTED = (tenure.TenureError, tenure.Permanent, tenure.NotDone, TimeoutError, ConnectionResetError)
 
 
@@ -35,6 +36,7 @@ class Sender(Client):
         voters = list(routes.world.hosts)
         super().__init__(routes, checker, f"p{number + 1}", TENANT, [f"unix:/{voters[number % len(voters)]}"])
         self._effects = effects
+        self._calls = _Calls(self, effects)
 
     def start(self) -> None:
         self._world.after(self._world.between(0, 300 * MILLISECOND), self._begin)
@@ -92,12 +94,12 @@ class Sender(Client):
         work = _current_work()
         self._effects.on_handler_started(work, release)
         for name in work.effects:
-            text = await self.draft(name)
+            text = await self._calls.draft(name)
             self._effects.on_step_returned(run.run_id, name)
             if not world.calm and world.chance(150):
                 raise tenure.Permanent("sim")
             try:
-                await getattr(self, name)(name, text[:8], release)
+                await getattr(self._calls, name)(name, text[:8], release)
             except (TimeoutError, ConnectionResetError, tenure.RecordUnknown):
                 # Some handlers carry on, which is safe only if the effect has no lookup.
                 if name in ("charge", "file") or work.number % 3:
@@ -107,60 +109,25 @@ class Sender(Client):
 
     async def _settle_invoice(self, work: Work) -> None:
         try:
-            await (self.pay if work.invoice % 2 else self.transfer)(work.invoice)
+            await (self._calls.pay if work.invoice % 2 else self._calls.transfer)(work.invoice)
         except tenure.RecordInProgress:
             self._world.reach("claimed payment skipped")
         else:
             self._effects.on_payment_returned(self.name, work)
 
-    @tenure.step(key="name")
     async def draft(self, name: str) -> str:
         """Ask a model that never gives the same answer twice."""
         self._effects.on_step_paid(self.name, current.get().run_id, name)
         await self._sleep(MILLISECOND, 60 * MILLISECOND)
         return f"{self._world.rng.getrandbits(32):08x}".ljust(_DRAFT_BYTES)
 
-    async def _look_up(self, name: str, text: str, release: int) -> object:
+    async def look_up(self, name: str) -> object:
         found = self._effects.has_received(_current_work(), name)
         self._world.reach(f"lookup of {name} finds {'it' if found else 'nothing'}")
         await self._sleep(MILLISECOND, 20 * MILLISECOND)
         return {"charge": 0, "file": ""}[name] if found else None
 
-    @tenure.effect(name="mail", key="name")
-    async def mail(self, name: str, text: str, release: int) -> None:
-        await self._send(name)
-
-    @tenure.effect(name="post")
-    async def post(self, name: str, text: str, release: int) -> None:
-        await self._send(name)
-
-    @tenure.effect(name="ticket", key="text")  # The model chooses the key, so a lost step changes it.
-    async def ticket(self, name: str, text: str, release: int) -> None:
-        await self._send(name)
-
-    @tenure.effect(name="charge", key="name", in_doubt=_look_up)
-    async def charge(self, name: str, text: str, release: int) -> int:
-        await self._send(name)
-        return 0
-
-    @tenure.effect(name="file", in_doubt=_look_up)
-    async def file(self, name: str, text: str, release: int) -> str:
-        await self._send(name)
-        return ""
-
-    @tenure.effect(name="pay", key="invoice", scope="job")
-    async def pay(self, invoice: int) -> None:
-        await self._send("pay")
-
-    async def _find_transfer(self, invoice: int) -> int | None:
-        return invoice if self._effects.is_paid(_current_work()) else None
-
-    @tenure.effect(name="transfer", key="invoice", scope="job", in_doubt=_find_transfer)
-    async def transfer(self, invoice: int) -> int:
-        await self._send("transfer")
-        return invoice
-
-    async def _send(self, name: str) -> None:
+    async def send(self, name: str) -> None:
         world = self._world
         program = self.program
         run = current.get().run_id
@@ -178,6 +145,56 @@ class Sender(Client):
         if what <= 35:
             world.reach("receiver accepts, and the answer is lost" if what > 25 else "request lost")
             raise TimeoutError if what % 2 else ConnectionResetError
+
+
+class _Calls:
+    """The handler's step and effects. The public data of their ``self`` would be inputs, so it has none."""
+
+    def __init__(self, sender: Sender, effects: EffectsChecker) -> None:
+        self._sender = sender
+        self._effects = effects
+
+    @tenure.step(key="name")
+    async def draft(self, name: str) -> str:
+        return await self._sender.draft(name)
+
+    async def _look_up(self, name: str, text: str, release: int) -> object:
+        return await self._sender.look_up(name)
+
+    @tenure.effect(name="mail", key="name", varies=_WORDING)
+    async def mail(self, name: str, text: str, release: int) -> None:
+        await self._sender.send(name)
+
+    @tenure.effect(name="post")
+    async def post(self, name: str, text: str, release: int) -> None:
+        await self._sender.send(name)
+
+    # The model chooses the key, so a lost step changes it.
+    @tenure.effect(name="ticket", key="text", varies="release")
+    async def ticket(self, name: str, text: str, release: int) -> None:
+        await self._sender.send(name)
+
+    @tenure.effect(name="charge", key="name", varies=_WORDING, in_doubt=_look_up)
+    async def charge(self, name: str, text: str, release: int) -> int:
+        await self._sender.send(name)
+        return 0
+
+    @tenure.effect(name="file", in_doubt=_look_up)
+    async def file(self, name: str, text: str, release: int) -> str:
+        await self._sender.send(name)
+        return ""
+
+    @tenure.effect(name="pay", key="invoice", scope="job")
+    async def pay(self, invoice: int) -> None:
+        await self._sender.send("pay")
+
+    async def _find_transfer(self, invoice: int) -> int | None:
+        return invoice if self._effects.is_paid(_current_work()) else None
+
+    @tenure.effect(name="transfer", key="invoice", scope="job", in_doubt=_find_transfer)
+    async def transfer(self, invoice: int) -> int:
+        await self._sender.send("transfer")
+        return invoice
 
 
 def _current_work() -> Work:

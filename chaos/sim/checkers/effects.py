@@ -95,6 +95,10 @@ class EffectsChecker:
                 self._world.reach("step not stored")
             for event in events:
                 self._on_event(host, event)
+                record = machine.record(event.tenant, event.subject) if event.kind is Kind.RECORD_BEGUN else None
+                if record is not None and record.first_key:
+                    whose = "its own" if record.first_key == record.key else "another occurrence's"
+                    self._world.reach(f"effect follows {whose} first try")
         if any(isinstance(request.command, SaveStep) for _, request, _, _ in batch):
             self._note_evictions(machine, [event for *_, events in batch for event in events])
 

@@ -38,6 +38,8 @@ WANTED = {
         "lookup of file finds nothing",
         "receiver accepts, and the answer is lost",
         "receiver rejects",
+        "effect follows its own first try",
+        "effect follows another occurrence's first try",
         "client killed inside an effect",
         "client frozen before an effect starts",
     },
