@@ -30,5 +30,6 @@ async def test_failing_receivers_stop_no_other(replicas, receiver, address, is_k
             replica = replicas.python("hooks.py")
         receiver.release("/slow")
         await client.wait_for_result(occurrence, timeout=60)
-    assert list(map(receiver.count, paths)) == [1, 1, 1, 1 + is_killed, 1]
+    # A step that has failed or was interrupted runs again.
+    assert list(map(receiver.count, paths)) == [1, *[1 + is_killed] * 3, 1]
     assert replica.output.count("skipped http") == 3

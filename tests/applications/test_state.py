@@ -47,7 +47,6 @@ OMITTED = {
 NOT_RESTORED = "1 call changed data that a replay does not restore"
 # The effects of django_saved change their argument, and a replay finds that change in the database.
 SAVED = ("2 calls changed data that a replay does not restore", "paid", "shipped")
-RELOADED = ("2 effects had already happened with other arguments", "paid", "shipped")
 OPTIONS = {"owner": "a", "runbook_url": "https://wiki.example/a", "retry_initial": 0.01}
 TABLES = """
     create table orders (id int primary key, email text, status text);
@@ -144,7 +143,7 @@ async def test_disturbed_run_is_right_or_held(event, shop, receiver, address):
             if is_held:
                 assert OMITTED.get(name, LEFT_OPEN) in ended.error
             if name == "django_saved":
-                assert await read_notices(job) == [RELOADED] * (event != "deploy") + [SAVED]
+                assert await read_notices(job) == [SAVED]
             else:
                 assert await read_notices(job) == [(NOT_RESTORED, "prepare")] * (name in OMITTED), name
 

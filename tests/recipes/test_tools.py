@@ -108,15 +108,14 @@ def title(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-async def handler(title: str, source: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
+async def start(title: str, source: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
+    """Return a function that loads the program anew, as a new process does, and returns its handler."""
     from openai import AsyncOpenAI
 
-    program: Any = ModuleType("recipe")
-    monkeypatch.setitem(sys.modules, "recipe", program)
-    async with AsyncExitStack() as stack:
-        stack.enter_context(testing.cluster())
+    def load() -> Any:
+        program: Any = ModuleType("recipe")
+        monkeypatch.setitem(sys.modules, "recipe", program)
         exec(compile(source, f"agent-loops.md, {title}", "exec", dont_inherit=True), program.__dict__)
-        openai = await stack.enter_async_context(AsyncOpenAI())
         if title == "OpenAI Agents SDK":
             import agents
 
@@ -131,7 +130,28 @@ async def handler(title: str, source: str, monkeypatch: pytest.MonkeyPatch) -> A
             stack.push_async_callback(program.bank.aclose)
         else:
             stack.callback(program.bank.close)
-        yield program.answer
+        return program.answer
+
+    async with AsyncExitStack() as stack:
+        stack.enter_context(testing.cluster())
+        openai = await stack.enter_async_context(AsyncOpenAI())
+        yield load
+
+
+@pytest.fixture
+async def handler(start: Any) -> Any:
+    return start()
+
+
+@pytest.mark.parametrize("crash_after", [1, 2, 3])
+async def test_new_process_continues_the_loop(start: Any, server: Server, crash_after: int) -> None:
+    handlers = [start(), start()]
+
+    async def serve(run: Any) -> Any:
+        return await handlers[run.attempt - 1](run)
+
+    ended = await testing.run(serve, payload="refund order 7", crash_after=crash_after, attempts=2)
+    assert (ended.state, ended.attempts, server.refunds, len(server.chats)) == ("succeeded", 2, [7], 2), ended
 
 
 async def test_crash_repeats_no_turn_and_no_refund(handler: Any, server: Server) -> None:
