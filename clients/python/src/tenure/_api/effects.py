@@ -331,7 +331,9 @@ def _identify(run: RunState, definition: Definition, args: tuple[Any, ...], kwar
 
 
 def _read_inputs(run: RunState, definition: Definition, identity: Identity) -> Inputs | None:
-    captured = list_captured(definition.function) if definition.is_of_run else {}
+    # Each customer may have an agent with its own tools, which is older than the run.
+    is_in_tool = getattr(current_call.get(), "is_tool", False)
+    captured = list_captured(definition.function) if definition.is_of_run or is_in_tool else {}
     if not (captured or definition.has_key or definition.varies) and identity.instance is None:
         return None
     reducer = run.make_reducer()

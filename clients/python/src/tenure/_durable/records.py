@@ -42,7 +42,10 @@ async def check_inputs(
     run: RunState, driver: Driver, call: Call, other: list[str], *, can_run_again: bool = False
 ) -> str:
     """Hold the occurrence for the inputs in ``other``. Return why the call has to run again instead, or ""."""
-    decision = decisions.decide_inputs(run.facts, call, other, can_run_again=can_run_again)
+    if not other or run.excuse(call, other, "rerun" if can_run_again else "hold"):
+        return ""
+    decorator = "" if call.inputs is None else call.inputs.decorator
+    decision = decisions.decide_inputs(run.facts, call, other, can_run_again=can_run_again, decorator=decorator)
     if decision.action is Action.HOLD:
         tags = ".".join(map(run.facts.tag_of, decision.inputs))
         raise await hold_path(run, driver, call, decision.why, Question.INPUTS, tags)

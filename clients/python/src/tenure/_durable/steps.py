@@ -223,6 +223,8 @@ class Step:
             raise cancelled or failure
         if cancelled is None:
             self._state.unawaited.check_step_result(self._call.name, value)
+            if self.lost_ms and not self._repeats and self.journaled is not None:
+                await self.journaled.changes.hold_if_changed_again(driver)
 
         # The step's creator can exclude a result from storage, so that the next attempt calls the function again.
         if cancelled is None and not self._keeps(value):

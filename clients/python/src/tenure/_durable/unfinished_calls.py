@@ -22,7 +22,7 @@ from tenure._base.tracebacks import identify_error
 from tenure._durable.calls import Call
 from tenure._durable.explanations import explain_fallback
 from tenure._durable.journal.handling import list_handled
-from tenure._durable.journal.locations import find_location
+from tenure._durable.journal.locations import TaskLocation, find_location
 from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._jobs.handler_errors import Retry
 
@@ -47,7 +47,7 @@ class UnfinishedCalls:
         if self._calls:
             self._calls.pop(call.key, None)
             if not call.is_effect and (call.name, call.site) in self._lines:
-                self._by_task.pop(find_location().lineage[-1], None)
+                self._continue_batch(find_location())
 
     def note_error(self, call: Call, error: BaseException) -> Exception | None:
         """If a call is unfinished, return the error with which the attempt ends unless it is made again."""
@@ -76,9 +76,13 @@ class UnfinishedCalls:
                         if (note := explain_fallback(effect, other)) not in getattr(error, "__notes__", ()):
                             error.add_note(note)
                     return error
-            self._by_task.pop(find_location().lineage[-1], None)
+            self._continue_batch(_find_caller())
         self._lines.add((effect.name, effect.site))
         return None
+
+    def _continue_batch(self, location: TaskLocation) -> None:
+        for task in _list_deciding(location):
+            self._by_task.pop(task, None)
 
     def _list_replaced(self, effect: Call) -> Iterator[str]:
         """Yield the keys of the calls whose fallback an effect may be."""
@@ -87,7 +91,7 @@ class UnfinishedCalls:
         if effect.key_for is not None:
             yield from map(effect.key_for, list(self._names))
         if (effect.name, effect.site) not in self._lines:
-            yield self._by_task.get(location.lineage[-1], "")
+            yield from (self._by_task.get(task, "") for task in _list_deciding(_find_caller()))
 
     def find_error(self) -> Exception | None:
         """Return the errors that the handler has caught. The cluster itself holds the occurrence for a doubt."""
@@ -95,6 +99,17 @@ class UnfinishedCalls:
         return (
             ExceptionGroup("the handler has left calls unfinished", caught) if caught[1:] else next(iter(caught), None)
         )
+
+
+def _find_caller() -> TaskLocation:
+    """Return where the present effect was called."""
+    inside = find_location()
+    return inside.before or inside
+
+
+def _list_deciding(location: TaskLocation) -> tuple[object, ...]:
+    """Return the calling task. The first call of one, as in `asyncio.wait_for`, also counts for those above it."""
+    return location.lineage if "/" in location.place else location.lineage[-1:]
 
 
 def _is_refused(call: Call, error: BaseException) -> bool:

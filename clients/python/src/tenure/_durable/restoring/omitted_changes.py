@@ -21,6 +21,7 @@ from tenure._inspection.changes.edits import Edit
 from tenure._inspection.changes.objects import find_private_field, follow
 from tenure._inspection.changes.omissions import (
     ACCEPTING,
+    ARGUMENT,
     GONE,
     HIDDEN,
     SHARED,
@@ -138,8 +139,9 @@ class OmittedChanges:
 
     def add_lost(self, names: list[str]) -> None:
         """Add the inputs that the call has changed, and that have their old values."""
-        if names:
-            remedy = f"Return that data, and assign it outside the call. If no work needs it, {advise_varies(names)}"
+        if names and self._call.inputs is not None and not self._run.excuse(self._call, names, "loss"):
+            advice = advise_varies(names, self._call.inputs.decorator)
+            remedy = f"Return that data, and assign it outside the call. If no work needs it, {advice}"
             self._omissions += (Omission(each, None, (), remedy) for each in names)
 
     def add_all(self, changes: list[StoredChange], remedy: str) -> None:
@@ -156,6 +158,11 @@ class OmittedChanges:
         """Hold the occurrence. Return if the handler may continue without these changes."""
         known = self._run.omissions
         if self._is_merged or (self._is_step and all(map(known.is_accepted, omitted))):
+            return
+        # ``varies=`` cannot name an argument that identifies the call.
+        given = {"self", *(self._call.inputs.arguments.values if self._call.inputs else ())}
+        are_inputs = all(each.remedy == ARGUMENT and each.root_name in given for each in omitted)
+        if are_inputs and self._run.excuse(self._call, [each.name for each in omitted], "loss"):
             return
         await hold_unless_accepted(self._run, driver, self._call, f"{self._call.name} {explain(omitted, ACCEPTING)}")
         if self._is_step:

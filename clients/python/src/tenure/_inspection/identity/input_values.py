@@ -49,6 +49,7 @@ class Reducer:
         self.long_lived = long_lived
         self._is_restored = is_restored
         self._left = 0
+        self.items_read = 0
         self._hides_clocks = False
         self.has_clock = False  # True if the last value has a time that this attempt may have read from a clock
         self.is_plain = True  # False if it has a row or any object whose data is not exact
@@ -120,22 +121,23 @@ class Reducer:
         if not is_exact and is_credential(name_of_pair(value)):
             return IGNORED
         items = value.items() if is_mapping else enumerate(value)
-        self._left -= len(value)
-        if self._left < 0:
+        is_whole = len(value) <= self._left
+        if not is_whole:
             if is_exact:
                 with suppress(*_UNREADABLE):
                     return {"$digest": digest(value, may_load=False)}
             self.is_plain = False
-            # A set has another order in every process.
-            items = itertools.islice(items, 0 if is_set else SAMPLED_MAX)
-            depth = min(depth, 1)
+        # A set has another order in every process, so it has no sample.
+        count = len(value) if is_whole else 0 if is_set else min(SAMPLED_MAX, self._left)
+        self._left -= count
+        self.items_read += count
         parts = {}
-        for key, each in list(items):
+        for key, each in list(itertools.islice(items, count)):
             part = IGNORED if not is_exact and is_secret(key, each) else self._reduce(each, depth, is_exact)
             if part is not IGNORED:
                 parts[key if type(key) is str or not is_mapping else digest(key)] = part
         reduced = parts if is_mapping else sorted(parts.values(), key=repr) if is_set else list(parts.values())
-        return reduced if self._left >= 0 else {"$size": len(value), "$sample": reduced}
+        return reduced if is_whole else {"$size": len(value), "$sample": reduced}
 
     def _is_clock(self, value: Any) -> bool:
         """Return whether a value is a time of this attempt: a datetime, its ISO text, or seconds or milliseconds."""
