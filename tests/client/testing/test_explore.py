@@ -144,7 +144,7 @@ def test_crash_before_unprotected_effect_loses_it(outbox: list[Any]) -> None:
 def test_varying_effect_text_is_not_a_duplicate(outbox: list[Any], model: str) -> None:
     chance = random.Random(1)
     drafts = Mock(side_effect=(f"draft {number}" for number in itertools.count()))
-    send = email(lambda text, to: outbox.append((text, to)), key="to")
+    send = email(lambda text, to: outbox.append((text, to)), key="to", varies="text")
 
     def handler(run: tenure.SyncRun) -> None:
         for customer in CUSTOMERS:
@@ -173,7 +173,7 @@ def test_nondeterministic_recipients_are_tolerated(outbox: list[Any]) -> None:
 def test_effect_keys_reveal_both_duplicated_and_lost_effects() -> None:
     send = create_autospec(lambda text: None, return_value=None)
     chance = random.Random(3)
-    send_by_position = email(lambda position, text: send(text), key="position")
+    send_by_position = email(lambda position, text: send(text), key="position", varies="text")
 
     def handler(run: tenure.SyncRun) -> None:
         for position, customer in enumerate(["ann", "bob"] if run.attempt == 1 else ["bob", "ann"]):

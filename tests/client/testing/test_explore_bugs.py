@@ -105,7 +105,7 @@ def test_explore_finds_concurrent_tool_bugs(bug: str, found: dict[str, list[str]
         tickets.append({"text": text, "host": host})
         await asyncio.sleep(1)
 
-    @tenure.effect(key="host", one_write=True)
+    @tenure.effect(key="host", varies="text", one_write=True)
     async def open_ticket(host: str, text: str) -> None:
         if bug:
             with suppress(TimeoutError):

@@ -140,7 +140,7 @@ def test_timestamp_in_arguments_causes_hold(outbox: list[Any], clock: str) -> No
     send = sender(outbox)
     result = explore(lambda run: send("ann", CLOCKS[clock]()), effects={"email": outbox})
     assert (result.held, kinds(result)) == (["send"], {"held"})
-    assert "has not reached the earlier" in str(result) and "key=" in str(result)
+    assert 'key="to", varies="text"' in str(result)
 
 
 @pytest.mark.gate

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 import tenure
-from tenure.testing import Exploration, explore
+from tenure.testing import explore
 
 from tests.client.testing.backends import JOB
 
@@ -50,12 +50,6 @@ def try_both(first: Any, second: Any, *arguments: object, unclear: Any = UNCLEAR
     return "first"
 
 
-def assert_fallback_is_safe(result: Exploration) -> None:
-    """Allow one hold: the run stops just before its fallback, and the first choice succeeds in the next attempt."""
-    for problem in result.problems:
-        assert problem.kind == "held" and "which an earlier attempt has left undone" in problem.summary, result
-
-
 @pytest.mark.parametrize(("key", "interruptions"), [(None, 1), ("item", 2)])
 def test_fallback_after_rejection_passes(shop: Shop, key: str | None, interruptions: int) -> None:
     card, invoice, receipt = (shop.effect(name, key=key) for name in shop.effects)
@@ -64,7 +58,7 @@ def test_fallback_after_rejection_passes(shop: Shop, key: str | None, interrupti
         for order in (7, 8):
             receipt(order, try_both(card, invoice, order))
 
-    assert_fallback_is_safe(explore(handler, effects=shop.effects, interruptions=interruptions, limit=200))
+    explore(handler, effects=shop.effects, interruptions=interruptions, limit=200).assert_ok()
 
 
 def test_fallback_models_in_concurrent_tasks_pass() -> None:
@@ -89,7 +83,7 @@ def test_fallback_models_in_concurrent_tasks_pass() -> None:
     async def handler(run: tenure.Run) -> None:
         await asyncio.gather(serve("ann"), serve("bob"))
 
-    assert_fallback_is_safe(explore(handler, effects=effects, may_repeat=["model"], limit=200))
+    explore(handler, effects=effects, may_repeat=["model"], limit=200).assert_ok()
 
 
 def test_work_lost_only_in_a_fallback_fails(shop: Shop) -> None:
@@ -112,11 +106,41 @@ def test_skipping_rejected_work_is_no_fallback(shop: Shop) -> None:
     assert explore(handler, effects=shop.effects, faults=["rejection"]).never == ["card"]
 
 
-def test_fallback_after_timeout_fails(shop: Shop) -> None:
-    card, invoice, _ = map(shop.effect, shop.effects)
-    result = explore(lambda run: try_both(card, invoice, 7, unclear=()), effects=shop.effects)
+@pytest.mark.parametrize("in_doubt", ["raise", "lookup"])
+@pytest.mark.parametrize("is_flagged", [False, True])
+def test_fallback_after_timeout_is_stopped(shop: Shop, in_doubt: str, is_flagged: bool) -> None:
+    def look_up(item: object, detail: object = "") -> bool | None:
+        return (item, detail) in shop.effects["card"] or None
+
+    card = shop.effect("card", in_doubt=look_up if in_doubt == "lookup" else in_doubt)
+    invoice = shop.effect("invoice")
+
+    def flagged(run: tenure.SyncRun) -> None:
+        if try_both(card, lambda order: None, 7, unclear=()) == "second":
+            invoice(7)
+
+    handler = flagged if is_flagged else lambda run: try_both(card, invoice, 7, unclear=())
+    explore(handler, effects=shop.effects).assert_ok()
+
+
+def test_fallback_inside_one_effect_fails(shop: Shop) -> None:
+    card, invoice, _ = (each.append for each in shop.effects.values())
+    collect = tenure.effect(lambda order: try_both(card, invoice, order, unclear=()), name="collect")
+    result = explore(lambda run: collect(7), effects=shop.effects)
     assert result.twice == ["invoice"]
     assert "only after a clear rejection" in str(result)
+
+
+def test_swallowed_timeout_loses_no_item(shop: Shop) -> None:
+    card, _, receipt = map(shop.effect, shop.effects)
+
+    def handler(run: tenure.SyncRun) -> None:
+        for order in (7, 8):
+            with suppress(TimeoutError):
+                card(order)
+                receipt(order)
+
+    explore(handler, effects=shop.effects).assert_ok()
 
 
 @pytest.mark.parametrize("in_step", [False, True])
@@ -142,12 +166,11 @@ def test_merged_charges_are_held(shop: Shop) -> None:
         explore(lambda run: [card("ann", usd) for usd in (10, 25, 10)], effects=shop.effects)
 
 
-def test_reworded_keyed_effect_is_listed_and_passes(shop: Shop) -> None:
-    receipt = shop.effect("receipt", key="item")
+@pytest.mark.parametrize(("varies", "held"), [((), ["receipt"]), ("detail", [])])
+def test_reworded_keyed_effect_needs_varies(shop: Shop, varies: Any, held: list[str]) -> None:
+    receipt = shop.effect("receipt", key="item", varies=varies)
     result = explore(lambda run: [receipt(order, uuid.uuid4().hex) for order in (7, 8)], effects=shop.effects)
-    result.assert_ok()
-    (note,) = result.notes
-    assert "other arguments" in note
+    assert (result.held, len(result.problems), result.notes) == (held, len(held), ())
 
 
 @pytest.mark.parametrize("options", [{}, {"approval": True}], ids=str)
@@ -174,7 +197,7 @@ def test_draining_a_list_needs_job_scope(shop: Shop, scope: Any, skips: Any, opt
 
 @pytest.mark.parametrize("text", [str, date.today, uuid.uuid4])
 def test_daily_job_may_repeat_its_effects(shop: Shop, text: Any) -> None:
-    receipt = shop.effect("receipt", key="item")
+    receipt = shop.effect("receipt", key="item", varies="detail")
     explore(lambda run: [receipt(to, str(text())) for to in ("ann", "bob")], effects=shop.effects).assert_ok()
 
 
@@ -203,8 +226,7 @@ def test_second_card_after_a_decline_passes(declines: int) -> None:
             charge(7, "amex")
 
     result = explore(handler, effects={"charge": charges}, state=[declined])
-    assert_fallback_is_safe(result)
-    assert result or declines == 1, result
+    result.assert_ok()
 
 
 def test_fake_that_declines_once_is_another_answer(shop: Shop) -> None:
@@ -223,7 +245,7 @@ def test_fake_that_declines_once_is_another_answer(shop: Shop) -> None:
         except tenure.NotDone:
             invoice(7)
 
-    assert_fallback_is_safe(explore(handler, effects=shop.effects, state=[answers]))
+    explore(handler, effects=shop.effects, state=[answers]).assert_ok()
 
 
 def test_trigger_payload_is_not_sent_again(shop: Shop) -> None:

@@ -39,6 +39,11 @@ def assert_lost(result: Exploration, variable: str) -> None:
     assert f'"add" changes the variable {variable}.' in str(result)
 
 
+def assert_held(result: Exploration, variable: str) -> None:
+    assert result.held == ["add"], result
+    assert f"{variable} lacks the call's change" in str(result)
+
+
 def assert_clean(result: Exploration) -> None:
     result.assert_ok()
     assert "variable" not in str(result)
@@ -49,7 +54,7 @@ def add(item: str) -> None:
     CART.append(item)
 
 
-@tenure.effect(key=lambda _: "only")
+@tenure.effect(key=lambda _: "only", varies="content")
 def order(content: object) -> None:
     ORDERS.append(content)
 
@@ -66,7 +71,7 @@ def run_agent(tools: list[Callable[[], object]], deps: object = None, prompt: st
     for tool in tools:
         run_blocking(loop.turn(IN_THREAD, str, prompt, built=prompt))
         name = getattr(tool, "func", tool).__name__
-        run_blocking(loop.tool(IN_THREAD, 0, name, {}, Kind.EFFECT, tool, str))
+        run_blocking(loop.tool(IN_THREAD, 0, name, {}, Kind.EFFECT, tool, str, function=tool))
 
 
 @pytest.mark.gate
@@ -142,7 +147,7 @@ def test_approval_alone_empties_the_handlers_variable() -> None:
         tenure.effect(lambda: ORDERS.append(basket), name="order", approval=True)()
 
     result = crash(handler)
-    assert_lost(result, "basket")
+    assert_held(result, "basket")
     assert "crashes" not in str(result)
 
 
@@ -161,7 +166,7 @@ def test_tool_needs_the_dependencies_of_its_loop(is_dependency: bool) -> None:
     if is_dependency:
         assert_clean(crash(handler))
     else:
-        assert_lost(crash(handler), "basket")
+        assert_held(crash(handler), "basket")
 
 
 def test_caches_logs_and_scripts_pass() -> None:

@@ -16,6 +16,7 @@ from typing import Any
 from tenure.testing._explore.references import References
 from tenure.testing._explore.result import Problem
 from tenure.testing._explore.scenario import Finding, Line, Plan, Scenario, WorldEvent
+from tenure.testing._explore.varying import OTHERWISE, Varying
 from tenure.testing._explore.world import MockCall
 
 FIELD_DEPTH_MAX = 4
@@ -25,8 +26,8 @@ USE_JOB_SCOPE = (
     '@tenure.effect(key=..., scope="job").'
 )
 FALL_BACK_WITH_CARE = (
-    "Put @tenure.effect or @tenure.step on each call, and fall back only after a clear rejection. "
-    "After a timeout, the first call may have happened."
+    "Put @tenure.effect on each call that acts. Tenure then allows its fallback only after a clear rejection, because "
+    "after a timeout the call may have happened."
 )
 
 Keys = Mapping[str, Callable[..., object]]
@@ -217,6 +218,7 @@ class Checker:
     def __init__(
         self, references: References, scenarios: Sequence[Scenario], keys: Keys, may_repeat: Collection[str]
     ) -> None:
+        scenarios = [each for each in scenarios if not each.varying]  # `add_varying` reports the cause.
         self._references = references
         self._scenarios = scenarios
         self._keys = keys
@@ -239,6 +241,10 @@ class Checker:
             self.failing.append(scenario)
         for finding in findings:
             self._found.setdefault((finding.kind, finding.effect, finding.hint), []).append((scenario, finding))
+
+    def add_varying(self, scenarios: Sequence[Scenario], varying: Varying) -> None:
+        for scenario in scenarios:
+            self.add(scenario, [_describe_varying(name, varying) for name in scenario.varying])
 
     def _check(self, scenario: Scenario) -> list[Finding]:
         """Return a scenario's problems: those noted while it ran, and its differences from the undisturbed runs."""
@@ -312,6 +318,12 @@ class Checker:
             if not each.has_fixed_count
         )
         return (*notices.values(), *unchecked)
+
+
+def _describe_varying(name: str, varying: Varying) -> Finding:
+    function = varying.functions[name]
+    summary = f'"{name}" {"is held" if function.is_held else "runs again"} in a replay, as {function.explain()}.'
+    return Finding("held" if function.is_held else "twice", name, summary, hint=f"{function.advise()} {OTHERWISE}")
 
 
 def _rank_by_length(case: tuple[Scenario, Finding]) -> tuple[int, ...]:

@@ -17,6 +17,7 @@ from tenure._base.runtime import forks
 from tenure._durable.calls import current_call
 from tenure._durable.explanations import KEEP_PATH, advise
 from tenure._durable.facts import Question, question_of
+from tenure._durable.restoring.call_changes import UNKNOWN
 from tenure._durable.restoring.transaction_check import COMMIT_INSIDE, ROLL_BACK_INSIDE
 from tenure._session.connection.session import Kind
 from tenure.testing._explore.scenario import CallId, Crash, Finding, PathHold, Scenario, shorten
@@ -37,11 +38,7 @@ SAY_ONE_WRITE = (
     "Give each write an effect of its own, with @tenure.effect(one_write=True), or name its tool in the adapter's "
     "one_write=."
 )
-FALLBACK_LIMIT = (
-    "This is the limit of replaying caught errors. A call gets a new outcome if its doubt is settled, or if the "
-    "handler keeps failing or deferring by itself, so its fallback can happen as well. Fall back only after a clear "
-    "rejection, and put the call and its fallback into one @tenure.step."
-)
+FALLBACK_LIMIT = "A caught error was tried again. Put that call and its fallback into one @tenure.step."
 STORE_ANSWERS = "Let each step return a value that can be stored, and raise errors that hold only plain data."
 
 _STATE_TEXTS = {
@@ -249,6 +246,7 @@ class MemoryConnection:
         label = _label(request.name, request.detail)
         self._scenario.reach("inside step", f"inside step {label}, before its result is saved")
         self._store.save_step(self._run, request)
+        self._scenario.note_result(request.key, request.result)
         self._scenario.finished.add(CallId(request.name, request.key))
         if request.not_stored:
             self._scenario.add_sentence(f"Step {label} finishes, but its result cannot be saved.", essential=True)
@@ -296,6 +294,12 @@ class MemoryConnection:
     def _report_whole_path_hold(self, hold: dedup_pb2.Record) -> None:
         """Report a hold of the whole occurrence as a problem, with the hint that fits its cause."""
         earlier = self._store.find(hold.placement.stands_for)  # the effect that has caused the hold
+        # A healthy handler also gets these two, so an operator accepts them, and the effects show if that loses work.
+        # One asks about a settled tool's changes, and one about a fallback that a retried call has made needless.
+        has_retried = any(each[1:] for each in self._scenario.tries.values())
+        is_undone = earlier is not None and earlier.state == dedup_pb2.RECORD_STATE_RETRYABLE
+        if UNKNOWN in hold.error or (has_retried and is_undone):
+            return
         if question_of(hold) is not Question.PATH or KEEP_PATH in hold.error:
             hint = "Make the change that the hold names above."
         elif earlier is None or earlier.placement.after_loss:  # `after_loss`: a step before it has lost its result
@@ -313,6 +317,7 @@ class MemoryConnection:
         record = self._store.records[request.key]
         effect = self._scenario.latest_calls[request.key]
         effect.result = request.result
+        self._scenario.note_result(request.key, request.result)
         self._scenario.finished.add(CallId(record.name, record.key, record.placement.arguments))
         # Add an interruption point before the call is recorded, but only if the call had no real-world effects.
         # Otherwise an equivalent point already follows its last effect.

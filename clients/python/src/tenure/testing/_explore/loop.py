@@ -60,6 +60,9 @@ class SimulationLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._skipping.now
 
+    def set_time(self, now: float) -> None:
+        self._skipping.now = now
+
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
         return super().call_soon(self._run_observed, callback, args, context=context)
 

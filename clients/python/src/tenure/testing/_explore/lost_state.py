@@ -71,7 +71,6 @@ class LostState:
         self, suspects: Sequence[Suspect], play: Callable[[Plan, Trial], Scenario], may_repeat: Collection[str]
     ) -> None:
         self._suspects = suspects
-        self._lasting = [each for each in suspects if not each.is_local]
         self._play_scenario = play
         self._may_repeat = may_repeat
         self._references: list[_Outcome] = []
@@ -131,17 +130,17 @@ class LostState:
         def start_process(scenario: Scenario) -> None:
             self._collect(scenario, sent)
             if not at_start:  # This is the first process. Take the snapshots only now, after the test's setup has run.
-                at_start.extend(Snapshot(each.variable.read()) for each in self._lasting)
+                at_start.extend(Snapshot(each.variable.read()) for each in self._suspects)
             self._restore(at_start)
 
-        self._restore([each.initial for each in self._lasting])
+        self._restore([each.initial for each in self._suspects])
         scenario = self._play_scenario(plan, Trial(start_process, is_approved=is_undisturbed))
         self._collect(scenario, sent)
         return _Outcome(scenario, sent)
 
     def _restore(self, snapshots: list[Snapshot]) -> None:
         # Two variables may share data. Restore in reverse order, so that the earliest snapshot of that data wins.
-        for suspect, snapshot in reversed(list(zip(self._lasting, snapshots, strict=True))):
+        for suspect, snapshot in reversed(list(zip(self._suspects, snapshots, strict=True))):
             suspect.variable.restore(snapshot)
 
     def _collect(self, scenario: Scenario, sent: dict[WorldEvent, _Sent]) -> None:

@@ -44,15 +44,12 @@ class Suspect:
     variable: Variable
     initial: Snapshot
     latest: Snapshot
-    is_local: bool  # True if each attempt creates it
     # The actors that have changed it. An actor "removes" if it has never done more than to remove items.
     writers: dict[_Actor, Literal["adds", "removes"]] = field(default_factory=dict)
     is_of_stand_in: bool = False  # True if a test's function uses it on behalf of the application
 
     @property
     def may_be_fake(self) -> bool:
-        if self.is_local:
-            return False
         if self.initial.has_methods or self.is_of_stand_in:
             return True
         return any(actor.acts_outside and change == "adds" for actor, change in self.writers.items())
@@ -178,16 +175,15 @@ class MemoryWatch:
     def _discover(self, frame: FrameType, actor: _Actor, *, is_stand_in: bool) -> None:
         """Note the actor as a user of each variable that a function names, and start to watch the new ones."""
         code = frame.f_code
-        # These are the function's locals that inner functions use. They do not outlive the handler.
-        for name in code.co_cellvars:
-            self._locals.add((code.co_filename, name))
-            self._users[name].add(actor)
+        self._locals.update((code.co_filename, name) for name in code.co_cellvars)
         for variable in list_variables(frame):
+            # A replay is held if it lacks a change to one of the attempt's own variables.
+            if variable.name in code.co_freevars and (code.co_filename, variable.name) in self._locals:
+                continue
             self._users[variable.name].add(actor)
             if variable.key not in self._watched:
                 snapshot = Snapshot(variable.read())
-                is_local = variable.name in code.co_freevars and (code.co_filename, variable.name) in self._locals
-                self._watched[variable.key] = Suspect(variable, initial=snapshot, latest=snapshot, is_local=is_local)
+                self._watched[variable.key] = Suspect(variable, initial=snapshot, latest=snapshot)
             self._watched[variable.key].is_of_stand_in |= is_stand_in
 
     def _attribute_changes(self, actor: _Actor) -> None:

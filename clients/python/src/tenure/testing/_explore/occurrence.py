@@ -12,6 +12,7 @@ import copy
 import functools
 import inspect
 import itertools
+import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import closing, suppress
@@ -27,7 +28,7 @@ from tenure._base.runtime.host_process import exits
 from tenure._base.runtime.host_process.waits import find_unread_error
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._durable.attachment import attach
-from tenure._durable.definitions import Caller
+from tenure._durable.calls import Call, current_call
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.handler_errors import Retry
 from tenure._jobs.leftovers import CUT_OFF, may_be_replayed
@@ -40,6 +41,7 @@ from tenure.testing._explore import wall_clock
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop
 from tenure.testing._explore.scenario import Crash, EffectCall, Fault, Finding, Scenario, shorten
+from tenure.testing._explore.varying import DIFFERS, IS_LOST, SeenCall, Varying, read_identity
 from tenure.testing._fake.history import History
 from tenure.testing._fake.lifecycle import RETRYING, SUCCEEDED, TIMEOUT, Attempt, Report, decide_outcome
 from tenure.testing._fake.options import check_starting_deadline
@@ -64,6 +66,7 @@ class Job:
     spec: job_pb2.JobSpec
     # True if the operator settles effects without their results, as the command that Tenure prints does.
     omits_results: bool
+    varying: Varying
     # The calls of effects from uninterrupted runs, for comparison.
     reference: list[EffectCall] = field(default_factory=list)
 
@@ -76,30 +79,13 @@ class Trial:
     is_approved: bool  # True if every call is approved in advance, so that no approval causes a replay
 
 
-class _Approvals(dict[str, job_pb2.ActionDecision]):
-    """Decisions that approve every call."""
+class _Verdicts(dict[str, job_pb2.ActionDecision]):
+    """The decisions about actions. A call that has none is approved if ``approves`` says so."""
 
-    def get(self, key: str, _: object = None) -> job_pb2.ActionDecision:
-        return job_pb2.ActionDecision(key=key, approved=True)
+    approves: Callable[[], bool]
 
-
-class _Callers(dict[str, Caller]):
-    """The first caller of each record in an attempt. Reports different calls that no argument or key tells apart."""
-
-    def __init__(self, store: Store, scenario: Scenario) -> None:
-        self._records = store.records
-        self._scenario = scenario
-
-    def setdefault(self, key: str, caller: Caller) -> Caller:
-        first = super().setdefault(key, caller)
-        record = self._records.get(key)
-        if record is None:
-            return first
-        has_no_arguments = record.detail in ("", "{}", "[]")
-        if has_no_arguments and first.difference(caller):
-            summary = f'Different calls of effect "{record.name}" share one record, so only the first one is made.'
-            self._scenario.report(Finding("never", record.name, summary, hint="Pass what differs as an argument."))
-        return first
+    def get(self, key: str, _: object = None) -> job_pb2.ActionDecision | None:  # type: ignore[override]
+        return super().get(key) or (job_pb2.ActionDecision(key=key, approved=True) if self.approves() else None)
 
 
 class Occurrence:
@@ -116,6 +102,8 @@ class Occurrence:
         self._fixed_day: int | None = None
         self._next_token = itertools.count(1).__next__
         self._task: asyncio.Future[Any] | None = None
+        self._reached: set[str] = set()  # the keys of the present attempt's calls
+        self._asked: dict[str, str] = {}  # the inputs with which each call has first asked for an approval
         self.trial: Trial | None = None
 
     def play(self, next_occurrence: NextOccurrence = "never") -> None:
@@ -235,6 +223,10 @@ class Occurrence:
 
     def _resolve_doubt(self, record: dedup_pb2.Record) -> None:
         """Settle an effect as an operator would who knows what has happened. Report one that happened only in part."""
+        if record.placement.whole_path:
+            self._scenario.add_sentence(f"An operator accepts that {shorten(record.error)}", essential=True)
+            self._store.resolve(record, dedup_pb2.ResolveRecordRequest(resolution=dedup_pb2.RESOLUTION_COMPLETED))
+            return
         tries = [each for each in self._scenario.effects if each.key == record.key]
         tries_that_acted = [each for each in tries if each.events]
         effect = tries_that_acted[-1] if tries_that_acted else tries[-1]
@@ -299,6 +291,9 @@ class Occurrence:
         finally:
             run.end()
 
+        is_complete = scenario.path_hold is not None or isinstance(connection.report, job_pb2.CompleteRunRequest)
+        if is_complete and self.trial is None and not scenario.varying:
+            self._compare_unreached(token)
         for (notice, _), text in run.calls.notices.items():
             subject = text.partition(" (")[0]  # without the call's arguments
             scenario.notices.setdefault((notice, subject), text)
@@ -309,15 +304,63 @@ class Occurrence:
         run.stop = lambda: self._in_loop(self._cancel_handler)
         self._scenario.stop = lambda fault: self._stop(run, fault)
         self._task = None
-        attach(run).callers = _Callers(self._store, self._scenario)
-        if self.trial is not None and self.trial.is_approved:
-            attach(run).decisions = _Approvals()
+        state = attach(run)
+        state.excuse = self._excuse
+        # Like a loop's state, the test's fakes are no inputs. They stand for clients and storage.
+        is_watching = state.changes.is_watching
+        state.changes.is_watching = lambda value: self._scenario.world.is_durable(value) or is_watching(value)  # type: ignore[method-assign]
+        state.calling = functools.partial(self._calling, state.calling, run.token)  # type: ignore[method-assign]
+        state.decisions = verdicts = _Verdicts(state.decisions)
+        verdicts.approves = self._is_approved
+        self._reached = set()
+
+    def _calling(self, calling: Callable[..., Any], token: int, call: Call, kind: object, arguments: object) -> Any:
+        self._reached.add(call.key)
+        if call.key not in self._scenario.calls:
+            self._scenario.calls[call.key] = SeenCall(call, token, read_identity(call, arguments))
+        return calling(call, kind, arguments)
+
+    def _excuse(self, call: Call, names: list[str], consequence: str) -> bool:
+        """Report the inputs that ``varies=`` would have to name, and let the scenario continue."""
+        scenario = self._scenario
+        # A lost change spreads to the inputs of later calls. So does a variable that a trial has reset.
+        is_cause = consequence == "loss" or "loss" not in scenario.varying.values()
+        if is_cause and self.trial is None:
+            why = IS_LOST if consequence == "loss" else DIFFERS
+            self._job.varying.add(call, names, why, is_held=consequence != "rerun")
+            if consequence == "loss" or call.name not in scenario.varying:
+                scenario.varying[call.name] = consequence
+                scenario.add_sentence(f'"{call.name}" is called again, and {names[0]} {why}.', essential=True)
+        return True
+
+    def _is_approved(self) -> bool:
+        """Return whether a call needs no verdict. One whose object or variables vary would ask in every attempt."""
+        call = current_call.get()
+        if call is not None and call.inputs is not None:
+            other = call.inputs.list_other(self._asked.setdefault(call.key, call.inputs.digests))
+            if names := [each for each in other if each.partition(".")[0] not in call.inputs.arguments.values]:
+                return self._excuse(call, names, "hold")
+        return self.trial is not None and self.trial.is_approved
+
+    def _compare_unreached(self, token: int) -> None:
+        """Find the calls that have taken the place of earlier ones, because an argument varies."""
+        scenario = self._scenario
+        prefix = self._history.run.idempotency_key
+        unreached = [
+            each for key, each in scenario.calls.items() if key not in self._reached and key.startswith(prefix)
+        ]
+        new = [each for each in scenario.calls.values() if each.token == token]
+        for earlier, seen in itertools.product(unreached, new):
+            is_held = scenario.path_hold is not None and scenario.path_hold.effect == seen.call.name
+            if self._job.varying.compare(earlier, seen, is_held=is_held):
+                scenario.varying[seen.call.name] = "hold"
 
     def _enter_handler_context(self, view: Run, token: int) -> None:
         """Set the context variables that the handler sees: its wall clock, a tracker for its tasks, and its run."""
         earlier_attempts = token - 1  # Fencing tokens count the attempts from 1.
         day = earlier_attempts if self._fixed_day is None else self._fixed_day
         wall_clock.ahead_s.set(day * wall_clock.BETWEEN_ATTEMPTS_S)
+        self._loop.set_time(time.monotonic())  # The client recognizes that clock's values among inputs.
         SpawnTracker().enter()
         enter(view if is_async(self._job.handler) else SyncRun.of(view))
         exits.guard_tasks(functools.partial(state_of(view).rejections.setdefault, ""))
@@ -346,8 +389,9 @@ class Occurrence:
     def _call_handler(self, run: ActiveRun) -> Any:
         """Call the handler with the current run, and drive it on the simulated loop if it is async."""
         view: Any = current.get()
-        if len(self._history.attempts) > 1:
-            wiring.before_handler(run, self._job.handler)
+        wiring.before_handler(run, self._job.handler)
+        if not self._job.reference:  # Only before the very first run is it clear what a new process would lack.
+            attach(run).long_lived.find()
         value = self._job.handler(view)
         if not inspect.isawaitable(value):
             return value

@@ -11,7 +11,7 @@ _ADVICE = {
     "twice": "Put @tenure.effect on the function that acts, and do not retry inside it.",
     "never": "Record progress only after the effect, let errors end the attempt, and expect None as a settled result.",
     "partially": "Give each real-world effect its own function with @tenure.effect.",
-    "held": "Compute changing arguments and lists in a @tenure.step, or identify the effect with key=.",
+    "held": "Compute changing arguments and lists in a @tenure.step, or give the effect key= and varies=.",
 }
 
 
@@ -53,11 +53,11 @@ class Exploration:
     seed: int | None
     """The seed used to sample scenarios, or None if every interruption point was tried."""
     notes: tuple[str, ...] = ()
-    """Findings that only you can judge, such as merged calls, changed prompts, unrestored data and omitted checks."""
+    """Findings that only you can judge, such as inputs that may vary, changed prompts and omitted checks."""
 
     @property
     def twice(self) -> list[str]:
-        """The names of the effects that can happen more than once."""
+        """The names of the effects that can happen more than once, and of the steps that run again for an input."""
         return self._effects("twice")
 
     @property

@@ -22,6 +22,7 @@ from tenure._base.stored_response import ErrorResponse, StoredResponse
 from tenure._durable.calls import current_call
 from tenure.testing._explore.result import ProblemKind
 from tenure.testing._explore.tripwire import Tripwire
+from tenure.testing._explore.varying import SeenCall
 from tenure.testing._explore.world import MockCall, World
 
 Fault = Literal[
@@ -166,6 +167,9 @@ class Scenario:
         # The problems that show while the scenario runs, by kind and effect. The checker finds the others afterwards.
         self.findings: dict[tuple[str, str], Finding] = {}
         self.path_hold: PathHold | None = None
+        self.calls: dict[str, SeenCall] = {}  # by key
+        self.varying: dict[str, str] = {}  # the functions whose inputs have differed, each with the first consequence
+        self.note_result: Callable[[str, bytes], None] = lambda key, stored: None
         self.answers: list[bool] = []  # for each injected fault: whether a handler may answer it with a fallback
         # For each try of a step or an effect: how many real-world effects that must not repeat had happened by then.
         self.tries: dict[CallId, list[int]] = {}
@@ -182,7 +186,7 @@ class Scenario:
         self.rejected = False
         self.stop: Callable[[Fault], None] = lambda fault: None
         self._at_crash: list[tuple[Any, Any]] = []
-        self._world = world
+        self.world = world
         self._may_repeat = may_repeat
         self._timeout_error = timeout_error
         self._visits: Counter[str] = Counter()
@@ -225,7 +229,7 @@ class Scenario:
     def end_attempt(self) -> None:
         """Reset the attempt's state. If it crashed, undo the changes that the handler made after the crash."""
         if self.crashed:
-            self._world.restore(self._at_crash)
+            self.world.restore(self._at_crash)
         self.stopped_by = None
         self.rejected = False
         for effect in self.effects:
@@ -292,14 +296,14 @@ class Scenario:
         self.stopped_by = fault
         if fault == "crash":
             # A dead process runs no cleanup code, so whatever happens from here on is undone later.
-            self._at_crash = self._world.snapshot()
+            self._at_crash = self.world.snapshot()
         self.stop(fault)
         if fault == "crash":
             raise Crash
 
     def _arm(self) -> None:
         """Arm the tripwire only if the next fault is at a polled effect. A mock reports its calls itself."""
-        self.tripwire.armed = bool(self.pending) and self.pending[0].source in self._world.polled
+        self.tripwire.armed = bool(self.pending) and self.pending[0].source in self.world.polled
 
     # ---- real-world effects ------------------------------------------------------------------------------------
 
@@ -336,7 +340,7 @@ class Scenario:
         self._polling = True
         found = False
         try:
-            for name, source in self._world.polled.items():
+            for name, source in self.world.polled.items():
                 for value in source.read_new():
                     self._record(name, value)
                     found = True
@@ -351,7 +355,7 @@ class Scenario:
         self.story.append(Line(event))
         effect = running_effect()
         visit = len(self.events[source])
-        can_stop_before = isinstance(value, MockCall) or source in self._world.lists.values()  # a mock or a list
+        can_stop_before = isinstance(value, MockCall) or source in self.world.lists.values()  # a mock or a list
         # A rejection after an effect's first real-world effect would only show again that the effect can be partial.
         is_first = effect is None or not effect.events
         if can_stop_before and is_first:

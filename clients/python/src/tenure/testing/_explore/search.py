@@ -25,6 +25,7 @@ from tenure.testing._explore.occurrence import Job, NextOccurrence, Occurrence, 
 from tenure.testing._explore.references import References
 from tenure.testing._explore.result import Exploration
 from tenure.testing._explore.scenario import FAULTS, Fault, Plan, Scenario
+from tenure.testing._explore.varying import Varying
 from tenure.testing._explore.world import Container, World
 from tenure.testing._fake.checks import DAY_MS
 from tenure.testing._fake.history import first_run
@@ -76,7 +77,8 @@ def explore(
 
     Each scenario must end like an undisturbed run with the same answers, so a fallback after a rejection is correct.
     The job's next occurrence also runs while the first one waits for a person. Data that a step or a tool leaves in a
-    global or a closure is lost in a crash, unless it is in ``state``.
+    global is lost in a crash, unless it is in ``state``. For an input that differs in a replay, the hint has the
+    ``varies=`` to add. One that would differ only in production, such as a model's text, gets a note.
 
     Args:
         handler: The job's handler.
@@ -126,7 +128,10 @@ def explore(
 
     world = World(effects, state, setup)
     next_template = _template(job, spec, due_ms + (gap_ms or DAY_MS))
-    explored = Job(handler, _template(job, spec, due_ms), next_template, spec, omits_results="missing_result" in faults)
+    template = _template(job, spec, due_ms)
+    explored = Job(
+        handler, template, next_template, spec, "missing_result" in faults, Varying(handler, template.payload)
+    )
     search = _Search(explored, world, keys or {}, may_repeat, faults, timeout_error)
     if asyncio._get_running_loop() is None:
         return search.run(interruptions, limit, seed)
@@ -177,6 +182,7 @@ class _Search:
     references: References = field(default_factory=References)
     notes: list[str] = field(default_factory=list)
     confirmed_holds: set[str] = field(default_factory=set)
+    varied: dict[object, Scenario] = field(default_factory=dict)  # those in which an input has differed
 
     @property
     def baselines(self) -> list[Scenario]:
@@ -202,9 +208,14 @@ class _Search:
                 if suspects:
                     with memory.preserving(), self._noting_failed_setup():
                         self._check_variables(checker, scenarios, suspects)
+                has_job_scope = any(each.call.has_job_scope for each in self.baselines[0].calls.values())
+                if has_job_scope and "next_occurrence" in self.faults:  # That one compares its inputs too.
+                    self._play_in_sequence(1)
+                checker.add_varying([*self.varied.values()], self.job.varying)
         count = len(scenarios) + overlap_count
         used_seed = seed if is_sampled else None
-        return Exploration(checker.problems(), count, len(checker.failing), used_seed, (*checker.notes(), *self.notes))
+        notes = (*checker.notes(), *self.job.varying.list_notes(), *self.notes)
+        return Exploration(checker.problems(), count, min(len(checker.failing), count), used_seed, notes)
 
     def _check(self, scenarios: list[Scenario]) -> Checker:
         """Check the scenarios. If any fails, check again with more undisturbed runs, to rule out chance."""
@@ -220,7 +231,7 @@ class _Search:
 
     def _check_variables(self, checker: Checker, scenarios: list[Scenario], suspects: list[Suspect]) -> None:
         """Check whether a crash loses data in the suspect variables. Add at most one problem or note."""
-        failing = set(checker.failing)
+        failing = {*checker.failing, *self.varied.values()}
         plans = choose_plans([each for each in scenarios if each not in failing])
         certain = [each for each in suspects if not each.may_be_fake]
         if certain:
@@ -390,6 +401,8 @@ class _Search:
         self.world.reset()
         scenario = Scenario(self.world, plan, self.may_repeat, self.timeout_error)
         self.world.observer = scenario
+        if not self.baselines:
+            scenario.note_result = lambda key, stored: self.job.varying.inspect(scenario.calls.get(key), stored)
         return scenario
 
     def _play_once(self, plan: Plan, quiet_s: tuple[float, float], next_occurrence: NextOccurrence) -> Scenario:
@@ -399,4 +412,6 @@ class _Search:
         except (AssertionError, ExceptionGroup) as error:
             error.add_note("\n".join(["It happened in this scenario:", *format_story(scenario)]))
             raise
+        if scenario.varying:
+            self.varied[plan, next_occurrence] = scenario
         return scenario

@@ -42,10 +42,11 @@ class FunctionSource:
         self._name = name
         self._read = read
         self._seen: Counter[str] = Counter()
+        self.entries: Iterable[Any] = []
 
     def read_new(self) -> list[Any]:
         """Return the entries that were added since the last call. They are counted by their ``repr``."""
-        entries = self._read()
+        entries = self.entries = self._read()
         if not isinstance(entries, Iterable) or isinstance(entries, str | bytes):
             raise TypeError(f"effect {self._name!r} returned {entries!r}; it must return a list of what has happened")
         now: Counter[str] = Counter()
@@ -98,6 +99,9 @@ class World:
     @property
     def containers(self) -> list[Container]:
         return [*(each.entries for each in self.polled.values() if isinstance(each, ListSource)), *self._state]
+
+    def is_durable(self, value: object) -> bool:
+        return any(value is each for each in (*self._state, *(source.entries for source in self.polled.values())))
 
     def snapshot(self) -> list[tuple[Any, Any]]:
         """Return the containers with copies of their contents."""
