@@ -6,6 +6,7 @@ Each module ``with_FRAMEWORK.py`` turns this description into its framework's ag
 * ``async def run(spec, message, data=None)``: runs the agent, and returns its final text. ``data`` is a dict, which
   the framework passes to tools as its dependencies or its context.
 * ``def run_sync(spec, message, data=None)``: the same for a handler in a thread. It gets no MCP server.
+* ``def sub_agent(spec)``: returns an async function that has captured the agent, and answers one message.
 """
 
 import dataclasses

@@ -69,3 +69,12 @@ async def run(spec, message, data=None):
 
 def run_sync(spec, message, data=None):
     return build(spec).invoke({"messages": [message]}, context=data)["messages"][-1].text
+
+
+def sub_agent(spec):
+    agent = build(spec)
+
+    async def ask(message):
+        return (await agent.ainvoke({"messages": [message]}))["messages"][-1].text
+
+    return ask

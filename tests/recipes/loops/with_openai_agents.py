@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import functools
+import json
 
 import agents
 import openai
@@ -20,13 +22,23 @@ def explain(_, error):
     return f"{error}. Pass a case and a note."
 
 
+async def invoke(function, _, arguments):
+    return function(**json.loads(arguments))
+
+
+def as_tool(function):
+    if isinstance(function, functools.partial):  # `function_tool` rejects it.
+        return agents.FunctionTool(function.__name__, function.__doc__, {}, functools.partial(invoke, function))
+    return agents.function_tool(function, failure_error_function=explain)
+
+
 def build(spec, client, servers=()):
     return agents.Agent(
         name=spec.name,
         instructions=spec.instructions,
         model=agents.OpenAIChatCompletionsModel("gpt-5", client),
         model_settings=agents.ModelSettings(max_tokens=100, include_usage=True),
-        tools=[agents.function_tool(each, failure_error_function=explain) for each in spec.tools],
+        tools=list(map(as_tool, spec.tools)),
         mcp_servers=list(servers),
     )
 
@@ -61,3 +73,14 @@ def run_sync(spec, message, data=None):
             ).final_output
         finally:
             runner.run(client.close())
+
+
+def sub_agent(spec):
+    client = connect(spec)
+    agent = build(spec, client)
+
+    async def ask(message):
+        async with client:
+            return (await Runner.run(agent, message)).final_output
+
+    return ask

@@ -40,3 +40,13 @@ async def run(spec, message, data=None):
 
 def run_sync(spec, message, data=None):
     return build(spec).run_sync(message, deps=data).output
+
+
+def sub_agent(spec):
+    agent = build(spec)
+
+    async def ask(message):
+        async with agent.model.client:
+            return (await agent.run(message)).output
+
+    return ask
