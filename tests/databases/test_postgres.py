@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from functools import partial
 
 import psycopg
 import pytest
@@ -286,3 +287,49 @@ def test_unsupported_connection_type_is_rejected(thing):
 def test_the_sql_can_be_printed(capsys):
     assert app.run(["postgres", "sql"]) == 0
     assert capsys.readouterr().out == postgres.sql()
+
+
+def insert_report(connection, what):
+    connection.execute("insert into effect values (%s)", [what])
+
+
+def insert_summary(connection, what):
+    connection.execute("insert into effect values ('summary')")
+
+
+def enclose(write, *arguments):
+    return lambda: write(*arguments)
+
+
+@pytest.mark.parametrize(
+    ("wrap", "second", "what", "state"),
+    [
+        (partial, insert_report, "ann", "succeeded"),
+        (enclose, insert_report, "ann", "succeeded"),
+        (partial, insert_report, "bob", "failed"),
+        (enclose, insert_report, "bob", "failed"),
+        (partial, insert_summary, "ann", "failed"),
+    ],
+)
+def test_default_key_is_for_one_piece_of_work(url, judge, wrap, second, what, state):
+    def handler(run):
+        for write, argument in ((insert_report, "ann"), (second, what)):
+            with psycopg.connect(url, autocommit=True) as connection:
+                postgres.once_sync(connection, run, wrap(write, connection, argument))
+
+    assert (testing.run(handler, attempts=2).state, judge("select * from effect")) == (state, [("ann",)])
+
+
+def test_default_key_serves_a_fallback_and_another_database(url, judge, admin):
+    def handler(run):
+        with psycopg.connect(url, autocommit=True) as connection:
+            try:
+                postgres.once_sync(connection, run, lambda: connection.execute("select 1 / 0"))
+            except psycopg.DataError:
+                postgres.once_sync(connection, run, partial(insert_report, connection, "ann"))
+        postgres.once_sync(admin, run, partial(insert_report, admin, "bob"))
+        if run.attempt == 1:
+            raise tenure.Retry
+
+    assert testing.run(handler, attempts=2).state == "succeeded"
+    assert (judge("select * from effect"), admin.execute("select * from effect").fetchall()) == ([("ann",)], [("bob",)])

@@ -1,5 +1,8 @@
 """Fenced writes in a real Redis and a real Valkey (``make test-databases``)."""
 
+import time
+from contextlib import suppress
+
 import pytest
 import redis.asyncio
 import tenure
@@ -169,3 +172,17 @@ async def test_redis_cluster_needs_one_hash_tag_for_keys_only(cluster_url, lease
                 write_sync(cluster, lease, wrong, name="{r}")
     async with redis.asyncio.RedisCluster.from_url(cluster_url, protocol=3) as cluster:
         assert await once(cluster, lease, *commands, key="all", name="{r}") == replies
+
+
+@pytest.mark.parametrize("counters", ["ab", "aa"])
+def test_default_key_is_for_one_piece_of_work(server, counters):
+    def handler(run):
+        with servers.redis("redis") as url, redis.Redis.from_url(url) as other:
+            once_sync(other, run, ("INCR", "elsewhere"))
+        once_sync(server, run, ("INCR", "named"), name="another fence")
+        for counter in counters:
+            with suppress(tenure.InvalidArgument):
+                once_sync(server, run, ("INCR", counter), ("SET", "at", time.time()))
+
+    ended = testing.run(handler, attempts=2)
+    assert (ended.state, server.mget("a", "b")) == ("succeeded" if counters == "aa" else "failed", [b"1", None])

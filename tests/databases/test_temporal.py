@@ -105,6 +105,15 @@ async def test_a_later_attempt_gets_the_result_of_the_same_workflow(client, job)
     assert results[:2] == results[2:] and results[0].execution != results[1].execution
 
 
+@pytest.mark.parametrize(("second", "state"), [("end", "succeeded"), ("other", "failed")])
+async def test_default_key_is_for_one_workflow(client, job, second, state):
+    async def handler(run):
+        await temporal.start(client, run, Report.run, "end", **QUEUE)
+        await temporal.execute(client, run, Report.run, second, **QUEUE)
+
+    assert (await testing.run(handler, attempts=2, job=job)).state == state
+
+
 async def test_failed_workflow_fails_run_without_retry(client, job):
     async def handler(run):
         with pytest.raises(tenure.Permanent) as first:

@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 from tenure._api.agent import Agent, LeaseOptions
 from tenure._api.client import Client
-from tenure._api.fencing import effect_key
+from tenure._api.fencing import check_same_work, effect_key
 from tenure._api.run import Permanent, Run
 from tenure._base import errors
 from tenure._session.connection import causes
@@ -80,12 +80,15 @@ async def start(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: st
             options["id_reuse_policy"] = WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY
     run.raise_if_cancelled()
     try:
-        return await temporal.start_workflow(workflow, **options)
+        handle = await temporal.start_workflow(workflow, **options)
     # An earlier attempt started this workflow, and it has finished. Return its handle.
     except WorkflowAlreadyStartedError:
         if isinstance(workflow, str):
-            return temporal.get_workflow_handle(name, result_type=options.get("result_type"))
-        return temporal.get_workflow_handle_for(workflow, name)
+            handle = temporal.get_workflow_handle(name, result_type=options.get("result_type"))
+        else:
+            handle = temporal.get_workflow_handle_for(workflow, name)
+    check_same_work(run, key, temporal, [getattr(workflow, "__qualname__", workflow), options["args"]])
+    return handle
 
 
 async def _may_replace(temporal: Any, run: Run, name: str, options: dict[str, Any]) -> bool:

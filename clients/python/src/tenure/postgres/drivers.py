@@ -24,6 +24,7 @@ class Database:
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
+        self.identity: list[object] = []  # equal for all connections to one database, once they have entered a fence
         modules = {each.__module__.partition(".")[0] for each in type(connection).__mro__}
         self._driver = next((each for each in DRIVERS if each in modules), "")
         if not self._driver or not hasattr(connection, DRIVERS[self._driver]):

@@ -11,7 +11,15 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from tenure._api.fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
+from tenure._api.fencing import (
+    Right,
+    check_same_work,
+    effect_key,
+    fence_name,
+    raise_if_over,
+    run_without_loop,
+    stale_token_error,
+)
 from tenure._api.run import Run
 from tenure._base import errors
 from tenure._base.clock import now
@@ -33,7 +41,8 @@ SERIALIZATION_FAILURE = "40001"
 # set within an argument, so that it precedes the call without another round trip. An older schema ignores it.
 # Postgres prefers the overload for a varchar name, which an older release does not replace, and else takes the old one.
 ENTER = """
-    select done, result, current_setting('tenure.version', true) from tenure.enter(
+    select done, result, current_setting('tenure.version', true), current_database(), pg_postmaster_start_time()
+    from tenure.enter(
         cast(%s || left(set_config('tenure.direct', cast(pg_backend_pid() = cast(%s as bigint) as text), true), 0)
              as varchar),
         %s, %s, %s, %s)
@@ -78,7 +87,15 @@ async def once(
     ``write`` is not repeated here. If Postgres aborts it, as in a deadlock, nothing commits and you can call again.
     """
     database = Database(connection)
-    key = effect_key(right, key)
+    value = await _commit_once(database, right, write, effect_key(right, key), name)
+    code = getattr(getattr(write, "func", write), "__code__", None)
+    check_same_work(right, key, tuple(database.identity), hash(code), write)
+    return value
+
+
+async def _commit_once(
+    database: Database, right: Right, write: Callable[[], Awaitable[T] | T], key: str, name: str
+) -> T:
     serializer = serializer_for(write)
     async with fenced_transaction(database, right, key, name) as before:
         if before is not None:  # An earlier attempt has committed.
@@ -144,7 +161,7 @@ async def enter_fence(database: Database, right: Right, key: str | None, name: s
         if state in (NO_SCHEMA, NO_FUNCTION):
             raise errors.NotFound("the database has no schema for Tenure: tenure postgres install") from error
         raise
-    done, result, version = rows[0]
+    done, result, version, *database.identity = rows[0]
     if not version:
         warn_of_old_schema()
     return Done(result) if done else None

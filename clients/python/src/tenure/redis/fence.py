@@ -8,7 +8,15 @@ from typing import Any
 
 from redis.exceptions import ClusterCrossSlotError, ResponseError
 
-from tenure._api.fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
+from tenure._api.fencing import (
+    Right,
+    check_same_work,
+    effect_key,
+    fence_name,
+    raise_if_over,
+    run_without_loop,
+    stale_token_error,
+)
 from tenure._base import errors
 from tenure._base.durations import Seconds, seconds
 from tenure.redis.clients import is_cluster, require_client, script, text
@@ -81,7 +89,7 @@ async def once(
     and ``key`` distinguishes several effects of one occurrence. Under a lease, ``key`` is required.
     """
     require_client(redis, blocking=False, otherwise="once_sync")
-    return await _run_fenced(redis, right, commands, name, effect_key(right, key), keep)
+    return await _run_once(redis, right, commands, name, key, keep)
 
 
 def write_sync(redis: Any, right: Right, *commands: Command, name: str = "") -> list[Any]:
@@ -94,7 +102,15 @@ def once_sync(
 ) -> list[Any]:
     """Run fenced commands at most once per key, on a blocking client. See `once`."""
     require_client(redis, blocking=True, otherwise="once")
-    return run_without_loop(_run_fenced(redis, right, commands, name, effect_key(right, key), keep))
+    return run_without_loop(_run_once(redis, right, commands, name, key, keep))
+
+
+async def _run_once(
+    redis: Any, right: Right, commands: Sequence[Command], name: str, key: str, keep: Seconds
+) -> list[Any]:
+    replies = await _run_fenced(redis, right, commands, name, effect_key(right, key), keep)
+    check_same_work(right, key, (redis, name), commands)
+    return replies
 
 
 async def _run_fenced(
