@@ -32,6 +32,7 @@ CAMPAIGNS = (
     ("--form async sync typescript --unrecorded --no-waits", 200),
     ("--form async typescript --unrecorded --loops --hand-overs", 100),
     ("--form async sync typescript --caught", 200),
+    ("--form async sync typescript --inputs", 300),
     ("--form sidecar", 100),
     ("--form sidecar --unrecorded", 40),
 )

@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from chaos.handlers.events import ERRORS, Event
+from chaos.handlers.events import DOUBTS, ERRORS, Event
 from chaos.handlers.trees import (
     APPROVAL_ABOVE,
     ITEMS,
@@ -35,19 +35,20 @@ from chaos.handlers.trees import (
 from chaos.handlers.undisturbed import is_explained
 
 LOSSES = ("evicted", "dropped", "unstorable")
-DOUBTS = ("lose", "time_out")
 
 MIXED = "a keyed step got the result of another customer"
 HIDDEN = "a stored step hid the answer to a doubt"
 
 
 class Verdict(NamedTuple):
-    kind: Literal["right", "limit", "precaution", "wrong success", "needless hold", "no recovery", "violation"]
+    kind: Literal[
+        "right", "limit", "precaution", "the release's", "needless hold", "no recovery", "wrong success", "violation"
+    ]
     reason: str
 
     @property
     def is_finding(self) -> bool:
-        return self.kind in ("needless hold", "no recovery", "violation")
+        return self.kind in ("needless hold", "no recovery", "wrong success", "violation")
 
 
 def judge(case: Case, events: list[Event]) -> Verdict:
@@ -376,6 +377,8 @@ class _Checker:
         for error in errors:
             if error.answer in doubted:
                 permitted[error] = "a settled doubt"
+            elif error.answer.startswith(DOUBTS) and "lookup" in error.function:
+                permitted[error] = "an unknown outcome"
             elif error.answer == ending:
                 permitted[error] = "the error that ended an attempt"
             elif ending in ("own", "batch", "denied") and not has_progressed and error.answer not in fresh:

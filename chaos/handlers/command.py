@@ -52,6 +52,7 @@ class Variant(NamedTuple):
     hand_overs: bool = False
     unrecorded: bool = False
     caught: bool = False
+    inputs: bool = False
     no_waits: bool = False
 
     def draw(self, seed: int) -> Case:
@@ -61,6 +62,7 @@ class Variant(NamedTuple):
             with_hand_overs=self.hand_overs,
             with_unrecorded=self.unrecorded,
             with_caught=self.caught,
+            with_inputs=self.inputs,
         )
         return replace(case, has_waits=not self.no_waits)
 
@@ -149,6 +151,9 @@ def main(arguments: list[str]) -> int:
         "--unrecorded", action="store_true", help="add conditions, early returns and races outside steps"
     )
     parser.add_argument("--caught", action="store_true", help="add polling, alerts, keyed steps and steps that catch")
+    parser.add_argument(
+        "--inputs", action="store_true", help="add changing inputs, totals, caught timeouts and flagged fallbacks"
+    )
     parser.add_argument(
         "--client",
         nargs="+",

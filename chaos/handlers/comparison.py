@@ -13,7 +13,7 @@ from chaos.handlers.on_call import ATTEMPTS_MAX
 from chaos.handlers.trees import Case
 
 CLIENTS = ("released", "upgraded", "downgraded", "current")
-COLUMNS = ("right", "wrong success", "wrong, stopped", "needless hold", "precaution", "no recovery")
+COLUMNS = ("right", "wrong success", "wrong, stopped", "needless hold", "precaution", "no recovery", "the release's")
 HANDLERS_PER_NEEDLESS_HOLD = 1_000
 CHANGE_AFTER_MAX = 3
 
@@ -32,7 +32,7 @@ def assign_attempts(case: Case, client: str, seed: int) -> Case:
 
 class Outcome:
     def __init__(self) -> None:
-        self.kinds: list[str] = []
+        self.verdicts: dict[int, Verdict] = {}
         self.seeds: defaultdict[str, set[int]] = defaultdict(set)  # by column
         self.unaided: set[int] = set()  # the seeds that have rightly succeeded without a hold of the path
         self.changes = 0  # how many occurrences have changed their client
@@ -47,7 +47,7 @@ class Outcome:
             column = "precaution"
         elif verdict.kind in ("limit", "violation"):
             column = "wrong success" if is_unaided else "wrong, stopped"
-        self.kinds.append(verdict.kind)
+        self.verdicts[seed] = verdict
         self.seeds[column].add(seed)
         self.changes += 0 < (case.released_after or case.released_until) < events[-1].attempt
         if is_unaided and verdict.kind == "right":
@@ -57,17 +57,20 @@ class Outcome:
         """Judge a change of client like the current one. A release alone passes, because nobody can fix it."""
         if client == "released":
             return True
-        has_few_holds = self.kinds.count("needless hold") * HANDLERS_PER_NEEDLESS_HOLD < len(self.kinds)
-        return (has_few_holds or allows_holds) and {"violation", "no recovery"}.isdisjoint(self.kinds)
+        kinds = [each.kind for each in self.verdicts.values()]
+        has_few_holds = kinds.count("needless hold") * HANDLERS_PER_NEEDLESS_HOLD < len(kinds)
+        return (has_few_holds or allows_holds) and {"violation", "wrong success", "no recovery"}.isdisjoint(kinds)
 
 
 def format_table(outcomes: Mapping[tuple[str, str], Outcome]) -> str:
-    """Return a Markdown table with a row for each form and client, and then the seeds that a release did better."""
+    """Return a Markdown table with a row for each form and client, and then the seeds that are newly held."""
     rows = [["form", "client", *COLUMNS], ["---"] * (2 + len(COLUMNS))]
     notes = []
     for (form, client), outcome in outcomes.items():
         name = f"{client} ({outcome.changes:,} midway)" if outcome.changes else client
         rows.append([form, name, *(f"{len(outcome.seeds[each]):,}" for each in COLUMNS)])
-        if worse := sorted(outcomes.get((form, "released"), outcome).unaided - outcome.unaided):
-            notes.append(f"{form}, {client}: only the release succeeds rightly and unasked with the seeds {worse}")
+        worse = sorted(outcomes.get((form, "released"), outcome).unaided - outcome.unaided)
+        for verdict in sorted({outcome.verdicts[seed] for seed in worse}):
+            seeds = [seed for seed in worse if outcome.verdicts[seed] == verdict]
+            notes.append(f"{form}, {client}: {': '.join(verdict)}, where the release succeeds rightly: {seeds}")
     return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), *notes])

@@ -20,6 +20,8 @@ Kind = Literal[
     "ended",
     "computed",  # the function of an outer call has run to this outcome
     "fell_back",  # an `except` block has dealt with this error. Its value is "effect" if it has one, or "step"
+    "instead",  # the call is part of the fallback for a timeout. Its answer is "except-ERROR" or "flag-ERROR"
+    "lacked",  # the call has returned, and its customer's total lacks what its function adds
     "chose",  # by unrecorded data. Its answer is "yes" or "no", and a race that ends in time has "yes"
     # An agent. It has read its state, whose sorted form is the value, has finished a loop, or runs tools in threads.
     "read",
@@ -28,6 +30,7 @@ Kind = Literal[
     # The operator.
     "settled",
     "accepted",  # a hold: its `Subject`, the try that it stands for, its own key, and its explanation
+    "declined",  # likewise. The inputs have really changed, so the occurrence stays held
     "approved",
     "denied",
     "evicted",
@@ -37,17 +40,18 @@ Kind = Literal[
     # The last event. Its answer is what Tenure has said about a success.
     "succeeded",
     "failed",
-    "held",  # it ends a history that the checker has cut at its first hold
+    "held",  # the operator has declined a hold, or the checker has cut the history at its first one
     "withheld",  # it has failed, and has asked nobody for the approval that it needs
     "stuck",
 ]
 
-# An accepted hold allows a new path, one new effect, the merge of two identical effects, or unrestored state.
-Subject = Literal["path", "effect", "merge", "state"]
+# An accepted hold allows a new path, one new effect, a merge of identical effects, other inputs, or a lost change.
+Subject = Literal["path", "effect", "merge", "inputs", "state"]
 
 # The errors that every `except` of a generated handler catches, and all errors. Tenure's own are "other".
 EXPECTED_ERRORS = ("reject", "denied", "batch")
 ERRORS = (*EXPECTED_ERRORS, "defer", "lose", "time_out", "other")
+DOUBTS = ("lose", "time_out")
 
 
 class Event(msgspec.Struct, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from random import Random
-from typing import NamedTuple, get_args
+from typing import NamedTuple, TypeVar, get_args
 
 from msgspec.structs import replace
 
@@ -12,9 +12,11 @@ from chaos.handlers.trees import (
     Agent,
     Block,
     Branch,
+    Carrier,
     Case,
     Client,
     Condition,
+    Decorated,
     Each,
     Effect,
     Ending,
@@ -35,6 +37,8 @@ from chaos.handlers.trees import (
     walk,
 )
 
+D = TypeVar("D", bound=Decorated)
+
 DEPTH_MAX = 3
 LOOPS_MAX = 2
 # A case stops growing at one of these numbers of calls. Small cases find more bugs in a second.
@@ -43,6 +47,13 @@ REJECTIONS: tuple[Fault, ...] = ("reject",) * 6
 STEP_FAULTS: tuple[Fault, ...] = (*REJECTIONS, "defer", "defer", "time_out", "kill_after", "unstorable")
 EFFECT_FAULTS: tuple[Fault, ...] = (*REJECTIONS, "defer", "defer", "lose", "time_out", "kill_before", "kill_after")
 FLIPS = ((2,), (2,), (2,), (1, 2), (3,), (2, 3), (1, 3), ())
+TIMEOUTS: tuple[tuple[Fault, ...], ...] = (
+    ("lose",),
+    ("time_out",),
+    ("time_out", "lose"),
+    ("time_out", "reject"),
+    ("reject", "lose"),
+)
 AMOUNTS = ((240,), (240,), (240, 95), (240, 9000), (240, 240, 95), (95, 240))
 
 
@@ -53,8 +64,14 @@ def generate(
     with_hand_overs: bool = False,
     with_unrecorded: bool = False,
     with_caught: bool = False,
+    with_inputs: bool = False,
 ) -> Case:
-    parts = {_UnrecordedGenerator: with_unrecorded, _AgentGenerator: with_loops, _CaughtGenerator: with_caught}
+    parts = {
+        _InputsGenerator: with_inputs,
+        _UnrecordedGenerator: with_unrecorded,
+        _AgentGenerator: with_loops,
+        _CaughtGenerator: with_caught,
+    }
     combined = type("Generator", (*(part for part, is_wanted in parts.items() if is_wanted), _Generator), {})
     case = follow_rules(combined(random).draw_case())
     # The stops are drawn last, so that a seed has the same tree with and without them.
@@ -358,6 +375,58 @@ class _CaughtGenerator(_Generator):
         )
 
 
+class _InputsGenerator(_Generator):
+    """Adds inputs that change between attempts, totals outside results, caught timeouts and flagged fallbacks."""
+
+    def __init__(self, random: Random) -> None:
+        super().__init__(random)
+        # The first hold may end a case, so some have only one kind of cause.
+        self._flips = random.choice((0, 25, 60))
+        self._tallies = random.choice((0, 0, 0, 40))
+        self._timeouts = random.choice((0, 20, 50))
+
+    def draw_case(self) -> Case:
+        case = super().draw_case()
+        endings = case.endings or (self._random.choice(get_args(Ending)),)
+        case = replace(case, endings=endings, excuses_inputs=self._chance(30), evicts_held=self._chance(10))
+        return replace(case, body=(self._draw_billing(), *case.body)) if case.evicts_held and self._chance(30) else case
+
+    def _draw_billing(self) -> Nested:
+        """Return an effect that is in doubt after a fallback inside it, which chance alone rarely builds."""
+        charge = Effect(self._next_label(), faults=("reject",), keyed=self._chance(50))
+        fallback = Fallback((charge,), self._draw_effects(_Position()), raises_again=True)
+        return Nested(self._next_label(), (fallback,), is_effect=True)
+
+    def _draw_block(self, at: _Position, at_least: int = 1) -> Block:
+        if self._calls >= self._size or not self._chance(self._timeouts):
+            return super()._draw_block(at, at_least)
+        first = self._draw_effects(at._replace(is_caught=True))[0]
+        assert isinstance(first, Effect)
+        faults = self._random.choice(TIMEOUTS)
+        # A batch only logs the error. A fallback has the key of the first choice, or another one.
+        other = self._random.choice(((), (replace(first, verb="mail", faults=()),), self._draw_effects(at)))
+        first = replace(first, faults=faults, has_lookup=self._chance(70))
+        fallback = Fallback((first,), other, catches_all=True, is_flagged=self._chance(50))
+        return fallback, *super()._draw_block(at, 0)
+
+    def _draw_compound(self, at: _Position) -> Node:
+        node = super()._draw_compound(at)
+        return replace(node, is_flagged=self._chance(40)) if isinstance(node, Fallback) else node
+
+    def _draw_step(self, at: _Position) -> Step:
+        return self._add_input(super()._draw_step(at))
+
+    def _draw_effects(self, at: _Position) -> Block:
+        return tuple(self._add_input(each) for each in super()._draw_effects(at) if isinstance(each, Effect))
+
+    def _add_input(self, call: D) -> D:
+        if not self._chance(60):
+            return call
+        flips = self._random.choice(FLIPS) if self._chance(self._flips) else ()
+        carrier = self._random.choice(get_args(Carrier)[1:])
+        return replace(call, carrier=carrier, flips=flips, tallies=self._chance(self._tallies))
+
+
 def follow_rules(case: Case) -> Case:
     """Correct the choices that break a documented rule for handlers, so that each finding is Tenure's fault."""
     return replace(case, body=tuple(_correct(node, ()) for node in case.body))
@@ -381,6 +450,8 @@ def _always_calls(block: Block) -> bool:
 def _correct(node: Node, around: tuple[Node, ...]) -> Node:
     is_repeated = any(isinstance(each, Retry) for each in around)
     needs_key = any(isinstance(each, Each) and each.shrinks for each in around)
+    if isinstance(node, Step | Effect):
+        node = _correct_input(node)
     match node:
         case Step() if node.client:
             return replace(node, takes_value=False, identical=False)
@@ -393,6 +464,8 @@ def _correct(node: Node, around: tuple[Node, ...]) -> Node:
             return replace(node, keyed=keyed, takes_value=takes_value, reworded=node.reworded and not node.amounts)
         case Agent():
             return _correct_agent(replace(node, shares_state=False), is_repeated=is_repeated, needs_key=needs_key)
+        case Fallback():
+            node = replace(node, is_flagged=node.is_flagged and not node.raises_again)
         case Nested():
             node = replace(node, is_effect=node.is_effect and not needs_key)
         case Race() if is_repeated:  # A second try could take the other side within one attempt.
@@ -415,6 +488,20 @@ def _correct(node: Node, around: tuple[Node, ...]) -> Node:
     return replace(node, **{name: tuple(_correct(each, inside) for each in block) for name, block in blocks.items()})
 
 
+def _correct_input(node: Step | Effect) -> Step | Effect:
+    if isinstance(node, Step):
+        is_taken = node.client or (node.identical and node.carrier == "argument")
+    else:
+        is_taken = bool(node.amounts)
+    if is_taken or not node.carrier:
+        return replace(node, carrier="", flips=(), tallies=False)
+    node = replace(node, tallies=node.tallies and node.carrier != "argument" and node.function != "sample")
+    if isinstance(node, Step):
+        return node
+    # Nothing records the change of a function that was cut short, so a lookup has to make it.
+    return replace(node, keyed=node.keyed or node.carrier == "argument", has_lookup=node.has_lookup or node.tallies)
+
+
 def _correct_agent(node: Agent, *, is_repeated: bool, needs_key: bool) -> Agent:
     def correct_tool(tool: Tool) -> Tool:
         call = tool.call
@@ -423,11 +510,14 @@ def _correct_agent(node: Agent, *, is_repeated: bool, needs_key: bool) -> Agent:
         # A loop that runs again gets other answers, and one attempt must not use a key with two values.
         if isinstance(call, Step) or (needs_key and is_repeated):
             faults = tuple(each for each in call.faults if each in STEP_FAULTS)
-            return replace(tool, call=Step(call.label, faults, call.victim, takes_value=True))
+            step = Step(call.label, faults, call.victim, takes_value=True)
+            if tool.is_decorated:
+                step = replace(step, carrier=call.carrier, flips=call.flips)
+            return replace(tool, call=step)
         is_decorated = tool.is_decorated or needs_key
         if is_repeated or not is_decorated:
             call = Effect(call.label, call.faults, call.victim)
-        call = replace(call, takes_value=True, gives_value=True, keyed=call.keyed or needs_key)
+        call = replace(call, takes_value=True, gives_value=True, keyed=call.keyed or needs_key, tallies=False)
         return replace(tool, call=_correct(call, ()), is_decorated=is_decorated)
 
     def correct_turn(turn: Turn) -> Turn:

@@ -1,8 +1,8 @@
 """Judges a history by its holds, from what the handler, the receivers and the operator have seen.
 
 No run succeeds with an unreached effect or an unkeyed merge until a person has answered, and nobody is
-asked the same thing twice. The operator accepts every hold, so the end shows whether a hold was needed.
-checker.py judges the history up to the first hold.
+asked the same thing twice. The operator accepts nearly every hold, so the end shows whether it was needed.
+checker.py judges the history up to the first hold, and rule_checker.py all of it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from collections.abc import Iterator
 from chaos.handlers import checker
 from chaos.handlers.checker import LOSSES, Verdict, identify
 from chaos.handlers.events import ERRORS, Event
-from chaos.handlers.on_call import KEPT, UNEXPLAINED
+from chaos.handlers.on_call import ATTEMPTS_MAX, KEPT, UNEXPLAINED
+from chaos.handlers.rule_checker import Rules
 from chaos.handlers.trees import ITEMS, Agent, Call, Case, Effect, Fallback, Nested, Tool, walk
 from chaos.handlers.undisturbed import is_explained
 
@@ -38,8 +39,9 @@ class _Checker:
         self._events = events
         self._last = events[-1]
         self._has_succeeded = self._last.kind == "succeeded"
-        self._holds = self._select("accepted")
-        self._path_holds = [each for each in self._holds if each.function not in ("merge", "state")]
+        self._holds = self._select("accepted", "declined")
+        self._path_holds = [each for each in self._holds if each.function in ("path", "effect")]
+        self._rules = Rules(case, events)
 
     def _select(self, *kinds: str, attempt: int | None = None) -> list[Event]:
         return [each for each in self._events if each.kind in kinds and attempt in (None, each.attempt)]
@@ -51,7 +53,20 @@ class _Checker:
             return Verdict("violation", problem)
         if verdict := checker.check_invariants(self._case, self._events):
             return verdict
-        return self._judge_hold(self._holds[0]) if self._holds else self._judge_unaided()
+        if breach := self._rules.find_breach():
+            return self._blame(
+                Verdict("wrong success" if self._has_succeeded else "violation", breach.reason), *breach.attempts
+            )
+        verdict = self._judge_hold(self._holds[0]) if self._holds else self._judge_unaided()
+        if verdict.is_finding and self._holds and self._rules.list_fallbacks():
+            return Verdict("limit", "held after a flagged fallback that looked like the next item of a batch")
+        return verdict
+
+    def _blame(self, verdict: Verdict, *attempts: int) -> Verdict:
+        """If the client has changed midway, tell apart what these attempts have done on the released one."""
+        released = range(self._case.released_after + 1, self._case.released_until + 1)
+        is_released = len(released) < ATTEMPTS_MAX and any(each in released for each in attempts)
+        return Verdict("the release's", ": ".join(verdict)) if is_released else verdict
 
     # ---- the guarantee ---------------------------------------------------------------------------------------------
 
@@ -109,7 +124,9 @@ class _Checker:
         is_about_same_path = is_about_same_call and not self._find_change(second.attempt, since=first.attempt)
         match first.function, second.function:
             case "effect", "effect":  # "New work" answers only for the held effect.
-                return first.value == second.value and is_about_same_path
+                # The journal keeps the answer once that effect has been tried.
+                is_evicted = any(first.attempt < each.attempt < second.attempt for each in self._select("evicted"))
+                return first.value == second.value and is_about_same_path and not is_evicted
             case "effect", "path":  # Before the return, the question is about changed arguments.
                 return is_about_same_path and Event(second.attempt, "ended") in self._events
             case "path", "path" | "effect":
@@ -117,6 +134,8 @@ class _Checker:
                 between = (each for each in self._events[: self._events.index(second)] if each.attempt >= first.attempt)
                 has_news = any(each.kind in NEWS or "lookup" in each.function for each in between)
                 return first.attempt < second.attempt and (is_about_same_path or not has_news)
+            case "inputs", "inputs":
+                return is_about_same_call and first.answer == second.answer
             case _:
                 return first.function == second.function and is_about_same_call
 
@@ -125,7 +144,8 @@ class _Checker:
     def _find_change(self, attempt: int, since: int = 1) -> str:
         """Return what has changed outside the record up to an attempt."""
         has_shrunk = any(since <= each.attempt <= attempt for each in self._select("shrunk"))
-        return self._find_other_choice(attempt, since) or ("a shrunken list" if has_shrunk else "")
+        change = self._find_other_choice(attempt, since) or ("a shrunken list" if has_shrunk else "")
+        return change or ("a changed input" if self._rules.has_changed_input(attempt, since) else "")
 
     def _find_other_choice(self, attempt: int, since: int = 1) -> str:
         """Return a change that may lead to a second path. A shrunken list only omits a part of the first."""
@@ -146,16 +166,10 @@ class _Checker:
         if not self._has_succeeded:
             choice = self._find_other_choice(self._last.attempt)
             return Verdict("limit", f"failed on a second path after {choice}") if choice else verdict
-        change = self._find_change(self._last.attempt)
-        if change and self._has_other_arguments() and "notice" in self._last.answer:
-            return Verdict("wrong success", f"a key had other arguments after {change}, named")
-        return Verdict("wrong success", verdict.reason) if verdict.kind == "limit" else verdict
-
-    def _has_other_arguments(self) -> bool:
-        sent = {identify(each): each.value for each in self._select("received")}
-        return any(
-            sent.get(identify(each), each.value) != each.value for each in self._list_reached(self._last.attempt)
-        )
+        if verdict.kind == "violation":
+            return verdict
+        noticed = (each.attempt for each in self._select("noticed"))
+        return self._blame(Verdict("wrong success", verdict.reason), *noticed, self._last.attempt)
 
     def _judge_hold(self, hold: Event) -> Verdict:
         """Judge the first hold by what had happened until then, and by the end to which accepting it has led."""
@@ -193,4 +207,6 @@ class _Checker:
             unkeyed = {each.function for each in walk(self._case.body) if isinstance(each, Effect) and not each.keyed}
             is_repeated = any(count > 1 and call[0] in {*unkeyed, "outer_effect"} for call, count in calls.items())
             return "a repeated effect without a key" if is_repeated else ""
+        if hold.function == "state" and self._rules.has_tallied(hold.attempt):
+            return "a lost change"
         return self._find_change(hold.attempt)

@@ -185,11 +185,16 @@ class _Occurrence:
         decision.approved = approved
         decision.actor = "" if approved else "operator"
 
+    def evict(self) -> bool:
+        has_steps = bool(self._store.steps.get(self._key) or self._store.pages.get(self._key))
+        if has_steps:
+            self._store.evict_steps(self._key)
+        return has_steps
+
     def retry(self, loss: int | None) -> Kind | None:
         self._history.retry()
         steps = list(self._store.steps.get(self._key, ()))
-        if loss == 0 and (steps or self._store.pages.get(self._key)):
-            self._store.evict_steps(self._key)
+        if loss == 0 and self.evict():
             return "evicted"
         if loss and steps:
             drop_steps(self._store, self._key, steps[(loss - 1) % len(steps)])

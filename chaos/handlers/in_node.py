@@ -103,6 +103,9 @@ class _Occurrence:
     def decide(self, key: str, approved: bool) -> None:
         self._call("decide", key, approved)
 
+    def evict(self) -> bool:
+        return bool(self._call("evict"))
+
     def retry(self, loss: int | None) -> Kind | None:
         lost: Kind | None = self._call("retry", loss)
         return lost

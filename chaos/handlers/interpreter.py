@@ -9,18 +9,19 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import functools
+import inspect
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar
 
 import tenure
 from tenure._base.runtime.drivers import run_blocking
 
 from chaos.handlers.agents import AgentRun, Body
-from chaos.handlers.events import EXPECTED_ERRORS, Kind
+from chaos.handlers.events import DOUBTS, EXPECTED_ERRORS, Kind
 from chaos.handlers.services import BatchFailed, Process, Rejection, describe_error, read_answer
 from chaos.handlers.trees import (
     APPROVAL_ABOVE,
@@ -31,6 +32,7 @@ from chaos.handlers.trees import (
     Agent,
     Block,
     Branch,
+    Carrier,
     Condition,
     Each,
     Effect,
@@ -59,13 +61,25 @@ TIMEOUT_S = 1.7 * RACE_TICK_S
 # The body and the lookup of the call that is being made. As arguments, they would tell identical steps apart.
 _body: ContextVar[Body] = ContextVar("body")
 _lookup: ContextVar[Callable[[], str | None]] = ContextVar("lookup")
+# Inside the fallback for a timeout: the answer of its "instead" events.
+_replaced: ContextVar[str] = ContextVar("replaced", default="")
 
+# Released clients before 0.10.0 have no such option.
+VARIES: dict[str, Any] = {"varies": "wording"} if "varies" in inspect.signature(tenure.effect).parameters else {}
+
+T = TypeVar("T")
 Work = Callable[[str], Coroutine[Any, Any, str]]
 
 
 class Account:
     def __init__(self, amount: int) -> None:
         self.amount = amount
+
+
+class Customer:
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.total = 0
 
 
 class Api:
@@ -106,7 +120,7 @@ def _define_functions(is_sync: bool) -> tuple[Callable[..., Any], ...]:
     def plain(site: str, value: str, amount: int = 0, wording: int = 0) -> Any:
         return run_blocking(_body.get()())
 
-    def method(self: Account, site: str, value: str, wording: int) -> Any:
+    def method(self: Account | Customer, site: str = "", value: str = "", wording: int = 0) -> Any:
         return run_blocking(_body.get()())
 
     async def async_bare() -> Any:
@@ -115,19 +129,35 @@ def _define_functions(is_sync: bool) -> tuple[Callable[..., Any], ...]:
     async def async_plain(site: str, value: str, amount: int = 0, wording: int = 0) -> Any:
         return await _body.get()()
 
-    async def async_method(self: Account, site: str, value: str, wording: int) -> Any:
+    async def async_method(self: Account | Customer, site: str = "", value: str = "", wording: int = 0) -> Any:
         return await _body.get()()
 
     return (bare, plain, method) if is_sync else (async_bare, async_plain, async_method)
 
 
+def _define_closure(customer: Customer, is_sync: bool) -> Callable[..., Any]:
+    def closure(site: str = "", value: str = "", wording: int = 0) -> Any:
+        return customer and run_blocking(_body.get()())
+
+    async def async_closure(site: str = "", value: str = "", wording: int = 0) -> Any:
+        return customer and await _body.get()()
+
+    return closure if is_sync else async_closure
+
+
 @functools.cache
-def _decorate(name: str, is_sync: bool) -> Callable[..., Any]:
+def _find_function(name: str, carrier: Carrier, is_sync: bool) -> Callable[..., Any]:
     if name.startswith("fetch"):
         return tenure.step(_define_fetch("method" in name, is_sync), name=name, key="path")
     bare, plain, method = _define_functions(is_sync)
-    if name in ("sample", "ask", "outer_step"):
-        return tenure.step(bare if name == "sample" else plain, name=name)
+    function = method if carrier == "self" or "method" in name else bare if name == "sample" else plain
+    return _decorate(function, name, carrier, is_sync)
+
+
+def _decorate(function: Callable[..., Any], name: str, carrier: Carrier, is_sync: bool) -> Callable[..., Any]:
+    if name.startswith(("sample", "ask", "outer_step")):
+        key = ["site", "value"] if carrier == "argument" else None
+        return tenure.step(function, name=f"{name}_{carrier}" if carrier else name, key=key)
 
     def adapt(function: Callable[..., Any]) -> Callable[..., Any]:
         async def in_loop(*arguments: Any) -> Any:
@@ -143,12 +173,13 @@ def _decorate(name: str, is_sync: bool) -> Callable[..., Any]:
 
     # The words in an effect's name select its options.
     return tenure.effect(
-        method if "method" in name else plain,
+        function,
         name=name,
         key="site" if "keyed" in name else None,
         in_doubt=adapt(look_up) if "lookup" in name else "raise",
         approval=adapt(is_high) if "asks" in name else False,
         one_write=name != "outer_effect",
+        **(VARIES if "keyed" in name else {}),
     )
 
 
@@ -159,7 +190,7 @@ def _define_caller(label: str) -> Callable[..., Any]:
     def call(function: Callable[..., Any], *arguments: object) -> Any:
         return function(*arguments)
 
-    call.__code__ = call.__code__.replace(co_qualname=f"node_{label}")
+    call.__code__ = call.__code__.replace(co_name=f"node_{label}", co_qualname=f"node_{label}")
     return call
 
 
@@ -175,6 +206,7 @@ class Interpreter:
         self.is_sync = is_sync
         self.has_threads = False
         self._tasks: list[asyncio.Task[str]] = []
+        self._customers: dict[tuple[str, str], Customer] = {}
         self._raced = {call for each in walk(process.case.body) if isinstance(each, Race) for call in each.calls}
 
     async def handle(self) -> None:
@@ -237,13 +269,24 @@ class Interpreter:
         try:
             return await self._run_block(node.body, items, value)
         except Exception as error:
-            value = await self._run_block(node.other, items, f"after-{_catch(node, error)}")
-            if node.raises_again:
-                raise
-            if node.other and isinstance(node.other[0], Step | Effect | Nested):
-                has_effect = any(isinstance(each, Effect) for each in node.other)
-                self._process.note("fell_back", value="effect" if has_effect else "step", answer=describe_error(error))
-            return value
+            caught = _catch(node, error)
+            if not node.is_flagged:
+                value = await self._run_instead(node, items, caught)
+                if node.raises_again:
+                    raise
+                if node.other and isinstance(node.other[0], Step | Effect | Nested):
+                    has_effect = any(isinstance(each, Effect) for each in node.other)
+                    self._process.note("fell_back", value="effect" if has_effect else "step", answer=caught)
+                return value
+        return await self._run_instead(node, items, caught)
+
+    async def _run_instead(self, node: Fallback, items: str, caught: str) -> str:
+        how = "flag" if node.is_flagged else "except"
+        token = _replaced.set(f"{how}-{caught}" if caught.startswith(DOUBTS) else _replaced.get())
+        try:
+            return await self._run_block(node.other, items, f"after-{caught}")
+        finally:
+            _replaced.reset(token)
 
     # ---- unrecorded choices ----------------------------------------------------------------------------------------
 
@@ -304,33 +347,63 @@ class Interpreter:
                 block = functools.partial(self._run_block, node.body, items, value)
                 return await self.note_outcome("computed", node.function, site, value, block)
             try:
-                return await self.request(node, site, value)
+                return self._tally(node, site, await self.request(node, site, value))
             except Rejection as error:
                 if node.label % 2 == 0:
                     raise
                 answer = str(error)
             raise ConnectionRefusedError(answer)  # Unlike NotDone, this is a proof only with `one_write`.
 
-        return await self.observe(node.function, site, value, lambda: self.call_decorated(node, site, value, body))
+        result = await self.observe(node.function, site, value, lambda: self.call_decorated(node, site, value, body))
+        if not isinstance(node, Nested) and node.tallies and not self._find_customer(node, site).total:
+            self._process.note("lacked", node.function, site, value, result)
+        return result
+
+    def _find_customer(self, node: Step | Effect, site: str) -> Customer:
+        return self._customers.setdefault((node.function, site), Customer(node.input_in(self._process.attempt)))
+
+    def _tally(self, node: Step | Effect, site: str, result: T) -> T:
+        if node.tallies and result is not None:
+            self._find_customer(node, site).total += 1
+        return result
 
     async def call_decorated(self, node: Step | Effect | Nested | Agent, site: str, value: str, body: Body) -> object:
-        arguments: tuple[object, ...] = () if node.function == "sample" else (site, value)
-        if isinstance(node, Step) and node.client:
-            arguments = (OpaqueApi(site) if node.client == "opaque" else Api(site), f"/{node.label}")
         if isinstance(node, Effect):
-            amount = node.amount_in(self._process.attempt)
-            wording = self._process.attempt if node.reworded else 0
-            arguments = (Account(amount), site, value, wording) if node.is_method else (site, value, amount, wording)
-            _lookup.set(functools.partial(self._process.find_receipt, node, site, value))
+            _lookup.set(lambda: self._tally(node, site, self._process.find_receipt(node, site, value)))
         _body.set(body)
-        function = _decorate(node.function, self.is_sync)
         line = "shared" if self._process.case.shares_lines else str(node.label)
-        called = _define_caller(line)(function, *arguments)
+        called = _define_caller(line)(*self._bind(node, site, value))
         return called if self.is_sync else await called
+
+    def _bind(self, node: Step | Effect | Nested | Agent, site: str, value: str) -> tuple[Any, ...]:
+        """Return the decorated function, and then its arguments."""
+        if isinstance(node, Nested | Agent):
+            return _find_function(node.function, "", self.is_sync), site, value
+        attempt = self._process.attempt
+        given = () if node.function == "sample" else (site, value)
+        wording = (attempt if node.reworded else 0,) if isinstance(node, Effect) else ()
+        # Identical calls with different customers are rejected, so each such step has its own name.
+        name = f"sample_{node.label}" if node.carrier and not given else node.function
+        if node.carrier == "closure":
+            closure = _define_closure(self._find_customer(node, site), self.is_sync)
+            return _decorate(closure, name, node.carrier, self.is_sync), *given, *wording
+        function = _find_function(name, node.carrier, self.is_sync)
+        if node.carrier == "self":
+            return function, self._find_customer(node, site), *given, *wording
+        if node.carrier == "argument":
+            return function, *given, node.input_in(attempt), *wording
+        if isinstance(node, Effect):
+            amount = node.amount_in(attempt)
+            return function, *((Account(amount), *given) if node.is_method else (*given, amount)), *wording
+        if node.client:
+            return function, OpaqueApi(site) if node.client == "opaque" else Api(site), f"/{node.label}"
+        return function, *given
 
     async def observe(self, function: str, site: str, value: str, call: Body) -> str:
         """Make a call, and note the outcome that the handler sees."""
         self._process.note("called", function, site, value)
+        if replaced := _replaced.get():
+            self._process.note("instead", function, site, value, replaced)
         return await self.note_outcome("saw", function, site, value, call)
 
     async def note_outcome(self, kind: Kind, function: str, site: str, value: str, call: Body) -> str:

@@ -119,13 +119,13 @@ def format_history(events: list[Event]) -> str:
     receipts = {each.answer for each in events if each.kind == "received"}
     shown = [each for each in events if each.kind != "saw" or (each.attempt, each.site, each.answer) not in fresh]
     shown = [each for each in shown if each.kind != "answered" or each.answer not in receipts]
-    shown = [each for each in shown if each.kind not in ("called", "computed", "fell_back")]
+    shown = [each for each in shown if each.kind not in ("called", "computed", "fell_back", "instead")]
     attempts = itertools.groupby(shown, lambda each: each.attempt)
     return "\n".join(f"{attempt}: {'; '.join(map(_format_event, group))}" for attempt, group in attempts)
 
 
 def _format_event(event: Event) -> str:
-    if event.kind == "accepted":
-        return f"ACCEPTED {event.function}: {event.answer.partition('. ')[0]}"
+    if event.kind in ("accepted", "declined"):
+        return f"{event.kind.upper()} {event.function}: {event.answer.partition('. ')[0]}"
     call = f"{event.function}({', '.join(filter(None, event.call[1:]))})" if event.function else event.value
     return " ".join(filter(None, ["RECEIVED" if event.kind == "received" else event.kind, call, event.answer]))

@@ -7,12 +7,18 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest import mock
 
+from tenure._api import effects
 from tenure._durable import approvals, decisions
-from tenure._durable.facts import Facts
+from tenure._durable.facts import Facts, enclosing_ids
+from tenure._durable.inputs import Inputs
 from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.order import Order
+from tenure._durable.restoring import call_changes
 from tenure._durable.restoring.call_changes import CallChanges
+from tenure._durable.restoring.switched_fields import SwitchedFields
+from tenure._durable.unfinished_calls import UnfinishedCalls
 from tenure._models.loops.numbering import Seat
+from tenure.v1.dedup_pb2 import Record
 
 
 def forget_caught_errors() -> AbstractContextManager[object]:
@@ -41,8 +47,13 @@ def forget_decisions_about_other_arguments() -> AbstractContextManager[object]:
     return mock.patch.object(decisions, "is_from_a_person", lambda _: False)
 
 
-def approve_without_self() -> AbstractContextManager[object]:
-    return mock.patch.object(approvals, "public_attributes", lambda _: {})
+@contextmanager
+def approve_without_self() -> Iterator[None]:
+    with (
+        mock.patch.object(approvals, "public_attributes", lambda _: {}),
+        mock.patch.object(Inputs, "describe_further", lambda *_: {}),
+    ):
+        yield
 
 
 def restore_no_state() -> AbstractContextManager[object]:
@@ -51,6 +62,39 @@ def restore_no_state() -> AbstractContextManager[object]:
 
 def let_changed_prompt_take_any_loop() -> AbstractContextManager[object]:
     return mock.patch.object(Seat, "has_same_input", lambda *_: True)
+
+
+def compare_no_inputs() -> AbstractContextManager[object]:
+    return mock.patch.object(CallChanges, "list_other_inputs", lambda *_: [])
+
+
+def ignore_captured_data() -> AbstractContextManager[object]:
+    return mock.patch.object(effects, "list_captured", lambda _: {})
+
+
+def ignore_lost_changes() -> AbstractContextManager[object]:
+    return mock.patch.object(SwitchedFields, "list_lost", lambda *_: [])
+
+
+def ignore_unknown_changes_of_tools() -> AbstractContextManager[object]:
+    return mock.patch.object(call_changes, "hold_unless_accepted", mock.AsyncMock())
+
+
+def try_first_choice_after_eviction() -> AbstractContextManager[object]:
+    original = decisions._is_after_try
+
+    def is_after_try(facts: Facts, record: Record, last_try: Record) -> bool:
+        return original(facts, record, last_try) or not facts.tried_again.isdisjoint(enclosing_ids(record))
+
+    return mock.patch.object(decisions, "_is_after_try", is_after_try)
+
+
+def start_fallback_of_unknown_outcome() -> AbstractContextManager[object]:
+    return mock.patch.object(UnfinishedCalls, "admit", lambda *_, **__: None)
+
+
+def succeed_with_unknown_outcome() -> AbstractContextManager[object]:
+    return mock.patch.object(UnfinishedCalls, "find_error", lambda _: None)
 
 
 # ---- the rules that hold_checker.py checks ---------------------------------------------------------------------------
@@ -83,6 +127,13 @@ MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
         approve_without_self,
         restore_no_state,
         let_changed_prompt_take_any_loop,
+        compare_no_inputs,
+        ignore_captured_data,
+        ignore_lost_changes,
+        ignore_unknown_changes_of_tools,
+        try_first_choice_after_eviction,
+        start_fallback_of_unknown_outcome,
+        succeed_with_unknown_outcome,
         let_any_return_succeed,
         drop_approved_effects,
         merge_without_asking,

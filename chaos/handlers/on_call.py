@@ -1,7 +1,7 @@
 """A truthful operator, who takes one occurrence to its end.
 
 A hold of the path has no true answer. The operator accepts it, which shows whether the hold was needed and whether one
-answer is enough.
+answer is enough. A stored outcome for inputs that have really changed is not accepted, which ends the history.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Literal, Protocol, get_args
 import msgspec
 
 from chaos.handlers.events import Event, Kind, Subject
+from chaos.handlers.rule_checker import Rules
 from chaos.handlers.services import find_receipt
 from chaos.handlers.trees import ITEMS, Case, Effect, walk
 
@@ -62,6 +63,9 @@ class Occurrence(Protocol):
 
     def decide(self, key: str, approved: bool) -> None: ...
 
+    def evict(self) -> bool:
+        """Evict all steps and the journal, and return whether that has removed anything."""
+
     def retry(self, loss: int | None) -> Kind | None:
         """Retry after one of `Case.losses`, and return what has happened to the steps."""
 
@@ -101,6 +105,9 @@ class _Operator:
         if attempt >= min(max(active, default=0) + IDLE_ATTEMPTS_MAX + 2 * (self._case.attempts_max - 1), ATTEMPTS_MAX):
             return Event(attempt, "stuck", answer="named" if KEPT in status.error else "")
         for doubt in status.doubts:
+            if self._declines(attempt, doubt):
+                self._events.append(Event(attempt, "declined", "inputs", doubt.stands_for, doubt.key, doubt.hold))
+                return Event(attempt, "held")
             (self._accept if doubt.hold else self._settle)(attempt, doubt)
         for request in status.requests:
             self._decide(attempt, request)
@@ -125,12 +132,26 @@ class _Operator:
         # An outer effect only makes other calls, which have their own records.
         node = self._effects.get((doubt.function, site.rstrip(ITEMS)))
         receipt = None if node is None else find_receipt(self._events, node, site, value)
+        is_first = not any(each.kind == "settled" for each in self._events)
+        if self._case.evicts_held and is_first and self._occurrence.evict():
+            self._events.append(Event(attempt, "evicted"))
         self._events.append(Event(attempt, "settled", doubt.function, site, value, receipt or "not done"))
         self._occurrence.settle(doubt.key, receipt)
 
+    def _read_subject(self, hold: Question) -> Subject:
+        named: Iterator[Subject] = (
+            each for each in get_args(Subject) if re.search(rf"[-/]{each}(-state)?-\d+$", hold.key)
+        )
+        return next(named, "effect" if self._case.answers_narrowly else "path")
+
+    def _declines(self, attempt: int, hold: Question) -> bool:
+        if not hold.hold or self._read_subject(hold) != "inputs" or self._case.excuses_inputs:
+            return False
+        changed = Rules(self._case, self._events).list_changed(attempt)
+        return any(hold.function.startswith(each.function) for each in changed)
+
     def _accept(self, attempt: int, hold: Question) -> None:
-        subject: Subject = "effect" if self._case.answers_narrowly else "path"
-        subject = next((each for each in get_args(Subject) if re.search(rf"[-/]{each}-\d+$", hold.key)), subject)
+        subject = self._read_subject(hold)
         self._events.append(Event(attempt, "accepted", subject, hold.stands_for, hold.key, hold.hold))
         self._occurrence.accept(hold.key, subject != "effect")
 

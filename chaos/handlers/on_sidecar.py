@@ -203,6 +203,9 @@ class _Occurrence:
             TIMEOUT_S,
         )
 
+    def evict(self) -> bool:
+        return False
+
     def retry(self, loss: int | None) -> Kind | None:
         request = job_pb2.RetryOccurrenceRequest(**self._which, **_sign())
         if loss is not None:

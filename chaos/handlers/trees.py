@@ -20,6 +20,8 @@ Mode = Literal["loop", "gather", "as_completed", "pool", "workers"]
 Naming = Literal["message", "key", "prompt", "state"]
 # A customer's client is an argument with plain data, an argument that only hides its customer, or ``self``.
 Client = Literal["", "data", "opaque", "self"]
+# A further input is an amount among the arguments, or a customer that is ``self`` or a captured variable.
+Carrier = Literal["", "argument", "self", "closure"]
 
 ITEMS = "abc"
 POOL_SIZE = 2
@@ -41,7 +43,16 @@ class Call(Data, frozen=True):
     takes_value: bool = False
 
 
-class Step(Call, frozen=True):
+class Decorated(Call, frozen=True):
+    carrier: Carrier = ""
+    flips: tuple[int, ...] = ()  # the attempts at which the carrier's input changes
+    tallies: bool = False  # its function adds to a total of that customer
+
+    def input_in(self, attempt: int) -> int:
+        return 1 + is_true(self, attempt) if self.carrier else 0
+
+
+class Step(Decorated, frozen=True):
     """Replaces the value with an answer that no other call gets."""
 
     identical: bool = False  # it has no arguments
@@ -54,12 +65,12 @@ class Step(Call, frozen=True):
         return "sample" if self.identical else "ask"
 
 
-class Effect(Call, frozen=True):
+class Effect(Decorated, frozen=True):
     verb: Literal["pay", "mail"] = "pay"
     keyed: bool = False
     has_lookup: bool = False
     gives_value: bool = False
-    reworded: bool = False  # one argument differs in every attempt
+    reworded: bool = False  # one argument differs in every attempt, and ``varies=`` names it
     amounts: tuple[int, ...] = ()  # for each attempt, and the last one stays. A high amount needs an approval.
     denied: tuple[int, ...] = ()  # the amounts that the approver rejects
     is_method: bool = False  # the amount is an attribute of `self`
@@ -98,6 +109,7 @@ class Fallback(Data, frozen=True):
     other: Block = ()
     catches_all: bool = False  # also deferrals, timeouts and Tenure's own errors
     raises_again: bool = False  # ``other`` is only an alert
+    is_flagged: bool = False  # the `except` block only sets a flag, and ``other`` comes after it
 
 
 class Poll(Data, frozen=True):
@@ -197,6 +209,8 @@ class Case(Data, frozen=True):
     timing: int = 0  # seeds the durations of calls
     stops: tuple[int, ...] = ()  # the moments, counted as for ``kills``, at which the replica gets a stop signal
     answers_narrowly: bool = False  # the operator settles a held effect as new work, and not as a new path
+    evicts_held: bool = False  # all steps are evicted while the first doubt is open
+    excuses_inputs: bool = False  # the operator wants each stored outcome, although its inputs have changed
     attempts_max: int = 1  # the job retries by itself until this many have failed, and then the operator does
     shares_lines: bool = False  # a helper makes all calls from one line
     # The campaign chooses these, and shrinking keeps them.
@@ -222,7 +236,7 @@ def walk(nodes: Iterable[Data]) -> Iterator[Data]:
             yield from walk(getattr(node, name, ()))
 
 
-def is_true(node: Condition | Return, attempt: int) -> bool:
+def is_true(node: Condition | Return | Decorated, attempt: int) -> bool:
     return sum(each <= attempt for each in node.flips) % 2 == 1
 
 

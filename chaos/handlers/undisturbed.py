@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
-from chaos.handlers.events import ERRORS, EXPECTED_ERRORS, Event
+from chaos.handlers.events import DOUBTS, ERRORS, EXPECTED_ERRORS, Event
 from chaos.handlers.trees import (
     ITEMS,
     POOL_SIZE,
@@ -148,7 +148,7 @@ class _Search:
             case Nested(is_effect=True):
                 yield from self._run_outer_effect(node, items, state, may_repeat)
             case Nested():
-                yield from self.run_block(node.body, items, state, may_repeat)
+                yield from self._run_outer_step(node, items, state, may_repeat)
             case Agent():
                 yield from self._run_agent(node, items, state, may_repeat)
             case Branch():
@@ -216,11 +216,19 @@ class _Search:
             yield state._replace(error="denied")
         if key in state.doubts:
             yield state._replace(error="other")
+        if state.doubts and not self._exactly:  # What may be the fallback for a timeout raises that error instead.
+            yield from (state._replace(error=each) for each in state.used if each.startswith(DOUBTS))
         for answer in () if (key, receipt) in state.done else self._answers[key]:
             if answer.startswith(ERRORS) and answer not in state.used:
                 after = sent if answer.startswith("lose") else state
                 doubts = state.doubts | {key} if answer.startswith(("lose", "time_out")) else state.doubts
                 yield after._replace(error=answer, used=state.used | {answer}, doubts=doubts)
+
+    def _run_outer_step(self, node: Nested, items: str, state: _State, may_repeat: bool) -> Iterator[_State]:
+        for end in self.run_block(node.body, items, state, may_repeat):
+            # Its next try finds the results of the steps inside it, also if nothing disturbs the run.
+            errors = {each for each in end.used if each.startswith(ERRORS)}
+            yield end._replace(used=state.used | errors) if end.error and may_repeat else end
 
     def _run_outer_effect(self, node: Nested, items: str, state: _State, may_repeat: bool) -> Iterator[_State]:
         key = ("outer_effect", f"{node.label}{items}", state.value)

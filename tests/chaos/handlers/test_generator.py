@@ -6,6 +6,7 @@ from typing import get_args
 import pytest
 from msgspec.structs import replace
 
+from chaos.handlers.command import Variant
 from chaos.handlers.generator import generate
 from chaos.handlers.trees import (
     CHOSEN_BY_CAMPAIGN,
@@ -26,7 +27,7 @@ from chaos.handlers.trees import (
 @pytest.mark.gate
 def test_every_construct_and_fault_is_drawn() -> None:
     cases = [
-        generate(Random(seed), with_loops=loops, with_hand_overs=True, with_unrecorded=True, with_caught=seed % 2 == 0)
+        Variant(loops, hand_overs=True, unrecorded=True, caught=seed % 2 == 0, inputs=seed % 3 == 0).draw(seed)
         for seed in range(300)
         for loops in (False, True)
     ]

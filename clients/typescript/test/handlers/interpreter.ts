@@ -9,6 +9,7 @@ import { type Process, Rejection, readAnswer, Timeout } from "./services.js";
 import {
   type Agent,
   APPROVAL_ABOVE,
+  type Case,
   type Condition,
   checksum,
   type Each,
@@ -16,7 +17,9 @@ import {
   type Fallback,
   functionOf,
   ITEMS,
+  isTrue,
   join,
+  listCalls,
   type Nested,
   type Node,
   POOL_SIZE,
@@ -31,6 +34,17 @@ import {
 export const TICK_MS = 4;
 const RACE_TICK_MS = 50;
 const TIMEOUT_MS = 85;
+const VARIES = chooseVaries();
+
+function chooseVaries(): object {
+  const option = { varies: "wording" };
+  try {
+    step("probe", (_input: Input) => {}, { key: "site", ...option });
+    return option;
+  } catch {
+    return {}; // Released clients before 0.10.0 reject it.
+  }
+}
 
 interface Input {
   site: string;
@@ -40,9 +54,9 @@ interface Input {
 }
 interface Behaviour {
   body: () => Promise<unknown>;
-  lookup?: () => string | undefined;
+  lookup: () => string | undefined;
 }
-type Wrapped = (this: Account | undefined, input: Input) => Promise<unknown>;
+type Wrapped = (this: never, input: Input) => Promise<unknown>;
 type Work = (item: string) => Promise<string>;
 
 class BatchFailed extends Error {}
@@ -60,9 +74,21 @@ class Account {
   constructor(readonly amount: number) {}
 }
 
+class Customer {
+  total = 0;
+
+  constructor(readonly number: number) {}
+}
+
+/** Inside the fallback for a timeout: the answer of its "instead" events. */
+const replaced = new AsyncLocalStorage<string | undefined>();
+
 /** As an argument, the behaviour of a call would tell identical steps apart. */
 const behaviour = new AsyncLocalStorage<Behaviour>();
-const perform = (_input: Input) => behaviour.getStore()?.body();
+// Unlike an arrow, this has each call's `this` among its inputs.
+function perform(this: unknown, _input?: Input) {
+  return behaviour.getStore()?.body();
+}
 const functions: Record<string, Wrapped> = {
   sample: step("sample", () => behaviour.getStore()?.body()),
   ask: step("ask", perform),
@@ -88,11 +114,15 @@ class OpaqueApi {
 const fetchWith = step("fetch", (_api: object, _path: string) => behaviour.getStore()?.body(), {
   key: (_api, path) => path,
 });
-const fetchMethod = step("fetch_method", (_path: string) => behaviour.getStore()?.body(), { key: (path) => path });
+const fetchMethod = step(
+  "fetch_method",
+  function (this: Api, _path: string) {
+    return behaviour.getStore()?.body();
+  },
+  { key: (path) => path },
+);
 
-/** Returns the function, the `this` and the arguments of a step whose identity lacks its item. */
-function bindShared(node: Step, site: string): [unknown, unknown, unknown[]] {
-  if (!node.client) return [functions.sample, undefined, []];
+function bindFetch(node: Step, site: string): [unknown, unknown, unknown[]] {
   const api = node.client === "opaque" ? new OpaqueApi(site) : new Api(site);
   const path = `/${node.label}`;
   return node.client === "self" ? [fetchMethod, api, [path]] : [fetchWith, undefined, [api, path]];
@@ -112,14 +142,30 @@ function isHigh(this: Account | undefined, input: Input): boolean {
   return (this?.amount ?? input.amount ?? 0) > APPROVAL_ABOVE;
 }
 
-function findFunction(name: string): Wrapped {
-  functions[name] ??= effect<[Input], unknown, Account | undefined>(name, perform, {
-    key: name.includes("keyed") ? "site" : undefined,
-    inDoubt: name.includes("lookup") ? () => behaviour.getStore()?.lookup?.() : "throw",
+/** Identical calls with different customers are rejected, so each such step has its own name. */
+function nameOf(node: Step | Effect): string {
+  if (node.kind === "effect" || !node.carrier) return functionOf(node);
+  return node.identical ? `sample_${node.label}` : `ask_${node.carrier}`;
+}
+
+/** Call this outside a run. */
+export function defineFunctions(plan: Case): void {
+  functions.outer_effect ??= defineEffect("outer_effect");
+  for (const node of listCalls(plan)) {
+    const name = nameOf(node);
+    const key = node.carrier === "argument" ? ({ site, value }: Partial<Input> = {}) => [site, value] : undefined;
+    if (node.kind === "effect") functions[name] ??= defineEffect(name);
+    else if (node.carrier) functions[name] ??= step(name, perform, { key });
+  }
+}
+
+function defineEffect(name: string): Wrapped {
+  return effect<[Input], unknown, Account | undefined>(name, perform, {
+    ...(name.includes("keyed") && { key: "site", ...VARIES }),
+    inDoubt: name.includes("lookup") ? () => behaviour.getStore()?.lookup() : "throw",
     approval: name.includes("asks") && isHigh,
     oneWrite: name !== "outer_effect",
   });
-  return functions[name];
 }
 
 /** Returns an error's data. A replay must therefore bring back both its class and its data. */
@@ -149,6 +195,7 @@ function catchError(node: { catches_all: boolean }, error: unknown): string {
 
 export class Interpreter {
   readonly #tasks: Promise<unknown>[] = [];
+  readonly #customers = new Map<string, Customer>();
 
   constructor(readonly process: Process) {}
 
@@ -216,21 +263,32 @@ export class Interpreter {
   }
 
   async #runFallback(node: Fallback, items: string, value: string): Promise<string> {
+    let caught: string;
     try {
       return await this.#runBlock(node.body, items, value);
     } catch (error) {
-      const result = await this.#runBlock(node.other, items, `after-${catchError(node, error)}`);
-      if (node.raises_again) throw error;
-      if (["step", "effect", "nested"].includes(node.other[0]?.kind ?? "")) {
-        const hasEffect = node.other.some((each) => each.kind === "effect");
-        this.process.note("fell_back", { value: hasEffect ? "effect" : "step", answer: describe(error) });
+      caught = catchError(node, error);
+      if (!node.is_flagged) {
+        const result = await this.#runInstead(node, items, caught);
+        if (node.raises_again) throw error;
+        if (["step", "effect", "nested"].includes(node.other[0]?.kind ?? "")) {
+          const hasEffect = node.other.some((each) => each.kind === "effect");
+          this.process.note("fell_back", { value: hasEffect ? "effect" : "step", answer: caught });
+        }
+        return result;
       }
-      return result;
     }
+    return this.#runInstead(node, items, caught);
+  }
+
+  #runInstead(node: Fallback, items: string, caught: string): Promise<string> {
+    const how = node.is_flagged ? "flag" : "except";
+    const answer = /^(lose|time_out)/.test(caught) ? `${how}-${caught}` : replaced.getStore();
+    return replaced.run(answer, () => this.#runBlock(node.other, items, `after-${caught}`));
   }
 
   #isTrue(node: Condition | Return, items: string): boolean {
-    return this.#choose(node, items, node.flips.filter((each) => each <= this.process.attempt).length % 2 === 1);
+    return this.#choose(node, items, isTrue(node, this.process.attempt));
   }
 
   #choose(node: Condition | Return | Race, items: string, isTaken: boolean): boolean {
@@ -257,7 +315,7 @@ export class Interpreter {
     return this.#runBlock(node.other, items, value).finally(() => ended);
   }
 
-  #runCall(node: Step | Effect | Nested, items: string, value: string): Promise<string> {
+  async #runCall(node: Step | Effect | Nested, items: string, value: string): Promise<string> {
     const site = node.label + items;
     const body = () => {
       if (node.kind === "nested") {
@@ -265,30 +323,61 @@ export class Interpreter {
           this.#runBlock(node.body, items, value),
         );
       }
-      const answer = this.request(node, site, value);
+      const answer = this.request(node, site, value).then((result) => this.#tally(node, site, result));
       return node.label % 2 ? answer.catch(throwAsRefusal) : answer;
     };
-    return this.observe(functionOf(node), site, value, () => this.callWrapped(node, site, value, body));
+    const answer = await this.observe(functionOf(node), site, value, () => this.callWrapped(node, site, value, body));
+    if (node.kind !== "nested" && node.tallies && !this.#findCustomer(node, site).total) {
+      this.process.note("lacked", { function: functionOf(node), site, value, answer });
+    }
+    return answer;
+  }
+
+  #readInput(node: Step | Effect): number {
+    return isTrue(node, this.process.attempt) ? 2 : 1;
+  }
+
+  #findCustomer(node: Step | Effect, site: string): Customer {
+    const key = node.kind === "step" && node.identical ? nameOf(node) : `${functionOf(node)} ${site}`;
+    const customer = this.#customers.get(key) ?? new Customer(this.#readInput(node));
+    this.#customers.set(key, customer);
+    return customer;
+  }
+
+  #tally<T>(node: Step | Effect, site: string, result: T): T {
+    if (node.tallies && result !== undefined) this.#findCustomer(node, site).total++;
+    return result;
   }
 
   callWrapped(node: Step | Effect | Nested | Agent, site: string, value: string, body: Body): Promise<unknown> {
-    const isShared = node.kind === "step" && (node.identical || node.client !== "");
     const call = defineCaller(this.process.services.plan.shares_lines ? 0 : node.label);
-    if (isShared) return behaviour.run({ body }, () => call(...bindShared(node, site)));
-    const wrapped = findFunction(functionOf(node));
-    if (node.kind !== "effect") return behaviour.run({ body }, () => call(wrapped, undefined, [{ site, value }]));
+    const lookup = () =>
+      node.kind === "effect" ? this.#tally(node, site, this.process.findReceipt(node, site, value)) : undefined;
+    return behaviour.run({ body, lookup }, () => call(...this.#bind(node, site, value)));
+  }
+
+  /** Returns the function, the `this` and the arguments of a call. */
+  #bind(node: Step | Effect | Nested | Agent, site: string, value: string): [unknown, unknown, unknown[]] {
+    const input: Input = { site, value };
+    if (node.kind === "nested" || node.kind === "agent") return [functions[functionOf(node)], undefined, [input]];
+    if (node.kind === "step" && node.client) return bindFetch(node, site);
     const { attempt } = this.process;
-    const amount = node.amounts[attempt - 1] ?? node.amounts.at(-1) ?? 0;
-    const input = { site, value, amount: node.is_method ? 0 : amount, wording: node.reworded ? attempt : 0 };
-    const lookup = () => this.process.findReceipt(node, site, value);
-    return behaviour.run({ body, lookup }, () =>
-      call(wrapped, node.is_method ? new Account(amount) : undefined, [input]),
-    );
+    let self: object | undefined;
+    if (node.kind === "effect") {
+      const amount = node.amounts[attempt - 1] ?? node.amounts.at(-1) ?? 0;
+      Object.assign(input, { amount: node.is_method ? 0 : amount, wording: node.reworded ? attempt : 0 });
+      if (node.is_method) self = new Account(amount);
+    }
+    if (node.carrier === "argument") input.amount = this.#readInput(node);
+    else if (node.carrier) self = this.#findCustomer(node, site);
+    return [functions[nameOf(node)], self, node.kind === "step" && node.identical ? [] : [input]];
   }
 
   /** Makes a call, and notes the outcome that the handler sees. */
   observe(name: string, site: string, value: string, start: Body): Promise<string> {
     this.process.note("called", { function: name, site, value });
+    const answer = replaced.getStore();
+    if (answer) this.process.note("instead", { function: name, site, value, answer });
     return this.noteOutcome("saw", name, site, value, start);
   }
 

@@ -11,7 +11,7 @@ import { MemoryCluster } from "../../src/integrations/testing/memory.js";
 import { Store } from "../../src/integrations/testing/store.js";
 import type { Session } from "../../src/session/connection/types.js";
 import { Replica } from "../../src/session/replica.js";
-import { Interpreter, TICK_MS } from "./interpreter.js";
+import { defineFunctions, Interpreter, TICK_MS } from "./interpreter.js";
 import { Process, Services } from "./services.js";
 import type { Case } from "./trees.js";
 import { runInVirtualTime } from "./virtual-time.js";
@@ -38,6 +38,7 @@ export class Occurrence {
 
   constructor(plan: Case) {
     this.#services = new Services(plan);
+    defineFunctions(plan);
   }
 
   async advance(): Promise<object> {
@@ -82,15 +83,20 @@ export class Occurrence {
     for (const request of this.#requests) if (request.key === key) this.#history.decide(request, approved);
   }
 
-  retry(loss: number | null): string | undefined {
+  evict(): boolean {
     const { store } = this.#history;
     const { steps, pages } = store.of(KEY);
+    const hasSteps = steps.size + pages.size > 0;
+    if (hasSteps) store.evictSteps(KEY);
+    return hasSteps;
+  }
+
+  retry(loss: number | null): string | undefined {
+    const { store } = this.#history;
+    const { steps } = store.of(KEY);
     this.#history.retry();
     this.#services.failures = 0;
-    if (loss === 0 && steps.size + pages.size > 0) {
-      store.evictSteps(KEY);
-      return "evicted";
-    }
+    if (loss === 0 && this.evict()) return "evicted";
     const first = loss && [...steps.keys()][(loss - 1) % steps.size];
     if (!first) return undefined;
     store.dropSteps(KEY, first);

@@ -7,13 +7,20 @@ export interface Call {
   takes_value: boolean;
 }
 
-export interface Step extends Call {
+interface Decorated extends Call {
+  /** No closure is an input here, so that customer is `this` too. */
+  carrier: "" | "argument" | "self" | "closure";
+  flips: number[];
+  tallies: boolean;
+}
+
+export interface Step extends Decorated {
   kind: "step";
   identical: boolean;
   client: "" | "data" | "opaque" | "self";
 }
 
-export interface Effect extends Call {
+export interface Effect extends Decorated {
   kind: "effect";
   verb: string;
   keyed: boolean;
@@ -98,6 +105,7 @@ export interface Fallback {
   other: Node[];
   catches_all: boolean;
   raises_again: boolean;
+  is_flagged: boolean;
 }
 
 export type Node =
@@ -146,6 +154,16 @@ export function functionOf(node: Step | Effect | Nested | Turn | Agent): string 
     node.is_method && "method",
   ];
   return [node.verb, ...options.filter(Boolean)].join("_");
+}
+
+export function isTrue(node: Condition | Return | Decorated, attempt: number): boolean {
+  return node.flips.filter((each) => each <= attempt).length % 2 === 1;
+}
+
+/** Returns the steps and effects in any part of a case. */
+export function listCalls(part: unknown): (Step | Effect)[] {
+  if (typeof part !== "object" || !part) return [];
+  return "carrier" in part ? [part as Step | Effect] : Object.values(part).flatMap(listCalls);
 }
 
 export function checksum(text: string): number {

@@ -358,8 +358,11 @@ async def test_change_after_a_failed_tool_is_repeated_once():
     assert calls == ["failing", "other", "other", "failing"]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("result", [None, iter([])], ids=["stored", "not stored"])
-async def test_tools_of_a_turn_may_replay_in_another_order(result):
+async def test_tools_of_a_turn_may_replay_in_another_order(address, result):
+    totals = []
+
     async def handler(run):
         cart = Cart()
         loop = Loop.start(FRAMEWORK, "shop", [], state={"deps": cart})
@@ -371,9 +374,14 @@ async def test_tools_of_a_turn_may_replay_in_another_order(result):
         for index in (0, 1) if run.attempt == 1 else (1, 0):
             await loop.tool(IN_LOOP, index, "count", {}, Kind.STEP, functools.partial(count, index), repr)
         fail_first(run)
-        return cart.total
+        totals.append(cart.total)
 
-    assert (await tenure.testing.run(handler, attempts=2)).json() == 2
+    async with triggered(address, handler) as job:
+        if result is not None:
+            assert "count has run again" in (await job.doubt()).error
+            await job.accept_new_path()
+        await job.reaches("SUCCEEDED")
+    assert totals == [2]
 
 
 @pytest.mark.gate
@@ -606,7 +614,7 @@ async def test_accepted_path_continues_without_the_lost_change(address):
 
 
 @pytest.mark.process
-async def test_settled_tool_is_named(address, caplog):
+async def test_settled_tool_is_held_for_its_changes(address):
     async def order(_):
         raise TimeoutError
 
@@ -615,8 +623,9 @@ async def test_settled_tool_is_named(address, caplog):
 
     async with triggered(address, handler) as job:
         await job.settle(happened=True, result="ordered")
+        assert "order has its result from elsewhere" in (await job.doubt()).error
+        await job.accept_new_path()
         await job.reaches("SUCCEEDED")
-    assert "order has its result from elsewhere" in caplog.text
 
 
 @pytest.mark.parametrize("value", [None, {"a": [1, ["tenure-changes:plain", "é"]]}, (Line([1]), "\ud800")])
