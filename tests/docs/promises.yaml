@@ -441,12 +441,23 @@ docs/start/guarantees.md:
     reading: No later effect acts on the missing value.
     tests:
       - tests/docs/test_replay_guarantees.py::test_replay_without_its_receipt_is_held
+      - tests/docs/test_replay_guarantees.py::test_replay_without_its_objects_receipt_is_held
+
+  - quotes:
+      - "A stored outcome answers only a call with the same inputs"
+    reading: The customer is in `self` or a closure, or a key stays while the amount changes, also in the next occurrence.
+    tests:
+      - tests/docs/test_replay_guarantees.py::test_key_excuses_no_other_argument
+      - tests/client/durable/test_inputs.py::test_step_runs_again_for_another_customer
+      - tests/client/durable/test_inputs.py::test_effect_is_held_for_another_customer
+      - tests/client/durable/test_inputs.py::test_later_occurrence_needs_the_same_inputs
+      - tests/upgrade/test_stored_inputs.py::test_other_plain_argument_is_held_unless_it_varies
 
   - quotes:
       - "leave only a notice in `tenure explain`"
     reading: These runs succeed, and repeat nothing.
     tests:
-      - tests/docs/test_replay_guarantees.py::test_key_merges_calls_and_excuses_other_arguments
+      - tests/docs/test_replay_guarantees.py::test_key_merges_calls
       - tests/recipes/test_reviews.py::test_loop_continues_on_another_date
 
   - quotes:

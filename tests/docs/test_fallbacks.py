@@ -1,6 +1,7 @@
 """The guide's fallbacks make one choice, and later attempts keep it."""
 
 import asyncio
+import re
 from unittest.mock import Mock
 
 import pytest
@@ -15,11 +16,14 @@ DECLINED = {"status": "declined", "reason": "no funds"}
 PAID = {"status": "paid", "id": "receipt"}
 
 
-async def load_billing(charges, bills=None, removed=""):
+async def load_billing(charges, bills=None, removed="", caught=""):
     """Return the guide's step, and the mocks of the bank's and the post office's requests."""
     charge = Mock(side_effect=charges)
     send_bill = Mock(side_effect=bills, return_value="bill")
     source = block("guide/steps-and-effects.md", "def charge_or_bill").replace(removed, "")
+    if caught:
+        source, count = re.subn(r"except .*:", caught, source)
+        assert count
     program = await execute(source, tenure=tenure, bank=Mock(charge=charge), post=Mock(send_bill=send_bill))
     return program.charge_or_bill, charge, send_bill
 
@@ -48,8 +52,11 @@ async def test_no_charge_follows_bill_after_crash(rejection, removed):
     assert [call.args for call in charge.call_args_list] == [(7,), (8,)]
 
 
-async def test_timeout_holds_without_a_bill():
-    charge_or_bill, charge, send_bill = await load_billing([TimeoutError, PAID])
+@pytest.mark.parametrize("is_caught", [False, True])
+@pytest.mark.parametrize("removed", ["", "@tenure.step"])
+async def test_timeout_holds_without_a_bill(is_caught, removed):
+    caught = "except Exception:" if is_caught else ""
+    charge_or_bill, charge, send_bill = await load_billing([TimeoutError, PAID], removed=removed, caught=caught)
     ended = await asyncio.to_thread(testing.run, lambda run: charge_or_bill(7), attempts=2)
     assert (ended.state, ended.in_doubt, charge.call_count, send_bill.call_count) == ("held", ("charge",), 1, 0)
 
@@ -61,16 +68,17 @@ async def test_rejected_bill_lets_the_charge_retry():
 
 
 @pytest.mark.parametrize(
-    ("rejection", "state", "in_doubt"), [(tenure.NotDone, "succeeded", ()), (tenure.NotDone(), "held", ("charge",))]
+    ("rejection", "state", "in_doubt", "bills"),
+    [(tenure.NotDone, "succeeded", (), 2), (tenure.NotDone(), "held", ("charge",), 1)],
 )
-async def test_not_done_object_is_proof_only_once(rejection, state, in_doubt):
+async def test_not_done_object_is_proof_only_once(rejection, state, in_doubt, bills):
     charge_or_bill, _, send_bill = await load_billing(rejection)
 
     def handler(run):
         return [charge_or_bill(7), charge_or_bill(8)]
 
     ended = await asyncio.to_thread(testing.run, handler, attempts=2)
-    assert (ended.state, ended.in_doubt, send_bill.call_count) == (state, in_doubt, 2)
+    assert (ended.state, ended.in_doubt, send_bill.call_count) == (state, in_doubt, bills)
 
 
 @pytest.mark.gate

@@ -56,15 +56,35 @@ def test_replay_without_its_receipt_is_held():
     assert (state, sent) == ("held", [])
 
 
+def test_replay_without_its_objects_receipt_is_held():
+    send, sent = create_sender(key="to")
+
+    class Order:
+        def __init__(self):
+            self.receipt = ""
+
+        @tenure.effect
+        def charge(self):
+            self.receipt = "R-1"
+
+    state = run_attempts(lambda: Order().charge(), lambda: [Order().charge(), send("ann")])
+    assert (state, sent) == ("held", [])
+
+
 def test_identical_call_without_key_is_held():
     send, sent = create_sender()
     assert (run_attempts(lambda: [send("ann"), send("ann")]), sent) == ("held", ["ann"])
 
 
-def test_key_merges_calls_and_excuses_other_arguments():
+def test_key_merges_calls():
     send, sent = create_sender(key="to")
-    state = run_attempts(lambda: [send("ann"), send("ann")], lambda: send("ann", "Dear Ann"))
-    assert (state, sent) == ("succeeded", ["ann"])
+    assert (run_attempts(lambda: [send("ann"), send("ann")], lambda: send("ann")), sent) == ("succeeded", ["ann"])
+
+
+@pytest.mark.parametrize(("varies", "state"), [((), "held"), ("text", "succeeded")])
+def test_key_excuses_no_other_argument(varies, state):
+    send, sent = create_sender(key="to", varies=varies)
+    assert (run_attempts(lambda: send("ann"), lambda: send("ann", "Dear Ann")), sent) == (state, ["ann"])
 
 
 @pytest.mark.gate

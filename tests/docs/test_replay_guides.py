@@ -1,6 +1,7 @@
 """A second attempt does what the guides predict, also in the variants that they describe only in words."""
 
 import asyncio
+import re
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -42,12 +43,13 @@ async def test_idempotent_charge_is_never_repeated():
     ("removed", "printed"),
     [
         ("", ["8 Please pay", "succeeded"]),
-        ('key="invoice", ', ["held"]),
+        ('varies="text", ', ["held"]),
+        ('key="invoice", |varies="text", ', ["held"]),
         ('name="send", ', ["held"]),
     ],
 )
-def test_renamed_effect_needs_name_and_key(removed, printed, capsys):
-    exec(block("guide/changing-handlers.md", "def send_reminder").replace(removed, ""), {"__name__": __name__})
+def test_renamed_effect_needs_all_its_options(removed, printed, capsys):
+    exec(re.sub(removed, "", block("guide/changing-handlers.md", "def send_reminder")), {"__name__": __name__})
     assert capsys.readouterr().out.splitlines() == ["7 Pay now", *printed]
 
 
