@@ -42,7 +42,7 @@ class Mailer:
     def draft(self, customer: str) -> str:
         return str(self._post(self._options.model_port, {"customer": customer})["text"])
 
-    @tenure.effect(name="email", key="to", one_write=True)
+    @tenure.effect(name="email", key="to", varies=("text", "signature"), one_write=True)
     def send(self, to: str, text: str, signature: str = "") -> None:
         self._deliver(to, text + signature)
 

@@ -30,7 +30,6 @@ HEADING = re.compile(r"\s*(new call|in doubt) ")
 COMMAND = re.compile(r"\s*(tenure dedup resolve .* --as (completed|retry)\b.*)")
 ACCEPT_PATH = re.compile(r"tenure dedup resolve .* --as new-path\b.*")
 NOT_REBUILT = re.compile(r"cannot\s+be\s+rebuilt")
-OTHER_ARGUMENTS = re.compile(r"was tried again, and the effect email \((\S+)\) is now called with other arguments")
 EARLIER = re.compile(r"^earlier +\w+ \((\S+)\)", re.MULTILINE)
 ATTEMPT = re.compile(r"Attempt \d+, (agent-\d+)")
 RETRY_OCCURRENCE = re.compile(r"tenure job retry .*")
@@ -79,28 +78,18 @@ async def follow_advice(shell: Shell, advice: list[Advice], has_delivered: Calla
     return settled
 
 
-def is_held_between_languages(explanation: str, fleet: str, emails: Sequence[Entry]) -> bool:
-    """Return whether a replica could not rebuild an error of the other language, or compare arguments after one."""
-    if fleet != "mixed":
-        return False
-    if NOT_REBUILT.search(explanation):
-        return True
-    present_hold = explanation.partition("\nnew path ")[2]
-    changed = OTHER_ARGUMENTS.search(present_hold)
-    return changed is not None and _was_sent_in_other_language(changed[1], explanation, fleet, emails)
+def is_held_between_languages(explanation: str, fleet: str) -> bool:
+    """Return whether a replica could not rebuild an error of the other language."""
+    return fleet == "mixed" and NOT_REBUILT.search(explanation) is not None
 
 
 def is_retry_between_languages(explanation: str, fleet: str, emails: Sequence[Entry]) -> bool:
     """Return whether a new call is held for an unreached email of the other language, whose key cannot excuse it."""
     earlier = EARLIER.search(explanation)
-    return earlier is not None and _was_sent_in_other_language(earlier[1], explanation, fleet, emails)
-
-
-def _was_sent_in_other_language(customer: str, explanation: str, fleet: str, emails: Sequence[Entry]) -> bool:
-    if fleet != "mixed":
+    if fleet != "mixed" or earlier is None:
         return False
     last_agent = ATTEMPT.findall(explanation)[-1]
-    senders = (email.agent for email in emails if email.customer == customer)
+    senders = (email.agent for email in emails if email.customer == earlier[1])
     return any(language_of(sender, fleet) != language_of(last_agent, fleet) for sender in senders)
 
 
@@ -148,7 +137,7 @@ class Operator:
         await follow_advice(self._shell, changed, self._servers.has_delivered)
         self.settled += await follow_advice(self._shell, doubts, self._servers.has_delivered)
         printed = ACCEPT_PATH.search(output)
-        if printed and is_held_between_languages(output, self._fleet, self._servers.emails):
+        if printed and is_held_between_languages(output, self._fleet):
             await self._shell.run(printed[0])
         why = output.partition("\nwhy ")[2].partition("\n")[0]
         if not advice and CRASH_LOOP in why and (printed := RETRY_OCCURRENCE.search(output)):

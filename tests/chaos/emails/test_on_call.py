@@ -6,7 +6,6 @@ from chaos.emails.on_call import is_held_between_languages, is_retry_between_lan
 from chaos.emails.servers import Entry
 
 CUSTOMER = "customer-004@example.net"
-AFTER_RETRY = "a call whose error the handler had caught was tried again"
 NEW_CALL = f"""
   09:21:04.185Z  Attempt 8, agent-3 on host (run r8, 147 ms).
 new call  email (customer-001@example.org)
@@ -16,23 +15,16 @@ tenure dedup resolve key --as retry --reason 'checked: it is new work'
 
 
 @pytest.mark.parametrize(
-    ("fleet", "sender", "cause", "is_accepted"),
+    ("fleet", "cause", "is_accepted"),
     [
-        ("mixed", "agent-2", AFTER_RETRY, True),
-        ("mixed", "agent-1", AFTER_RETRY, False),
-        ("mixed", "agent-2", "a step's result was lost", False),
-        ("typescript", "agent-2", AFTER_RETRY, False),
+        ("mixed", "its error cannot be rebuilt", True),
+        ("mixed", "a step's result was lost", False),
+        ("typescript", "its error cannot be rebuilt", False),
     ],
 )
-def test_other_arguments_are_accepted_only_from_the_other_language(fleet, sender, cause, is_accepted):
-    explanation = f"""
-  09:21:04.061Z  Attempt 7, agent-2 on host (run r7, 124 ms).
-  09:21:04.185Z  Attempt 8, agent-3 on host (run r8, 147 ms).
-new path  email ({CUSTOMER}), started 2026-12-30 09:21:04.281Z
-  {cause}, and the effect email ({CUSTOMER}) is now called with other arguments than when it happened
-"""
-    emails = [Entry("customer-003@example.org", "Offer", "agent-2"), Entry(CUSTOMER, "Offer", sender)]
-    assert is_held_between_languages(explanation, fleet, emails) is is_accepted
+def test_new_path_is_accepted_only_for_the_other_language(fleet, cause, is_accepted):
+    explanation = f"new path  email ({CUSTOMER}), started 2026-12-30 09:21:04.281Z\n  {cause}"
+    assert is_held_between_languages(explanation, fleet) is is_accepted
 
 
 def test_advice_is_about_the_new_call() -> None:
