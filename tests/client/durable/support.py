@@ -254,3 +254,8 @@ async def wait_for_successes(job, count):
         return sum(each.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED for each in found.occurrences) == count
 
     await eventually(have_succeeded, 60)
+
+
+async def wait_for_doubts(job):
+    await eventually(lambda: job.client.effects_in_doubt(job.name), 60, "an occurrence is held")
+    return await job.client.effects_in_doubt(job.name)

@@ -88,7 +88,7 @@ async def test_each_repeated_step_call_has_its_own_result(start, style, key):
     numbers = itertools.count()
     seen = []
 
-    @style.step(key=key)
+    @style.step(key=key, varies="noise" if key else ())
     def sample(prompt, noise):
         if (number := next(numbers)) == 1:
             raise ConnectionError

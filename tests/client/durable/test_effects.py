@@ -390,10 +390,11 @@ async def test_another_name_or_occurrence_is_another_effect(start, style, mail):
     assert mail.received == ["ann"] * 4
 
 
-async def test_keyed_effect_is_retried_with_new_arguments(start, style):
+@pytest.mark.parametrize("varies", [(), "text"])
+async def test_rejected_effect_is_retried_with_new_arguments(start, style, varies):
     tried = []
 
-    @style.effect(key="to")
+    @style.effect(key="to", varies=varies)
     def send(to, text):
         tried.append(text)
         if len(tried) == 1:
@@ -407,6 +408,8 @@ async def test_keyed_effect_is_retried_with_new_arguments(start, style):
         return text
 
     async with start(handler) as job:
+        if not varies:
+            await job.settle(happened=True)
         assert (await job.reaches("SUCCEEDED")).result == b"draft 2"
     assert tried == ["draft 1", "draft 2"]
 

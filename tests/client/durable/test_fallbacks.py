@@ -279,8 +279,13 @@ async def test_deferral_cannot_hide_a_doubt(start, send, mail):
     assert mail.received == ["a"]
 
 
-async def test_step_may_catch_a_best_effort_error(start, style, mail):
-    notify = style.effect(lambda: mail.send("note"), name="notify", in_doubt="repeat")
+@pytest.mark.parametrize(("kind", "tries"), [("step", 1), ("effect", 2)])
+async def test_only_a_step_is_best_effort(start, style, mail, kind, tries):
+    decorate = style.step if kind == "step" else style.effect(in_doubt="repeat")
+
+    @decorate
+    def notify():
+        mail.send("note")
 
     @style.step
     async def tool():
@@ -294,7 +299,7 @@ async def test_step_may_catch_a_best_effort_error(start, style, mail):
     mail.faults = {"note": ["reset"]}
     async with start(handler) as job:
         await job.reaches("SUCCEEDED")
-    assert mail.received == ["note"]
+    assert mail.received == ["note"] * tries
 
 
 @pytest.mark.parametrize("second", [10, 25])
@@ -314,12 +319,12 @@ async def test_key_in_two_steps_needs_equal_arguments(start, style, mail, second
         if second == 10:
             await job.reaches("SUCCEEDED")
         else:
-            assert "already used this key" in (await job.doubt()).error
+            assert "another value of amount" in (await job.doubt()).error
     assert mail.received == ["10"]
 
 
 async def test_identical_step_may_reword_its_effect(start, style, mail):
-    remind = style.effect(lambda to, text: mail.send(to), name="remind", key="to")
+    remind = style.effect(lambda to, text: mail.send(to), name="remind", key="to", varies="text")
 
     attempts = []
 

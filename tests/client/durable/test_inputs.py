@@ -1,20 +1,32 @@
 """A stored outcome answers only a call with the same inputs, and a change outside the result is restored or held."""
 
+import asyncio
+import contextlib
 import dataclasses
 import datetime
 import functools
+import gc
+import logging
 import os
 import time
 import types
 import uuid
+import weakref
 
 import pydantic
 import pytest
 import tenure
 import tenure.testing
 
-from tests.client.durable.support import approve_all, asked, fail_first, retry, run_in_memory, wait_for_successes
-from tests.support.waiting import eventually
+from tests.client.durable.support import (
+    approve_all,
+    asked,
+    fail_first,
+    retry,
+    run_in_memory,
+    wait_for_doubts,
+    wait_for_successes,
+)
 
 
 def play(style, handler, **given):
@@ -354,11 +366,6 @@ async def test_later_occurrence_needs_the_same_inputs(start, style, first, amoun
     assert keys == [runs[0].key("refund-7")] * (2 if (first, amount) == ("times out", 20) else 1)
 
 
-async def wait_for_doubts(job):
-    await eventually(lambda: job.client.effects_in_doubt(job.name), 60, "an occurrence is held")
-    return await job.client.effects_in_doubt(job.name)
-
-
 @pytest.mark.process
 @pytest.mark.parametrize("how", ["closure", "self"])
 async def test_changed_input_needs_another_approval(start, style, how):
@@ -376,3 +383,134 @@ async def test_changed_input_needs_another_approval(start, style, how):
         assert "9000" in str(await approve_all(job))
         await job.reaches("SUCCEEDED")
     assert refunded == [9_000]
+
+
+@pytest.mark.parametrize(("second", "state"), [("ann", "succeeded"), ("bob", "held")])
+@pytest.mark.parametrize("holder", ["object", "dict"])
+@pytest.mark.parametrize("how", ["self", "key", "closure"])
+def test_only_the_field_that_the_call_changes_may_be_reloaded(style, how, holder, second, state):
+    table = {"balance": 100}
+
+    def pay(account):
+        fields = account if holder == "dict" else vars(account)
+        fields["balance"] = table["balance"] = fields["balance"] - 10
+
+    async def handler(run):
+        account = Person("ann" if run.attempt == 1 else second)
+        account.balance = table["balance"]
+        account.loaded_at = time.time()
+        await carry(how, style.effect, pay, vars(account) if holder == "dict" else account)()
+        assert account.balance == 90
+        fail_first(run)
+
+    ended = play(style, handler)
+    assert ended.state == state, ended.error
+    assert "balance" not in ended.error
+
+
+@pytest.mark.parametrize("kind", [tenure.step, tenure.effect])
+async def test_change_of_another_task_is_not_lost(kind):
+    sent = []
+
+    async def handler(run):
+        progress = 0
+        has_started = asyncio.Event()
+        has_counted = asyncio.Event()
+
+        @kind
+        async def send():
+            has_started.set()
+            await has_counted.wait()
+            sent.append(progress)
+
+        async def count():
+            nonlocal progress
+            await has_started.wait()
+            progress += 1
+            has_counted.set()
+
+        counting = asyncio.create_task(count())
+        await send()
+        has_started.set()
+        await counting
+        fail_first(run)
+
+    assert ((await tenure.testing.run(handler, attempts=2)).state, sent) == ("succeeded", [1])
+
+
+@pytest.mark.parametrize(("varies", "state"), [((), "held"), ("done", "succeeded")])
+async def test_variable_that_another_task_changes_before_the_call_counts(varies, state):
+    async def handler(run):
+        done = []
+        send = tenure.effect(lambda: len(done), name="send", varies=varies)
+        await asyncio.to_thread(done.extend, range(run.attempt))
+        await asyncio.to_thread(send)
+        fail_first(run)
+
+    assert (await tenure.testing.run(handler, attempts=2)).state == state
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize("where", ["argument", "field of an argument"])
+def test_regenerated_password_is_never_mailed(style, where, is_stored):
+    accounts, mailed = [], []
+    wrap = str if where == "argument" else lambda password: {"user": "ann", "password": password}
+    create = style.effect(lambda user, login: accounts.append(login), name="create", key="user")
+    mail = style.effect(lambda user, login: mailed.append(login), name="mail", key="user")
+
+    async def generate():
+        return f"hunter{uuid.uuid4().hex}"
+
+    async def handler(run):
+        login = wrap(await (style.step(generate) if is_stored else generate)())
+        await create("ann", login)
+        fail_first(run)
+        await mail("ann", login)
+
+    ended = play(style, handler)
+    assert (ended.state, mailed) == (("succeeded", accounts) if is_stored else ("held", []))
+    assert len(accounts) == 1 and "hunter" not in ended.error
+
+
+class Outbox:
+    def __init__(self):
+        self.sent = []
+
+    def send(self, to):
+        self.sent.append(to)
+
+
+@pytest.mark.parametrize(("is_service", "state"), [(True, "succeeded"), (False, "held")])
+def test_captured_method_counts_like_its_object(style, is_service, state):
+    service = Outbox()
+
+    async def handler(run):
+        send = (service if is_service else Outbox()).send
+        await style.effect(lambda: send("ann"), name="send")()
+        fail_first(run)
+
+    assert play(style, handler).state == state
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("kind", ["step", "effect"])
+@pytest.mark.parametrize("how", WAYS)
+def test_inputs_are_freed_with_their_run(style, how, kind, fails, caplog):
+    customers = weakref.WeakSet()
+    runs = []
+    decorate = style.step if kind == "step" else functools.partial(style.effect, in_doubt="repeat")
+    caplog.set_level(logging.CRITICAL, "tenure")  # A captured record would keep its traceback.
+
+    def work(_):
+        if fails:
+            raise TimeoutError
+
+    async def handler(run):
+        runs.append(run)
+        customers.add(customer := Person("ann"))
+        with contextlib.suppress(TimeoutError):
+            await carry(how, decorate, work, customer)()
+
+    play(style, handler)
+    gc.collect()
+    assert not customers

@@ -250,7 +250,7 @@ async def test_rejected_effect_needs_a_key_to_change_its_arguments(start, style,
 
     async with start(handler) as job:
         if key is None:
-            assert "give the effect key=" in (await job.doubt()).error
+            assert "use key= and varies=" in (await job.doubt()).error
             await job.accept_new_path()
         await job.reaches("SUCCEEDED")
     assert mail.received == ["ann", "bob"]

@@ -286,7 +286,7 @@ async def test_other_answer_is_held_unless_a_fallback_stays(start, style, mail, 
         if has_fallback:
             await job.reaches("SUCCEEDED")
         else:
-            assert "other arguments" in (await job.doubt()).error
+            assert "another value of code" in (await job.doubt()).error
     assert mail.received == (["create", "mail"] if has_fallback else ["create"])
 
 
@@ -310,13 +310,13 @@ async def test_earlier_attempts_doubt_starts_no_fallback(start, style, mail):
     assert mail.received == ["visa"]
 
 
-async def test_doubt_that_did_not_happen_keeps_its_fallback(start, style, mail):
+async def test_doubt_that_did_not_happen_is_tried_again_without_its_fallback(start, style, mail):
     tries = []
 
     @style.effect(key="to")
     def charge(to):
         tries.append(to)
-        if to == "visa":
+        if tries == ["visa"]:
             raise TimeoutError
 
     async def handler(run):
@@ -324,8 +324,8 @@ async def test_doubt_that_did_not_happen_keeps_its_fallback(start, style, mail):
 
     async with start(handler) as job:
         await job.settle(happened=False)
-        assert (await job.reaches("SUCCEEDED")).reason == "effects_not_done: 1"
-    assert tries == ["visa", "amex"]
+        assert (await job.reaches("SUCCEEDED")).reason == ""
+    assert tries == ["visa", "visa"]
 
 
 async def test_retry_loop_sends_no_second_draft_after_a_doubt(start, style, mail):
@@ -522,15 +522,18 @@ async def test_password_of_an_item_that_left_the_list_is_not_mailed(start, style
             await send(user, password)
 
     async with start(handler) as job:
-        assert "identical call" in (await job.doubt()).error
+        assert "another value of password" in (await job.doubt()).error
     assert mail.received == ["ann"]
 
 
 # ---- lost answers, and what Tenure cannot know -------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("answer", ["same", "other", "item gone"])
-async def test_key_does_not_excuse_a_lost_answer(start, style, mail, answer):
+@pytest.mark.parametrize(
+    ("answer", "holds"),
+    [("same", []), ("other", ["(ann) has a stored", "(bob) has a stored"]), ("item gone", ["lost its result"])],
+)
+async def test_key_does_not_excuse_a_lost_answer(start, style, mail, answer, holds):
     later = {"same": {"ann": 1, "bob": 2}, "other": {"ann": 3, "bob": 4}, "item gone": {}}[answer]
     codes = style.step(lambda: [later if mail.received else {"ann": 1, "bob": 2}, "x" * 10**6], name="codes")
     create = style.effect(lambda user, code: mail.send(user), name="create", key="user")
@@ -541,8 +544,8 @@ async def test_key_does_not_excuse_a_lost_answer(start, style, mail, answer):
         fail_first(run)
 
     async with start(handler) as job:
-        if answer != "same":
-            assert "lost its result" in (await job.doubt()).error
+        for why in holds:
+            assert why in (await job.doubt()).error
             await job.accept_new_path()
         assert (await job.reaches("SUCCEEDED")).reason == ""
     assert mail.received == ["ann", "bob"]
@@ -565,11 +568,12 @@ async def test_merged_changed_and_skipped_effects_are_named(start, style, mail, 
     async with start(handler) as job:
         assert "10}) was called again with identical arguments" in (await job.doubt()).error
         await job.accept_new_path()
+        assert "send (bob) has a stored outcome for another value of text" in (await job.doubt()).error
+        await job.accept_new_path()
         assert "without reaching the earlier effect send (ann)" in (await job.doubt()).error
         await job.accept_new_path()
         await job.reaches("SUCCEEDED")
     assert "25})" not in caplog.text
-    assert "send (bob) has already happened with other arguments" in caplog.text
     assert mail.received == ["ann", "bob"]
 
 

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 import tenure
 
-from tests.client.durable.support import asked, fail_first, wait_for_successes
+from tests.client.durable.support import asked, fail_first, wait_for_doubts, wait_for_successes
 
 pytestmark = pytest.mark.process
 
@@ -70,7 +70,7 @@ async def test_only_one_occurrence_asks_for_approval(start, style, mail):
     assert mail.received == ["a"]
 
 
-async def test_other_arguments_in_a_later_occurrence_are_named(start, style, mail, caplog):
+async def test_other_arguments_in_a_later_occurrence_are_held(start, style, mail):
     create = style.effect(lambda to, password: mail.send(to), name="create", key="to", scope="job")
 
     async def handler(run):
@@ -79,6 +79,8 @@ async def test_other_arguments_in_a_later_occurrence_are_named(start, style, mai
     async with start(handler) as job:
         await wait_for_successes(job, 1)
         await job.client.trigger_job(job.name)
+        (doubt,) = await wait_for_doubts(job)
+        assert "create (ann) has a stored outcome for another value of password" in doubt.error
+        await job.client.settle_effect(doubt, happened=True, reason="checked")
         await wait_for_successes(job, 2)
     assert mail.received == ["ann"]
-    assert "create (ann) has already happened with other arguments" in caplog.text

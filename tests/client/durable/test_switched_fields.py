@@ -1,4 +1,4 @@
-"""Public plain data that an effect changes in its object is reported if a replay loses it."""
+"""Public plain data that an effect changes in its object holds a replay that loses it."""
 
 import asyncio
 import collections
@@ -19,20 +19,19 @@ import pytest
 import requests
 import tenure
 import tenure.testing
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from tenure._base.runtime.host_process.waits import waits_for_lock
 from tenure._durable.journal.handling import list_handled_in_task
 from tenure._durable.restoring import call_changes, switched_fields
 from tenure._inspection.changes.digests import digest_data
 from tenure._inspection.changes.stored import Stored
-from tenure.v1 import overview_pb2, overview_pb2_grpc
 
 from tests.client.durable.support import Async, fail_first
 from tests.client.models.loops.test_state import Kind, run_agent
 from tests.client.models.loops.test_state_holds import play, twice
-from tests.support.waiting import eventually
 
+LOST = "which a replay does not restore"
 Status = enum.Enum("Status", "OPEN PAID")
 
 
@@ -43,7 +42,7 @@ class Order:
 
 @pytest.mark.process
 @pytest.mark.parametrize(("old", "new"), [(False, True), ("open", "paid"), (Status.OPEN, Status.PAID), (0, 10)])
-async def test_only_a_lost_field_is_doubtful(start, style, caplog, old, new):
+async def test_only_a_lost_field_is_held(start, style, old, new):
     class Payable(Order):
         @style.effect(key=lambda self: 7)
         def pay(self):
@@ -58,21 +57,14 @@ async def test_only_a_lost_field_is_doubtful(start, style, caplog, old, new):
         await (style.step(pay) if how == "lost in a step" else pay)()
         assert how == "undisturbed" or run.attempt > 1
 
-    async def list_doubtful():
-        stub = overview_pb2_grpc.OverviewServiceStub(job.channel)
-        overview = await stub.GetOverview(overview_pb2.GetOverviewRequest(), timeout=10)
-        shown = [each.job for each in overview.doubtful_successes.latest if each.text == "unrestored state"]
-        return [cases[each] for each in shown if each in cases] if job.name in shown else None
-
-    cases = {}
     for how in ("undisturbed", "reloaded", "lost", "lost in a step"):
         async with start(handler) as job:
+            if "lost" in how:
+                why = (await job.doubt()).error
+                assert f"has changed {'self.paid' if how == 'lost' else 'order'}, {LOST}" in why
+                assert "assign it outside the call" in why
+                await job.settle(happened=True)
             await job.reaches("SUCCEEDED")
-            cases[job.name] = how
-            assert "has changed self.paid" in caplog.text and "assign it outside the call" in caplog.text
-            if how == "lost in a step":
-                await eventually(list_doubtful, 60, "the overview has the last job")
-                assert await list_doubtful() == ["lost in a step", "lost"]
 
 
 @pytest.mark.gate
@@ -94,11 +86,10 @@ def test_explore_names_the_field_and_the_remedy():
         order.pay()
         finish("ship" if order.paid else "cancel")
 
-    with pytest.raises(AssertionError, match=r"has changed self\.paid.*assign it outside the call"):
+    with pytest.raises(AssertionError, match=r"(?s)self\.paid lacks the call's change.*return data instead"):
         tenure.testing.explore(handler, effects={"done": done}).assert_ok()
 
 
-LOST = "which a replay does not restore. This attempt lacks that change"
 Login = collections.namedtuple("Login", "user password")
 
 
@@ -230,17 +221,16 @@ def stored(monkeypatch):
 
 @pytest.mark.gate
 @pytest.mark.parametrize("code", REPORTED)
-async def test_lost_change_is_reported_without_a_hold(style, code, caplog, stored):
+async def test_lost_change_is_held(style, code, caplog, stored):
     cls = as_method(style, Shop, running(code))
     field = "".join(itertools.takewhile(str.isalpha, code.partition("s.")[2]))
-    assert not await play(style.handler(twice(lambda _: cls().pay())))
-    assert f"has changed self.{field}, {LOST}" in caplog.text
+    assert f"has changed self.{field}, {LOST}" in await play(style.handler(twice(lambda _: cls().pay())))
     assert "hunter" not in caplog.text + repr(stored)
 
 
 @pytest.mark.gate
 @pytest.mark.parametrize("code", REPORTED)
-async def test_reloaded_object_is_not_reported(code, caplog):
+async def test_reloaded_object_is_not_held(code):
     cls = as_method(Async(), Shop, running(code))
 
     async def work(run):
@@ -250,8 +240,6 @@ async def test_reloaded_object_is_not_reported(code, caplog):
         await shop.pay()
 
     assert not await play(twice(work))
-    assert "A replay continues with the old value" in caplog.text
-    assert LOST not in caplog.text
 
 
 @pytest.mark.gate
@@ -260,7 +248,7 @@ async def test_secrets_clients_and_private_fields_are_exempt(style, code, caplog
     cls = as_method(style, Shop, running(code))
     assert not await play(style.handler(twice(lambda _: cls().pay())))
     assert "has changed" not in caplog.text
-    assert not stored
+    assert not any(stored)
 
 
 class Slots:
@@ -280,10 +268,9 @@ class Model(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("cls", [Slots, Callable, Line, Model])
-async def test_any_class_of_self_is_reported(cls, caplog):
+async def test_any_class_of_self_is_held(cls):
     counting = as_method(Async(), cls, running("s.count += 10"))
-    assert not await play(twice(lambda _: counting().pay()))
-    assert f"has changed self.count, {LOST}" in caplog.text
+    assert f"has changed self.count, {LOST}" in await play(twice(lambda _: counting().pay()))
 
 
 async def test_library_client_as_self_is_exempt(caplog):
@@ -327,8 +314,7 @@ async def test_change_of_another_task_is_not_reported(where, caplog):
         has_started.set()
         await counting
 
-    assert not await play(twice(work))
-    assert f"has changed self.total, {LOST}" in caplog.text
+    assert f"has changed self.total, {LOST}" in await play(twice(work))
     assert "self.line" not in caplog.text
 
 
@@ -356,7 +342,7 @@ async def test_watched_effect_still_shows_its_except_block_and_its_lock():
     assert seen == [(1, True)]
 
 
-async def test_failed_effect_is_reported(caplog):
+async def test_failed_effect_is_held():
     def refuse(shop):
         shop.total += 1
         raise tenure.NotDone("no")
@@ -366,8 +352,7 @@ async def test_failed_effect_is_reported(caplog):
             await as_method(Async(), Shop, refuse)().pay()
         await Async().effect(lambda: None, name="mail")()
 
-    assert not await play(twice(work))
-    assert f"has changed self.total, {LOST}" in caplog.text
+    assert f"has changed self.total, {LOST}" in await play(twice(work))
 
 
 async def test_state_of_a_loop_is_restored_and_not_reported(caplog):
@@ -387,25 +372,28 @@ async def test_state_of_a_loop_is_restored_and_not_reported(caplog):
 
 
 @pytest.mark.gate
-async def test_report_never_costs_the_result():
+@pytest.mark.parametrize("is_service", [True, False])
+async def test_only_a_change_that_counts_may_cost_the_result(is_service):
     rows = [[]] * 200_000  # They take much more space beside stored changes.
     cls = as_method(Async(), Shop, lambda shop: running("s.total += 1")(shop) or rows)
+    service = cls()
 
     async def work(_):
-        assert await cls().pay() == rows
+        assert await (service if is_service else cls()).pay() == rows
 
-    assert not await play(twice(work))
+    ended = await tenure.testing.run(twice(work), attempts=2)
+    assert ended.state == "succeeded" if is_service else "a replay lacks its result" in ended.error
 
 
 @pytest.mark.parametrize("old", [False, "open", Status.OPEN])
 async def test_flag_is_stored_as_earlier_releases_store_it(old, stored):
     cls = as_method(Async(), Order, running("s.paid = 'paid'"))
-    assert not await play(twice(lambda _: cls(old).pay()))
+    assert LOST in await play(twice(lambda _: cls(old).pay()))
     assert stored == [{"paid": digest_data(old)}]
 
 
 @pytest.mark.gate
-async def test_work_for_a_large_object_is_bounded(monkeypatch, caplog):
+async def test_work_for_a_large_object_is_bounded(monkeypatch):
     read = []
     read_items = switched_fields._read_items
     monkeypatch.setattr(switched_fields, "_read_items", lambda each: read.append(len(each)) or read_items(each))
@@ -416,8 +404,8 @@ async def test_work_for_a_large_object_is_bounded(monkeypatch, caplog):
         order.paid.append([])
 
     cls = as_method(Async(), Order, pay)
-    assert not await play(twice(lambda _: cls([list(range(100)) for _ in range(1_000)]).pay()))
-    assert f"has changed self.paid, {LOST}" in caplog.text
+    why = await play(twice(lambda _: cls([list(range(100)) for _ in range(1_000)]).pay()))
+    assert f"has changed self.paid, {LOST}" in why
     assert sum(read) < 2 * switched_fields.COMPARED_MAX
 
 
@@ -431,11 +419,9 @@ DATA = st.recursive(
 
 
 @pytest.mark.gate
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=100, deadline=None)
 @given(old=DATA, new=DATA, is_reloaded=st.booleans())
-def test_replay_reports_exactly_the_data_that_differs(caplog, old, new, is_reloaded):
+def test_replay_is_held_exactly_if_the_data_differs(old, new, is_reloaded):
     cls = as_method(Async(), Order, lambda order: setattr(order, "paid", copy.deepcopy(new)))
-    caplog.clear()
     handler = twice(lambda run: cls(copy.deepcopy(new if is_reloaded and run.attempt > 1 else old)).pay())
-    assert not asyncio.run(play(handler))
-    assert (LOST in caplog.text) == (old != new and not is_reloaded)
+    assert bool(asyncio.run(play(handler))) == (old != new and not is_reloaded)

@@ -1,11 +1,14 @@
 """An unknown outcome, and a call that a budget has rejected, are neither a failure nor a success."""
 
 import asyncio
+import collections
 import contextlib
 import functools
+from unittest import mock
 
 import pytest
 import tenure
+from tenure._durable.state import RunState
 
 from tests.client.durable.support import Async, run_in_memory
 
@@ -216,3 +219,28 @@ def test_cheaper_model_inside_a_step_succeeds(style):
         await draft(run)
 
     assert play(style, handler, attempts=1, budget_usd=1).state == "succeeded"
+
+
+@pytest.mark.slow
+def test_large_batch_repeats_only_its_timeouts():
+    items = range(10_000)
+    slow = items[::100]
+    tries = collections.Counter()
+
+    @tenure.effect(key="order", in_doubt="repeat")
+    def charge(order):
+        tries[order] += 1
+        if order in slow and tries[order] == 1:
+            raise TimeoutError
+
+    def handler(run):
+        for order in items:
+            with contextlib.suppress(TimeoutError):
+                charge(order)
+
+    with mock.patch.object(RunState, "key", autospec=True, side_effect=RunState.key) as keys:
+        ended = tenure.testing.run(handler, attempts=2)
+    assert ended.state == "succeeded"
+    assert tries == {order: 1 + (order in slow) for order in items}
+    # A new effect derives a key for each function with unfinished calls, and not for each of those calls.
+    assert keys.call_count < 10 * len(items)

@@ -15,7 +15,7 @@ from tenure._inspection.changes.stored import detach
 from tenure._models.loops.loop import Loop
 from tenure._models.loops.tools import Kind
 
-from tests.client.durable.support import asked, fail_first, triggered
+from tests.client.durable.support import Async, asked, fail_first, triggered
 from tests.client.models.loops.framework import FRAMEWORK, TryAgain
 from tests.client.models.loops.test_state import (
     CHANGES,
@@ -169,9 +169,9 @@ async def test_cursor_is_no_state():
     assert not await play(twice(work))
 
 
-async def test_only_a_step_is_held_for_other_changes_to_self():
-    assert "self.cache, which" in await play(twice(lambda _: Prices().look("tea")))
-    assert not await play(twice(lambda _: Prices().send("tea")))
+@pytest.mark.parametrize("method", ["look", "send"])
+async def test_step_and_effect_are_held_for_other_changes_to_self(method):
+    assert "self.cache, which" in await play(twice(lambda _: getattr(Prices(), method)("tea")))
 
 
 async def test_objects_that_have_the_change_are_not_held(caplog):
@@ -249,7 +249,7 @@ async def test_replayed_cancellation_holds():
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(None if run.attempt == 1 else 0) as timeout:
                 await fill([])
-        await Prices().send("tea")
+        await Async().effect(lambda: None, name="send")()
 
     assert "fill has changed items" in await play(twice(work))
 
@@ -291,18 +291,20 @@ async def test_keyed_merge_and_job_scope_are_not_held():
             assert (await tenure.testing.run(handler, due=datetime(2026, 1, day, tzinfo=UTC))).state == "succeeded"
 
 
-async def test_lookup_and_large_state_keep_their_notice(caplog, monkeypatch):
+async def test_looked_up_tool_is_held_unless_a_step_makes_its_changes():
     @tenure.effect(in_doubt=lambda _: "found")
     async def order(_):
         raise TimeoutError
 
-    async def handler(run):
-        await run_agent(Cart(), order)
-        if run.attempt == 2:
-            raise ValueError("a later failure")
+    @tenure.step
+    async def add(cart):
+        await order(None)
 
-    assert (await tenure.testing.run(handler, attempts=3)).state == "succeeded"
-    assert "from elsewhere" in caplog.text
+    assert "from elsewhere" in await play(twice(lambda _: run_agent(Cart(), order)))
+    assert not await play(twice(lambda _: run_agent(Cart(), add)))
+
+
+async def test_large_state_keeps_its_notice(caplog, monkeypatch):
     monkeypatch.setattr("tenure._inspection.changes.tracker.OBJECTS_MAX", 5)
     assert not await play(twice(lambda _: run_agent(Cart([{} for _ in range(9)]), setting(int))))
     assert "too large" in caplog.text

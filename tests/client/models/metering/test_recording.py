@@ -270,8 +270,8 @@ async def test_unreached_request_is_a_lost_step(start, model, style, stream, cha
 
 
 @both_forms
-async def test_key_still_excuses_after_reached_requests(twice, model, style, stream):
-    send = style.effect(lambda to, text: text, name="send", key="to")
+async def test_varies_still_excuses_after_reached_requests(twice, model, style, stream):
+    send = style.effect(lambda to, text: text, name="send", key="to", varies="text")
 
     async def work(run):
         return [await send(await model.ask(name, stream), run.attempt) for name in ("ann", "bob")]
