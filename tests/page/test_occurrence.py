@@ -350,19 +350,20 @@ async def test_job_links_to_occurrence_and_back_once_it_is_forgotten(cluster, br
 
 @pytest.mark.parametrize(("button", "status"), [("Accept the new path…", "Succeeded"), ("Give up…", "Failed")])
 async def test_whole_path_hold_has_two_buttons(cluster, visit, button, status):
-    codes = ["A1", "B2"]
-    new_code = tenure.step(lambda: codes.pop(0), name="new_code")
-    create = tenure.effect(lambda user, code: None, name="create", key="user")
+    lists = [["ann"], []]
+    new_users = tenure.step(lambda: lists.pop(0), name="new_users")
+    create = tenure.effect(lambda user: None, name="create", key="user")
 
     def work(run):
-        create("ann", new_code())
+        for user in new_users():
+            create(user)
         assert run.attempt > 1
 
     async with running(cluster, work):
         page = await visit(await ended(cluster.stubs(), "work"))
-        await page.get_by_role("button", name="Retry from the last new_code…").click()
-        await confirm(page, "Retry", "a bad code")
-        await expect(page.locator(".cause")).to_contain_text(re.compile("recorded path.*create.*other arguments"))
+        await page.get_by_role("button", name="Retry from the last new_users…").click()
+        await confirm(page, "Retry", "a bad list")
+        await expect(page.locator(".cause")).to_contain_text(re.compile("recorded path.*without reaching.*create"))
         await expect(page.locator(".advice button")).to_have_text(["Accept the new path…", "Give up…"])
         await expect(page.locator(".periods")).not_to_contain_text("in doubt")
         await page.get_by_role("button", name=button).click()

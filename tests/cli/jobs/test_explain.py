@@ -6,6 +6,7 @@ import uuid
 import pytest
 import requests
 import tenure
+from tenure.v1 import job_pb2
 
 from tests.client.durable.support import fail_first, triggered
 from tests.support.waiting import eventually
@@ -38,41 +39,49 @@ async def test_success_names_each_kind_of_notice(terminal):
     charge = tenure.effect(lambda usd: usd, name="charge", key="usd")
     send = tenure.effect(lambda to, text: to, name="send", key="to")
 
+    @tenure.effect(key="to")
+    def mail(run, to):
+        """Report what a client of release 0.9.0 reports for a replay with other arguments."""
+        run._state.calls.current().mark_reused()
+        run._state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, "mail", to, "a key", "has happened")
+
     def handler(run):
         for usd in (10, 25, 10, *range(100, 125)):
             charge(usd)
-        send("ann", f"attempt {run.attempt}")
         send("bob" if run.attempt == 1 else "eve", "hello")
         fail_first(run)
+        mail(run, "ann")
 
     async with triggered(terminal.address(), handler) as job:
         await job.settle(happened=False)  # Eve's email is new work.
         await job.reaches("SUCCEEDED")
         _, merged, changed, skipped = (await explain(terminal, job)).split("\nNOTICE")
     assert "calls of 1 effect were merged" in merged and "charge (10)" in merged
-    assert "other arguments" in changed and "send (ann)" in changed
+    assert "other arguments" in changed and "mail (ann)" in changed
     assert "skipped 1 effect" in skipped and "send (bob)" in skipped
 
 
 @pytest.mark.parametrize(("answer", "outcome"), [("new_path", "SUCCEEDED"), ("give_up", "FAILED")])
 async def test_whole_path_hold_has_two_working_commands(terminal, mail, answer, outcome):
-    new_code = tenure.step(lambda: uuid.uuid4().hex, name="new_code")
-    create = tenure.effect(lambda user, code: mail.send(user), name="create", key="user")
+    lists = [["ann"], []]
+    new_users = tenure.step(lambda: lists.pop(0), name="new_users")
+    create = tenure.effect(mail.send, name="create", key="to")
 
     def handler(run):
-        create("ann", new_code())
+        for user in new_users():
+            create(user)
         fail_first(run)
 
     async with triggered(terminal.address(), handler, attempts_max=1) as job:
         await job.reaches("FAILED")
-        await terminal.paste(f"job retry {job.name} --from-step new_code --reason bad --yes")
+        await terminal.paste(f"job retry {job.name} --from-step new_users --reason bad --yes")
         await job.reaches("UNKNOWN")
         (occurrence,) = json.loads((await terminal.paste(f"explain {job.name} --json")).out)["occurrences"]
         (hold,) = [each for each in occurrence["progress"]["entries"] if "commands" in each]
         for view in (f"explain {job.name}", f"job held {job.name}", f"dedup get {hold['key']}"):
             text = (await terminal.paste(f"{view} -o wide")).out
             assert [line for line in text.splitlines() if " resolve " in line] == list(hold["commands"].values())
-            assert "create (ann)" in text and "other arguments" in text
+            assert "create (ann)" in text and "without reaching" in " ".join(text.split())
             assert "in doubt" not in text.replace("not about an effect in doubt", "")
         await terminal.paste(hold["commands"][answer].removeprefix("tenure "))
         await job.reaches(outcome)

@@ -147,7 +147,7 @@ async def test_caught_500_is_not_called_undone(terminal, mail):
         with suppress(requests.HTTPError):
             send("ann")
 
-    async with triggered(terminal.address(), handler) as job:
-        await job.reaches("SUCCEEDED")
+    async with triggered(terminal.address(), handler, attempts_max=1) as job:
+        await job.reaches("FAILED")
         text = await explain(terminal, job)
-    assert "may still have taken effect" in text and "not done" not in text and "undone" not in text
+    assert "500" in text and "not done" not in text and "undone" not in text

@@ -70,21 +70,18 @@ async def test_success_carries_both_notices_of_a_lost_report(cluster, monkeypatc
     monkeypatch.setattr(CallLog, "send", lambda _: None)
     await eventually(lambda: machine(cluster).level == LEVEL)
     stubs = cluster.stubs()
-    await apply(stubs, definition("work", retry={"initial_ms": 1}))
+    await apply(stubs, definition("work"))
     worker = tenure.Agent("shop", address=cluster[0].socket)
 
-    class Cart:
-        def __init__(self):
-            self.status = "open"
-
-        @tenure.effect(key="order")
-        def book(self, order, price):
-            self.status = "booked"
+    @tenure.effect(key="order")
+    def book(run, order):
+        """Report what a client of release 0.9.0 reports for a replay with another price, and a lost change."""
+        for notice in (job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, job_pb2.CALL_NOTICE_STATE_NOT_RESTORED):
+            run._state.calls.notice(notice, "book", "7", "a key", "has happened")
 
     @worker.job("work")
     def work(run):
-        Cart().book(7, run.attempt)
-        assert run.attempt > 1
+        book(run, 7)
 
     async with worker.lifespan():
         await trigger(stubs, "work")
