@@ -227,7 +227,7 @@ test-applications: $(VENV)/.dev $(VENV)/applications/.installed $(TS_PACKAGES)  
 	@$(call pytest_in,applications) $(or $(TESTS),tests/applications)
 
 # tests/upgrade/test_released_programs.py has the pages that need no other package.
-test-released-manual: $(VENV)/.dev  ## the last release's tutorial and guides, unchanged, on today's client; needs Postgres and Redis
+test-released-manual: $(VENV)/.dev  ## the last release's tutorial and guides, after the changelog's steps, on today's client; needs Postgres and Redis
 	@MANUAL=$$($(BIN)/python -m tests.upgrade.manual build/released-manual) && export MANUAL \
 	  && $(MAKE) --no-print-directory test-frameworks TESTS="$(released_recipes:%=tests/recipes/%.py)" \
 	  && $(MAKE) --no-print-directory test-applications TESTS=tests/applications/test_server_guide.py \

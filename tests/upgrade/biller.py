@@ -4,6 +4,7 @@ It runs as a file, with the client of the release in its path.
 """
 
 import asyncio
+import inspect
 import os
 import pickle
 import sys
@@ -15,6 +16,7 @@ import tenure
 IS_FIRST = sys.argv[-1] == "first"
 # Release 0.9.0 has today's rules only with this option.
 OPTIONS = {"strict": True} if tenure.__version__ == "0.9.0" else {}
+VARIES = {"varies": "text"} if "varies" in inspect.signature(tenure.effect).parameters else {}
 
 
 def report(what: str) -> None:
@@ -32,7 +34,7 @@ async def draft() -> str:
     return "Hello"
 
 
-@tenure.effect(key="to")
+@tenure.effect(key="to", **VARIES)
 async def mail(to: str, text: str) -> None:
     report(f"mail-{to}")
 

@@ -1,4 +1,4 @@
-"""``tenure status`` shows the doubtful successes of 0.9.0's workers. Today's client holds most of them."""
+"""``tenure status`` shows the doubtful successes of 0.9.0's workers. Today's client holds them."""
 
 import asyncio
 import json
@@ -65,10 +65,9 @@ async def test_kill_right_after_a_call_hides_nothing(tmp_path):
 
 
 async def test_todays_client_holds_the_same_handlers(tmp_path):
-    held = ("merged", "skipped", "state", "transaction")
     async with cluster(tmp_path, ["n1"]) as nodes:
         await start(nodes, NOW)
-        await trigger_all(nodes, (*held, "arguments"))
+        await trigger_all(nodes, tuple(SHOWN))
         await run_until_idle(nodes, [*WORKER, nodes.address("n1")], program_environment(NOW))
-        assert sorted(row.job for row in await list_occurrences(nodes) if row.held) == list(held)
-        assert await list_shown(nodes) == {("arguments", SHOWN["arguments"])}
+        assert sorted(row.job for row in await list_occurrences(nodes) if row.held) == sorted(SHOWN)
+        assert await list_shown(nodes) == set()

@@ -1,4 +1,4 @@
-"""The programs in the last release's manual run unchanged on today's client.
+"""The programs in the last release's manual run on today's client, unchanged apart from `manual.STEPS`.
 
 `make test-released-manual` runs those that need a framework or a database.
 """
