@@ -4,6 +4,8 @@ import pytest
 
 from chaos.sim.releases import LATEST, RELEASES
 
+pytest.register_assert_rewrite("tests.upgrade.deploys")
+
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if any(release in item.name for release in RELEASES.keys() - {LATEST}):

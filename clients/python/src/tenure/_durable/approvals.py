@@ -126,25 +126,18 @@ class Approval:
         self_data = plain_data(public_attributes(instance))
         shown: dict[str, object] = {"self": self_data} if self_data else {}
         # Captured variables and the fields of inner objects count like those of ``self``.
-        if self._call.inputs is not None:
-            further = self._call.inputs.describe_further([*named, *(f"self.{each}" for each in self_data)])
-            shown |= further
-            self_data = self_data | further
-        key = digest([effect, named])
-        if self_data:
-            # Only the second part depends on the values of ``self``. `_check_self_is_stable` uses the first part to
-            # find the verdicts about the same call with other values.
-            attribute_names = sorted(self_data)
-            call_part = digest([key, attribute_names])[:KEY_PART_DIGITS]
-            values_part = digest(self_data)[:KEY_PART_DIGITS]
-            key = call_part + values_part
+        inputs = self._call.inputs
+        further = inputs.describe_further([*named, *(f"self.{each}" for each in self_data)]) if inputs else {}
+        key = _make_key(effect, named, self_data | further)
         verdict = verdicts.get(key)
+        if verdict is None and further:  # Release 0.9.0 has asked without them.
+            verdict = verdicts.get(_make_key(effect, named, self_data))
         # An older release may have asked for the same call of a method under another key.
         if verdict is None and instance is not None:
             older_verdict = verdicts.get(released_action_key(effect, named, instance))
             if older_verdict is not None and not older_verdict.effect:  # Only older releases omit ``effect``.
                 verdict = older_verdict
-        return _Subject(key, {**shown, **named}, verdict)
+        return _Subject(key, {**shown, **further, **named}, verdict)
 
     def _check_self_is_stable(self, key: str) -> None:
         """Raise if people keep deciding this call, and each verdict is voided by new values of ``self``."""
@@ -191,6 +184,15 @@ class Approval:
                     "Put its request or command into an effect or a step of its own"
                 )
                 raise self._state.reject(errors.InvalidArgument(message))
+
+
+def _make_key(effect: str, named: Mapping[str, object], self_data: Mapping[str, object]) -> str:
+    key = digest([effect, named])
+    if not self_data:
+        return key
+    # Only the second part depends on the values of ``self``. `_check_self_is_stable` uses the first part to find the
+    # verdicts about the same call with other values.
+    return digest([key, sorted(self_data)])[:KEY_PART_DIGITS] + digest(self_data)[:KEY_PART_DIGITS]
 
 
 def _rejection(call: Call, verdict: job_pb2.ActionDecision) -> errors.ApprovalRejected:

@@ -1,0 +1,63 @@
+"""Release 0.9.0 stores no digests of a call's inputs by name. Each client still continues what the other has begun."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from chaos.sim import releases
+from tests.upgrade import deploys
+from tests.upgrade.cluster import NOW, program_environment
+from tests.upgrade.deploys import OLD, SIDECARS, TODAY, deploy_of
+
+pytestmark = pytest.mark.process
+
+JOBS = ("methods", "closures", "objects", "caught", "approved", "timed-out", "tools", "unrecorded")
+HALVES = (
+    "draft-ann send-ann read greet-bob search stamp decline send-bill ship turn order-hal turn order-hal send-ida",
+    "end-methods end-bob end-first end-caught pay-out-7 ship end-tool-first",
+)
+both_directions = pytest.mark.parametrize(("first", "second"), [(OLD, TODAY), (TODAY, OLD)])
+all_sidecars = pytest.mark.parametrize("sidecar", SIDECARS)
+
+
+def program(client):
+    release = NOW if client == TODAY else releases.get(client)
+    return [sys.executable, str(Path(__file__).with_name("comparer.py"))], program_environment(release)
+
+
+@all_sidecars
+@both_directions
+async def test_same_inputs_need_no_hold(first, second, sidecar, tmp_path):
+    async with deploy_of(program, sidecar, tmp_path) as deploy:
+        await deploys.check_same_inputs(deploy, first, second, JOBS, HALVES)
+
+
+@both_directions
+async def test_approval_of_captured_data(first, second, tmp_path):
+    async with deploy_of(program, "level-9", tmp_path) as deploy:
+        await deploys.check_further_approval(deploy, first, second)
+
+
+@all_sidecars
+async def test_other_plain_argument_is_held_unless_it_varies(sidecar, tmp_path):
+    async with deploy_of(program, sidecar, tmp_path) as deploy:
+        await deploys.check_other_arguments(deploy)
+
+
+@all_sidecars
+async def test_release_takes_the_hold_for_that_of_one_call(sidecar, tmp_path):
+    async with deploy_of(program, sidecar, tmp_path) as deploy:
+        await deploys.check_hold_is_of_one_call(deploy)
+
+
+@all_sidecars
+@both_directions
+async def test_keys_of_a_repeated_charge(first, second, sidecar, tmp_path):
+    async with deploy_of(program, sidecar, tmp_path) as deploy:
+        await deploys.check_keys(deploy, first, second)
+
+
+async def test_charge_from_before_the_upgrade_keeps_its_key(tmp_path):
+    async with deploy_of(program, OLD, tmp_path) as deploy:
+        await deploys.check_keys(deploy, OLD, TODAY, is_upgraded=True)
