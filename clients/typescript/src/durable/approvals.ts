@@ -85,10 +85,12 @@ export class Approvals {
     if (verdict && action === "replay") throw rejection(site.name, verdict);
   }
 
-  #findVerdict({ action, argumentsKey }: Described): ActionDecision | undefined {
+  #findVerdict({ action, argumentsKey, plainKey }: Described): ActionDecision | undefined {
     // A decision without its effect is from release 0.4.0, which bound only the arguments.
     const isOlder = (each: ActionDecision) => !each.effect && each.key === argumentsKey;
-    return this.context.message.decisions.find((each) => each.key === action.key || isOlder(each));
+    const { decisions } = this.context.message;
+    const exact = decisions.find((each) => each.key === action.key || isOlder(each));
+    return exact ?? decisions.find((each) => each.key === plainKey);
   }
 
   /** Ends the attempt, once its other calls have finished or wait too. */
@@ -188,6 +190,8 @@ interface Described {
   /** Identifies the call without its object, and with only the names of that object's fields. */
   argumentsKey: string;
   fieldsKey: string;
+  /** The key without the object's inner instances, under which release 0.9.0 has asked. */
+  plainKey: string;
 }
 
 /** Returns the request that an approver sees, and the keys by which verdicts are matched to it. */
@@ -195,19 +199,21 @@ function describe({ name, key }: Site, approval: Approval): Described {
   const { values, self } = approval;
   const exact = identify(values, `remove what an approver of ${quoted(name)} cannot be shown`, "arguments");
   const instances = approval.describeInstances() ?? {};
-  const data = Object.keys(instances).length ? { ...publicData(self), ...instances } : publicData(self);
+  const plain = publicData(self);
+  const data = Object.keys(instances).length ? { ...plain, ...instances } : plain;
   const argumentsKey = digest([key, exact]);
-  const fieldsKey = digest([argumentsKey, Object.keys(data ?? {}).sort()]);
+  const fieldsKeyOf = (fields: typeof data) => digest([argumentsKey, Object.keys(fields ?? {}).sort()]);
+  const keyOf = (fields: typeof data) => (fields ? fieldsKeyOf(fields) + digest(fields) : argumentsKey);
   const shown = maskArguments(approval);
   // The object's data is shown as "this" beside the arguments, which must be named and not use that name.
   const named = isPlainObject(shown) && !("this" in shown) ? shown : { arguments: shown };
   const action = {
     // A method's key starts with `fieldsKey`, so that `#checkMayAsk` finds the verdicts about other field values.
-    key: data ? fieldsKey + digest(data) : argumentsKey,
+    key: keyOf(data),
     function: shorten(name, 128),
     arguments: writeJson(data ? { this: mask(data), ...named } : shown, "arguments", {}),
   };
-  return { action, argumentsKey, fieldsKey };
+  return { action, argumentsKey, fieldsKey: fieldsKeyOf(data), plainKey: keyOf(plain) };
 }
 
 /** Masks the credentials among the arguments, which may be known only by the names of their parameters. */

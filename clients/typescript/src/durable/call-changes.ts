@@ -49,6 +49,10 @@ export class Recording implements ChangingCall {
     this.lineage = [...(parent?.lineage ?? []), this];
   }
 
+  get hasChanges(): boolean {
+    return this.#patches.length > 0;
+  }
+
   /** True once the call has returned, and its changes are stored with its result or with an enclosing call's. */
   get isSaved(): boolean {
     return this.lineage.some((each) => each.hasReturned && each.#hasResult && !each.whyLost);

@@ -30,10 +30,11 @@ import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/
 import type { Approval } from "./approvals.js";
 import type { Call, RunUserCode } from "./calls.js";
 import { decideLookup, decideMerge, isEarlierDoubt, mayRepeatDoubt } from "./decisions.js";
-import { explainFallback, REPEATED_TOOL } from "./explanations.js";
+import { explainFallback, explainUnknownChanges, REPEATED_TOOL } from "./explanations.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
 import { checkInputs, holdAttempt, holdPath } from "./holds.js";
 import { JournaledCall } from "./journaled-calls.js";
+import { holdUnlessAccepted } from "./omitted-changes.js";
 import { explainNotKept } from "./oversized.js";
 import type { Admission } from "./path.js";
 import { conflictError, type RunState } from "./state.js";
@@ -47,7 +48,7 @@ interface Rules<T> {
   approval?: Approval | undefined;
   /** A hold that the caller has already decided on. */
   admission?: Admission;
-  /** The fingerprint of the arguments, if a key identifies the effect and none of them varies. */
+  /** The fingerprint of the arguments, if a key identifies the effect. */
   arguments: string;
   keyDefinition: string;
   keyFor?: EffectCall["keyFor"];
@@ -308,7 +309,7 @@ class Effect<T> {
       await attempt.fail("the caller gave up before it began", "notDone");
       throw error;
     };
-    state.effectArguments.set(key, rules.arguments);
+    state.effectArguments.set(key, [rules.arguments, this.#effect.inputs]);
 
     // After a restore from a backup, even an effect with a new record may have happened.
     const mayHaveHappened = rules.policy.repeat && (attempt.id.attempt > 1 || message.restored);
@@ -316,7 +317,10 @@ class Effect<T> {
     const found = mayHaveHappened ? await this.#lookUp(attempt.id.attempt).catch(giveUp) : undefined;
     const { action } = decideLookup(facts, this.#effect, classifyLookup(found), attempt.id.attempt);
     if (action === "hold") return holdAttempt(this.state, attempt, this.#explainUnclearLookup(found));
-    if (action === "replay") return this.#keepFound(attempt, found as T);
+    if (action === "replay") {
+      await this.#checkUnknownChanges().catch(giveUp);
+      return this.#keepFound(attempt, found as T);
+    }
 
     attempt.untried = !mayHaveHappened || rules.lookup !== undefined;
     // `#replayOrPerform` checks the approval only for an effect that has certainly not happened.
@@ -343,8 +347,17 @@ class Effect<T> {
   #keepFound(attempt: Attempt, found: T): Promise<T> {
     this.state.facts.noteReplay(this.key);
     this.state.replay.hasNewEffect = true;
-    this.journaled.changes?.omitted.reportUnknown(); // What the earlier try had changed is unknown.
     return attempt.keep(found, this.rules.policy);
+  }
+
+  /** A result from a person or a lookup lacks the function's changes to a loop's state, unless the lookup makes them. */
+  async #checkUnknownChanges(): Promise<void> {
+    const { state, journaled } = this;
+    if (!journaled.changes || journaled.changes.hasChanges) return;
+    journaled.omitted.reportUnknown();
+    // A step around the effect makes its own changes. Job scope is the author's word that the result is enough.
+    if (!journaled.isWholeTool || (this.#effect.hasJobScope && !state.facts.effects.has(this.key))) return;
+    await holdUnlessAccepted(state, this.#effect, explainUnknownChanges(this.call.name));
   }
 
   #explainUnclearLookup(found: unknown): string {
@@ -367,7 +380,11 @@ class Effect<T> {
   /** Calls the effect's function, records its outcome, and notes a doubt that it leaves. */
   async #perform(attempt: Attempt): Promise<T> {
     const { state, call, key, journaled } = this;
-    const invoke = () => state.approvals.enclose(this.#effect, attempt.requests, () => journaled.invoke(call.work));
+    const invoke = async () => {
+      const value = await state.approvals.enclose(this.#effect, attempt.requests, () => journaled.invoke(call.work));
+      state.unfinished.throwIfAny(key, { countsDoubts: true }); // A stored result would hide how those have ended.
+      return value;
+    };
     // The effect has happened, so its result is kept even if the journal cannot be saved.
     const noteBypassed = () => state.replay.saveBypassed(callId(key)).catch(() => {});
     const work = state.facts.covered.has(callId(key)) ? () => invoke().finally(noteBypassed) : invoke;
@@ -413,8 +430,7 @@ class Effect<T> {
     const changes = readChanges(begun.record?.result);
     // An operator may have given this call the result of another one.
     await this.#compareInputs(begun.record, isSettledByOperator ? "" : changes);
-    // An operator supplies only a result, so the effect's changes to its loop's state are reported as not restored.
-    if (!changes && isSettledByOperator) this.journaled.changes?.omitted.reportUnknown();
+    if (!changes && isSettledByOperator) await this.#checkUnknownChanges();
     this.journaled.loadChanges(changes);
     return result;
   }
@@ -423,8 +439,8 @@ class Effect<T> {
   #compareWithFirstCall(): void {
     const { state, call, key, rules } = this;
     const first = state.effectArguments.get(key);
-    if (first === undefined) state.effectArguments.set(key, rules.arguments);
-    else if (first !== rules.arguments) {
+    if (first === undefined) state.effectArguments.set(key, [rules.arguments, this.#effect.inputs]);
+    else if (first[0] !== rules.arguments && !call.inputs?.differsOnlyAsAllowed(first[1])) {
       const remedy = `Add what tells the calls apart to the key. ${REPEATED_TOOL}`;
       throw conflictError(call, "one key and different arguments", remedy);
     } else if (rules.digests) state.notices.add(CallNotice.MERGED, this.#effect);

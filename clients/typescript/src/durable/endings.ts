@@ -25,8 +25,13 @@ const FALLBACKS_MAX = 10;
 export async function checkSuccess(state: RunState): Promise<void> {
   const { context, facts, replay } = state;
   if (state.approvals.requests.size) return;
-  // The attempt ends like a batch that throws its errors at the end, so that a later one tries those calls again.
-  state.unfinished.throwIfAny();
+  // The attempt ends with these errors, so that a later one tries their calls again, and no others.
+  try {
+    state.unfinished.throwIfAny();
+  } catch (error) {
+    state.reject(error, error);
+    throw error;
+  }
   if (!context.message.hasPath) return;
   await replay.load();
   for (const id of findNeedlessFallbacks(replay.journal)) facts.caught.add(id);
@@ -139,7 +144,8 @@ function describeFailure(state: RunState, error: unknown, providers: ProviderErr
   const { replay } = state;
   const replayed = [...replay.replayedErrors];
   const raised = [...replay.thrown.values()].flat();
-  const ending = listCauses(error).flatMap((each) => replay.thrown.get(each) ?? []);
+  const errors = new Set([...listCauses(error), ...state.unfinished.listErrors()]);
+  const ending = [...errors].flatMap((each) => replay.thrown.get(each) ?? []);
   const enclosing = new Set(replayed.flatMap(enclosingCalls));
   const passedOn = ending.filter((each) => hasFailed(each) && !enclosing.has(each.call));
   return {

@@ -12,13 +12,27 @@ const KEEP_PATH =
 export const REPEATED_TOOL =
   "If a model may call this tool twice, pass the tool call's ID to an effect without a key, or leave the tool unwrapped and use the adapter's oneWrite: docs/guide/agent-loops.md#a-tool-that-is-called-twice";
 
-export function explainOtherInputs(call: Named, names: string[]): string {
+export function explainOtherInputs(facts: Facts, call: Named, names: string[]): string {
   const problem = `${show(call)} has a stored outcome for another value of ${names.join(", ")}`;
-  return `${problem}, so that outcome may belong to other work. If that may differ, ${adviseVaries(names)}`;
+  const advice = facts.oversizedRepeat
+    ? `Also, ${facts.oversizedRepeat}`
+    : `If that may differ, ${adviseVaries(names)}`;
+  return `${problem}, so that outcome may belong to other work. ${advice}`;
 }
 
 export function adviseVaries(names: string[]): string {
   return `pass { varies: ${JSON.stringify(names.length > 1 ? names : names[0])} } to its step or effect`;
+}
+
+export function explainUnknownChanges(name: string): string {
+  const problem = `${name} has its result from elsewhere, so a replay does not restore what it may have changed`;
+  const remedy = "Make a tool that changes its context a step, which assigns the result of an inner effect";
+  return `${problem}. ${remedy}: docs/guide/agent-loops.md#state`;
+}
+
+export function explainChangedAgain(name: string): string {
+  const problem = "may have changed its loop's context in another way than the stored turns have seen";
+  return `${name} has run again, because its result is not stored, and ${problem}. Return a result that can be stored`;
 }
 
 export function explainFallback(call: Named, unfinished: Named): string {
@@ -89,7 +103,7 @@ export function explainLoss(facts: Facts, record: Record): string {
 function explainReplacedLoop(facts: Facts, record: Record): string {
   for (const [token, agent] of facts.replacedLoops) {
     if (record.runToken >= token) continue;
-    const cause = `The agent ${JSON.stringify(agent)} has another prompt than was recorded, so its loop has started again`;
+    const cause = `The agent ${JSON.stringify(agent)} has another prompt than was recorded, or its tools capture other data, so its loop has started again`;
     const remedy = "If it is the same work, settle this as completed, which continues the recorded loop";
     return `. ${cause}. ${remedy}. Pass { key } to its adapter`;
   }

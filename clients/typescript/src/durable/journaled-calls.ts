@@ -15,7 +15,7 @@ import { digestSite } from "../jobs/reporting/sites.js";
 import { Recording } from "./call-changes.js";
 import type { Call, OpenCall, TakenNumbers } from "./calls.js";
 import { decideFailedCall, isOutdated, isStillInDoubt } from "./decisions.js";
-import { show } from "./facts.js";
+import { mayHaveHappened, show } from "./facts.js";
 import { checkInputs, holdPath } from "./holds.js";
 import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome } from "./journal/entries.js";
 import type { Journal } from "./journal/journal.js";
@@ -347,6 +347,11 @@ export class JournaledCall implements OpenCall {
     }
   }
 
+  /** True for an effect that is all of its tool. */
+  get isWholeTool(): boolean {
+    return this.#ancestors[0]?.call.isWrapper === true;
+  }
+
   /** Throws the recorded error, or holds the occurrence if that cannot be rebuilt. */
   async #failAgain(): Promise<never> {
     const { state, entry } = this;
@@ -364,7 +369,9 @@ export class JournaledCall implements OpenCall {
     this.#replaysError = true;
     const ids = [entry, ...this.#children].map((each) => each.call);
     state.facts.noteFailure(ids);
-    this.isUnknown = ids.some((id) => state.facts.isUnknown(id));
+    // The handler's own retry may have completed the effect since, and a fallback would then add to it.
+    const record = state.facts.effects.get(this.#key);
+    this.isUnknown = ids.some((id) => state.facts.isUnknown(id)) || (record !== undefined && mayHaveHappened(record));
     if (!this.isStep) state.unfinished.noteLine(this.location);
     this.#replay.replayedErrors.add(entry);
     const isRecovered = this.#replay.recovered.has(entry);

@@ -3,8 +3,7 @@
  *
  * changes/omissions.ts has the rules. A change that a call only may have made keeps its notice:
  *   * A context that is too large to compare is mostly a catalogue to read, and nothing can read `#private` fields.
- *   * A person who has supplied a result has already answered.
- *   * A lookup or job scope is the author's word that a result from elsewhere is enough.
+ *   * Job scope is the author's word that a result from another occurrence is enough.
  */
 
 import { callId } from "../base/codec/keys.js";
@@ -61,6 +60,7 @@ export class OmittedChanges {
   #switched: SwitchedFields | undefined;
   #whyLost = "";
   #isMerged = false;
+  #hasChangedInputs = false;
 
   constructor(
     private readonly state: RunState,
@@ -79,7 +79,7 @@ export class OmittedChanges {
 
   /** The digests to store beside the outcome, if any. */
   get inputs(): string | undefined {
-    const digests = this.call.inputs?.digests;
+    const digests = this.#hasChangedInputs ? this.call.inputs?.digestUnchanged() : this.call.inputs?.digests;
     return digests && digests !== this.recordedInputs ? digests : undefined;
   }
 
@@ -104,6 +104,7 @@ export class OmittedChanges {
   #warn(all: Omission[], { isLost = false, isShown = false }): void {
     const { context, replay, handOver, restorer } = this.state;
     const { about } = this.call;
+    this.#hasChangedInputs ||= all.some((each) => each.cause === "argument");
     const omissions = all.filter((each) => !this.#isExcused(each));
     const fields = omissions.map((each) => this.#find(each));
     for (const each of fields) restorer.omissions.made.add(each, about.key);
@@ -133,7 +134,7 @@ export class OmittedChanges {
 
   #isExcused(omission: Omission): boolean {
     const field = this.#findOwnField(omission);
-    return field !== undefined && Boolean(this.call.inputs?.mayLose(field, this.state.context.handler));
+    return field !== undefined && Boolean(this.call.inputs?.mayLose(field));
   }
 
   /** Returns the switched fields to store, if there are any, and warns of them. */
@@ -194,11 +195,9 @@ export class OmittedChanges {
   listOtherInputs(text: string, placement?: { inputs: string; arguments: string }): string[] {
     const { inputs } = this.call;
     if (!inputs) return [];
-    const { inputs: stored, switched = {}, omitted = [] }: Partial<Changes> = JSON.parse(text || "{}");
-    // A field that the call has changed may have been saved and loaded again.
-    const changed = [...Object.keys(switched).map(nameField), ...omitted.flatMap((it) => this.#findOwnField(it) ?? [])];
+    const { inputs: stored }: Partial<Changes> = JSON.parse(text || "{}");
     const digests = stored || placement?.inputs;
-    return digests ? inputs.listOther(digests, changed) : inputs.listOtherArguments(placement?.arguments ?? "");
+    return digests ? inputs.listOther(digests) : inputs.listOtherArguments(placement?.arguments ?? "");
   }
 
   add(omissions: Omission[]): void {

@@ -90,8 +90,8 @@ export class RunState {
   readonly storedSteps = new Set<string>();
   /** The end of each running step's latest call, by key. The next call with that key waits for it. */
   readonly stepEnds = new Map<string, Promise<void>>();
-  /** For each effect, the fingerprint of the arguments that it was done with. */
-  readonly effectArguments = new Map<string, string>();
+  /** For each effect, the fingerprint of the arguments that it was done with, and the digests of its inputs. */
+  readonly effectArguments = new Map<string, [fingerprint: string, inputs: string]>();
   /** The identities that effects have given their own arguments by changing them. */
   readonly mutated = new Set<string>();
   /** The steps that every attempt repeats for their size, by key, each with the id of the call around it. */
@@ -122,7 +122,7 @@ export class RunState {
 
   /** What is needed to read the inputs of a call from the present scope. */
   get reading(): Reading {
-    return { ageMs: now() - this.context.receivedAt, restored: this.scope.loop?.roots ?? [] };
+    return { ageMs: now() - this.context.receivedAt, ignored: this.scope.loop?.roots ?? [] };
   }
 
   /** Calls a user's function inside the call with this key. */

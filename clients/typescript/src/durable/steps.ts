@@ -16,10 +16,12 @@ import { isUnanswered } from "../session/connection/resending.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import { type Call, type RunUserCode, TakenNumbers } from "./calls.js";
 import { decideStep, decideStepResult } from "./decisions.js";
+import { explainChangedAgain } from "./explanations.js";
 import { show } from "./facts.js";
 import { checkInputs } from "./holds.js";
 import { JournaledCall } from "./journaled-calls.js";
 import type { KeyedTry } from "./keyed-tries.js";
+import { holdUnlessAccepted } from "./omitted-changes.js";
 import { isPendingPoll } from "./polls.js";
 import type { Stored } from "./read-ahead.js";
 import type { RunState } from "./state.js";
@@ -187,9 +189,12 @@ class Step<T> {
 
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
-    state.unfinished.throwIfAny(key);
+    state.unfinished.throwIfAny(key, { countsDoubts: state.approvals.hasBegun(state.scope.inside) });
     if (state.facts.doubts.size) this.#stopForCaughtDoubt();
     context.calls.noteStepResult(quoted(call.name), value);
+    if (!isNew && journaled?.changes?.hasChanges && !journaled.changes.whyLost) {
+      await holdUnlessAccepted(state, { ...call.description, key }, explainChangedAgain(call.name));
+    }
     if (call.keeps?.(value) === false) return value;
     if (state.facts.covered.has(callId(key))) await state.replay.saveBypassed(callId(key));
     return this.#store(value, performance.now() - started, isNew);

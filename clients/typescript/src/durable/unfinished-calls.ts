@@ -76,10 +76,16 @@ export class UnfinishedCalls {
     return undefined;
   }
 
+  /** Their calls need another try, whatever the handler throws. */
+  listErrors(): unknown[] {
+    return [...this.#calls.values()].filter((each) => !each.isInDoubt).map((each) => each.error);
+  }
+
   /** Throws the errors that were caught: in the whole attempt, or inside the call with this key. */
-  throwIfAny(key?: string): void {
+  throwIfAny(key?: string, { countsDoubts = false } = {}): void {
     if (!this.#calls.size) return;
-    const caught = [...this.#calls.values()].filter((it) => !it.isInDoubt && (!key || it.inside.includes(callId(key))));
+    const inside = [...this.#calls.values()].filter((each) => !key || each.inside.includes(callId(key)));
+    const caught = inside.filter((each) => countsDoubts || !each.isInDoubt);
     const errors = [...new Set(caught.map((each) => each.error))];
     if (errors.length === 1) throw errors[0];
     const shown = errors.slice(0, SHOWN_MAX).map(describe).join("; ");

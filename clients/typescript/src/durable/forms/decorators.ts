@@ -123,7 +123,7 @@ export function effect<A extends unknown[], T, This = unknown>(
       policy,
       lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
       approval: checksApproval ? { isNeeded, values, shown, self, describeInstances, source: String(fn) } : undefined,
-      arguments: key === undefined || options.varies?.length ? "" : looseFingerprint(values),
+      arguments: key === undefined ? "" : looseFingerprint(values),
       keyDefinition: keySourceDigest + shapeOf(key),
       keyFor: key === undefined ? undefined : keyFor,
       digests: digestArguments(values, self),
@@ -288,12 +288,13 @@ function buildCall<A extends unknown[], T, This>(
   guard.rejectIfLeftByEffect();
   const invoke = () => fn.apply(self, args);
   const subject = isSubject(self) ? self : undefined;
+  const site = captureSite(state.context.message.mayHaveSteps || state.unfinished.size > 0);
   // Without a key, the arguments identify the call.
-  const given = { args: keyOf && args.slice(0, values.length), parameters, self: subject, method, varies };
+  const given = { args: keyOf && args.slice(0, values.length), parameters, self: subject, method, site, varies };
   return {
     name,
     description,
-    shown: { input: masked, site: captureSite(state.context.message.mayHaveSteps || state.unfinished.size > 0) },
+    shown: { input: masked, site },
     keepsError: () => true,
     given: subject ? [subject, ...values] : values,
     inputs: keyOf || subject ? new Inputs(state.reading, given) : undefined,

@@ -19,6 +19,8 @@
 import { digestArguments } from "../../base/codec/instances.js";
 import { escapeAscii, isPlainObject } from "../../base/codec/json.js";
 import { callId, shortHash } from "../../base/codec/keys.js";
+import type { Site } from "../../base/stacks.js";
+import { sizeOf } from "../changes/containers.js";
 import type { Method } from "./services.js";
 import { type Field, hasFields, listFields, type Reading, Reduced } from "./values.js";
 
@@ -29,6 +31,8 @@ const ITEM = /.{14}/g;
 const INPUTS_MAX = 64;
 const DEPTH_MAX = 3;
 const THIS = "this";
+/** Stands for a value that the call has changed, and that the handler may save and load again. */
+const CHANGED = "-".repeat(VALUE_DIGITS);
 
 export interface Given {
   /** The arguments and their parameters' names. There are none without a key, because they then identify the call. */
@@ -36,6 +40,7 @@ export interface Given {
   parameters?: readonly string[];
   self?: object | undefined;
   method?: Method;
+  site?: Site;
   varies?: readonly string[];
 }
 
@@ -59,6 +64,9 @@ interface Input {
 export class Inputs {
   readonly digests: string;
   readonly #roots: Input[];
+  readonly #all: Input[];
+  /** Leaves out a reference back to `this`. */
+  readonly #inner: Reading;
   readonly #varies: readonly string[];
 
   constructor(
@@ -67,19 +75,32 @@ export class Inputs {
   ) {
     const { args = [], parameters = [], self, varies = [] } = given;
     this.#varies = varies;
+    this.#inner = self ? { ...reading, ignored: [...reading.ignored, self] } : reading;
     this.#roots = args.map((value, at) => {
       const names = nameArgument(parameters, at);
       return { names, ids: names.toReversed(), value, isExact: true, isNeeded: value !== undefined, digests: [] };
     });
-    if (self && !reading.restored.includes(self)) {
+    if (self && !reading.ignored.includes(self)) {
       const owner = { names: [THIS], ids: ["self"], value: self, isExact: false, isNeeded: false, digests: [] };
-      this.#roots.push(...listFields(self, false, true).map((each) => this.#describe(owner, each, each[0])));
+      this.#roots.push(...listFields(self, { isThis: true }).map((each) => this.#describe(owner, each, each[0])));
     }
-    this.digests = this.#readAll().flatMap(listItems).join("");
+    this.#all = this.#readAll();
+    this.digests = this.#all.flatMap(listItems).join("");
   }
 
   get hasThis(): boolean {
     return this.given.self !== undefined;
+  }
+
+  /** Returns `digests` after a call that has changed parts of its inputs. Their other parts still count. */
+  digestUnchanged(): string {
+    const later = new Inputs(this.reading, this.given);
+    const [before, after] = [new Recorded(this.digests), new Recorded(later.digests)];
+    const marks = [...this.#all, ...later.#all].flatMap(({ ids: [id = ""], digests: [whole], fields }) => {
+      if (!whole || (before.has(id, whole) && after.has(id, whole))) return [];
+      return writeItem(fields && before.has(id) ? `${id}#` : id, CHANGED);
+    });
+    return this.digests + [...new Set(marks)].join("");
   }
 
   /** Digests the inputs, breadth first, and returns them all. */
@@ -96,19 +117,21 @@ export class Inputs {
   }
 
   #read(input: Input, fieldsMax: number): void {
-    const { value, ids } = input;
-    const { data, hasClock, hasObject } = new Reduced(value, this.reading, input);
+    const { value, ids, names, field } = input;
+    if (field && names.some((each) => this.#isVarying(each))) return; // It may be large.
+    const { data, hasClock, hasObject } = new Reduced(value, this.#inner, input);
     if (data === undefined) return;
     input.isPlain = !hasClock && !hasObject;
     input.digests.push(digestData(data));
     if (hasClock) input.digests.push(digestData(this.#reduceWithoutClocks(input).data));
-    if (!hasFields(value, this.reading) || String(ids[0]).split(".").length > DEPTH_MAX) return;
-    const fields = listFields(value, input.isExact && isPlainObject(value));
-    if (fields.length <= fieldsMax) input.fields = fields.map((each) => this.#describe(input, each));
+    if (!hasFields(value, this.#inner) || String(ids[0]).split(".").length > DEPTH_MAX) return;
+    if (sizeOf(value) > fieldsMax) return;
+    const fields = listFields(value, { isExact: input.isExact && isPlainObject(value) });
+    input.fields = fields.map((each) => this.#describe(input, each));
   }
 
   #reduceWithoutClocks({ value, isExact }: Input): Reduced {
-    return new Reduced(value, this.reading, { isExact, hidesClocks: true });
+    return new Reduced(value, this.#inner, { isExact, hidesClocks: true });
   }
 
   #describe(owner: Input, [name, value]: Field, field = owner.field): Input {
@@ -120,11 +143,11 @@ export class Inputs {
     return { names, ids, value, isExact: owner.isExact && isData, isNeeded: isData, field, digests: [] };
   }
 
-  /** Returns the inputs that differ from the `recorded` digests, and may not. The call has `changed` some of `this`. */
-  listOther(recorded: string, changed: readonly string[] = []): string[] {
+  /** Returns the inputs that differ from the `recorded` digests, and may not. */
+  listOther(recorded: string): string[] {
     if (!recorded || recorded === this.digests) return [];
     const old = new Recorded(recorded);
-    const counts = ({ field }: Input) => field === undefined || (!changed.includes(field) && this.#dependsOn(field));
+    const counts = ({ field }: Input) => field === undefined || this.#dependsOn(field);
     const other = this.#roots.flatMap((each) => (counts(each) ? this.#compare(each, old) : []));
     const { args, parameters = [] } = this.given;
     // These arguments are now left out.
@@ -133,6 +156,11 @@ export class Inputs {
       if (!names.some((each) => this.#isVarying(each))) other.push(showName(names));
     }
     return other;
+  }
+
+  /** Returns whether `varies` excuses all the arguments in which another call of this attempt differs. */
+  differsOnlyAsAllowed(digests: string): boolean {
+    return this.#varies.length > 0 && this.listOther(digests).every((each) => isWithin(each, THIS));
   }
 
   #compare(input: Input, old: Recorded): string[] {
@@ -181,7 +209,7 @@ export class Inputs {
   describeInstances(): Record<string, unknown> {
     const fields = this.#roots.flatMap((each) => {
       const { field, isPlain, digests } = each;
-      if (!field || isPlain || !digests.length || this.#isVarying(`${THIS}.${field}`)) return [];
+      if (!field || isPlain || !digests.length) return [];
       const { data, hasOwnObject } = this.#reduceWithoutClocks(each);
       return hasOwnObject && this.#dependsOn(field) ? [[field, data]] : [];
     });
@@ -189,9 +217,9 @@ export class Inputs {
   }
 
   /** Returns whether a replay may lack the call's change to a field of `this`. */
-  mayLose(field: string, handler: unknown): boolean {
-    const { self, method } = this.given;
-    return this.#hasVarying(`${THIS}.${field}`) || Boolean(self && method?.isTally(self, field, handler));
+  mayLose(field: string): boolean {
+    const { self, method, site } = this.given;
+    return this.#hasVarying(`${THIS}.${field}`) || Boolean(self && method?.isTally(self, field, site));
   }
 
   /** Returns whether any part of an input varies. This is for a stored form that does not tell its parts apart. */
@@ -231,7 +259,7 @@ class Recorded {
 
   /** Returns whether it has an item with this id, and with this value if one is given. */
   has(id: string, digest = ""): boolean {
-    return this.#known.has(writeItem(id, digest));
+    return this.#known.has(writeItem(id, digest)) || this.#known.has(writeItem(id, CHANGED));
   }
 }
 

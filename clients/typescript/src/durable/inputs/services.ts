@@ -6,6 +6,10 @@
  * unless the handler assigns the customer to a field. Of any other object, nothing shows that, so all fields count.
  */
 
+import type { Site } from "../../base/stacks.js";
+import { mayAssign } from "../journal/handling.js";
+
+const ASSIGNED = /(?<=\.)[\w$]+(?=(?:\.[\w$]+)*\s*=(?!=))/g;
 const ARROW = /^(?:async\s*)?(?:[\w$]+\s*=>|\()/;
 const BOUND = "bound ";
 /** Such code may read any field. */
@@ -49,11 +53,10 @@ export class Method {
     return false;
   }
 
-  /** Returns true for a service's field that lasts from run to run, because no method and no handler assigns it. */
-  isTally(self: object, field: string, handler: unknown): boolean {
-    if (!this.#hasService) return false;
-    const code = [String(handler), ...listMethods(self).map(([, source]) => source)].join("\n");
-    return ![...code.matchAll(/\.([\w$]+)(?:\.[\w$]+)*\s*=(?!=)/g)].some(([, name]) => name === field);
+  /** Returns true for a service's field that lasts from run to run, because neither a method nor the caller assigns it. */
+  isTally(self: object, field: string, site: Site | undefined): boolean {
+    if (!this.#hasService || mayAssign(site, field)) return false;
+    return !listMethods(self).some(([, source]) => source.match(ASSIGNED)?.includes(field));
   }
 }
 

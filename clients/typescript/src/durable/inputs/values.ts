@@ -12,7 +12,7 @@ import { isDate, isMap, isPromise, isProxy, isSet } from "node:util/types";
 import { isPlainObject } from "../../base/codec/json.js";
 import { isCredentialName, maskPairs, maskText } from "../../base/codec/secrets.js";
 import { isRun, toolContexts } from "../../jobs/marks.js";
-import { isClient, readContent } from "../changes/containers.js";
+import { isClient, readPart, sizeOf } from "../changes/containers.js";
 
 const DEPTH_MAX = 6;
 /** Of one input, apart from its exact values. */
@@ -65,18 +65,21 @@ export class Reduced {
     this.hasOwnObject ||= hasJson || !(isData(value) || isClient(value));
     if (hasJson) return this.#reduce((value as Date).toJSON(), depth, false);
 
-    const isList = Array.isArray(value) || isSet(value) || isMap(value);
-    const all = isList ? listItems(value, isExact) : listFields(value, isExact);
-    if (!isExact) this.#left -= all.length;
+    const size = sizeOf(value);
+    if (!isExact) this.#left -= size;
     const isSampled = !isExact && this.#left < 0;
+    const most = isSampled ? SAMPLED_MAX : size;
     const reduce = (each: unknown) => this.#reduce(each, isSampled ? Math.min(depth, 1) : depth, isExact);
-    const some = isSampled ? all.slice(0, SAMPLED_MAX) : all;
-    const data = isList
-      ? some.map(reduce)
-      : Object.fromEntries((some as Field[]).map(([name, each]) => [name, reduce(each)]));
-    // Concurrent tasks fill a set or a map in any order.
-    if (Array.isArray(data) && !Array.isArray(value)) data.sort(compareAsJson);
-    return isSampled && all.length > SAMPLED_MAX ? { $size: all.length, $sample: data } : data;
+    let data: unknown;
+    if (Array.isArray(value) || isSet(value) || isMap(value)) {
+      const items = listItems(value, most);
+      const reduced = (isExact ? items : maskPairs(items, isCredentialName)).map(reduce);
+      // Concurrent tasks fill a set or a map in any order.
+      data = Array.isArray(value) ? reduced : reduced.sort(compareAsJson);
+    } else {
+      data = Object.fromEntries(listFields(value, { isExact, most }).map(([name, each]) => [name, reduce(each)]));
+    }
+    return size > most ? { $size: size, $sample: data } : data;
   }
 }
 
@@ -84,17 +87,14 @@ export class Reduced {
 export interface Reading {
   /** The attempt's age. */
   ageMs: number;
-  /** The state of the enclosing loops. */
-  restored: readonly object[];
+  /** These do not count, such as the state of the enclosing loops. */
+  ignored: readonly object[];
 }
 
 export type Field = [name: string, value: unknown];
 
 /** Returns the fields of an object that count, by name. */
-export function listFields(value: object, isExact: boolean, isThis = false): Field[] {
-  const { keys = [], values } = isExact
-    ? { keys: Object.keys(value), values: Object.values(value) }
-    : readContent(value);
+export function listFields(value: object, { isExact = false, isThis = false, most = Number.POSITIVE_INFINITY }) {
   const hasOnlyTexts = !isThis && isClient(value);
   const hasPrivateNames = isThis || !isPlainObject(value);
   const counts = ([name, each]: Field): boolean => {
@@ -103,8 +103,11 @@ export function listFields(value: object, isExact: boolean, isThis = false): Fie
     const isSecret = typeof each !== "number" && isCredentialName(name);
     return !isPrivate && !isSecret && (!hasOnlyTexts || typeof each === "string");
   };
-  const fields = keys.map((key, at): Field => [String(key), values[at]]).filter(counts);
-  return fields.map(([name, each]): Field => [name, each ?? null]).sort(([a], [b]) => (a < b ? -1 : 1));
+  // An instance's getter may start a query.
+  const read = (name: string) => (isExact ? Reflect.get(value, name) : readPart(value, name));
+  const names = Object.keys(value).slice(0, most).sort();
+  const fields = names.map((name): Field => [name, read(name)]).filter(counts);
+  return fields.map(([name, each]): Field => [name, each ?? null]);
 }
 
 /** Returns whether a value is an object whose fields are its data. */
@@ -113,19 +116,20 @@ export function hasFields(value: unknown, reading: Reading): value is object {
   return isPlainObject(value) || !(isClient(value) || Symbol.iterator in value || "toJSON" in value);
 }
 
-function listItems(list: unknown[] | Set<unknown> | Map<unknown, unknown>, isExact: boolean): readonly unknown[] {
-  const items = Array.isArray(list) ? list : [...list];
-  return isExact || items.length > ITEMS_MAX ? items : maskPairs(items, isCredentialName);
+function listItems(list: Iterable<unknown>, most: number): unknown[] {
+  const items: unknown[] = [];
+  for (const each of list) if (items.push(each) >= most) break;
+  return items;
 }
 
 function isData(value: object): boolean {
   return Array.isArray(value) || isSet(value) || isMap(value) || isPlainObject(value);
 }
 
-function isIgnored(value: object, { restored }: Reading): boolean {
+function isIgnored(value: object, { ignored }: Reading): boolean {
   if (isProxy(value)) return !isData(value); // A library's proxy may answer any name with a request.
   if (isPromise(value) || value instanceof AbortSignal || isRun(value)) return true;
-  return toolContexts.has(value) || restored.includes(value);
+  return toolContexts.has(value) || ignored.includes(value);
 }
 
 /** Returns whether a value is a time of this attempt: a date, its ISO text, or the number of a clock. */

@@ -10,6 +10,8 @@ interface Source {
   lineStarts: number[];
   /** The functions whose promises a `catch` returns without `await`. Their stacks do not show that block. */
   handlers: Set<string>;
+  /** The fields that it assigns, other than those of `this`. */
+  assigned: Set<string>;
   /** A `catch` clause has the `id` of its `try`. */
   blocks: { kind: string; id: number; start: number; end: number; isInstant: boolean }[];
 }
@@ -18,6 +20,7 @@ const FRAME = /^\s+at (?:async )?(?:\S*?([\w$]*)(?: [^(]*)? \()?(.+):(\d+):(\d+)
 const TOKEN = /\s+|\/\/.*|\/\*[\s\S]*?\*\/|("(?:\\[\s\S]|[^"\\\n])*"|'(?:\\[\s\S]|[^'\\\n])*'|[\w$]+|=>|\+\+|--|.)/y;
 const REST_OF_TEMPLATE = /(?:\\[\s\S]|[^\\])*?(?:`|\$\{)/y;
 const REST_OF_PATTERN = /(?:\\.|\[(?:\\.|[^\]\\\n])*\]|[^/\\[\n])+\//y;
+const ASSIGNED = /(?<=(?<!\bthis)\.)[\w$]+(?=(?:\.[\w$]+)*\s*=(?!=))/g;
 const MEMBERS = /(?:\.[\w$]+)*/y;
 const BEFORE_PATTERN = /^(?:[(,=:[!&|?{;+]|=>|return|case|)$/;
 /** A callback that cannot wait, and has no function inside it that could run later. */
@@ -50,6 +53,15 @@ export function listBlocks(site: Site | undefined): string[] | undefined {
     depths.set(statement, (depths.get(statement) ?? 0) + 1);
     return `${name} ${depths.get(statement)}`;
   });
+}
+
+/** Returns false if the files that have led to a call never assign a field of this name. */
+export function mayAssign(site: Site | undefined, field: string): boolean {
+  const files = String(site?.stack)
+    .split("\n")
+    .flatMap((frame) => FRAME.exec(frame)?.[2] ?? []);
+  const own = files.filter((file) => !file.includes(CLIENT_FOLDER) && !file.startsWith("node:"));
+  return own.some((file) => readSource(file)?.assigned.has(field) ?? true);
 }
 
 /** Returns whether a stack lacks its outer frames. V8 drops those at a promise with two consumers, as in a task pool. */
@@ -122,5 +134,6 @@ export function scan(text: string): Source | undefined {
     previous = token;
   }
   const lineStarts = [0, ...Array.from(text.matchAll(/\r\n|[\n\r\u2028\u2029]/g), (it) => it.index + it[0].length)];
-  return open.length ? undefined : { lineStarts, handlers, blocks };
+  const assigned = new Set(text.match(ASSIGNED));
+  return open.length ? undefined : { lineStarts, handlers, assigned, blocks };
 }

@@ -15,6 +15,7 @@ import { get } from "../../base/properties.js";
 import { currentDurableRun, type DurableRun } from "../../durable/attachment.js";
 import { share } from "../../durable/changes/sharing.js";
 import { currentRun } from "../../jobs/current.js";
+import { digestCaptured } from "../../models/loops/captured.js";
 import { Loop } from "../../models/loops/loop.js";
 import { identifyData } from "../../models/loops/shared-data.js";
 import { type Model, missingFeature, recordModel, resolveModel } from "./models.js";
@@ -25,8 +26,8 @@ export interface DurableOptions {
   /** The agent's name. Defaults to `id` in the settings, or "agent". */
   name?: string;
   /**
-   * Identifies the loop in place of its messages and the context. It is plain data, or a function of the call's
-   * settings, which include the `options` of an agent's call.
+   * Identifies the loop in place of its messages, its context and the variables that its tools capture. It is plain
+   * data, or a function of the call's settings, which include the `options` of an agent's call.
    */
   // biome-ignore lint/suspicious/noExplicitAny: their type differs between versions of the SDK
   key?: string | number | bigint | readonly unknown[] | Record<string, unknown> | ((settings: any) => unknown);
@@ -173,7 +174,8 @@ function startLoop(run: DurableRun, { name, key }: DurableOptions, settings: Set
   }
   const contexts = [...CONTEXTS.map((each) => get(settings, each)), get(call, "options")];
   const data = contexts.map((each) => identifyData(run.state.scope, each));
-  return new Loop(run, agent, [digestMessages(settings), data], hasKey);
+  const tools = Object.entries(settings.tools ?? {}).map(([name, each]): [string, unknown] => [name, each.execute]);
+  return new Loop(run, agent, [digestMessages(settings), data], hasKey, digestCaptured(run.state, tools));
 }
 
 /** Returns the digests of the user's messages and of the assistant's texts, for a loop's identity. */

@@ -21,6 +21,7 @@ import type { Scope } from "../../durable/state.js";
 import { performStep } from "../../durable/steps.js";
 import { currentRun } from "../../jobs/current.js";
 import { isRun, toolContexts } from "../../jobs/marks.js";
+import type { Captured } from "./captured.js";
 import { Numbering, type Seat } from "./numbering.js";
 import { NO_PROMPT, type Prompt } from "./prompts.js";
 import { noteFirstValues } from "./shared-data.js";
@@ -54,6 +55,7 @@ export class Loop {
     private readonly agent: string,
     subject: unknown,
     private readonly hasKey: boolean,
+    private readonly captured: Captured = {},
   ) {
     this.#scope = run.state.scope;
     this.#firstValues = this.#scope.loop?.firstValues ?? new WeakMap();
@@ -187,7 +189,7 @@ export class Loop {
     const { state } = this.run;
     const inLoop = async (): Promise<T> => {
       // A key alone identifies the loop, so its prompt is not compared.
-      this.#takingSeat ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
+      this.#takingSeat ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt, this.captured);
       const seat = await this.#takingSeat;
       this.#seat = seat;
       this.#holdsSeat = true;

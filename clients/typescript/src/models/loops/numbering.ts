@@ -4,7 +4,8 @@
  * Rules
  *   * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
  *   * A loop continues a recorded one whose prompt has the same input (prompts.ts).
- *   * It never continues one for other times than the current ones (times.ts), unless a person has confirmed that.
+ *   * It never continues one for other times than the current ones (times.ts), or whose tools had captured other data
+ *     (captured.ts), unless a person has confirmed that.
  *   * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
  *   * Any other loop is new, and *replaces* a recorded one. decisions.ts keeps it from repeating that loop's effects. If a
  *     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
@@ -26,15 +27,21 @@ import { holdUnlessAccepted } from "../../durable/omitted-changes.js";
 import { TOGETHER_MS } from "../../durable/path.js";
 import type { RunState } from "../../durable/state.js";
 import { loadStep, performStep } from "../../durable/steps.js";
+import { type Captured, isSameCaptured } from "./captured.js";
 import { digestForKey, digestForOlderKey, digestParts, type Prompt, type PromptDigests } from "./prompts.js";
 import { listMoments, mayReplay, readTimes, type Times } from "./times.js";
 
 /** The times of a whole prompt, and of its built part. */
 type InputTimes = readonly [whole: Times, built: Times];
 
-interface Input extends PromptDigests {
-  /** Missing before release 0.10.0. */
-  readonly times?: InputTimes;
+/** What says which work a loop is for, besides the words of its prompt. */
+interface Work {
+  readonly times: InputTimes;
+  readonly captured: Captured;
+}
+
+/** Its `Work` is missing before release 0.10.0. */
+interface Input extends PromptDigests, Partial<Work> {
   /** The run that has stored it. */
   readonly token: number;
   readonly replaces?: number;
@@ -72,7 +79,7 @@ export class Numbering {
   ) {}
 
   /** Takes the recorded seat that a loop continues, or a new one. Adds a notice if the prompt has changed. */
-  async take(prompt: Prompt): Promise<Seat> {
+  async take(prompt: Prompt, captured: Captured): Promise<Seat> {
     this.#loaded ??= this.#loadSeats();
     await this.#loaded;
 
@@ -82,15 +89,15 @@ export class Numbering {
     const ownPrompt = hasOlderKey ? older : digestForKey(prompt);
     const digests = digestParts(prompt);
     const timesOf = (text: string) => readTimes(listMoments(text), now() - this.state.context.receivedAt);
-    const times: InputTimes = [timesOf(prompt.text), timesOf(prompt.built)];
+    const work: Work = { times: [timesOf(prompt.text), timesOf(prompt.built)], captured };
 
-    const standsFor = await this.#matchPrompt(ownPrompt, digests, times);
-    const free = this.#listFree().filter((each) => each.prompt === standsFor && this.#fitsTimes(each, times));
+    const standsFor = await this.#matchPrompt(ownPrompt, digests, work);
+    const free = this.#listFree().filter((each) => each.prompt === standsFor && this.#fits(each, work));
     // The digest omits dates, so prefer the seat that was recorded for the same ones.
     const recorded = free.find((each) => each.input?.dates === digests.dates) ?? free[0];
     const seat = recorded ?? this.#addSeat(standsFor);
     seat.isTaken = true;
-    if (!recorded) await this.#saveNew(seat, digests, times);
+    if (!recorded) await this.#saveNew(seat, digests, work);
 
     const { key, input } = seat;
     if (input?.replaces !== undefined) this.state.facts.replacedLoops.set(input.token, this.agent);
@@ -109,10 +116,11 @@ export class Numbering {
     return this.#seats.some((each) => each.isWithdrawn && each.input?.replaces === seat.number);
   }
 
-  /** Returns whether each time in a prompt's input is the recorded one, was the current time in both, or is confirmed. */
-  #fitsTimes(seat: Seat, [whole, built]: InputTimes): boolean {
+  /** Returns whether a seat is for the same work, or is confirmed. A time may differ if it was the current one in both. */
+  #fits(seat: Seat, { times: [whole, built], captured }: Work): boolean {
     const recorded = seat.input?.times;
-    return !recorded || mayReplay(recorded[0], whole) || mayReplay(recorded[1], built) || this.#isConfirmed(seat);
+    const fitsTimes = !recorded || mayReplay(recorded[0], whole) || mayReplay(recorded[1], built);
+    return (fitsTimes && isSameCaptured(seat.input?.captured, captured)) || this.#isConfirmed(seat);
   }
 
   #holdForPrompt(seat: Seat): Promise<never> | undefined {
@@ -153,7 +161,7 @@ export class Numbering {
   }
 
   /** Returns the recorded prompt that a prompt of this attempt stands for. */
-  async #matchPrompt(ownPrompt: string, digests: PromptDigests, times: InputTimes): Promise<string> {
+  async #matchPrompt(ownPrompt: string, digests: PromptDigests, work: Work): Promise<string> {
     const prompts = this.#recordedPromptOf;
     const isNewPrompt = !prompts.has(ownPrompt);
     const isTakenByOtherPrompt = isNewPrompt && [...prompts.values()].includes(ownPrompt);
@@ -161,22 +169,22 @@ export class Numbering {
       const problem = `two loops of agent ${quoted(this.agent)} differ only in their system prompts`;
       throw invalid("key", `${problem}, so one may have the other's turns. Pass { key } to the adapter`);
     }
-    if (isNewPrompt && this.#findContinued(ownPrompt, digests, times)) {
+    if (isNewPrompt && this.#findContinued(ownPrompt, digests, work)) {
       // A concurrent loop that starts a little later may have exactly the recorded prompt.
       this.#waitingPrompts.add(ownPrompt);
       await delay(TOGETHER_MS);
     }
     // Search again, because other loops may have taken seats during the delay.
     let standsFor = prompts.get(ownPrompt);
-    standsFor ??= this.#findContinued(ownPrompt, digests, times)?.prompt ?? ownPrompt;
+    standsFor ??= this.#findContinued(ownPrompt, digests, work)?.prompt ?? ownPrompt;
     prompts.set(ownPrompt, standsFor);
     return standsFor;
   }
 
   /** Returns the recorded loop that a loop continues although its prompt differs. */
-  #findContinued(ownPrompt: string, digests: PromptDigests, times: InputTimes): Seat | undefined {
+  #findContinued(ownPrompt: string, digests: PromptDigests, work: Work): Seat | undefined {
     const hasExactMatch = this.#listUnclaimed().some((each) => each.prompt === ownPrompt);
-    const unclaimed = this.#listUnclaimed().filter((each) => this.#fitsTimes(each, times));
+    const unclaimed = this.#listUnclaimed().filter((each) => this.#fits(each, work));
     if (!unclaimed.length || hasExactMatch) return undefined;
 
     // The first match wins: the same text at another time, the same input, an operator's decision, the sole loop.
@@ -212,16 +220,16 @@ export class Numbering {
   }
 
   /**
-   * Stores a new seat. It replaces one for other times, or else an unclaimed one, that no other loop replaces. A
+   * Stores a new seat. It replaces one for other work, or else an unclaimed one, that no other loop replaces. A
    * constant prompt needs no digests, which saves its loop two commits.
    */
-  async #saveNew(seat: Seat, digests: PromptDigests, times: InputTimes): Promise<void> {
+  async #saveNew(seat: Seat, digests: PromptDigests, work: Work): Promise<void> {
     const replaced = new Set(this.#seats.filter((each) => each.isTaken).map((each) => each.input?.replaces));
-    const forOtherTimes = this.#listFree().filter((each) => each.prompt === seat.prompt);
-    const replaces = [...forOtherTimes, ...this.#listUnclaimed()].find((each) => !replaced.has(each.number))?.number;
-    const isConstantPrompt = !digests.built && !digests.dates && !times[1].moments?.length;
-    if (!isConstantPrompt || replaces !== undefined) {
-      seat.input = { ...digests, times, token: Number(this.state.context.message.token), replaces };
+    const forOtherWork = this.#listFree().filter((each) => each.prompt === seat.prompt);
+    const replaces = [...forOtherWork, ...this.#listUnclaimed()].find((each) => !replaced.has(each.number))?.number;
+    const isConstantPrompt = !digests.built && !digests.dates && !work.times[1].moments?.length;
+    if (!isConstantPrompt || Object.keys(work.captured).length || replaces !== undefined) {
+      seat.input = { ...digests, ...work, token: Number(this.state.context.message.token), replaces };
       await this.#saveStep(stepNameOf(seat, "input"), seat.input);
     }
     // This step makes the seat exist for `#loadSeats`, so it is saved last.
