@@ -26,7 +26,9 @@ agent.job("journal", async () => {
   await post(`closed-${answer}`);
 });
 
-const mail = effect("mail", ({ to }) => console.log(`mail-${to}`), { key: "to" });
+// Before release 0.10.0, a key excused other arguments.
+const varies = /^0\.\d\./.test(load("./package.json").version) ? {} : { varies: "text" };
+const mail = effect("mail", ({ to }) => console.log(`mail-${to}`), { key: "to", ...varies });
 const refund = effect("refund", (order) => console.log(`refund-${order}`), { approval: true });
 const pay = effect("pay", (card) => {
   if (card === "visa" && version === "first") throw new NotDone("declined");

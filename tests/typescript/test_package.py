@@ -129,13 +129,14 @@ def test_both_module_systems_pass_the_type_check(project: Path) -> None:
         import { runHandler } from "tenure/testing";
         const length = step("length", (text: string) => text.length);
         const send = effect("send", async (mail: { to: string }) => length(mail.to), { key: "to" });
+        const word = step("word", () => "four");
         // @ts-expect-error The argument has no such property.
         effect("send", async (mail: { to: string }) => mail.to, { key: "from" });
         async function handler(run: Run): Promise<number> {
           // @ts-expect-error A token does not fit into a number.
           const token: number = run.token;
           if (!token) throw new Permanent("no token");
-          return await send({ to: await step("word", () => "four")() });
+          return await send({ to: await word() });
         }
         new Agent("typed").job("typed", handler);
         runHandler(handler).then((ended) => console.log(ended.state, ended.result));

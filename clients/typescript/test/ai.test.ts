@@ -331,7 +331,8 @@ describe("tools", { concurrency: true }, () => {
     test(`catching the doubt of ${how} does not hide it`, async (t) => {
       const { shop, settings } = await setUp(t, [["act"], ["act"]], { act: ["reset"] });
       const post = (_: Words) => callShop(shop.url, "act");
-      const act = (input: Words) => (how === "a request" ? post : effect("post", post))(input).catch(() => "try again");
+      const send = how === "a request" ? post : effect("post", post);
+      const act = (input: Words) => send(input).catch(() => "try again");
       const tools = only(how.endsWith("step") ? step("outer", act) : act);
       const ended = await runHandler(() => generate({ ...settings, tools, stopWhen: undefined }));
       assert.ok(ended.thrown instanceof RecordUnknown);

@@ -1,8 +1,9 @@
 import assert from "node:assert/strict";
 import { after, before, describe, type TestContext, test } from "node:test";
-import { Agent, ApprovalRejected, effect, InvalidArgument, NotFound, Permanent, type Run, step } from "../src/index.js";
+import { Agent, ApprovalRejected, InvalidArgument, NotFound, Permanent, type Run } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { PATIENT } from "./support/connections.js";
+import { effect, step } from "./support/definitions.js";
 import { settle, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
@@ -182,7 +183,7 @@ describe("in memory", { concurrency: true }, () => {
 
   test("a done effect is replayed without a new request", async (t) => {
     const { mail } = await setUp(t);
-    const pay = effect("pay", mail.send, { approval: true, key: () => "order" });
+    const pay = effect("pay", mail.send, { approval: true, key: () => "order", varies: "0" });
     const ended = await runHandler((run) => pay(run.attempt < 3 ? "10" : "99"), { crashAfter: 1, attempts: 2 });
     assert.deepEqual([ended.result, ended.approvalRequests.length, mail.accepted], ["sent 10", 1, ["10"]]);
   });

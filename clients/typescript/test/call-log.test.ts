@@ -9,12 +9,13 @@ import { ApprovalService } from "../src/base/generated/tenure/v1/approval_pb.js"
 import { type Call, CallKind, CallState, Decision, JobService } from "../src/base/generated/tenure/v1/job_pb.js";
 import { LimitService } from "../src/base/generated/tenure/v1/limit_pb.js";
 import { StoryService } from "../src/base/generated/tenure/v1/story_pb.js";
-import { effect, type Handler, logFields, meteredFetch, NotNow, Permanent, step } from "../src/index.js";
+import { type Handler, logFields, meteredFetch, NotNow, Permanent } from "../src/index.js";
 import { durable } from "../src/integrations/ai/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import type { ReportedRun } from "../src/jobs/reporting/call-log.js";
 import { CallLog } from "../src/jobs/reporting/call-log.js";
 import { connect } from "./support/connections.js";
+import { effect, step } from "./support/definitions.js";
 import { PRICE, startModelServer } from "./support/models.js";
 import { start, startMailServer } from "./support/occurrences.js";
 import { startShop, supportAgent } from "./support/shop.js";

@@ -13,16 +13,7 @@ import { WebSocket } from "undici";
 import { BudgetService, BudgetUnit, BudgetWindow } from "../src/base/generated/tenure/v1/budget_pb.js";
 import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
 import { LimitService } from "../src/base/generated/tenure/v1/limit_pb.js";
-import {
-  Agent,
-  InvalidArgument,
-  type JobOptions,
-  meteredFetch,
-  OverBudget,
-  patient,
-  type Run,
-  step,
-} from "../src/index.js";
+import { Agent, InvalidArgument, type JobOptions, meteredFetch, OverBudget, patient, type Run } from "../src/index.js";
 import type { Account } from "../src/jobs/account.js";
 import { currentRun } from "../src/jobs/current.js";
 import { holdLimit } from "../src/jobs/limits.js";
@@ -34,6 +25,7 @@ import { rejectionIn } from "../src/models/providers/rejections.js";
 import { createConnection } from "../src/session/connection/connection.js";
 import type { Connection } from "../src/session/connection/types.js";
 import { PATIENT } from "./support/connections.js";
+import { step } from "./support/definitions.js";
 import { type Extra, type Fault, type ModelServer, PRICE, startModelServer } from "./support/models.js";
 import { eventually, freePort, type Sidecar, startSidecar } from "./support/sidecar.js";
 
@@ -350,9 +342,10 @@ test("the failed tries of an SDK are not a need", async () => {
   await succeed(measure, { budget: "tiny" });
   await setBudget("outage", (2.5 * reserved) / 1e6);
   server.faults.push({ status: 502, error: { message: "down" }, headers: { "retry-after-ms": "1" } }, "reset");
-  const work = async () => assert.equal(await needOf(step("ask", () => chat())), reserved);
-  await succeed(work, { budget: "outage" });
-  assert.equal(server.bill.requests, 2);
+  const ask = step("ask", () => chat());
+  const needs: number[] = [];
+  await runJob(async () => needs.push(await needOf(ask)), { budget: "outage" });
+  assert.deepEqual([needs, server.bill.requests], [[reserved], 2]);
 });
 
 test("an error or a cut inside a successful response is not a need", async () => {
@@ -404,6 +397,7 @@ test("the cost in a gateway's header counts", async () => {
 test("only the last try of a failed step is a need", async () => {
   for (const [questions, need] of Object.entries({ aaa: 2e6, abc: 6e6, aab: 4e6 })) {
     await setBudget(questions, 5);
+    const needs: number[] = [];
     const work = async (run: Run) => {
       const ask = step("ask", async (_question: string) => {
         (await run.reserve({ usd: 2 })).settle({ usd: 2 });
@@ -414,9 +408,10 @@ test("only the last try of a failed step is a need", async () => {
           await ask(question).catch((error) => error instanceof RangeError || Promise.reject(error));
         }
       };
-      assert.equal(await needOf(tryEach), need);
+      needs.push(await needOf(tryEach));
     };
-    await succeed(work, { budget: questions });
+    await runJob(work, { budget: questions });
+    assert.deepEqual(needs, [need]);
   }
 });
 

@@ -5,7 +5,6 @@ import { setImmediate as nextIteration } from "node:timers/promises";
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText } from "ai";
 import {
-  effect,
   type Handler,
   InvalidArgument,
   NotDone,
@@ -14,10 +13,10 @@ import {
   ResultNotKept,
   Retry,
   type Run,
-  step,
 } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { currentRun } from "../src/jobs/current.js";
+import { effect, step } from "./support/definitions.js";
 import { startModelServer } from "./support/models.js";
 import { type Answer, JOB, outcome, serveJob, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
@@ -189,16 +188,17 @@ describe("identity", { concurrency: 4 }, () => {
       readonly send: (to: string) => unknown,
     ) {}
     charge = charge;
-    keyed = effect("charge", sendInvoice, {
-      key() {
-        return this.to;
-      },
-    });
+    keyed = keyed;
   }
   function sendInvoice(this: Invoice): unknown {
     return this.send(this.to);
   }
   const charge = effect("charge", sendInvoice);
+  const keyed = effect("charge", sendInvoice, {
+    key() {
+      return this.to;
+    },
+  });
   const byGroup = effect("email", (send: Post, to: string) => send(to), { key: () => "customers" });
   const MISTAKES: [string, RegExp, (send: Post, to: string) => Promise<unknown>][] = [
     ["a closure in an effect", /two functions.*outside of loops/, (send, to) => effect("email", () => send(to))()],

@@ -53,13 +53,11 @@ test("status shows each kind, and no healthy job", async (t) => {
   assert.deepEqual(shown, ["", "a skipped effect", "unrestored state", "merged effects"]);
 });
 
-test("a success carries both notices of a lost report", async (t) => {
+test("a success carries the notice of a lost report", async (t) => {
   t.mock.method(CallLog.prototype, "send", () => {});
   const noticed = step("noticed", () => {
     const { notices } = currentDurableRun()?.state ?? assert.fail();
-    for (const notice of [CallNotice.MERGED, CallNotice.STATE_NOT_RESTORED] as const) {
-      notices.add(notice, { key: "k", name: "book", detail: "" });
-    }
+    notices.add(CallNotice.STATE_NOT_RESTORED, { key: "k", name: "book", detail: "" });
   });
-  assert.deepEqual(await listShown(t, () => noticed()), ["unrestored state, merged effects"]);
+  assert.deepEqual(await listShown(t, () => noticed()), ["unrestored state"]);
 });

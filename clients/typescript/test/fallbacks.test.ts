@@ -5,7 +5,8 @@ import { readdirSync, readFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { after, before, type TestContext, test } from "node:test";
 import { scan } from "../src/durable/journal/handling.js";
-import { effect, type Handler, NotDone, NotNow, type Run, step } from "../src/index.js";
+import { type Handler, NotDone, NotNow, type Run } from "../src/index.js";
+import { effect, step } from "./support/definitions.js";
 import { type Answer, JOB, serveJob, settle, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
@@ -215,7 +216,7 @@ for (const second of ["10", "25"]) {
   });
 }
 
-test("only a replay that loses a flag is doubtful", async (t) => {
+test("a replay that loses a flag is held, or doubtful inside a step", async (t) => {
   const pay = effect(
     "pay",
     function (this: { paid: boolean }) {
@@ -232,7 +233,11 @@ test("only a replay that loses a flag is doubtful", async (t) => {
   const names: string[] = [];
   const logged: string[] = [];
   for (const handler of handlers) {
-    const { name, lines, succeeds } = await start(t, handler);
+    const { name, lines, ended, succeeds } = await start(t, handler);
+    if (handler === handlers[2]) {
+      assert.ok((await ended()).held);
+      await settle(t, sidecar, name, "completed");
+    }
     await succeeds();
     names.push(name);
     logged.push(lines.join());

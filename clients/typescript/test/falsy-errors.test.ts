@@ -13,9 +13,10 @@ for (const thrown of [undefined, null, 0, "", false]) {
   }
 
   test(`a handler, step or effect that throws ${shown} has failed`, async () => {
+    const [read, pay] = [step("read", fail), effect("pay", fail)];
     assert.equal((await runHandler(fail)).state, "retrying");
-    assert.equal((await runHandler(() => step("read", fail)())).state, "retrying");
-    assert.equal((await runHandler(() => effect("pay", fail)(), { attempts: 2 })).state, "held");
+    assert.equal((await runHandler(() => read())).state, "retrying");
+    assert.equal((await runHandler(() => pay(), { attempts: 2 })).state, "held");
   });
 
   test(`a step that has thrown ${shown} throws in the next attempt too`, async () => {

@@ -10,7 +10,6 @@ import { BeginOutcome } from "../src/base/generated/tenure/v1/dedup_pb.js";
 import { silent } from "../src/base/log.js";
 import {
   Agent,
-  effect,
   type IdempotentOptions,
   InvalidArgument,
   NotNow,
@@ -20,11 +19,11 @@ import {
   RecordUnknown,
   Retry,
   type Run,
-  step,
 } from "../src/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import { replay } from "../src/session/records/records.js";
 import { connect, PATIENT } from "./support/connections.js";
+import { effect, step } from "./support/definitions.js";
 import { type Answer, JOB, serveJob, settle, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 

@@ -74,11 +74,13 @@ function createActions(sent: string[]): Record<string, (argument: string, run: R
   const post = effect("post", respond, { oneWrite: true });
   const isRejected = () => send("visa").catch((error) => error instanceof NotDone || Promise.reject(error));
   const timeOut = () => Promise.reject(new DOMException("slow", "TimeoutError"));
+  const crash = step("crash", () => 0);
+  const email = effect("email", timeOut);
   return {
     return: () => {},
     hang: (_, run) => once(run.signal, "abort"),
-    crash: () => step("crash", () => 0)(),
-    doubt: () => effect("email", timeOut)().catch(() => {}),
+    crash: () => crash(),
+    doubt: () => email().catch(() => {}),
     send: (to) => send(to),
     keyed: (to) => keyed(to),
     ask: (to) => ask(to),

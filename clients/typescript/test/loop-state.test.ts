@@ -6,9 +6,10 @@ import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import { attachChanges, readChanges, readResult, storeResult } from "../src/base/codec/results.js";
 import { currentDurableRun } from "../src/durable/attachment.js";
-import { Agent, effect, NotDone, NotNow, type Run, step } from "../src/index.js";
+import { Agent, NotDone, NotNow, type Run } from "../src/index.js";
 import { fakeJobs, runHandler } from "../src/integrations/testing/index.js";
 import { currentRun } from "../src/jobs/current.js";
+import { effect, step } from "./support/definitions.js";
 import { type Execute, runAgain, runScript, using } from "./support/scripts.js";
 
 class Cart {
@@ -86,9 +87,10 @@ describe("a replay restores", () => {
   });
 
   test("the context that identifies the next message", async () => {
-    const { results } = await runAgain(async (run) =>
-      runScript(await runScript(new Cart(), [add(run.attempt)]), [add(run.attempt)]),
-    );
+    const { results } = await runAgain(async (run) => {
+      const addAttempt = using((cart: Cart) => cart.add(run.attempt));
+      return runScript(await runScript(new Cart(), [addAttempt]), [addAttempt]);
+    });
     assert.deepEqual(results[1]?.items, [1, 1]);
   });
 

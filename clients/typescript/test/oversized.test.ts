@@ -3,9 +3,10 @@
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 import { BudgetService, BudgetUnit, BudgetWindow } from "../src/base/generated/tenure/v1/budget_pb.js";
-import { effect, NotNow, OverBudget, Retry, type Run, step } from "../src/index.js";
+import { NotNow, OverBudget, Retry, type Run } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { connect } from "./support/connections.js";
+import { effect, step } from "./support/definitions.js";
 import { JOB, serveJob, settle, start, startMailServer } from "./support/occurrences.js";
 import { type Sidecar, startSidecar } from "./support/sidecar.js";
 

@@ -7,7 +7,8 @@ import "./handlers/virtual-time.js";
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { test } from "node:test";
-import { effect, type Run, step } from "../src/index.js";
+import type { Run } from "../src/index.js";
+import { effect, step } from "./support/definitions.js";
 import { limit, pause, times, World } from "./support/slow-work.js";
 
 const SEEDS = Number(process.env.SEEDS ?? 11);

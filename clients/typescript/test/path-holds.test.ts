@@ -3,10 +3,11 @@
 import assert from "node:assert/strict";
 import { after, before, type TestContext, test } from "node:test";
 import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
-import { effect, type Handler, NotDone, Permanent, type Run, step } from "../src/index.js";
+import { type Handler, NotDone, Permanent, type Run } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import { connect } from "./support/connections.js";
+import { effect, step } from "./support/definitions.js";
 import { deploy } from "./support/deployments.js";
 import { type Answer, JOB, serveJob, settle, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";

@@ -2,11 +2,12 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, before, describe, test } from "node:test";
 import { definitions } from "../src/durable/path.js";
-import { effect, type Handler, NotNow, Permanent, Retry, type Run, step } from "../src/index.js";
+import { type Handler, NotNow, Permanent, Retry, type Run } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import { timedOut } from "../src/session/connection/failures.js";
 import type { FromThread } from "../src/session/connection/messages.js";
+import { effect, step } from "./support/definitions.js";
 import { outcome, settle, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
@@ -249,7 +250,11 @@ describe("a correct handler", { concurrency: 4 }, () => {
       };
     },
     "reworded text with a key": (send) => {
-      const email = effect("email", ({ to }: { to: string; text: number }) => send(to), { key: "to", oneWrite: true });
+      const email = effect("email", ({ to }: { to: string; text: number }) => send(to), {
+        key: "to",
+        varies: "text",
+        oneWrite: true,
+      });
       return (run) => inPool((to) => email({ to, text: run.attempt }));
     },
     "a checkpoint": (send) => {
@@ -306,10 +311,11 @@ describe("a correct handler", { concurrency: 4 }, () => {
 });
 
 describe("in memory", () => {
-  test("a changing argument is held, unless there is a key", async () => {
+  test("a changing argument is held, unless it varies", async () => {
     for (const [options, state, inDoubt] of [
       [{}, "held", ["email"]],
-      [{ key: "to" }, "succeeded", []],
+      [{ key: "to" }, "held", ["email"]],
+      [{ key: "to", varies: "at" }, "succeeded", []],
     ] as const) {
       let sent = 0;
       const email = effect("email", (_: { to: string; at: number }) => ++sent, options);

@@ -8,8 +8,9 @@ import { generateText, simulateReadableStream, stepCountIs, streamText, ToolLoop
 import OpenAI from "openai";
 import { z } from "zod";
 import { now } from "../src/base/clock.js";
-import { effect, type Handler, Indefinite, Permanent, type Run, step } from "../src/index.js";
+import { type Handler, Indefinite, Permanent, type Run } from "../src/index.js";
 import { durable } from "../src/integrations/ai/index.js";
+import { effect, step } from "./support/definitions.js";
 import { BASE_URL, chat, currentAttempt, hang, limit, pause, times, World } from "./support/slow-work.js";
 
 const LIMITED = { limit: "model" };

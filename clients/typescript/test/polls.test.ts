@@ -10,8 +10,9 @@ import { after, before, beforeEach, describe, test } from "node:test";
 import Anthropic from "@anthropic-ai/sdk";
 import OpenAI from "openai";
 import { isPendingPoll } from "../src/durable/polls.js";
-import { effect, type Handler, meteredFetch, NotNow, patient, type Run, step } from "../src/index.js";
+import { type Handler, meteredFetch, NotNow, patient, type Run } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
+import { effect, step } from "./support/definitions.js";
 import { KEEP_CONNECTIONS } from "./support/http.js";
 
 type Fault = number | "hang" | "reset" | "cut off";

@@ -81,11 +81,11 @@ test("a request inside a step is not recorded", async () => {
 
 for (const ask of [chat, chatStream]) {
   for (const expected of ["succeeded", "held"]) {
-    test(`${ask.name}: a key excuses other arguments only after reached requests (${expected})`, async () => {
+    test(`${ask.name}: an effect replays only with the inputs of reached requests (${expected})`, async () => {
       const { state } = await twice(async ({ attempt }) => {
         for (const to of ["ann", "bob"]) {
           await ask(expected === "held" ? `${to} ${attempt}` : to);
-          await mail({ to, text: attempt });
+          await mail({ to, text: expected === "held" ? attempt : 1 });
         }
       });
       assert.equal(state, expected);

@@ -52,12 +52,13 @@ test("only one occurrence asks for an approval", async (t) => {
   );
 });
 
-test("other arguments in a later occurrence are named", async (t) => {
-  const pay = effect("pay", (_invoice: string, _note: string) => {}, SCOPED);
-  const { agent, name, lines, ended } = await start(t, sidecar, (run) => pay("a", run.id));
+test("an argument that varies may differ in a later occurrence", async (t) => {
+  const work = t.mock.fn((_invoice: string, _note: string) => {});
+  const pay = effect("pay", (invoice: string, note: string) => work(invoice, note), { ...SCOPED, varies: "note" });
+  const { agent, name, ended } = await start(t, sidecar, (run) => pay("a", run.id));
   await ended();
   await runNext(agent, name);
-  assert.match(lines.join("\n"), /other arguments/);
+  assert.deepEqual([(await ended()).state, work.mock.callCount()], ["succeeded", 1]);
 });
 
 test("a scope needs a key and a known name", () => {

@@ -10,9 +10,10 @@ import { currentDurableRun } from "../src/durable/attachment.js";
 import { Recording } from "../src/durable/call-changes.js";
 import { share } from "../src/durable/changes/sharing.js";
 import { OmittedChanges } from "../src/durable/omitted-changes.js";
-import { Agent, effect, type Handler, NotDone, type Run, step } from "../src/index.js";
+import { Agent, type Handler, NotDone, type Run } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { Loop } from "../src/models/loops/loop.js";
+import { effect, step } from "./support/definitions.js";
 import { JOB, serveJob, settle } from "./support/occurrences.js";
 import { type Execute, runScript, using } from "./support/scripts.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
@@ -124,12 +125,12 @@ test("an effect that fills a field of its this is held", async () => {
   assert.equal(await play(twice(() => pay.call(cart, { receipt: 5 }).then(() => pay.call(cart, { receipt: 6 })))), "");
 });
 
-test("only a step is held for other changes to its this", async () => {
+test("a step and an effect are held for other changes to their this", async () => {
   function add(this: Cart) {
     return push(this);
   }
   assert.match(await play(twice(() => step("add", add).call(new Cart()))), /Cart.items/);
-  assert.equal(await play(twice(() => effect("add", add).call(new Cart()))), "");
+  assert.match(await play(twice(() => effect("add", add).call(new Cart()))), /Cart.items/);
 });
 
 test("an argument that has the change is not held", async () => {

@@ -1,4 +1,4 @@
-/** Public plain data that an effect changes in its `this` is reported if a replay loses it. */
+/** Public plain data that an effect changes in its `this` holds a replay that loses it. */
 
 import assert from "node:assert/strict";
 import { EventEmitter } from "node:events";
@@ -7,10 +7,11 @@ import { setImmediate } from "node:timers/promises";
 import { silent } from "../src/base/log.js";
 import { digestField } from "../src/durable/changes/fields.js";
 import { SwitchedFields } from "../src/durable/changes/switched-fields.js";
-import { effect, type Run } from "../src/index.js";
+import type { Run } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
+import { effect } from "./support/definitions.js";
 
-const LOST = /may have changed data that a replay does not restore/;
+const LOST = /\nheld: .*Accepting continues without that change/;
 
 class MailClient {
   sent = 0;
@@ -19,7 +20,7 @@ class MailClient {
 
 class Line {
   count = 0;
-  created = Math.random();
+  created = new Date();
   _tries = 0;
   receipt?: number;
 }
@@ -88,7 +89,7 @@ const EXEMPT: Change[] = [
   (s) => s.items.push(new MailClient()),
 ];
 
-/** Returns the warnings of a handler that succeeds in its second attempt. */
+/** Returns the warnings of a handler whose first attempt fails, and then its ending. */
 async function play(work: (run: Run) => Promise<unknown>): Promise<string> {
   const warnings: string[] = [];
   const handler = async (run: Run) => {
@@ -97,8 +98,7 @@ async function play(work: (run: Run) => Promise<unknown>): Promise<string> {
   };
   const logger = { ...silent, warn: (line: string) => void warnings.push(line) };
   const { state, error } = await runHandler(handler, { attempts: 2, logger });
-  assert.equal(state, "succeeded", error);
-  return warnings.join("\n");
+  return `${warnings.join("\n")}\n${state}: ${error}`;
 }
 
 function pay<T extends object>(self: T, change: (self: T) => unknown, result?: unknown): Promise<unknown> {
@@ -110,7 +110,7 @@ function pay<T extends object>(self: T, change: (self: T) => unknown, result?: u
 }
 
 for (const [at, [field, change]] of REPORTED.entries()) {
-  test(`change ${at} to ${field} is reported only if it is lost`, async () => {
+  test(`change ${at} to ${field} holds only if it is lost`, async () => {
     const lost = await play(() => pay(new Shop(), change));
     assert.match(lost, new RegExp(`has changed Shop.${field}, which`));
     assert.match(lost, LOST);
@@ -119,7 +119,7 @@ for (const [at, [field, change]] of REPORTED.entries()) {
       if (run.attempt > 1) change(shop);
       return pay(shop, change);
     });
-    assert.doesNotMatch(reloaded, LOST);
+    assert.match(reloaded, /\nsucceeded/);
 
     const shop = new Shop();
     const fields = new SwitchedFields(shop);
@@ -129,7 +129,7 @@ for (const [at, [field, change]] of REPORTED.entries()) {
 }
 
 test("secrets, clients and private fields are exempt", async () => {
-  for (const change of EXEMPT) assert.doesNotMatch(await play(() => pay(new Shop(), change)), /changed/, `${change}`);
+  for (const change of EXEMPT) assert.equal(await play(() => pay(new Shop(), change)), "\nsucceeded: ", `${change}`);
   const send = (client: MailClient) => Object.assign(client, { sent: 1, lastId: "a" });
   assert.doesNotMatch(await play(() => pay(new MailClient(), send)), /changed/);
 });
@@ -163,10 +163,11 @@ test("a change inside another effect counts for the enclosing one", async () => 
   assert.match(await play(() => pay(new Shop(), change)), /pay has changed Shop.total, which/);
 });
 
-test("a report never costs the result", async () => {
+test("a change that has no space beside its result prevents a success", async () => {
   const rows = Array.from({ length: 200_000 }, () => []); // They take much more space beside stored changes.
   const warnings = await play(async () => assert.deepEqual(await pay(new Shop(), set({ total: 1 }), rows), rows));
   assert.match(warnings, /has changed Shop.total/);
+  assert.doesNotMatch(warnings, /\nsucceeded/);
 });
 
 test("the work for a large object is bounded", async () => {

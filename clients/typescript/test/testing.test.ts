@@ -123,9 +123,10 @@ test("a failure is reported only after the other steps have ended", async () => 
     for (let count = 0; count < 20; count++) await nextIteration();
     events.push("slow");
   };
+  const steps = [step("slow", slow), step("bad", () => Promise.reject(new Error("bad")))];
   const handler = async (run: Run) => {
     events.push(`attempt ${run.attempt}`);
-    await Promise.all([step("slow", slow)(), step("bad", () => Promise.reject(new Error("bad")))()]);
+    await Promise.all(steps.map((each) => each()));
   };
   await runHandler(handler, { attempts: 2 });
   assert.deepEqual(events, ["attempt 1", "slow", "attempt 2"]);
@@ -134,9 +135,10 @@ test("a failure is reported only after the other steps have ended", async () => 
 test("a run is invalid after its handler has returned, and its cost is reported", async () => {
   let kept: Run | undefined;
   let callLater: (() => Promise<unknown>) | undefined;
+  const late = step("late", () => 1);
   const ended = await runHandler((run) => {
     kept = run;
-    callLater = AsyncResource.bind(step("late", () => 1));
+    callLater = AsyncResource.bind(late);
     run.spend({ usd: 0.25, tokens: 7 });
   });
   assert.deepEqual([ended.spent, kept?.valid], [{ usd: 0.25, tokens: 7 }, false]);

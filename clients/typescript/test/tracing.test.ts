@@ -2,8 +2,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { SpanStatusCode, trace } from "@opentelemetry/api";
 import { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
-import { effect, NotDone, NotNow, step } from "../src/index.js";
+import { NotDone, NotNow } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
+import { effect, step } from "./support/definitions.js";
 
 const exporter = new InMemorySpanExporter();
 new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }).register();

@@ -3,10 +3,11 @@
 import assert from "node:assert/strict";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { now } from "../src/base/clock.js";
-import { Agent, effect, type Handler, type JobOptions, Retry, type Run, step } from "../src/index.js";
+import { Agent, type Handler, type JobOptions, Retry, type Run } from "../src/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import { holdLimit } from "../src/jobs/limits.js";
 import { PATIENT } from "./support/connections.js";
+import { effect, step } from "./support/definitions.js";
 import { JOB, serveJob, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 

@@ -9,7 +9,10 @@ const draft = options.without === "step" ? mailer.draft : step("draft", mailer.d
 /** The second release rewords the email, and gives the effect another argument. */
 const secondRelease = process.env.EMAILS_RELEASE === "2";
 const deliver = ({ to, text }: Email, signature = "") => mailer.send({ to, text: text + signature });
-const send = options.without === "effect" ? deliver : effect("email", deliver, { key: "to", oneWrite: true });
+const send =
+  options.without === "effect"
+    ? deliver
+    : effect("email", deliver, { key: "to", varies: ["text", "1"], oneWrite: true });
 
 async function serve(to: string): Promise<void> {
   const text = await draft(to);

@@ -10,7 +10,7 @@ import { createMCPClient } from "@ai-sdk/mcp";
 import { createOpenAI } from "@ai-sdk/openai";
 import { stepCountIs, tool } from "ai";
 import { z } from "zod";
-import { effect, step } from "../../src/index.js";
+import { effect, step } from "./definitions.js";
 import { KEEP_CONNECTIONS } from "./http.js";
 
 export const Words = z.object({ words: z.string() });
