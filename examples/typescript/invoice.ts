@@ -22,6 +22,7 @@ const Invoice = z.object({ invoice: z.string().min(1), cents: z.int().positive()
 const agent = new Agent("billing", { slots: 4 });
 
 // The scope is the job, not the occurrence, so a second trigger for the same invoice gets the stored receipt.
+// With another amount, it is held for review.
 const charge = effect(
   "charge",
   async (invoice: z.infer<typeof Invoice>) => {
