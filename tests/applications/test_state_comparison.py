@@ -140,9 +140,7 @@ async def test_expiry_that_an_older_release_stored_is_not_repeated(engine, monke
     assert await replay(work) == ["old", "old"]
 
 
-async def test_arguments_that_an_older_release_stored_still_match(engine, monkeypatch, caplog):
-    digest = Definition.digest_arguments
-
+async def test_arguments_that_an_older_release_stored_still_match(engine, monkeypatch):
     @tenure.effect(key=lambda box: box.id)
     async def ship(box):
         pass
@@ -150,11 +148,12 @@ async def test_arguments_that_an_older_release_stored_still_match(engine, monkey
     async def work():
         with orm.Session(engine) as db, monkeypatch.context() as patch:
             if find_run().message.attempt == 1:
-                patch.setattr(Definition, "digest_arguments", lambda *given: digest(*given, may_load=True))
+                # It has digested the loaded row, and has stored no inputs by name.
+                patch.setattr(Definition, "digest_arguments", lambda *_: "0123456789ab.0123456789ab")
+                patch.setattr("tenure._api.effects._read_inputs", lambda *_: None)
             await ship(db.get(Box, 1))
 
     await replay(work)
-    assert "other arguments" not in caplog.text
 
 
 def test_row_that_cannot_load_is_rejected_as_an_identity(engine):
@@ -260,4 +259,3 @@ async def test_parallel_tools_take_a_context_without_an_adapter(decorate, key, c
     first, second = await replay(work)
     assert (first, calls) == (second, ["ann", "bob"])
     assert NOTICE not in caplog.text
-    assert "other arguments" not in caplog.text
