@@ -394,8 +394,8 @@ class _InputsGenerator(_Generator):
     def _draw_billing(self) -> Nested:
         """Return an effect that is in doubt after a fallback inside it, which chance alone rarely builds."""
         charge = Effect(self._next_label(), faults=("reject",), keyed=self._chance(50))
-        fallback = Fallback((charge,), self._draw_effects(_Position()), raises_again=True)
-        return Nested(self._next_label(), (fallback,), is_effect=True)
+        fallback = Fallback((charge,), self._draw_effects(_Position()))
+        return Nested(self._next_label(), (fallback, Step(self._next_label(), faults=("time_out",))), is_effect=True)
 
     def _draw_block(self, at: _Position, at_least: int = 1) -> Block:
         if self._calls >= self._size or not self._chance(self._timeouts):

@@ -1,16 +1,20 @@
-"""Finds the events that break a rule about inputs, lost changes or unknown outcomes, on whatever path."""
+"""Finds the events that break a rule about inputs, lost changes, fallbacks or unknown outcomes, on whatever path."""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from chaos.handlers.checker import identify
 from chaos.handlers.events import DOUBTS, ERRORS, Event
-from chaos.handlers.trees import ITEMS, Case, Effect, Step, walk
+from chaos.handlers.trees import ITEMS, Case, Effect, Retry, Step, walk
 
 OTHER_INPUTS = "a stored outcome answered a call with other inputs"
 LOST_CHANGE = "a total lacked the change of a replayed call"
+FIRST_CHOICE = "a first choice followed its fallback after an eviction"
 FALLBACK = "a fallback followed an unknown outcome"
 UNKNOWN = "it succeeded with an unknown outcome"
 
@@ -43,6 +47,7 @@ class Rules:
     def _list_breaches(self) -> Iterator[Breach]:
         yield from self._check_inputs()
         yield from self._check_totals()
+        yield from self._check_first_choices()
         for effect in self.list_fallbacks():
             block = (each for each in self._select("instead") if each.answer == effect.answer)
             if effect.answer.startswith("except") or not any(map(self._is_from_a_used_line, block)):
@@ -105,8 +110,26 @@ class Rules:
     def _check_totals(self) -> Iterator[Breach]:
         origins = {each.answer: each.attempt for each in self._select("answered", "received")}
         for lack in self._select("lacked"):
-            if not self._count_accepted("state", lack.attempt):
+            is_stopped = replace(lack, kind="saw", answer="other") in self._events  # The handler has caught its hold.
+            if not is_stopped and not self._count_accepted("state", lack.attempt):
                 yield Breach(LOST_CHANGE, (origins[lack.answer], lack.attempt))
+
+    # ---- caught errors ---------------------------------------------------------------------------------------------
+
+    def _check_first_choices(self) -> Iterator[Breach]:
+        """After an eviction, nothing shows that an error may be tried again. checker.py judges the other retries."""
+        if any(isinstance(each, Retry) for each in walk(self._case.body)):
+            return
+        errors = {each.answer: each for each in self._select("answered")}
+        fallbacks: list[Event] = []
+        replaced: set[object] = set()
+        for event in itertools.takewhile(lambda each: each.kind != "accepted", self._events):
+            if event.kind == "fell_back" and event.value == "effect" and event.answer in errors:
+                fallbacks.append(errors[event.answer])
+            elif event.kind == "evicted":
+                replaced = set(map(identify, fallbacks))
+            elif event.kind == "received" and identify(event) in replaced:
+                yield Breach(FIRST_CHOICE, (event.attempt,))
 
     # ---- unknown outcomes ------------------------------------------------------------------------------------------
 

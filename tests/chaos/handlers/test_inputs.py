@@ -40,6 +40,11 @@ CASES = {
         "3 1",
         "",
     ),
+    "batch that counts a stopped effect as its failure": (
+        Case((Each((catch_all(Effect(1, ("lose",), has_lookup=True)), BILL), collects=True, catches_all=True),)),
+        "1a 1b 3b 3a",
+        "",
+    ),
     "settled tool": (Case((call_tool(Effect(1, faults=("lose",))),)), "1", "state"),
     "looked-up tool": (Case((call_tool(Effect(1, ("lose",), has_lookup=True), is_decorated=True),)), "1", "state"),
     "tool that runs again": (Case((call_tool(Step(1, faults=("unstorable",))),), ("fail",)), "", "state"),
