@@ -1,0 +1,65 @@
+"""The deploys of tests/upgrade/test_stored_inputs.py, with the TypeScript clients."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.typescript.test_released_formats import build  # noqa: F401  a fixture
+from tests.upgrade import deploys
+from tests.upgrade.deploys import OLD, TODAY, deploy_of
+from tests.upgrade.test_stored_inputs import all_sidecars, both_directions
+
+pytestmark = pytest.mark.process
+
+JOBS = ("methods", "objects", "caught", "approved", "timed-out", "unrecorded")
+HALVES = (
+    "draft-ann send-ann search stamp decline send-bill ship send-ida",
+    "end-methods end-first end-caught pay-out-7 ship",
+)
+
+
+@pytest.fixture
+def program(build):  # noqa: F811
+    node = shutil.which("node")
+    assert node is not None, "the TypeScript client's tests need Node"
+    worker = str(Path(__file__).with_name("comparer.cjs"))
+    clients = {client: str(build(client)) for client in (OLD, TODAY)}
+    return lambda client: ([node, worker, clients[client]], {"CLIENT": client})
+
+
+@all_sidecars
+@both_directions
+async def test_same_inputs_need_no_hold(program, first, second, sidecar, tmp_path):
+    async with deploy_of(program, sidecar, tmp_path) as deploy:
+        await deploys.check_same_inputs(deploy, first, second, JOBS, HALVES)
+
+
+@both_directions
+async def test_approval_of_an_inner_object(program, first, second, tmp_path):
+    async with deploy_of(program, "level-9", tmp_path) as deploy:
+        await deploys.check_further_approval(deploy, first, second)
+
+
+@all_sidecars
+async def test_other_plain_argument_is_held_unless_it_varies(program, sidecar, tmp_path):
+    async with deploy_of(program, sidecar, tmp_path) as deploy:
+        await deploys.check_other_arguments(deploy)
+
+
+@all_sidecars
+async def test_release_takes_the_hold_for_that_of_one_call(program, sidecar, tmp_path):
+    async with deploy_of(program, sidecar, tmp_path) as deploy:
+        await deploys.check_hold_is_of_one_call(deploy)
+
+
+@all_sidecars
+@both_directions
+async def test_keys_of_a_repeated_charge(program, first, second, sidecar, tmp_path):
+    async with deploy_of(program, sidecar, tmp_path) as deploy:
+        await deploys.check_keys(deploy, first, second)
+
+
+async def test_charge_from_before_the_upgrade_keeps_its_key(program, tmp_path):
+    async with deploy_of(program, OLD, tmp_path) as deploy:
+        await deploys.check_keys(deploy, OLD, TODAY, is_upgraded=True)
