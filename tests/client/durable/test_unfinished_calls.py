@@ -4,11 +4,10 @@ import asyncio
 import collections
 import contextlib
 import functools
-from unittest import mock
 
 import pytest
 import tenure
-from tenure._durable.state import RunState
+from tenure._durable.unfinished_calls import UnfinishedCalls
 
 from tests.client.durable.support import Async, run_in_memory
 
@@ -222,7 +221,7 @@ def test_cheaper_model_inside_a_step_succeeds(style):
 
 
 @pytest.mark.slow
-def test_large_batch_repeats_only_its_timeouts():
+def test_large_batch_repeats_only_its_timeouts(monkeypatch):
     items = range(10_000)
     slow = items[::100]
     tries = collections.Counter()
@@ -238,9 +237,15 @@ def test_large_batch_repeats_only_its_timeouts():
             with contextlib.suppress(TimeoutError):
                 charge(order)
 
-    with mock.patch.object(RunState, "key", autospec=True, side_effect=RunState.key) as keys:
-        ended = tenure.testing.run(handler, attempts=2)
-    assert ended.state == "succeeded"
+    def list_and_count(*args):
+        for key in list_replaced(*args):
+            checked.append(key)
+            yield key
+
+    checked = []
+    list_replaced = UnfinishedCalls._list_replaced
+    monkeypatch.setattr(UnfinishedCalls, "_list_replaced", list_and_count)
+    assert tenure.testing.run(handler, attempts=2).state == "succeeded"
     assert tries == {order: 1 + (order in slow) for order in items}
-    # A new effect derives a key for each function with unfinished calls, and not for each of those calls.
-    assert keys.call_count < 10 * len(items)
+    # A new effect is not compared with each unfinished call.
+    assert len(items) / 2 < len(checked) < 2 * len(items)
