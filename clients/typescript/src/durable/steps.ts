@@ -192,9 +192,6 @@ class Step<T> {
     state.unfinished.throwIfAny(key, { countsDoubts: state.approvals.hasBegun(state.scope.inside) });
     if (state.facts.doubts.size) this.#stopForCaughtDoubt();
     context.calls.noteStepResult(quoted(call.name), value);
-    if (!isNew && journaled?.changes?.hasChanges && !journaled.changes.whyLost) {
-      await holdUnlessAccepted(state, { ...call.description, key }, explainChangedAgain(call.name));
-    }
     if (call.keeps?.(value) === false) return value;
     if (state.facts.covered.has(callId(key))) await state.replay.saveBypassed(callId(key));
     return this.#store(value, performance.now() - started, isNew);
@@ -216,9 +213,12 @@ class Step<T> {
     const key = this.#storedAs;
     const stored = storeResult(value, "step", { instances: true });
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
+    const result = stored.bytes && (journaled?.attachChanges(stored.bytes) ?? stored.bytes);
+    if (!isNew && journaled?.changes?.hasChanges && !journaled.changes.whyLost) {
+      await holdUnlessAccepted(this.state, { ...call.description, key: this.key }, explainChangedAgain(call.name));
+    }
     let whyNot: string;
     if (stored.bytes) {
-      const result = journaled?.attachChanges(stored.bytes) ?? stored.bytes;
       whyNot = this.#explainLostChanges();
       if (this.#lacksPlace) whyNot = "a failed call has the same key, and the order of calls is not stored";
       if (!whyNot) whyNot = await save(context, { ...fields, result });

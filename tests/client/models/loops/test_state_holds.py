@@ -454,7 +454,7 @@ async def test_accepted_error_keeps_its_fallback(start, style):
 
 
 @pytest.mark.process
-async def test_prompt_and_doubt_need_one_answer(address):
+async def test_prompt_and_unknown_changes_need_one_answer(address):
     async def order(_):
         raise TimeoutError
 
@@ -465,4 +465,5 @@ async def test_prompt_and_doubt_need_one_answer(address):
     assert turns == [1]
     async with triggered(address, twice(lambda _: run_agent(Cart(), order))) as job:
         await job.settle(happened=True, result="ordered")
+        await accept(job, "from elsewhere")
         await job.reaches("SUCCEEDED")
