@@ -25,10 +25,10 @@ from tenure._api.client import state_of as client_state_of
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator
 from tenure._api.jobs.messages import ShortTraceback
 from tenure._api.jobs.options import HandlerOptions
+from tenure._api.jobs.payloads import encode_payload
 from tenure._base import durations, errors
 from tenure._base.default_waits import LIMIT_WAIT_S
 from tenure._base.durations import Seconds
-from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.runtime import forks
 from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import for_callback
@@ -178,7 +178,7 @@ def _blocking(
         with ShortTraceback(only_rejections=not short_traceback):
             # A job's payload may run the user's serializers, which must not block the I/O thread.
             if kwargs.get("payload") is not None:
-                kwargs["payload"] = encode_job_value(kwargs["payload"], "payload")
+                kwargs["payload"] = encode_payload(kwargs["payload"])
             return self._io_thread.run(work)
 
     _copy_description(method, call)

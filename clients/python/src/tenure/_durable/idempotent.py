@@ -6,10 +6,7 @@ import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
-from decimal import Decimal
-from enum import Enum
 from typing import Any, ParamSpec, TypeVar, cast
-from uuid import UUID
 
 from tenure._base import errors
 from tenure._base.durations import Seconds
@@ -21,8 +18,7 @@ from tenure._durable.error_policy import ErrorPolicy
 from tenure._durable.idempotency import EffectOptions, check_one_write, perform, reject_generator
 from tenure._inspection.codec.results import ResultSerializer
 from tenure._inspection.identity.arguments import digest
-from tenure._inspection.identity.instances import plain_data, public_attributes
-from tenure._jobs.proxies import is_proxy
+from tenure._inspection.identity.instances import naming_attributes
 from tenure._session.records.dedup import (
     Attempt,
     BeginResult,
@@ -154,8 +150,9 @@ class Idempotency:
         instance = function.__self__ if inspect.ismethod(function) else None
         if first_parameter == "self":
             instance = bound.arguments.pop("self")
+        data = naming_attributes(instance)
         try:
-            return key, fingerprint_call(bound.arguments, callee.name, callee.definition, _digest_object(instance))
+            return key, fingerprint_call(bound.arguments, callee.name, callee.definition, data and digest(data))
         except TypeError as error:
             raise errors.UnsupportedType(f"{error}; {_PASS_PAYLOAD}") from None
 
@@ -172,13 +169,6 @@ class Idempotency:
         finally:
             call.own_error = None  # An exception would keep the variables of its frames alive.
             idempotent_call.reset(token)
-
-
-def _digest_object(instance: object) -> str:
-    """Return a digest of the texts, numbers and IDs among an object's public attributes, or "" if it has none."""
-    attributes = [(name, each) for name, each in public_attributes(instance).items() if not is_proxy(each)]
-    data = plain_data({name: each for name, each in attributes if isinstance(each, str | int | Decimal | UUID | Enum)})
-    return digest(data) if data else ""
 
 
 def _check_own_rules(classify: Classify | None, other_errors: ErrorOutcome | None, *, may_repeat: bool) -> None:

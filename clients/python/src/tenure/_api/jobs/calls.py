@@ -39,10 +39,10 @@ from tenure._api.jobs.options import (
     occurrence_info,
     wall_ms,
 )
+from tenure._api.jobs.payloads import encode_payload
 from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
 from tenure._base import errors
 from tenure._base.durations import LONGEST, Seconds, milliseconds, seconds
-from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.names import job_name, normalize_name
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
@@ -463,7 +463,7 @@ class JobCalls:
         The new occurrence has new idempotency keys, so it repeats any effects that a failed occurrence had already
         completed. To avoid that, use `retry_job`.
         """
-        encoded = None if payload is None else encode_job_value(payload, "payload")
+        encoded = None if payload is None else encode_payload(payload)
         tenant = self._connection.options.tenant
         fields: dict[str, Any] = {
             "name": job_name(name, tenant),

@@ -14,12 +14,12 @@ from typing import Any, Literal, TypedDict, cast, get_type_hints
 from zoneinfo import ZoneInfo
 
 from tenure._api.jobs.messages import option_of
+from tenure._api.jobs.payloads import encode_payload
 from tenure._api.jobs.schedule_text import describe_clock_change, describe_unreadable, parse_time
 from tenure._api.jobs.zones import describe_unknown_zone, is_known_zone
 from tenure._base import errors
 from tenure._base.amounts import NOTHING, Cost
 from tenure._base.durations import LONGEST, Seconds, milliseconds
-from tenure._base.job_values.encoding import encode_job_value
 from tenure._base.text import format_value
 from tenure._session.switches import enum_name
 from tenure.v1 import job_pb2
@@ -279,7 +279,7 @@ def job_spec(options: JobOptions) -> job_pb2.JobSpec:
             spec.canary.CopyFrom(job_pb2.Canary(**options["canary"]))
     if "approval" in options:
         spec.approval.CopyFrom(_approval(options["approval"]))
-    spec.payload = encode_job_value(options.get("payload"), "payload")
+    spec.payload = encode_payload(options.get("payload"))
     return spec
 
 

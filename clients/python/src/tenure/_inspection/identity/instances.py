@@ -9,14 +9,18 @@ import inspect
 import textwrap
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from decimal import Decimal
+from enum import Enum
 from types import FunctionType, ModuleType
 from typing import Any
+from uuid import UUID
 
 from tenure._base.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._inspection.codec.object_state import layout_of
 from tenure._inspection.identity.arguments import digest, fields_of
+from tenure._jobs.proxies import is_proxy
 
-__all__ = ["plain_data", "public_attributes"]
+__all__ = ["naming_attributes", "plain_data", "public_attributes"]
 
 
 def public_attributes(instance: Any) -> dict[str, object]:
@@ -35,6 +39,15 @@ def public_attributes(instance: Any) -> dict[str, object]:
     not_compared = {each.name for each in declared if not each.compare}
     ignored = not_compared | layout.cached | _find_tallies(cls)
     return {name: each for name, each in attributes.items() if not name.startswith("_") and name not in ignored}
+
+
+def naming_attributes(instance: object) -> dict[str, object]:
+    """Return the texts, numbers and IDs among an object's public attributes.
+
+    Other attributes, such as times and collections, are left out because they change between attempts.
+    """
+    attributes = [(name, each) for name, each in public_attributes(instance).items() if not is_proxy(each)]
+    return plain_data({name: each for name, each in attributes if isinstance(each, str | int | Decimal | UUID | Enum)})
 
 
 def plain_data(fields: Mapping[Any, object], enclosing: tuple[int, ...] = ()) -> dict[Any, object]:
