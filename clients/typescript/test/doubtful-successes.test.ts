@@ -57,7 +57,10 @@ test("a success carries the notice of a lost report", async (t) => {
   t.mock.method(CallLog.prototype, "send", () => {});
   const noticed = step("noticed", () => {
     const { notices } = currentDurableRun()?.state ?? assert.fail();
-    notices.add(CallNotice.STATE_NOT_RESTORED, { key: "k", name: "book", detail: "" });
+    // The second notice of a call gets an entry of its own, which counts as a replay.
+    for (const notice of [CallNotice.MERGED, CallNotice.STATE_NOT_RESTORED] as const) {
+      notices.add(notice, { key: "k", name: "book", detail: "" });
+    }
   });
   assert.deepEqual(await listShown(t, () => noticed()), ["unrestored state"]);
 });

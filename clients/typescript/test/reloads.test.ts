@@ -11,6 +11,7 @@ import { after, before, beforeEach, type TestContext, test } from "node:test";
 import { SessionService } from "../src/base/generated/tenure/v1/session_pb.js";
 import * as tenure from "../src/index.js";
 import { connect, PATIENT } from "./support/connections.js";
+import { effect } from "./support/definitions.js";
 import { JOB, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar, TENURE } from "./support/sidecar.js";
 
@@ -140,7 +141,7 @@ for (const kept of [false, true]) {
   test(`an effect that a reload renames is held, with ${kept ? "a kept" : "a new"} agent`, async (t) => {
     const { accepted, send } = await startMailServer(t);
     const job = `renamed-${kept}`;
-    const define = (name: string) => tenure.effect(name, (to: string) => send(to), { key: (to) => to });
+    const define = (name: string) => effect(name, (to: string) => send(to), { key: (to) => to });
     const email = define(job);
     const agent = create(t);
     const handler = async () => {
