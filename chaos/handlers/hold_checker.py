@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from chaos.handlers import checker
 from chaos.handlers.checker import LOSSES, Verdict, identify
-from chaos.handlers.events import ERRORS, Event
+from chaos.handlers.events import DOUBTS, ERRORS, Event
 from chaos.handlers.on_call import ATTEMPTS_MAX, KEPT, UNEXPLAINED
 from chaos.handlers.rule_checker import Rules
 from chaos.handlers.trees import ITEMS, Agent, Call, Case, Effect, Fallback, Nested, Tool, walk
@@ -199,6 +199,13 @@ class _Checker:
         is_cut_off = any(each.attempt in killed and each.site.rstrip(ITEMS) in labels for each in before)
         if is_cut_off and "has left undone" in hold.answer:
             return Verdict("precaution", "held for an undone fallback of a killed attempt")
+        # An effect that is stopped raises the error of the unknown outcome, so that error counts as uncaught.
+        origins = {each.answer: each.call for each in before if each.kind == "answered"}
+        timeouts = (each for each in before if each.kind == "saw" and each.answer.startswith(DOUBTS))
+        stopped = (each for each in timeouts if origins.get(each.answer, each.call) != each.call)
+        sites = {site.rstrip(ITEMS) for each in stopped for site in (each.site, origins[each.answer][1])}
+        if sites & labels and "has left undone" in hold.answer:
+            return Verdict("precaution", "held for an undone fallback after an unknown outcome")
         return None
 
     def _find_cause(self, hold: Event) -> str:

@@ -139,6 +139,7 @@ class _Occurrence:
         self._store.page_items_max = 3  # so that a short replay has both buffered results and misses
         spec = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=case.attempts_max))
         self._history = History(self._store, spec, first_run("generated", spec, 0), approve=_agree)
+        self._history.run.feature_level = 9  # The doubles before 0.10.0 do not set it when an attempt starts.
         self._key = self._history.run.idempotency_key
         self._notices: set[int] = set()
 

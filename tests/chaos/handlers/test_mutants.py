@@ -55,7 +55,7 @@ def test_violation_shrinks_to_a_few_lines(capsys: pytest.CaptureFixture[str]) ->
     arguments = ["--form", "async", "--seeds", str(find_seed(mutant))]
     assert main([*arguments, "--mutant", mutant]) == 1
     example = capsys.readouterr().out.partition(" ".join(arguments))[2]
-    assert "except as v:" in example
+    assert "# collects" in example
     assert len(example.splitlines()) <= 15
 
 
