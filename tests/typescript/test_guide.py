@@ -148,6 +148,26 @@ def test_large_image_is_generated_once(project: Path) -> None:
     subprocess.run(["node", "image.mjs"], cwd=project, env=environment, check=True, timeout=200)
 
 
+CHARGE_ACCOUNTS = """
+import assert from "node:assert/strict";
+import { runHandler } from "tenure/testing";
+
+const paid = [];
+const pay = async (customer) => paid.push(customer);
+for (const [later, expected] of [["ann", "succeeded"], ["bob", "held"]]) {
+  const handler = (run) => new Account(run.attempt === 1 ? "ann" : later).charge(9);
+  assert.equal((await runHandler(handler, { crashAfter: 1, attempts: 2 })).state, expected);
+}
+assert.deepEqual(paid, ["ann", "ann"]);
+"""
+
+
+def test_account_gets_only_its_own_receipt(project: Path) -> None:
+    (project / "account.mts").write_text(block("guide/typescript.md", "chargeAccount") + CHARGE_ACCOUNTS)
+    subprocess.run([*TSC, "--module", "node16", "--target", "es2022", "account.mts"], cwd=project, check=True)
+    subprocess.run(["node", "account.mjs"], cwd=project, check=True, timeout=200)
+
+
 CHARGE_TWICE = """
 import assert from "node:assert/strict";
 import { Agent, RecordUnknown } from "tenure";
