@@ -66,10 +66,12 @@ export class UnfinishedCalls {
 
   /** Returns the call whose fallback a new effect may be. `running` is the id of the effect around it, if any. */
   findReplaced(effect: EffectCall, location: TaskLocation, site?: Site, running?: string): Unfinished | undefined {
+    const keys = new Map<string, string | undefined>(); // Computing one for each call would slow a failing batch.
     for (const each of this.#calls.values()) {
       // An effect that has begun may finish, unless the unfinished call is one of its own.
       if (running && !each.inside.includes(running)) continue;
-      if (effect.keyFor?.(each.name) === each.key) return each;
+      if (!keys.has(each.name)) keys.set(each.name, effect.keyFor?.(each.name));
+      if (keys.get(each.name) === each.key) return each;
       if (each.number <= location.passedErrors) continue;
       if (!this.#lines.has(location.line) || isInFurtherCatch(site, each.site)) return each;
     }
