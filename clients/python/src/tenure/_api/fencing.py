@@ -12,6 +12,7 @@ from tenure._base import errors
 from tenure._durable.attachment import attach
 from tenure._durable.inputs import Arguments, Inputs
 from tenure._inspection.identity.captured import find_instance, list_captured
+from tenure._jobs import views
 from tenure._session.connection import causes
 from tenure._session.leases.lease import Lease, state_of
 
@@ -70,7 +71,7 @@ def check_same_work(right: Right, key: str, store: object, work: object, write: 
     """After a call without a ``key`` has returned, raise if it shares its record in ``store`` with other work."""
     if key or not isinstance(right, Run):
         return
-    run = attach(right._state)
+    run = attach(views.state_of(right))
     inputs = Inputs(run.make_reducer(), write, find_instance(write), list_captured(write), Arguments({"work": work}))
     if inputs.list_other(_first_calls.setdefault(run, {}).setdefault((store, right.idempotency_key), inputs.digests)):
         message = "two different calls of this run have no key=, so only one has taken effect. Give the second a key="
