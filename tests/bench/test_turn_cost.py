@@ -131,7 +131,7 @@ async def test_client_only_compares_the_earlier_messages(sidecar, key):
         assert each["masked"] < 4 * RESULT_BYTES  # the messages that fit into the summary
     assert work[10]["lines"] < 2_400
     lines_per_message = (work[400]["lines"] - work[200]["lines"]) / 200
-    assert lines_per_message < (4 if key else 15)
+    assert lines_per_message < 15  # With a key, the messages are inputs, and are compared too.
 
 
 async def test_concurrent_turns_wake_the_io_thread_together(sidecar, monkeypatch):

@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import dataclasses
 import datetime
+import email.policy
 import functools
 import gc
+import io
 import logging
 import os
 import time
@@ -59,6 +61,12 @@ HOLDERS = {
     "set": lambda name: {name, "x"},
     "large list": lambda name: [name, *range(10_000)],
     "bytes": str.encode,
+    "conversation": lambda name: [*[{"role": "user", "content": "x" * 500}] * 20, {"role": "user", "content": name}],
+    "buffer": lambda name: io.BytesIO(name.encode()),
+    "email": lambda name: email.message_from_string(f"To: {name}\n\nHello", policy=email.policy.default),
+    "function": lambda name: lambda: name,
+    "partial": lambda name: functools.partial(print, name),
+    "class": lambda name: dataclasses.make_dataclass(name, ["order"])(7),
     "id": lambda name: uuid.uuid5(uuid.NAMESPACE_DNS, name),
 }
 
@@ -166,6 +174,17 @@ def test_varies_excuses_only_what_it_names(style, varies, state):
     assert varies != "text" or "refund (7) has a stored outcome for another value of amount," in ended.error
 
 
+@pytest.mark.parametrize(("amounts", "state"), [((20, 20), "succeeded"), ((20, 50), "held")])
+def test_varies_names_one_entry_of_a_dict(style, amounts, state):
+    refund = style.effect(lambda order: None, name="refund", key=lambda order: 7, varies="order.trace")
+
+    async def handler(run):
+        await refund({"amount": amounts[run.attempt - 1], "trace": uuid.uuid4().hex})
+        fail_first(run)
+
+    assert play(style, handler).state == state
+
+
 @pytest.mark.parametrize("varies", ["txet", "order", 7, ["self", None]])
 def test_mistaken_varies_is_rejected(varies):
     with pytest.raises(tenure.InvalidArgument, match="varies"):
@@ -263,6 +282,47 @@ def test_service_counts_only_by_switched_fields(customers, state):
     assert tenure.testing.run(Service().serve, attempts=2, payload=customers).state == state
 
 
+def test_customer_in_a_dict_of_a_service_counts():
+    class Drafter:
+        def __init__(self):
+            self.context = {}
+
+        @tenure.step
+        def draft(self):
+            return self.context["customer"]
+
+    def handler(run):
+        drafter.context["customer"] = "ann" if run.attempt == 1 else "bob"
+        statement = drafter.draft()
+        fail_first(run)
+        return statement
+
+    drafter = Drafter()
+    assert tenure.testing.run(handler, attempts=2).result == b"bob"
+
+
+def test_argument_of_another_class_is_held_without_a_key(style):
+    execute = style.effect(lambda action: None, name="execute")
+
+    async def handler(run):
+        await execute(dataclasses.make_dataclass("Charge" if run.attempt == 1 else "Refund", ["order"])(7))
+        fail_first(run)
+
+    assert play(style, handler).state == "held"
+
+
+def test_callback_may_capture_older_variables(style):
+    seen = []
+    send = style.effect(lambda to, on_sent: on_sent(), name="send", key="to")
+
+    async def handler(run):
+        await send("ann", lambda: seen.append("sent"))
+        seen.append("later")
+        fail_first(run)
+
+    assert play(style, handler).state == "succeeded"
+
+
 def test_last_object_in_a_queue_is_no_service():
     queue = [Service(), Service()]
 
@@ -274,16 +334,17 @@ def test_last_object_in_a_queue_is_no_service():
 
 
 @pytest.mark.parametrize("varies", [False, True])
-@pytest.mark.parametrize("where", ["self", "nonlocal", "list", "object"])
+@pytest.mark.parametrize("where", ["self", "nonlocal", "list", "object", "file"])
 @pytest.mark.parametrize("kind", ["step", "effect"])
 def test_total_is_never_reported_short(style, kind, where, varies):
-    name = {"self": "self.name", "nonlocal": "total", "list": "amounts", "object": "books"}[where]
+    name = {"self": "self.name", "nonlocal": "total", "list": "amounts", "object": "books", "file": "report"}[where]
     decorate = functools.partial(getattr(style, kind), varies=name if varies else ())
 
     async def handler(run):
         total = 0
         amounts = []
         books = Person(0)
+        report = io.StringIO()
 
         def in_self(self, item):
             self.name += 100
@@ -296,12 +357,13 @@ def test_total_is_never_reported_short(style, kind, where, varies):
             books.name += 100
 
         functions = {"nonlocal": in_variable, "list": lambda item: amounts.append(100), "object": in_object}
+        functions["file"] = lambda item: report.write("x" * 100)
         add = functools.partial(decorate(in_self), books) if where == "self" else decorate(functions[where], name="add")
         for item in range(3):
             await add(item)
             if item == 1:
                 fail_first(run)
-        return total + sum(amounts) + books.name
+        return total + sum(amounts) + books.name + len(report.getvalue())
 
     assert play(style, handler, attempt=2, attempts=3).json() == 300
     ended = play(style, handler)

@@ -4,9 +4,11 @@ import asyncio
 import collections
 import contextlib
 import functools
+import threading
 
 import pytest
 import tenure
+from tenure._api.run import state_of
 from tenure._durable.unfinished_calls import UnfinishedCalls
 
 from tests.client.durable.support import Async, run_in_memory
@@ -116,6 +118,63 @@ def test_fallback_after_own_timeout_does_not_start(wrap):
             await wrap(bill())
 
     assert (play(Async(), handler).state, received) == ("succeeded", ["charge"])
+
+
+@pytest.mark.parametrize("how", ["shield", "thread", "cancel", "gather"])
+def test_fallback_does_not_start_beside_an_open_effect(how):
+    received = []
+    started, answered = threading.Event(), threading.Event()
+
+    def call_bank(order):
+        received.append("charge")
+        started.set()
+        assert answered.wait(60)
+
+    charge_in_thread = tenure.effect(call_bank, name="charge", key="order")
+    charge = Async().effect(lambda order: asyncio.to_thread(call_bank, order), name="pay", in_doubt=lambda _: "found")
+    bill = Async().effect(lambda: received.append("bill"), name="bill")
+
+    async def handler(run):
+        task = asyncio.ensure_future(asyncio.to_thread(charge_in_thread, 7) if how == "thread" else charge(7))
+        if run.attempt > 1:
+            return await task
+        await asyncio.to_thread(started.wait, 60)
+        try:
+            if how == "cancel":
+                task.cancel()
+                return await bill()
+            waiting = asyncio.wait_for(asyncio.shield(task) if how == "shield" else task, 0)
+            if how == "gather":
+                await asyncio.gather(waiting, return_exceptions=True)
+                return await asyncio.gather(bill())
+            try:
+                return await waiting
+            except TimeoutError:
+                return await bill()
+        finally:
+            answered.set()
+
+    assert (play(Async(), handler).state, received) == ("succeeded", ["charge"])
+
+
+def test_cancelled_repeat_leaves_the_outcome_unknown():
+    bank = Bank(Async(), "repeat")
+
+    def cancel_once_open(task, activity):
+        if any(each.has_entry for each in activity.calls):
+            task.cancel()
+        else:
+            asyncio.get_running_loop().call_soon(cancel_once_open, task, activity)
+
+    async def handler(run):
+        if run.attempt != 2:
+            return await bank.charge(7)
+        task = asyncio.create_task(bank.charge(7))
+        asyncio.get_running_loop().call_soon(cancel_once_open, task, state_of(run).activity)
+        await asyncio.gather(task, return_exceptions=True)
+        return await bank.bill("ann")
+
+    assert (play(Async(), handler).state, bank.received) == ("succeeded", ["charge 7"])
 
 
 @pytest.mark.parametrize("slow", [(1,), (2,), (3,), (1, 2, 3)], ids=str)

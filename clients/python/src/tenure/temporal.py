@@ -21,9 +21,10 @@ from urllib.parse import quote
 
 from tenure._api.agent import Agent, LeaseOptions
 from tenure._api.client import Client
-from tenure._api.fencing import check_same_work, effect_key
+from tenure._api.fencing import effect_key
 from tenure._api.run import Permanent, Run
 from tenure._base import errors
+from tenure._durable.default_keys import check_same_work
 from tenure._session.connection import causes
 from tenure._session.leases.lease import Lease
 

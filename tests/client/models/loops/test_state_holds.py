@@ -50,6 +50,20 @@ async def play(handler):
     return ended.error if ended.state == "held" else ""
 
 
+@pytest.mark.parametrize(("varies", "is_held"), [((), True), ("customer", False)])
+async def test_told_error_answers_only_its_customer(varies, is_held):
+    async def work(run):
+        customer = f"customer {run.attempt}"
+
+        @tenure.step(varies=varies)
+        async def orders(context):
+            raise LookupError(f"{customer} has no orders")
+
+        await run_agent({}, orders)
+
+    assert ('varies="customer"' in await play(twice(work))) is is_held
+
+
 def field_of(code):
     return "".join(itertools.takewhile(lambda each: each.isalpha() or each == "_", code.partition("s.")[2]))
 

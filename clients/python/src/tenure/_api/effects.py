@@ -125,7 +125,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None, v
                 numbers.release(group, number)
             raise
 
-    return _wrap(function, declared.name, perform)
+    return _wrap(function, declared, perform)
 
 
 @overload
@@ -264,7 +264,7 @@ def effect(
                 if digest_after != identity.digest:
                     run.mutated.add((call.name, digest_after))
 
-    return _wrap(function, declared.name, perform)
+    return _wrap(function, declared, perform)
 
 
 def _check_effect_options(key: Key, approval: Needed, scope: str) -> None:
@@ -286,7 +286,7 @@ def _decorate_indirectly(method: Any, decorate: Callable[[Any], Any]) -> Any:
     return method_type(decorate(method.__func__))
 
 
-def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable[..., Any]:
+def _wrap(function: Callable[..., Any], declared: Definition, perform: Perform) -> Callable[..., Any]:
     """Return the decorated function, which passes each call to ``perform``. It is async if ``function`` is."""
 
     @functools.wraps(function)
@@ -300,18 +300,18 @@ def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable
     def call_async(*args: Any, **kwargs: Any) -> Any:
         coroutine = start(args, kwargs, find_site())
         run = find_run()
-        coroutine.__qualname__ = name  # type: ignore[attr-defined]
+        coroutine.__qualname__ = declared.name  # type: ignore[attr-defined]
         if run is None:
             return coroutine
         # Fix the calling task's location now. If a new task awaits the call, as in `asyncio.gather`, it inherits this
         # location, which tells the journal where the call was made.
         find_location()
-        return run.unawaited.track(coroutine, f"{name}(...)")
+        return run.unawaited.track(coroutine, f"{declared.name}(...)")
 
     # This mark tells the framework adapters that a tool is already a step or an effect, and needs no further wrapper.
     # `functools.wraps` passes the mark on to outer decorators.
-    call_sync.__tenure__ = True  # type: ignore[attr-defined]
-    call_async.__tenure__ = True  # type: ignore[attr-defined]
+    for each in (call_sync, call_async):
+        vars(each).update(__tenure__=True, __varies__=declared.varies)
     # An async function may hide behind a decorator, or be the ``__call__`` of an object.
     forms = (function, inspect.unwrap(function), getattr(function, "__call__", None))  # noqa: B004
     is_async = any(map(inspect.iscoroutinefunction, forms))
@@ -332,9 +332,9 @@ def _identify(run: RunState, definition: Definition, args: tuple[Any, ...], kwar
 
 def _read_inputs(run: RunState, definition: Definition, identity: Identity) -> Inputs | None:
     # Each customer may have an agent with its own tools, which is older than the run.
-    is_in_tool = getattr(current_call.get(), "is_tool", False)
-    captured = list_captured(definition.function) if definition.is_of_run or is_in_tool else {}
-    if not (captured or definition.has_key or definition.varies) and identity.instance is None:
+    may_capture = definition.is_of_run or getattr(current_call.get(), "is_tool", False)
+    captured = list_captured(definition.function) if may_capture else {}
+    if not (captured or identity.arguments.values or definition.varies) and identity.instance is None:
         return None
     reducer = run.make_reducer()
     return Inputs(reducer, definition.function, identity.instance, captured, identity.arguments, definition.varies)

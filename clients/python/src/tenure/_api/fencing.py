@@ -4,33 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Coroutine
 from typing import Any, TypeVar, cast
-from weakref import WeakKeyDictionary
 
 from tenure._api.run import Run
 from tenure._api.sync import SyncLease, unwrap_lease
 from tenure._base import errors
-from tenure._durable.attachment import attach
-from tenure._durable.inputs import Arguments, Inputs
-from tenure._inspection.identity.captured import find_instance, list_captured
-from tenure._jobs import views
 from tenure._session.connection import causes
 from tenure._session.leases.lease import Lease, state_of
 
-__all__ = [
-    "Right",
-    "check_same_work",
-    "effect_key",
-    "fence_name",
-    "raise_if_over",
-    "run_without_loop",
-    "stale_token_error",
-]
+__all__ = ["Right", "effect_key", "fence_name", "raise_if_over", "run_without_loop", "stale_token_error"]
 
 T = TypeVar("T")
 Right = Run | Lease | SyncLease
-
-# For each attempt and store, the digests of the first call that has used the default key.
-_first_calls: WeakKeyDictionary[object, dict[object, str]] = WeakKeyDictionary()
 
 
 def raise_if_over(right: Right) -> None:
@@ -65,17 +49,6 @@ def effect_key(right: Right, key: str) -> str:
     if not key:
         raise errors.InvalidArgument("once() under a lease needs a key for the effect", facts={"field": "key"})
     return key
-
-
-def check_same_work(right: Right, key: str, store: object, work: object, write: object = None) -> None:
-    """After a call without a ``key`` has returned, raise if it shares its record in ``store`` with other work."""
-    if key or not isinstance(right, Run):
-        return
-    run = attach(views.state_of(right))
-    inputs = Inputs(run.make_reducer(), write, find_instance(write), list_captured(write), Arguments({"work": work}))
-    if inputs.list_other(_first_calls.setdefault(run, {}).setdefault((store, right.idempotency_key), inputs.digests)):
-        message = "two different calls of this run have no key=, so only one has taken effect. Give the second a key="
-        raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))
 
 
 def stale_token_error(name: str, token: int, newest: int) -> errors.StaleToken:

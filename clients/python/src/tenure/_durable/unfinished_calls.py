@@ -43,11 +43,14 @@ class UnfinishedCalls:
         self._names: set[str] = set()
         self._lines: set[tuple[str, object]] = set()  # those of the effects so far, and of the unfinished calls
 
-    def note_call(self, call: Call) -> None:
-        if self._calls:
-            self._calls.pop(call.key, None)
-            if not call.is_effect and (call.name, call.site) in self._lines:
-                self._continue_batch(find_location())
+    def note_call(self, call: Call) -> bool:
+        """Forget a call that is made again. Return whether its outcome was unknown."""
+        if not self._calls:
+            return False
+        if not call.is_effect and (call.name, call.site) in self._lines:
+            self._continue_batch(find_location())
+        before = self._calls.pop(call.key, None)
+        return before is not None and before.call.is_unknown
 
     def note_error(self, call: Call, error: BaseException) -> Exception | None:
         """If a call is unfinished, return the error with which the attempt ends unless it is made again."""

@@ -10,7 +10,6 @@ import contextvars
 import dis
 import functools
 import inspect
-import itertools
 import sys
 from collections import Counter, defaultdict, deque
 from types import CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
@@ -24,6 +23,7 @@ __all__ = ["LongLived"]
 
 OBJECTS_MAX = 20_000
 PARTS_MAX = 2_000  # of one object
+_FILLING = ("add", "append", "extend", "update")
 # Their objects lead to the whole process.
 _HUBS = {"tenure", "asyncio", "_asyncio", "logging", "threading", "typing", "pydantic_core", "_pytest", "sqlalchemy"}
 # These modules' objects describe a schema, and lead to all other tables.
@@ -116,9 +116,14 @@ class LongLived:
 
 @functools.lru_cache(maxsize=1_024)
 def _list_assigned(code: CodeType) -> set[str]:
-    """Return the attributes that code assigns. A SWAP comes before the store of ``+=``, which only counts."""
-    pairs = itertools.pairwise(dis.get_instructions(code))
-    return {each.argval for before, each in pairs if each.opname == "STORE_ATTR" and before.opname != "SWAP"}
+    """Return the attributes that code assigns or fills. A SWAP comes before the store of ``+=``, which only counts."""
+    steps = list(dis.get_instructions(code))
+    found = set()
+    for before, each, after, last in zip(steps, steps[1:], steps[2:], [*steps[3:], steps[-1]], strict=False):
+        is_filled = each.opname == "LOAD_ATTR" and (last.opname == "STORE_SUBSCR" or after.argval in _FILLING)
+        if is_filled or (each.opname == "STORE_ATTR" and before.opname != "SWAP"):
+            found.add(each.argval)
+    return found
 
 
 def _find_function(value: Any) -> object:

@@ -11,20 +11,13 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from tenure._api.fencing import (
-    Right,
-    check_same_work,
-    effect_key,
-    fence_name,
-    raise_if_over,
-    run_without_loop,
-    stale_token_error,
-)
+from tenure._api.fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
 from tenure._api.run import Run
 from tenure._base import errors
 from tenure._base.clock import now
 from tenure._base.runtime.drivers import await_if_needed
 from tenure._base.serialization import serializer_for
+from tenure._durable.default_keys import check_same_work
 from tenure._session.records.older_formats import warn_of_old_schema
 from tenure.postgres.drivers import Database, sqlstate_of
 

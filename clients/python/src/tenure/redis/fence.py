@@ -8,17 +8,10 @@ from typing import Any
 
 from redis.exceptions import ClusterCrossSlotError, ResponseError
 
-from tenure._api.fencing import (
-    Right,
-    check_same_work,
-    effect_key,
-    fence_name,
-    raise_if_over,
-    run_without_loop,
-    stale_token_error,
-)
+from tenure._api.fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
 from tenure._base import errors
 from tenure._base.durations import Seconds, seconds
+from tenure._durable.default_keys import check_same_work
 from tenure.redis.clients import is_cluster, require_client, script, text
 from tenure.redis.command_keys import find_keys
 from tenure.redis.integers import CALL_EXACTLY, correct

@@ -26,7 +26,7 @@ HIDDEN = (
 )
 ARGUMENT = (
     "Leave arguments and self unchanged: return the new data, and assign it outside the call. Keep a cache in a "
-    "global variable"
+    "global variable. If no work needs a field, or only other tasks change it, name it in varies="
 )
 SHARED = "Create that object inside the handler, because a replay never writes into one that other runs may use"
 ROW = "Commit a change to a database row inside the call that makes it"

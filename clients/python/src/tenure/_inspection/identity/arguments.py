@@ -33,6 +33,7 @@ __all__ = [
     "digest",
     "exactly",
     "fields_of",
+    "is_plain",
     "name_mapped_row",
     "serialize",
     "stored_fields",
@@ -251,14 +252,14 @@ def digest(value: object, *, may_load: bool = True) -> str:
 
     Without ``may_load``, a row counts by its primary key, and a lazy object cannot be compared.
     """
-    if may_load or _is_plain(value):
+    if may_load or is_plain(value):
         return hash_text(serialize(value)).hex()
     return fingerprint(_comparable(value, may_load=False)).hex()
 
 
 def serialize(value: object) -> str:
     """Return the text that `digest` hashes."""
-    return dump_canonical(value if _is_plain(value) else canonicalize(value))
+    return dump_canonical(value if is_plain(value) else canonicalize(value))
 
 
 def canonicalize(value: object) -> object:
@@ -266,14 +267,14 @@ def canonicalize(value: object) -> object:
     return canonical_data(_comparable(value))
 
 
-def _is_plain(value: Any) -> bool:
+def is_plain(value: Any) -> bool:
     """Return whether a value is its own canonical form, as most conversations are. Checking is cheaper than copying."""
     kind = type(value)
     if kind is dict:
         has_text_keys = _ONLY_TEXT.issuperset(map(type, value))
-        return has_text_keys and all(map(_is_plain, value.values()))
+        return has_text_keys and all(map(is_plain, value.values()))
     if kind is list or kind is tuple:
-        return all(map(_is_plain, value))
+        return all(map(is_plain, value))
     return kind in OWN_FORM
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import functools
 import inspect
+from collections.abc import Mapping
 from contextlib import suppress
-from types import CellType, CodeType, FunctionType, ModuleType
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from tenure._inspection.changes.objects import is_library
 
-__all__ = ["Variable", "find_instance", "list_captured"]
+__all__ = ["Variable", "find_instance", "list_captured", "read_variables"]
 
 
 class Variable(NamedTuple):
@@ -20,6 +21,8 @@ class Variable(NamedTuple):
 
 def find_instance(function: object, passed: object = None) -> object:
     """Return a call's ``self``: the one that was passed or is bound, or else the callable object itself."""
+    if passed is None and type(function) is FunctionType:
+        return None
     if passed is None and not isinstance(function, functools.partial):
         is_routine = inspect.isroutine(function) or hasattr(function, "__wrapped__")
         passed = getattr(function, "__self__", None) if is_routine else function
@@ -54,6 +57,15 @@ def list_captured(function: Any) -> dict[str, Variable]:
             if not is_wrapper and found.setdefault(name, Variable(cell, code)).cell is not cell:
                 found[f"{name}_in_{getattr(each, '__name__', 'partial')}"] = Variable(cell, code)
     return found
+
+
+def read_variables(variables: Mapping[str, Variable]) -> dict[str, object]:
+    values = {}
+    for name, variable in variables.items():
+        with suppress(ValueError):  # It is not assigned yet.
+            value = variable.cell.cell_contents
+            values[name] = value.__self__ if type(value) is MethodType else value
+    return values
 
 
 def _is_wrapper(function: FunctionType) -> bool:

@@ -37,7 +37,7 @@ _ONLY_TEXT = frozenset({str})
 class Hash(NamedTuple):
     """An unfinished hash of a value's text. It is never changed."""
 
-    state: hashlib.blake2b
+    state: hashlib.blake2b | hashlib._Hash
     characters: int
 
     def with_text(self, text: str) -> Hash:

@@ -4,7 +4,7 @@ Rules
   * A plain argument is *exact*. Inside an object or a captured variable, credentials are left out, and a large
     collection counts by its size and a sample.
   * A database row counts by its primary key, because its other columns may have expired.
-  * A library's object that is no plain data, such as a client, does not count. Nor does a loop's state, which a replay
+  * A library's object that holds no data, such as a client, does not count. Nor does a loop's state, which a replay
     restores. Nothing is loaded.
 """
 
@@ -17,13 +17,18 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from enum import Enum
+from functools import partial
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 from tenure._base.credentials import is_credential, mask_text, name_of_pair
-from tenure._inspection.changes.objects import is_secret
+from tenure._inspection.changes.checksums import MEMORY_FILES
+from tenure._inspection.changes.objects import is_client, is_secret, read_attributes
+from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.databases.lazy_values import name_row
 from tenure._inspection.identity.arguments import digest, exactly, fields_of
+from tenure._inspection.identity.captured import list_captured, read_variables
+from tenure._inspection.identity.hashing import Conversations
 from tenure._inspection.identity.instances import public_attributes
 from tenure._inspection.identity.tool_contexts import data_of, is_context
 from tenure._inspection.long_lived import LongLived
@@ -44,7 +49,10 @@ _UNREADABLE = (TypeError, ValueError, RecursionError)
 class Reducer:
     """``age_s`` is the attempt's age. ``is_restored`` recognizes the objects of a loop's state."""
 
-    def __init__(self, age_s: float, long_lived: LongLived, is_restored: Callable[[object], bool]) -> None:
+    def __init__(
+        self, age_s: float, long_lived: LongLived, is_restored: Callable[[object], bool], earlier: Conversations
+    ) -> None:
+        self.conversations = earlier
         self._since = time.time() - age_s - CLOCK_MARGIN_S
         self.long_lived = long_lived
         self._is_restored = is_restored
@@ -62,9 +70,11 @@ class Reducer:
         self.is_plain = True
         return self._reduce(value, DEPTH_MAX, is_exact)
 
-    def list_fields(self, value: object, *, is_exact: bool, is_self: bool = False) -> dict[str, Any] | None:
+    def list_fields(self, value: Any, *, is_exact: bool, is_self: bool = False) -> dict[str, Any] | None:
         """Return the fields of an object that count, or None for any other value."""
         cls = type(value)
+        if cls is partial or (cls is FunctionType and (value.__closure__ or "<" in value.__qualname__)):
+            return read_variables(list_captured(value))
         if cls.__module__ == "builtins" or is_proxy(value) or name_row(value) or self._is_restored(value):
             return None
         if is_context(value):
@@ -113,7 +123,8 @@ class Reducer:
                 {"$digest": digest(value)} if isinstance(value, (bytes, bytearray, *_COLLECTIONS)) else exactly(value)
             )
         self.is_plain = False
-        return IGNORED
+        content = _read_content(value) if depth else IGNORED
+        return content if content is IGNORED else self._reduce(content, depth - 1, is_exact=False)
 
     def _reduce_collection(self, value: Any, depth: int, is_exact: bool) -> object:
         is_mapping = isinstance(value, Mapping)
@@ -156,6 +167,17 @@ class Reducer:
         if type(value) is float and 0 <= time.monotonic() - value <= now - self._since and round(value, 4) != value:
             return True
         return bool(self._since <= value <= now or self._since * 1000 <= value <= now * 1000)
+
+
+def _read_content(value: Any) -> object:
+    """Return the data of a library's buffer, container or value, such as an array, an email or a URL, or IGNORED."""
+    cls: type = type(value)
+    if issubclass(cls, MEMORY_FILES):
+        return IGNORED if value.closed else value.getvalue()
+    if derives(cls, "numpy", "ndarray"):
+        return value.tolist() if value.dtype.hasobject else value.tobytes()
+    is_data = any(name in vars(each) for each in cls.__mro__[:-1] for name in ("__eq__", "__getitem__"))
+    return read_attributes(value) if is_data and not callable(value) and not is_client(value) else IGNORED
 
 
 def _can_digest(value: object) -> bool:

@@ -10,9 +10,9 @@ from typing import Any
 
 from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.databases.lazy_values import may_load
-from tenure._inspection.identity.arguments import fields_of
+from tenure._inspection.identity.arguments import fields_of, is_plain
 
-__all__ = ["DESCEND", "has_part", "replace_parts"]
+__all__ = ["DESCEND", "has_part", "is_plain_list", "replace_parts"]
 
 DESCEND = object()
 DEPTH_MAX = 30
@@ -51,6 +51,10 @@ def _are_flat_dicts(values: list[Any]) -> bool:
     """Return whether all values are dicts of scalars, as most messages are. No Python code runs for each of them."""
     fields = chain.from_iterable(map(dict.values, values))
     return {dict}.issuperset(map(type, values)) and _SCALARS.issuperset(map(type, fields))
+
+
+def is_plain_list(values: list[Any]) -> bool:
+    return _are_flat_dicts(values) or is_plain(values)
 
 
 def replace_parts(root: Any, convert: Callable[[Any], Any], *, skips_scalars: bool = False) -> Any:
