@@ -29,6 +29,8 @@ class Person {
   greet(): void {}
 }
 
+class Company extends Person {}
+
 class ShopClient {
   requests = Math.random();
   constructor(readonly shop: string) {}
@@ -47,6 +49,18 @@ const HOLDERS: Record<string, (name: string) => unknown> = {
   bytes: (name) => Buffer.from(name),
   url: (name) => new URL(`https://shop.example/${name}`),
   client: (name) => new ShopClient(name),
+  query: (name) => new URLSearchParams({ name }),
+  headers: (name) => new Headers({ name, authorization: randomUUID() }),
+  request: (name) => new Request(`https://shop.example/${name}`),
+  pattern: (name) => new RegExp(name),
+  buffer: (name) => new TextEncoder().encode(name).buffer,
+  blob: (name) => new Blob([name]),
+  "file in a form"(name) {
+    const form = new FormData();
+    form.set("statement", new Blob([name]));
+    return form;
+  },
+  class: (name) => new (name === "ann" ? Person : Company)(7),
 };
 
 type Wrap = (name: string, fn: (...args: never[]) => unknown, options: object) => (...args: never[]) => unknown;
@@ -128,6 +142,13 @@ test("a renamed parameter neither holds nor hides an amount", async () => {
   const minified = effect("refund", (_a: number, _fee: number, _amount: number) => {}, { key });
   await runAgain((run) => (run.attempt === 1 ? first : minified)(7, 20, 1));
   await runAgain((run) => (run.attempt === 1 ? first(7, 20, 1) : minified(7, 1, 20)), "held");
+});
+
+test("a class may be minified, or replayed as plain data", async () => {
+  const greet = effect("greet", (_: { id: number; to: object }) => {}, { key: "id" });
+  for (const later of [new (class Pe extends Person {})(7), new (class _Person extends Person {})(7), { name: 7 }]) {
+    await runAgain((run) => greet({ id: 7, to: run.attempt === 1 ? new Person(7) : later }));
+  }
 });
 
 test("varies takes a position or a path, and may name an optional field", async () => {

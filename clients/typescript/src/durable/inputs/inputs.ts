@@ -6,8 +6,8 @@
  *
  * The stored form is that of the Python client: 14 hex digits for each input, 6 for its id and 8 for its value. An
  * input with the present time has a second item, with "~" after its id and without that time. An object whose fields
- * have items has one for their number, with "#". An argument's id is its position, which no minifier changes. For the
- * Python client, it has a second item with its name.
+ * have items has one for their number, with "#", and an instance one for its class, with "@". An argument's id is its
+ * position, which no minifier changes. For the Python client, it has a second item with its name.
  *
  * Rules
  *   * Of an instance, only the fields that both calls have are compared, so that a deploy can add one.
@@ -17,12 +17,12 @@
  */
 
 import { digestArguments } from "../../base/codec/instances.js";
-import { escapeAscii, isPlainObject } from "../../base/codec/json.js";
+import { escapeAscii, isPlainObject, typeName } from "../../base/codec/json.js";
 import { callId, shortHash } from "../../base/codec/keys.js";
 import type { Site } from "../../base/stacks.js";
 import { sizeOf } from "../changes/containers.js";
 import type { Method } from "./services.js";
-import { type Field, hasFields, listFields, type Reading, Reduced } from "./values.js";
+import { type Field, hasFields, listFields, type Reading, Reduced, readBlob } from "./values.js";
 
 const ID_DIGITS = 6;
 const VALUE_DIGITS = 8;
@@ -30,6 +30,8 @@ const ITEM = /.{14}/g;
 /** An object whose fields do not fit is one input. */
 const INPUTS_MAX = 64;
 const DEPTH_MAX = 3;
+/** A minifier may have chosen a shorter name, and a bundler may have added "_" or "$". */
+const CLASS_NAME = /[A-Z][A-Za-z\d]{2,}/;
 const THIS = "this";
 /** Stands for a value that the call has changed, and that the handler may save and load again. */
 const CHANGED = "-".repeat(VALUE_DIGITS);
@@ -57,14 +59,17 @@ interface Input {
   field?: string | undefined;
   /** Those of its value, with and without the present time. */
   digests: string[];
+  /** That of an instance's class. */
+  classDigest?: string;
   isPlain?: boolean;
   fields?: Input[];
 }
 
 export class Inputs {
-  readonly digests: string;
+  digests = "";
   readonly #roots: Input[];
-  readonly #all: Input[];
+  #all: Input[] = [];
+  readonly #blobs = new Set<Blob>();
   /** Leaves out a reference back to `this`. */
   readonly #inner: Reading;
   readonly #varies: readonly string[];
@@ -75,7 +80,8 @@ export class Inputs {
   ) {
     const { args = [], parameters = [], self, varies = [] } = given;
     this.#varies = varies;
-    this.#inner = self ? { ...reading, ignored: [...reading.ignored, self] } : reading;
+    const ignored = self ? [...reading.ignored, self] : reading.ignored;
+    this.#inner = { ...reading, ignored, unreadBlobs: this.#blobs };
     this.#roots = args.map((value, at) => {
       const names = nameArgument(parameters, at);
       return { names, ids: names.toReversed(), value, isExact: true, isNeeded: value !== undefined, digests: [] };
@@ -84,8 +90,17 @@ export class Inputs {
       const owner = { names: [THIS], ids: ["self"], value: self, isExact: false, isNeeded: false, digests: [] };
       this.#roots.push(...listFields(self, { isThis: true }).map((each) => this.#describe(owner, each, each[0])));
     }
-    this.#all = this.#readAll();
-    this.digests = this.#all.flatMap(listItems).join("");
+    this.#readAll();
+  }
+
+  get hasBlobs(): boolean {
+    return this.#blobs.size > 0;
+  }
+
+  /** Completes `digests`. The call itself will report a file that cannot be read. */
+  async readBlobs(): Promise<void> {
+    await Promise.allSettled([...this.#blobs].map(readBlob));
+    this.#readAll();
   }
 
   get hasThis(): boolean {
@@ -103,8 +118,8 @@ export class Inputs {
     return this.digests + [...new Set(marks)].join("");
   }
 
-  /** Digests the inputs, breadth first, and returns them all. */
-  #readAll(): Input[] {
+  /** Digests the inputs, breadth first. */
+  #readAll(): void {
     const inputs = [...this.#roots];
     // This loop also visits the fields that it appends.
     for (const input of inputs) {
@@ -113,7 +128,8 @@ export class Inputs {
       } catch {} // Looking must never fail a run.
       inputs.push(...(input.fields ?? []));
     }
-    return inputs;
+    this.#all = inputs;
+    this.digests = inputs.flatMap(listItems).join("");
   }
 
   #read(input: Input, fieldsMax: number): void {
@@ -122,10 +138,13 @@ export class Inputs {
     const { data, hasClock, hasObject } = new Reduced(value, this.#inner, input);
     if (data === undefined) return;
     input.isPlain = !hasClock && !hasObject;
-    input.digests.push(digestData(data));
+    input.digests = [digestData(data)];
     if (hasClock) input.digests.push(digestData(this.#reduceWithoutClocks(input).data));
-    if (!hasFields(value, this.#inner) || String(ids[0]).split(".").length > DEPTH_MAX) return;
-    if (sizeOf(value) > fieldsMax) return;
+    if (!hasFields(value, this.#inner)) return;
+    // A replay gives an instance without methods back as a plain object, which thus matches any class.
+    const className = !isPlainObject(value) && CLASS_NAME.exec(typeName(value))?.[0];
+    if (className) input.classDigest = digestData(className);
+    if (String(ids[0]).split(".").length > DEPTH_MAX || sizeOf(value) > fieldsMax) return;
     const fields = listFields(value, { isExact: input.isExact && isPlainObject(value) });
     input.fields = fields.map((each) => this.#describe(input, each));
   }
@@ -149,13 +168,18 @@ export class Inputs {
     const old = new Recorded(recorded);
     const counts = ({ field }: Input) => field === undefined || this.#dependsOn(field);
     const other = this.#roots.flatMap((each) => (counts(each) ? this.#compare(each, old) : []));
+    for (const input of this.#all) {
+      const { classDigest, names, ids } = input;
+      const isOther = classDigest && old.has(`${ids[0]}@`) && !old.has(`${ids[0]}@`, classDigest);
+      if (isOther && counts(input) && !names.some((each) => this.#isVarying(each))) other.push(showName(names));
+    }
     const { args, parameters = [] } = this.given;
     // These arguments are now left out.
     for (let at = args?.length ?? 0; args && old.has(String(at)); at++) {
       const names = nameArgument(parameters, at);
       if (!names.some((each) => this.#isVarying(each))) other.push(showName(names));
     }
-    return other;
+    return [...new Set(other)];
   }
 
   /** Returns whether `varies` excuses all the arguments in which another call of this attempt differs. */
@@ -241,10 +265,11 @@ const isWithin = (name: string, outer: string): boolean => `${name}.`.startsWith
 const showName = ([name = ""]: string[]): string => name;
 const nameArgument = (parameters: readonly string[], at: number) => [parameters[at] ?? "", `${at}`].filter(Boolean);
 
-function listItems({ ids, digests: [whole, timeless], fields }: Input): string[] {
+function listItems({ ids, digests: [whole, timeless], fields, classDigest }: Input): string[] {
   if (!whole) return [];
   const items = ids.map((each) => writeItem(each, whole));
   if (timeless) items.push(...ids.map((each) => writeItem(`${each}~`, timeless)));
+  if (classDigest) items.push(writeItem(`${ids[0]}@`, classDigest));
   if (fields) items.push(writeItem(`${ids[0]}#`, digestData(fields.filter((each) => each.digests.length).length)));
   return items;
 }

@@ -8,7 +8,7 @@
  */
 
 import { createHash } from "node:crypto";
-import { isDate, isMap, isPromise, isProxy, isSet } from "node:util/types";
+import { isAnyArrayBuffer, isDate, isMap, isPromise, isProxy, isRegExp, isSet } from "node:util/types";
 import { isPlainObject } from "../../base/codec/json.js";
 import { isCredentialName, maskPairs, maskText } from "../../base/codec/secrets.js";
 import { isRun, toolContexts } from "../../jobs/marks.js";
@@ -20,6 +20,10 @@ const ITEMS_MAX = 200;
 const SAMPLED_MAX = 20;
 const CLOCK_MARGIN_MS = 1_000;
 const ISO_TIME = /^\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d[\d.:+Z-]{0,16}$/;
+const BLOB_BYTES_MAX = 16_000_000;
+
+/** The content of a blob cannot be read at once. */
+const blobDigests = new WeakMap<Blob, string>();
 
 /** One value as data. `data` is undefined if the value does not count. */
 export class Reduced {
@@ -50,6 +54,8 @@ export class Reduced {
     if (typeof value === "function" || typeof value === "symbol") return undefined;
     if (typeof value !== "object" || value === null) return value;
     if (isDate(value)) return value.toJSON();
+    if (isRegExp(value)) return String(value);
+    if (isAnyArrayBuffer(value)) return { $bytes: digestBytes(new Uint8Array(value)) };
     if (ArrayBuffer.isView(value)) return { $bytes: digestBytes(value) };
     this.hasObject ||= !isData(value);
     if (isIgnored(value, this.reading) || this.#enclosing.has(value) || (depth <= 0 && !isExact)) return undefined;
@@ -60,6 +66,9 @@ export class Reduced {
   }
 
   #reduceObject(value: object, depth: number, isExact: boolean): unknown {
+    const content = this.#readStandard(value);
+    this.hasOwnObject ||= content !== undefined;
+    if (content) return this.#reduce(content, depth, false);
     // A URL, a decimal and a database's ID keep their data in private fields.
     const hasJson = !isData(value) && typeof Reflect.get(value, "toJSON") === "function";
     this.hasOwnObject ||= hasJson || !(isData(value) || isClient(value));
@@ -81,6 +90,20 @@ export class Reduced {
     }
     return size > most ? { $size: size, $sample: data } : data;
   }
+
+  /** Returns the data of a standard object that has no fields. Its tag also matches the copy in a library. */
+  #readStandard(value: object): unknown[] | undefined {
+    const tag = String(Reflect.get(value, Symbol.toStringTag));
+    if (/^(URLSearchParams|FormData|Headers)$/.test(tag) && Symbol.iterator in value) return [...(value as FormData)];
+    if (tag === "Request") return [(value as Request).method, (value as Request).url];
+    if (!(value instanceof Blob)) return undefined;
+    if (!blobDigests.has(value)) this.reading.unreadBlobs?.add(value);
+    return [Reflect.get(value, "name"), value.size, blobDigests.get(value)];
+  }
+}
+
+export async function readBlob(blob: Blob): Promise<void> {
+  blobDigests.set(blob, digestBytes(new Uint8Array(await blob.slice(0, BLOB_BYTES_MAX).arrayBuffer())));
 }
 
 /** What the inputs of one call share. */
@@ -89,6 +112,8 @@ export interface Reading {
   ageMs: number;
   /** These do not count, such as the state of the enclosing loops. */
   ignored: readonly object[];
+  /** Collects the blobs that need `readBlob`. */
+  unreadBlobs?: Set<Blob>;
 }
 
 export type Field = [name: string, value: unknown];
@@ -113,7 +138,8 @@ export function listFields(value: object, { isExact = false, isThis = false, mos
 /** Returns whether a value is an object whose fields are its data. */
 export function hasFields(value: unknown, reading: Reading): value is object {
   if (typeof value !== "object" || value === null || isIgnored(value, reading)) return false;
-  return isPlainObject(value) || !(isClient(value) || Symbol.iterator in value || "toJSON" in value);
+  const hasOtherData = [Symbol.iterator, Symbol.toStringTag, "toJSON"].some((each) => each in value);
+  return isPlainObject(value) || !(isClient(value) || hasOtherData);
 }
 
 function listItems(list: Iterable<unknown>, most: number): unknown[] {
