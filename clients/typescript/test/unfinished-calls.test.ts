@@ -1,7 +1,9 @@
 /** An unknown outcome, and a call that a budget has rejected, are neither a failure nor a success. */
 
 import assert from "node:assert/strict";
+import { EventEmitter, once } from "node:events";
 import { after, before, test } from "node:test";
+import { setImmediate as nextIteration } from "node:timers/promises";
 import { silent } from "../src/base/log.js";
 import { effect, type Handler, NotDone, OverBudget, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
@@ -98,6 +100,98 @@ for (const slow of [[1], [2], [3], [1, 2, 3]]) {
       assert.deepEqual(received.sort(), ["bill 1", "bill 2", "bill 3", "charge 1", "charge 2", "charge 3"]);
     });
   }
+}
+
+type Slow = { charge(): Promise<unknown>; bill(): Promise<unknown>; timeout: Promise<never> };
+const draft = step("draft", ignore);
+const within = (work: Promise<unknown>, timeout: Promise<never>) =>
+  new Promise((resolve, reject) => {
+    work.then((value) => resolve(value), reject);
+    timeout.catch(reject);
+  });
+
+const RACES: Record<string, (slow: Slow) => Promise<unknown>> = {
+  async "a catch block"({ charge, bill, timeout }) {
+    try {
+      await Promise.race([charge(), timeout]);
+    } catch {
+      await bill();
+    }
+  },
+  "a promise's catch": ({ charge, bill, timeout }) =>
+    Promise.race([charge(), timeout])
+      .finally(ignore)
+      .catch(() => bill()),
+  async "an older promise"({ charge, bill, timeout }) {
+    const charging = charge();
+    try {
+      await Promise.race([charging, timeout]);
+    } catch (error) {
+      await bill().catch(() => assert.ok(error));
+    }
+  },
+  async "a helper, with steps"({ charge, bill, timeout }) {
+    try {
+      await within(draft().then(charge), timeout);
+    } catch {
+      await draft();
+      await bill();
+    }
+  },
+};
+
+/** Runs a handler whose `timeout` comes while the charge is open. Only an attempt that sends the charge has one. */
+async function playSlowCharge(work: (slow: Slow) => Promise<unknown>, inside = "handler") {
+  const received: string[] = [];
+  const events = new EventEmitter();
+  async function send(order: number): Promise<void> {
+    received.push(`charge ${order}`);
+    await nextIteration();
+    events.emit("timeout");
+    await once(events, "caught");
+  }
+  const charge = effect("charge", send, { key: (order) => order });
+  const bill = effect("bill", (order: number) => void received.push(`bill ${order}`), { key: (order) => order });
+  async function pay(): Promise<void> {
+    const timeout = once(events, "timeout").then(() => Promise.reject(new Error("timeout")));
+    await work({ charge: () => charge(7), bill: () => bill(7).finally(() => events.emit("caught")), timeout }).finally(
+      () => events.emit("caught"),
+    );
+  }
+  const call = inside === "step" ? step("pay", pay) : pay;
+  const { state, error } = await play(() => call());
+  assert.equal(state, "succeeded", error);
+  return received;
+}
+
+for (const [how, race] of Object.entries(RACES)) {
+  for (const inside of ["handler", "step"]) {
+    test(`the ${inside}'s own timeout gives no bill from ${how}`, async () => {
+      assert.deepEqual(await playSlowCharge(race, inside), ["charge 7"]);
+    });
+  }
+}
+
+const NEIGHBOURS: typeof RACES = {
+  "another task": ({ charge, bill, timeout }) => Promise.all([charge(), timeout.catch(() => bill())]),
+  "the same task": ({ charge, bill, timeout }) => Promise.all([charge(), timeout]).catch(() => bill()),
+  "another item": ({ charge, bill, timeout }) =>
+    Promise.all(
+      [timeout, undefined].map(async (loading) => {
+        try {
+          await loading;
+          await charge();
+        } catch {
+          await bill();
+        }
+      }),
+    ),
+};
+
+for (const [how, work] of Object.entries(NEIGHBOURS)) {
+  test(`an open effect does not stop the catch block of ${how}, whose own work has failed`, async () => {
+    assert.deepEqual(await playSlowCharge(work), ["charge 7", "bill 7"]);
+  });
 }
 
 test("an effect that swallows a timeout is held", async () => {

@@ -60,10 +60,15 @@ interface Rules<T> {
 export async function performEffect<T>(state: RunState, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
   const key = runKey(state.context.message, suffix);
   const journaled = new JournaledCall(state, call, key);
-  await journaled.enter();
-  return state.watch(call, CallKind.EFFECT, key, journaled, (runUserCode) =>
-    new Effect(state, call, rules, key, journaled, runUserCode).run(),
-  );
+  state.unfinished.open.set(journaled.location, { ...call.description, key });
+  try {
+    await journaled.enter();
+    return await state.watch(call, CallKind.EFFECT, key, journaled, (runUserCode) =>
+      new Effect(state, call, rules, key, journaled, runUserCode).run(),
+    );
+  } finally {
+    state.unfinished.open.delete(journaled.location);
+  }
 }
 
 /** One call of an effect. It gathers the facts for decisions.ts, and does the I/O. */

@@ -40,6 +40,11 @@ export function explainFallback(call: Named, unfinished: Named): string {
   return `${problem}, which has neither failed nor succeeded. Make an alert or a best-effort message a step`;
 }
 
+export function explainTimedOut(call: Pick<Named, "name" | "detail">, open: Named): string {
+  const problem = `${show(call)} may be a fallback for ${show(open)}, which still runs`;
+  return `${problem}. The next attempt gets its outcome. Await that effect, and put any timeout inside it`;
+}
+
 export function explainKept(call: Named): string {
   const remedy = "If the handler needs that call, throw its error, or your own error with it as the cause";
   return `${show(call)} is not tried again, because a fallback or a call with its key has followed its error. ${remedy}`;

@@ -15,6 +15,7 @@ import { digestSite } from "../jobs/reporting/sites.js";
 import { Recording } from "./call-changes.js";
 import type { Call, OpenCall, TakenNumbers } from "./calls.js";
 import { decideFailedCall, isOutdated, isStillInDoubt } from "./decisions.js";
+import { explainTimedOut } from "./explanations.js";
 import { mayHaveHappened, show } from "./facts.js";
 import { checkInputs, holdPath } from "./holds.js";
 import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome } from "./journal/entries.js";
@@ -80,16 +81,21 @@ export class JournaledCall implements OpenCall {
     const parent = this.#scope.journaled instanceof JournaledCall ? this.#scope.journaled : undefined;
     this.#ancestors = parent ? [parent, ...parent.#ancestors] : [];
     this.firstOccurrence = parent?.firstOccurrence ?? "";
-    this.location = new TaskLocation(this.#scope, parent?.location, digestSite(call.name, call.shown?.site));
+    const site = call.shown?.site;
+    this.location = new TaskLocation(this.#scope, parent?.location, digestSite(call.name, site), site);
   }
 
   /** Finds the call's entry, or adds one. A numbered step passes `numbering`. */
   async enter(numbering?: { taken: TakenNumbers; isBare: boolean }): Promise<void> {
     const journal = this.#journal;
+    // With an entry, the call would make its timeout win in the replay too.
+    const open = this.state.unfinished.findTimedOut(this.location);
+    if (open) throw this.#stopAttempt(explainTimedOut(this.call.description, open));
     await this.#replay.load().catch((error) => {
       this.state.reject(this.#key, error);
       throw error;
     });
+    if (this.call.inputs?.hasBlobs) await this.call.inputs.readBlobs();
     if (this.state.context.valid) journal.reachStop(this.#group);
 
     const exact =
@@ -415,16 +421,22 @@ export class JournaledCall implements OpenCall {
 
   /** Remembers which call has thrown `error`, for durable/endings.ts. An outdated error stops the attempt. */
   #noteThrown(error: unknown, outcome: Outcome): void {
-    const { entry, state } = this;
+    const { entry } = this;
     if (outcome === "error") this.#discardInnerErrors(error);
     this.keyed?.noteFailure(entry);
     const earlierCalls = this.#replay.thrown.get(error) ?? [];
     this.#replay.thrown.set(error, [...earlierCalls, entry]);
     if (!this.#replay.outdatedErrors.has(entry)) return;
     // This attempt only finds out which calls follow the error. The next one gets the call's real outcome.
-    const why = `the next attempt continues after ${show(this.call.description)}`;
-    state.stopEffects(why);
-    state.reject(Symbol(), new RecordUnknown(why, { reason: "RECORD_UNKNOWN" }));
+    this.#stopAttempt(`the next attempt continues after ${show(this.call.description)}`);
+  }
+
+  /** Lets the attempt neither start an effect nor succeed. Returns the error that it ends with. */
+  #stopAttempt(why: string): RecordUnknown {
+    const error = new RecordUnknown(why, { reason: "RECORD_UNKNOWN" });
+    this.state.stopEffects(why);
+    this.state.reject(Symbol(), error);
+    return error;
   }
 
   /** Discards the errors of nested calls that have ended this call's function, so that its next try repeats them. */

@@ -8,6 +8,7 @@
  *   * No new effect starts if it may be the fallback of such a call. It may be if it has the same value of `key`, or if
  *     it follows the error, and is in a `catch` block or comes from a line that has made no effect so far.
  *   * A batch gets past that, because its next item comes from the same lines.
+ *   * An effect that the handler's own timeout has left open is unfinished too. No call starts in that `catch` block.
  *   * The attempt cannot succeed or save a checkpoint, unless the handler has made the call again.
  */
 
@@ -15,7 +16,7 @@ import { callId } from "../base/codec/keys.js";
 import { describe } from "../base/descriptions.js";
 import type { Site } from "../base/stacks.js";
 import type { EffectCall, Named } from "./facts.js";
-import { listBlocks } from "./journal/handling.js";
+import { listBlocks, mayCatchTimeout } from "./journal/handling.js";
 import type { TaskLocation } from "./journal/locations.js";
 
 const SHOWN_MAX = 3;
@@ -29,6 +30,8 @@ export interface Unfinished extends Named {
 }
 
 export class UnfinishedCalls {
+  /** The effects that have been called, and have not ended. */
+  readonly open = new Map<TaskLocation, Named>();
   /** By key. `number` counts the errors from 1. */
   readonly #calls = new Map<string, Unfinished & { number: number }>();
   /** Those of the effects so far, and of the unfinished calls. */
@@ -76,6 +79,15 @@ export class UnfinishedCalls {
       if (!this.#lines.has(location.line) || isInFurtherCatch(site, each.site)) return each;
     }
     return undefined;
+  }
+
+  /** Returns an open effect that a call's task has started and then left for a `catch` block, as after a lost race. */
+  findTimedOut(location: TaskLocation): Named | undefined {
+    const last = location.lastStartedInTask;
+    if (!last || !location.isLate) return undefined;
+    const others = [...this.open].filter(([each]) => each !== location);
+    if (!others.length || !mayCatchTimeout(location.stack, last.stack)) return undefined;
+    return others.find(([each]) => [...each.walkBack()].includes(last))?.[1];
   }
 
   /** Their calls need another try, whatever the handler throws. */

@@ -12,7 +12,7 @@ interface Source {
   handlers: Set<string>;
   /** The fields that it assigns, other than those of `this`. */
   assigned: Set<string>;
-  /** A `catch` clause has the `id` of its `try`. */
+  /** A `catch` clause has the `id` of its `try`. A "guarded" block has the negated one of its `catch`. */
   blocks: { kind: string; id: number; start: number; end: number; isInstant: boolean }[];
 }
 
@@ -25,6 +25,7 @@ const MEMBERS = /(?:\.[\w$]+)*/y;
 const BEFORE_PATTERN = /^(?:[(,=:[!&|?{;+]|=>|return|case|)$/;
 /** A callback that cannot wait, and has no function inside it that could run later. */
 const INSTANT = /^[(,]\s*(?:\([^()]*\)|[\w$]+)\s*=>(?![\s\S]*(?:=>|function))/;
+const TIMEOUT = /\brace\(|(?<!set)Timeout\(/;
 
 let instants = 0;
 const sources = new Map<string, Source | undefined>();
@@ -53,6 +54,13 @@ export function listBlocks(site: Site | undefined): string[] | undefined {
     depths.set(statement, (depths.get(statement) ?? 0) + 1);
     return `${name} ${depths.get(statement)}`;
   });
+}
+
+/** Returns whether a call is in a `catch` block that a timeout around an `earlier` call would lead to. */
+export function mayCatchTimeout(site: Site | undefined, earlier: Site | undefined): boolean {
+  const catches = listBlocks(site)?.filter((each) => each.startsWith("catch")) ?? [];
+  const guarded = catches.map((each) => each.replace(/^catch (.*) (\d+)\S* \d+$/, "guarded $1 -$2 1"));
+  return guarded.some((each) => listBlocks(earlier)?.includes(each));
 }
 
 /** Returns false if the files that have led to a call never assign a field of this name. */
@@ -89,7 +97,9 @@ function readSource(file: string): Source | undefined {
 /** Matches the brackets outside comments and literals. Returns undefined if they do not match. */
 export function scan(text: string): Source | undefined {
   const blocks: Source["blocks"] = [];
-  const open: { kind: string; id: number; start: number }[] = [];
+  /** The last `try`, or the brackets that begin a chain of promises, as in `Promise.race([...]).then(...)`. */
+  let closed = { start: 0, end: 0 };
+  const open: { kind: string; id: number; start: number; follows?: typeof closed }[] = [];
   const handlers = new Set<string>();
   let previous = "";
   let lastId = 0;
@@ -113,7 +123,7 @@ export function scan(text: string): Source | undefined {
     }
     if (token === "(" || token === "{") {
       const isClause = token === "{" && previous === "catch";
-      open.push({ kind: previous, id: isClause ? lastId : at, start: at - 1 });
+      open.push({ kind: previous, id: isClause ? lastId : at, start: at - 1, follows: closed });
     }
     if (token === ")" || token === "}") {
       const block = open.pop();
@@ -121,6 +131,15 @@ export function scan(text: string): Source | undefined {
       if (block.kind === "try") lastId = block.id;
       if (["try", "catch", "finally"].includes(block.kind)) {
         blocks.push({ ...block, end: at, isInstant: INSTANT.test(text.slice(block.start, at)) });
+      }
+      const { follows = closed } = block;
+      closed = ["then", "catch", "finally"].includes(block.kind) ? follows : { start: block.start, end: at };
+      if (block.kind === "catch") {
+        const code = text.slice(Math.max(follows.start - "Promise.all".length, 0), follows.end);
+        // The promise that gets a timeout may be older than the `try`. Another task's error is no timeout.
+        const start = TIMEOUT.test(code) ? (open.at(-1)?.start ?? 0) : follows.start;
+        const mayTimeOut = TIMEOUT.test(code) || !code.includes("Promise.all");
+        if (mayTimeOut) blocks.push({ kind: "guarded", id: -block.id, start, end: follows.end, isInstant: false });
       }
       // A clause's body follows its parameter, and a template continues after its expression.
       if (block.kind === "catch" && token === ")") token = "catch";

@@ -10,6 +10,7 @@
  */
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import type { Site } from "../../base/stacks.js";
 import type { Entry } from "./entries.js";
 
 /** How many of its task's earlier calls are searched for the predecessor of a call. */
@@ -31,7 +32,7 @@ export class TaskLocation {
   /** The call whose outcome this call follows. In `await a(); b(); c()`, that is `a` for both `b` and `c`. */
   readonly predecessor: TaskLocation | undefined;
   /** The call that the same task started last, even if it still runs. In that example, it is `b` for `c`. */
-  readonly #lastStartedInTask: TaskLocation | undefined;
+  readonly lastStartedInTask: TaskLocation | undefined;
   readonly #moment = moment ?? openMoment(undefined);
   #hasEnded = false;
 
@@ -41,11 +42,12 @@ export class TaskLocation {
     private readonly parent: TaskLocation | undefined,
     /** From `digestSite`. It changes with most deploys. */
     readonly site: string,
+    readonly stack?: Site,
   ) {
     const inScope = (location: TaskLocation | undefined) => (location?.scope === scope ? location : undefined);
     const cause = inScope(this.#moment.cause);
     const last = inScope(lastStarted.getStore());
-    this.#lastStartedInTask = last;
+    this.lastStartedInTask = last;
     this.predecessor = cause ?? last?.latestEnded;
     const startsTogetherWithLast = last !== undefined && last.#moment === this.#moment;
     this.isLate = !cause && !startsTogetherWithLast;
@@ -72,7 +74,7 @@ export class TaskLocation {
 
   /** The value for `Entry.task`: the label of the call that always starts before this one, or "". */
   get prerequisiteLabel(): string {
-    const prerequisite = this.#lastStartedInTask ?? this.parent;
+    const prerequisite = this.lastStartedInTask ?? this.parent;
     return prerequisite?.entry?.label ?? "";
   }
 
