@@ -6,13 +6,13 @@ import { blake2b } from "@noble/hashes/blake2";
 import { invalid } from "../arguments.js";
 import { InvalidArgument } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
-import { memoize } from "../memoize.js";
 import { slashKey } from "../older-formats.js";
 import { hashText, type RecentHashes } from "./hashes.js";
 import { isPlainObject, typeName, writeJson } from "./json.js";
 
 const PLAIN = /^[a-z0-9]+([._-][a-z0-9]+)*$/;
 const PLAIN_MAX = 64;
+const CACHED_IDS_MAX = 1_000;
 const SURROGATE = /\p{Surrogate}/u;
 const CANONICAL = { ascii: true, canonical: true, replace: comparable };
 const WITHOUT_TEXTS = {
@@ -90,8 +90,15 @@ export function effectSuffix(name: string, args: unknown[], key: unknown): strin
   return `${name}/${fingerprint(key ?? args).toString("hex", 0, 12)}`;
 }
 
+const cachedIds = new Map<string, string>();
+
 /** Returns the short id by which an effect's record names a step or an effect that encloses it. */
-export const callId = memoize(shortHash);
+export function callId(key: string): string {
+  if (cachedIds.size >= CACHED_IDS_MAX) cachedIds.clear();
+  const id = cachedIds.get(key) ?? shortHash(key);
+  cachedIds.set(key, id);
+  return id;
+}
 
 /** As `callId`, for a text that is no key, and may be too long to cache. */
 export function shortHash(text: string): string {
