@@ -56,10 +56,12 @@ async def test_told_error_answers_only_its_customer(varies, is_held):
         customer = f"customer {run.attempt}"
 
         @tenure.step(varies=varies)
-        async def orders(context):
+        async def orders():
             raise LookupError(f"{customer} has no orders")
 
-        await run_agent({}, orders)
+        loop = Loop.start(FRAMEWORK, "shop", ["hello"], None, None)
+        await loop.turn(IN_LOOP, str)
+        await loop.tool(IN_LOOP, 0, "orders", {}, Kind.DECORATED, orders, repr, function=orders)
 
     assert ('varies="customer"' in await play(twice(work))) is is_held
 
