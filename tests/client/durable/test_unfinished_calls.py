@@ -157,11 +157,12 @@ def test_fallback_does_not_start_beside_an_open_effect(how):
     assert (play(Async(), handler).state, received) == ("succeeded", ["charge"])
 
 
-def test_cancelled_repeat_leaves_the_outcome_unknown():
+@pytest.mark.parametrize("is_journaled", [False, True])
+def test_cancelled_repeat_leaves_the_outcome_unknown(is_journaled):
     bank = Bank(Async(), "repeat")
 
     def cancel_once_open(task, activity):
-        if any(each.has_entry for each in activity.calls):
+        if any(each.has_entry or not is_journaled for each in activity.calls):
             task.cancel()
         else:
             asyncio.get_running_loop().call_soon(cancel_once_open, task, activity)
@@ -261,6 +262,21 @@ def test_batch_waits_for_its_budget(style):
                 await send(item)
 
     assert (play(style, handler, attempts=1, budget_usd=1).state, sent) == ("not_now", [0, 1, 2])
+
+
+def test_own_error_from_a_spent_budget_is_no_success(style):
+    @style.step
+    async def draft(run):
+        try:
+            await spend(style, run, 5)
+        except tenure.OverBudget as error:
+            raise RuntimeError("no draft") from error
+
+    async def handler(run):
+        with contextlib.suppress(RuntimeError):
+            await draft(run)
+
+    assert play(style, handler, attempts=1, budget_usd=1).state == "retrying"
 
 
 def test_cheaper_model_inside_a_step_succeeds(style):

@@ -191,8 +191,8 @@ export class RunState {
     const { inside, journaled: parent } = this.scope;
     const isInDoubt = this.facts.doubts.has(key);
     const isRefusal = (each: unknown) => each instanceof OverBudget || each instanceof LimitReached;
-    const isRefused =
-      !parent && journaled.ownErrors.has(error) && unwrap(error, this.context.providers).some(isRefusal);
+    const causes = [error, (error as Error | undefined)?.cause].flatMap((each) => unwrap(each, this.context.providers));
+    const isRefused = !parent && journaled.ownErrors.has(error) && causes.some(isRefusal);
     if (!(journaled.isUnknown || isInDoubt || isRefused)) return;
     this.unfinished.add({ ...description, key, error, inside, site: shown?.site, isInDoubt }, journaled.location);
   }

@@ -28,6 +28,8 @@ from tenure._jobs.handler_errors import Retry
 
 __all__ = ["UnfinishedCalls"]
 
+_REFUSALS = (errors.OverBudget, errors.LimitReached)
+
 
 class _Unfinished(NamedTuple):
     call: Call
@@ -119,4 +121,5 @@ def _is_refused(call: Call, error: BaseException) -> bool:
     _, *parents = call.with_parents()
     if not isinstance(error, Exception) or any(each.has_entry for each in parents):
         return False
-    return isinstance(unwrap(error), errors.OverBudget | errors.LimitReached)
+    causes = (error, error.__cause__)  # The function may have raised its own error from Tenure's.
+    return any(isinstance(unwrap(each), _REFUSALS) for each in causes if each is not None)
