@@ -160,7 +160,7 @@ class OmittedChanges:
         if self._is_merged or (self._is_step and all(map(known.is_accepted, omitted))):
             return
         # ``varies=`` cannot name an argument that identifies the call.
-        given = {"self", *(self._call.inputs.arguments.values if self._call.inputs else ())}
+        given = {"self", *(self._call.inputs.arguments.positions if self._call.inputs else ())}
         are_inputs = all(each.remedy == ARGUMENT and each.root_name in given for each in omitted)
         if are_inputs and self._run.excuse(self._call, [each.name for each in omitted], "loss"):
             return

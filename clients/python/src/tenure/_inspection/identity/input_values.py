@@ -25,6 +25,7 @@ from tenure._base.credentials import is_credential, mask_text, name_of_pair
 from tenure._inspection.changes.checksums import MEMORY_FILES
 from tenure._inspection.changes.objects import is_client, is_secret, read_attributes
 from tenure._inspection.codec.loaded_classes import derives
+from tenure._inspection.codec.object_state import declares_fields
 from tenure._inspection.databases.lazy_values import name_row
 from tenure._inspection.identity.arguments import digest, exactly, fields_of
 from tenure._inspection.identity.captured import list_captured, read_variables
@@ -73,7 +74,8 @@ class Reducer:
     def list_fields(self, value: Any, *, is_exact: bool, is_self: bool = False) -> dict[str, Any] | None:
         """Return the fields of an object that count, or None for any other value."""
         cls = type(value)
-        if cls is partial or (cls is FunctionType and (value.__closure__ or "<" in value.__qualname__)):
+        is_nested = cls is FunctionType and "<" in value.__qualname__ and self.long_lived.is_own(str(value.__module__))
+        if is_nested or cls is partial:
             return read_variables(list_captured(value))
         if cls.__module__ == "builtins" or is_proxy(value) or name_row(value) or self._is_restored(value):
             return None
@@ -177,7 +179,9 @@ def _read_content(value: Any) -> object:
     if derives(cls, "numpy", "ndarray"):
         return value.tolist() if value.dtype.hasobject else value.tobytes()
     is_data = any(name in vars(each) for each in cls.__mro__[:-1] for name in ("__eq__", "__getitem__"))
-    return read_attributes(value) if is_data and not callable(value) and not is_client(value) else IGNORED
+    # A model or a dataclass that comes this far is no plain data, like a framework's tool.
+    is_machinery = callable(value) or declares_fields(cls) or is_client(value)
+    return read_attributes(value) if is_data and not is_machinery else IGNORED
 
 
 def _can_digest(value: object) -> bool:

@@ -47,7 +47,7 @@ class SeenCall(NamedTuple):
 
 def read_identity(call: Call, arguments: object) -> dict[str, object]:
     """Return the arguments that identify a decorated function's call, if they are plain data."""
-    has_key = call.inputs is not None and bool(call.inputs.arguments.values)
+    has_key = call.inputs is not None and bool(call.inputs.arguments.positions)
     with suppress(Exception):
         if call.site and not has_key and isinstance(arguments, functools.partial):
             named = inspect.signature(arguments.func).bind(*arguments.args, **arguments.keywords).arguments
