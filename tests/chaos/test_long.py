@@ -10,6 +10,7 @@ import pytest
 from chaos import long
 from chaos.__main__ import main
 from chaos.handlers import command as handlers
+from chaos.handlers.checker import Verdict
 from chaos.handlers.comparison import Outcome
 from chaos.live import command as live
 from chaos.live import scenario
@@ -39,10 +40,12 @@ def test_scenarios_of_every_group_get_their_turn():
     assert {paths[options.scenarios[0]].parent.name for options in runs} == set(long.GROUPS)
 
 
-@pytest.mark.parametrize(("kind", "status"), [("needless hold", 0), ("violation", 1), ("no recovery", 1)])
+@pytest.mark.parametrize(
+    ("kind", "status"), [("needless hold", 0), ("violation", 1), ("wrong success", 1), ("no recovery", 1)]
+)
 def test_campaigns_of_handlers_allow_only_needless_holds(monkeypatch, kind, status):
     outcome = Outcome()
-    outcome.kinds.append(kind)
+    outcome.verdicts[0] = Verdict(kind, "")
     monkeypatch.setattr(handlers, "run_campaign", lambda *_: outcome)
     monkeypatch.setattr(handlers, "gc", mock.Mock())
     for arguments in take_arguments(long.plan_handlers, len(long.CAMPAIGNS)):

@@ -17,13 +17,14 @@ const load = step("load", async () => {
   return [await pool.query(TYPES), await pool.query({ text: TYPES, rowMode: "array" }), (await pool.query(TYPES)).rows];
 });
 
+const query = step("query", () => pool.query(TYPES));
 const notify = effect("notify", () => post("/notify"), { key: (result) => result.rows[0].id });
 const publicFields = (result) =>
   result.rows ? Object.fromEntries(Object.entries(result).filter(([name]) => !/^(_|parseRow)/.test(name))) : result;
 
 const agent = new Agent("library");
 agent.job(process.env.JOB, { owner: "a", runbookUrl: "https://example.org", retryInitial: "100ms" }, async () => {
-  const inline = await step("inline", () => pool.query(TYPES))();
+  const inline = await query();
   await notify(inline);
   await post("/seen", [...(await create()), ...(await load()), inline].map(publicFields));
 });
