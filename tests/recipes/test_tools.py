@@ -109,7 +109,7 @@ def title(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 async def start(title: str, source: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
-    """Return a function that loads the program anew, as a new process does, and returns its handler."""
+    """Return a function that loads the program again, as a new process does, and returns its handler."""
     from openai import AsyncOpenAI
 
     def load() -> Any:

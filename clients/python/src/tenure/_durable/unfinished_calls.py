@@ -62,7 +62,8 @@ class UnfinishedCalls:
             return None
         self._by_error[identify_error(error)] = call.key
         if not isinstance(error, Exception):  # The handler's own timeout has cancelled it.
-            cancellation, error = error, Retry(f"{call} was cancelled, and may have happened")
+            cancellation = error
+            error = Retry(f"{call} was cancelled, and may have happened")
             error.__cause__ = cancellation
         self._calls[call.key] = _Unfinished(call, error)
         self._by_task.update(dict.fromkeys(find_location().lineage, call.key))

@@ -21,7 +21,7 @@ from tenure._session.serving.handler_calls import HandlerCall
 
 __all__ = ["fail_starting_run", "note_older_threads"]
 
-# The threads of these pools serve any caller, whoever has happened to start them.
+# A thread of these pools serves every caller, and not only the run that started it.
 POOLS = ("concurrent.futures.", "anyio.")
 
 _noting = threading.Lock()
