@@ -460,9 +460,12 @@ def idempotency_key(row: OccurrenceRef, identity: ClusterName) -> str:
     sequence = row.sequence if row.origin is Origin.TRIGGER else 0
     unique_text = "\0".join((identity.cluster, row.tenant, row.job, str(row.due_ms), str(sequence)))
     digest = blake2b(unique_text.encode(), digest_size=12).hexdigest()
-    ascii_name = row.job[:KEY_NAME_MAX].encode("ascii", "replace")
-    name = ascii_name.translate(_LETTERS_OR_DASHES).decode().strip("-") or "job"
-    return f"{name}-{row.due_ms}-{digest}"
+    return f"{key_name(row.job)}-{row.due_ms}-{digest}"
+
+
+def key_name(job: str) -> str:
+    """Return the start of a job's idempotency keys. Similar names can have the same one."""
+    return job[:KEY_NAME_MAX].encode("ascii", "replace").translate(_LETTERS_OR_DASHES).decode().strip("-") or "job"
 
 
 def row_key(row: OccurrenceRef) -> OccurrenceKey:

@@ -97,7 +97,8 @@ class Retries(Part):
         name = ""
         if step is not None:
             dropped = self._steps.drop_since(step)
-            name = step.name or step.key
+            # A key can name a customer, and the audit log outlasts an erasure.
+            name = step.name or ("an unnamed step" if self._context.has(Feature.ERASED_KEYS) else step.key)
 
         row = self._occurrences.with_timeline_entry(
             row, "retried", cause=name, actor=command.actor, reason=command.reason
