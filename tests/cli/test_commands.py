@@ -139,13 +139,21 @@ def test_waiting_notice_is_printed_unless_output_is_json(tmp_path: Path) -> None
 
 
 def test_unknown_variable_warns_with_nearest_match(tmp_path: Path) -> None:
-    arguments = ("status", "--address", f"unix:{tmp_path / 's'}")
+    arguments = ("status", "--address", f"unix:{tmp_path / 's'}", "--tenant", "a")
     wrong: dict[str, Any] = {"TENURE_TENNANT": "a", "TENURE_LOG_LEVEL": "info", "TENURE_PORT": "tcp://10.0.0.1:80"}
     done = tenure(*arguments, **wrong)
     warnings = [line for line in done.stderr.splitlines() if "warning" in line]
     assert len(warnings) == 1 and "TENURE_TENNANT" in warnings[0] and "did you mean TENURE_TENANT?" in warnings[0]
     assert "warning" not in tenure(*arguments, TENURE_TENANT="a", TENURE_AGENT="b").stderr
     assert json.loads(tenure(*arguments, "--json", **wrong).stderr)
+
+
+@pytest.mark.parametrize(("variable", "option"), [("TENURE_TENNANT", "--tenant"), ("TENURE_ADDR", "--address")])
+def test_misspelled_tenant_or_address_is_rejected(tmp_path: Path, variable: str, option: str) -> None:
+    address = ("--address", f"unix:{tmp_path / 's'}") if option == "--tenant" else ()
+    wrong: dict[str, Any] = {variable: "a", "HOME": str(tmp_path)}
+    done = tenure("job", "ls", "--json", *address, cwd=tmp_path, **wrong)
+    assert done.returncode == 2 and variable in done.stderr and option in done.stderr
 
 
 def test_cli_and_sidecar_agree_on_client_variables() -> None:

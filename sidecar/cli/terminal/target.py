@@ -235,18 +235,24 @@ class Target:
             output.line(notice, sys.stderr)
             sys.stderr.flush()
 
-    def warn_of_unknown_variables(self) -> None:
-        """Warn about unknown TENURE_ variables. A misspelled TENURE_TENANT would silently select the default tenant."""
+    def check_variables(self, defaulted: Sequence[str]) -> None:
+        """Warn about unknown TENURE_ variables. Reject one that may be meant for an option in ``defaulted``."""
         names = {name.upper() for name in os.environ if name.upper().startswith("TENURE_")}
         # Skip the check in a sidecar's own environment, which TENURE_NODE_ID identifies. There, 'tenure serve' already
         # rejects unknown variables.
-        if self.json or names <= VARIABLES or "TENURE_NODE_ID" in names:
+        if names <= VARIABLES or "TENURE_NODE_ID" in names:
             return
+        from difflib import get_close_matches
+
         from sidecar.config.loading import unknown_variables
         from sidecar.config.settings import variable
 
         for problem in unknown_variables(os.environ):
-            self.print_notice(f"tenure: warning: {variable(problem.setting)} is set, but {problem.allowed}")
+            message = f"{variable(problem.setting)} is set, but {problem.allowed}"
+            if meant := get_close_matches(problem.setting, defaulted, 1, cutoff=0.7):
+                todo = f"correct it, or pass --{meant[0]}. Otherwise the command would act on the default {meant[0]}"
+                raise UsageError(message, todo=todo)
+            self.print_notice(f"tenure: warning: {message}")
 
     async def _wait_until_connected(self, channel: grpc.aio.Channel, address: str) -> None:
         """Wait until the channel is connected.
