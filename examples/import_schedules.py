@@ -88,13 +88,13 @@ def from_apscheduler(scheduler: Any) -> Jobs:
 
 
 def from_langgraph(langgraph: Any) -> Jobs:
-    """Convert the crons of ``langgraph_sdk.get_sync_client(url=...)``, with only their input, assistant and thread."""
+    """Convert the crons of ``langgraph_sdk.get_sync_client(url=...)``. The payload keeps their run options."""
     offset = 0
     while page := langgraph.crons.search(limit=100, offset=offset):
         offset += len(page)
         for cron in (each for each in page if each.get("enabled", True)):
             end = cron["end_time"] and datetime.fromisoformat(cron["end_time"])
-            payload = {"input": cron["payload"].get("input")} | {k: cron[k] for k in ("assistant_id", "thread_id")}
+            payload = {"input": None} | cron["payload"] | {k: cron[k] for k in ("assistant_id", "thread_id")}
             when = {"schedule": cron["schedule"], "zone": cron.get("timezone"), "end": end}
             yield cron["cron_id"], {**when, "payload": payload}
 
@@ -104,4 +104,5 @@ def from_table(connection: Any) -> Jobs:
     cursor = connection.cursor()
     cursor.execute("select name, cron, zone, arguments from schedules where enabled")
     for name, cron, zone, arguments in cursor.fetchall():
+        assert zone, f"{name}: add the time zone that the old scheduler used"
         yield name, {"schedule": cron, "zone": zone, "payload": arguments}

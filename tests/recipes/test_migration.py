@@ -146,10 +146,12 @@ def test_langgraph_crons_are_imported(client):
         common | {"cron_id": "utc", "enabled": True, "timezone": None, "end_time": None},
         common | {"cron_id": "delhi", "enabled": True, "timezone": "Asia/Kolkata", "end_time": "2041-04-03T00:00:00Z"},
     ]
+    crons[1]["payload"] = common["payload"] | {"interrupt_before": ["pay"]}
     http = SimpleNamespace(post=lambda _path, json, **_: crons[json["offset"] :][:1])
     jobs = dict(from_langgraph(SimpleNamespace(crons=SyncCronClient(http))))
     import_jobs(client, jobs.items())
     assert list(jobs) == ["utc", "delhi"] and jobs["utc"]["payload"]["input"] == {"topic": "news"}
+    assert jobs["utc"]["payload"]["interrupt_before"] == ["pay"]
     assert client.preview_job("delhi", after=FROM) == [datetime(2041, 4, 2, 3, 30, tzinfo=UTC)]
 
 
@@ -159,6 +161,9 @@ def test_sql_table_schedules_are_imported(client):
         rows = [("row", "0 6 * * *", "Europe/Berlin", "{}", True), ("disabled", "@daily", None, None, False)]
         connection.executemany("insert into schedules values (?, ?, ?, ?, ?)", rows)
         import_jobs(client, from_table(connection))
+        connection.execute("update schedules set enabled = true")
+        with pytest.raises(AssertionError, match="disabled: add the time zone"):
+            list(from_table(connection))
     assert client.preview_job("row", count=1, after=FROM) == [datetime(2041, 4, 2, 4, tzinfo=UTC)]
     with pytest.raises(tenure.NotFound):
         client.get_job("disabled")
