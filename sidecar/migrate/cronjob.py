@@ -12,7 +12,7 @@ from sidecar.files.errors import FileError
 from sidecar.files.yaml_nodes import YamlError
 from sidecar.migrate import duplicate_keys
 from sidecar.migrate.imported import Imported, Report, set_schedule, valid_name
-from sidecar.migrate.worker_line import build_container_command, expand_references
+from sidecar.migrate.worker_line import SHELL_NAME, ContainerVariables
 
 if TYPE_CHECKING:
     from tenure.v1 import job_pb2
@@ -51,7 +51,8 @@ OF_CONTAINER = {
     "terminationMessagePolicy",
 }  # fmt: skip
 OF_TEMPLATE = {"name", "namespace", "creationTimestamp"}
-OF_METADATA = OF_TEMPLATE | {"labels", "uid", "resourceVersion", "generation", "managedFields"}
+OF_METADATA = OF_TEMPLATE | {"labels", "annotations", "uid", "resourceVersion", "generation", "managedFields"}
+LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 # The spellings of false in YAML 1.1, which is the version that Kubernetes reads.
 FALSE = {"false", "no", "off", "n"}
 # The first and last value of day-of-month and day-of-week.
@@ -132,11 +133,13 @@ def convert_cronjob(value: Mapping[str, Any], place: str, tenant: str, zone: str
 
     report_unknown_keys(value, {"apiVersion", "kind", "metadata", "spec", "status"}, "the CronJob", place, report)
     report_unknown_keys(metadata, OF_METADATA, "metadata", place, report)
+    report_unknown_keys(as_mapping(metadata.get("annotations")), {LAST_APPLIED}, "metadata.annotations", place, report)
     report_unknown_keys(spec, OF_SPEC, "spec", place, report)
     for where, holder in (("spec.jobTemplate", job_template), ("spec.jobTemplate.spec.template", pod_template)):
         report_unknown_keys(holder, {"metadata", "spec"}, where, place, report)
         report_unknown_keys(as_mapping(holder.get("metadata")), OF_TEMPLATE, f"{where}.metadata", place, report)
-    report_unknown_keys(job_spec, OF_JOB, "spec.jobTemplate.spec", place, report)
+    single = {key for key in ("parallelism", "completions") if job_spec.get(key) == 1}
+    report_unknown_keys(job_spec, OF_JOB | single, "spec.jobTemplate.spec", place, report)
     report_unknown_keys(pod, OF_POD, "spec.jobTemplate.spec.template.spec", place, report)
 
     import_labels(definition.spec, metadata, place, report)
@@ -179,18 +182,16 @@ def import_schedule(target: job_pb2.Schedule, spec: Mapping[str, Any], zone: str
     if zone_prefix is not None:
         zone = zone_prefix[1]
         text = zone_prefix[2]
-    target.zone = str(spec.get("timeZone") or zone)
-    if not target.zone:
-        report.note(place, "it has no timeZone: Kubernetes used its controller's zone, usually UTC; this job uses UTC")
+    zone = str(spec.get("timeZone") or zone)
 
     # Kubernetes accepts "?" as another spelling of "*".
-    set_schedule(target, " ".join(text.replace("?", "*").split()), place, report)
+    set_schedule(target, " ".join(text.replace("?", "*").split()), zone, place, report)
     if target.HasField("cron"):
         converted = convert_day_fields(target.cron)
         if converted != target.cron:
             report.note(place, f"{target.cron!r} matches either day field in Kubernetes, so it becomes {converted!r}")
             target.cron = converted
-        if target.zone not in ("", "UTC", "Etc/UTC"):
+        if target.zone not in ("UTC", "Etc/UTC"):
             # Match how Kubernetes handles clock changes. It skips a local time that does not exist, and runs the job
             # twice if the local time occurs twice.
             target.dst_policy = job_pb2.DST_POLICY_TWICE
@@ -233,7 +234,7 @@ def import_policies(job: Imported, spec: Mapping[str, Any], report: Report) -> N
 
     target = job.definition.spec
     place = job.place
-    _import_overlap_policy(target, spec, place, report)
+    _import_overlap_policy(job, spec, report)
 
     target.misfire_policy = job_pb2.MISFIRE_POLICY_LATEST
     deadline_s = read_integer(spec, "startingDeadlineSeconds", place, report)
@@ -243,23 +244,17 @@ def import_policies(job: Imported, spec: Mapping[str, Any], report: Report) -> N
     deadline_s = clamp(deadline_s, 1, DEADLINE_MAX_S, "startingDeadlineSeconds", place, report)
     target.starting_deadline_ms = target.catch_up_window_ms = deadline_s * 1_000
 
-    history_limits = [
-        read_integer(spec, f"{which}JobsHistoryLimit", place, report) for which in ("successful", "failed")
-    ]
-    if any(each is not None for each in history_limits):
-        report.note(place, "its history limits are about pods; Tenure keeps the outcomes of the last 100 occurrences")
 
-
-def _import_overlap_policy(target: job_pb2.JobSpec, spec: Mapping[str, Any], place: str, report: Report) -> None:
+def _import_overlap_policy(job: Imported, spec: Mapping[str, Any], report: Report) -> None:
     from tenure.v1 import job_pb2
 
+    target = job.definition.spec
     concurrency = str(spec.get("concurrencyPolicy") or "Allow")
     if concurrency == "Allow":
         target.overlap_policy = job_pb2.OVERLAP_POLICY_ALLOW
         target.concurrent_max = CONCURRENT_MAX
-        report.note(
-            place, f"concurrencyPolicy Allow: up to {CONCURRENT_MAX} at once; most jobs want overlap_policy skip"
-        )
+        job.worker_options = f" --slots {CONCURRENT_MAX}"
+        report.note(job.place, f"concurrencyPolicy Allow: up to {CONCURRENT_MAX} at once")
     elif concurrency == "Replace":
         target.overlap_policy = job_pb2.OVERLAP_POLICY_CANCEL_RUNNING
     else:
@@ -267,7 +262,7 @@ def _import_overlap_policy(target: job_pb2.JobSpec, spec: Mapping[str, Any], pla
         # The matching policy is therefore buffer_one, not skip.
         target.overlap_policy = job_pb2.OVERLAP_POLICY_BUFFER_ONE
         if concurrency != "Forbid":
-            report.lose(place, f"concurrencyPolicy {concurrency!r} is not known; Forbid is used instead")
+            report.lose(job.place, f"concurrencyPolicy {concurrency!r} is not known; Forbid is used instead")
 
 
 def find_suspension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> str:
@@ -308,8 +303,8 @@ def import_attempts(
     pod_deadline = read_integer(pod, "activeDeadlineSeconds", place, report)
     job_deadline = read_integer(template, "activeDeadlineSeconds", place, report)
     seconds = pod_deadline if pod_deadline is not None else job_deadline
-    if pod_deadline is None and job_deadline is not None:
-        report.note(place, "activeDeadlineSeconds was for all attempts together; timeout is for each of them")
+    if job_deadline is not None and (wanted > 1 or seconds != job_deadline):
+        report.lose(place, "activeDeadlineSeconds for all attempts together: timeout is for each. Set it on the pod")
     if seconds is None:
         report.note(place, "it had no activeDeadlineSeconds; timeout is a day: set it to the time that the job needs")
         target.timeout_ms = TIMEOUT_MS
@@ -351,11 +346,14 @@ def import_payload(job: Imported, pod: Mapping[str, Any], report: Report) -> Non
     first = containers[0]
     report_unknown_keys(first, OF_CONTAINER, "containers[0]", place, report)
 
-    environment, shell_words = _read_environment(first, place, report)
+    for key in ("command", "args", "env"):
+        if not isinstance(first.get(key) or [], list):
+            report.lose(place, f"containers[0].{key}, which is not a list")
+    variables = _read_environment(first, place, report)
 
     payload: dict[str, Any] = {key: first[key] for key in ("image", "command", "args", "workingDir") if first.get(key)}
-    if environment:
-        payload["env"] = environment
+    if variables.literals:
+        payload["env"] = variables.literals
     job.definition.spec.payload = compact_json(payload)
     report.note(place, f"image {first.get('image')}: the worker that serves the job must provide its contents")
 
@@ -364,30 +362,34 @@ def import_payload(job: Imported, pod: Mapping[str, Any], report: Report) -> Non
         command = ["ENTRYPOINT"]
         report.note(place, "it names no command: replace ENTRYPOINT in the printed worker command with the image's")
     command += [text_of(word) for word in as_sequence(first.get("args"))]
-    job.command = build_container_command(command, str(first.get("workingDir") or ""), shell_words, list(environment))
+    job.command = variables.build_command(command, str(first.get("workingDir") or ""))
+    for name in dict.fromkeys(variables.undefined):
+        if SHELL_NAME.fullmatch(name):
+            report.note(place, f"$({name}) is the worker's variable {name}. If the worker has none, it stays as text")
+        elif first.get("envFrom") and re.fullmatch(r"[\w.-]+", name):
+            report.lose(place, f"$({name}), if envFrom supplied it: a shell cannot read a variable of that name")
 
 
-def _read_environment(
-    container: Mapping[str, Any], place: str, report: Report
-) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the container's literal variables as written, and all of its variables as shell words."""
-    literals: dict[str, str] = {}
-    shell_words: dict[str, str] = {}
-    for each in as_sequence(container.get("env")):
-        name = str(as_mapping(each).get("name") or "")
-        if "valueFrom" in as_mapping(each):
-            report.lose(place, f"env {name}, which comes from a secret, a config map or the pod: give it to the worker")
-            if name.isidentifier():
-                shell_words[name] = f'"${name}"'  # The shell reads it from the worker's environment.
-            else:
-                # A shell variable cannot have a name such as "db.host", so keep the literal text $(db.host).
-                shell_words[name] = expand_references(f"$({name})", {})
-        elif name:
-            literals[name] = text_of(as_mapping(each).get("value", ""))
-            shell_words[name] = expand_references(literals[name], shell_words)
-    return literals, shell_words
+def _read_environment(container: Mapping[str, Any], place: str, report: Report) -> ContainerVariables:
+    """Define the container's variables in order, because a value can refer only to earlier ones."""
+    entries = [(str(each.get("name") or ""), each) for each in map(as_mapping, as_sequence(container.get("env")))]
+    # envFrom may supply a name before its entry does. For a valueFrom, the worker has only the entry's value.
+    reserved = {name for name, each in entries if each.get("valueFrom") or not container.get("envFrom")}
+    variables = ContainerVariables(reserved)
+    for name, each in entries:
+        sources = as_mapping(each.get("valueFrom")).values()
+        if sources and SHELL_NAME.fullmatch(name):
+            variables.inherit(name, optional=any(as_mapping(source).get("optional") is True for source in sources))
+            report.note(place, f"env {name} comes from a secret, a config map or the pod: give it to the worker")
+        elif sources or not name:
+            report.lose(place, f"env {name!r}: a shell cannot pass on a variable of that name")
+        else:
+            variables.define(name, text_of(each.get("value")))
+    return variables
 
 
 def text_of(value: Any) -> str:
-    """Return a value as text in its YAML spelling, such as true rather than True."""
+    """Return a value as text in its YAML spelling, such as true rather than True. Null is empty."""
+    if value is None:
+        return ""
     return value if isinstance(value, str) else json.dumps(value)

@@ -29,15 +29,16 @@ _USER = re.compile(r"[A-Za-z0-9_][\w.@:+\\-]*\$?")
 # A word that looks like a time field and cannot be a program: '*', '*/5', '?', '7', '1-5', 'mon-fri', '5L'.
 _DAY = r"(?:sun|mon|tue|wed|thu|fri|sat|jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)"
 _TIME = re.compile(rf"(?:[*?]|\d+|{_DAY}(?=[-,]|\Z))(?:[-,/#]?(?:\d+|\*|{_DAY}))*L?", re.IGNORECASE)
-# The flags that OpenBSD and FreeBSD allow between the time fields and the command.
+# The flags that OpenBSD and FreeBSD allow before the command: less email, no logging and no overlap.
 _BSD_FLAGS = re.compile(r"(-[nqs]+)[ \t]+(.*)", re.DOTALL)
 # An anacrontab line: days or a period, a delay in minutes, the job name and the command.
 _ANACRON = re.compile(r"(?:\d+|@\w+)[ \t]+\d+[ \t]+(?!(?:L|LW)[ \t])[A-Za-z][\w.-]*[ \t]+\S.*", re.DOTALL)
 # A command, up to the first '%' that no backslash escapes.
 _COMMAND = re.compile(r"(?:[^\\%]++|\\.?)*+", re.DOTALL)
 _PERCENT = re.compile(r"(?<!\\)%")
-# The forms of a time field that Tenure has and Debian's cron lacks: '5#2', 'L', 'LW', '5L' and '5/10'.
-_EXTENSION = re.compile(r"#|(?<![a-z])L|(?<![^ ,])\w+/", re.IGNORECASE)
+# The forms of a time field that Tenure has and Debian's cron lacks: '5#2', 'L', 'LW' and '5L'.
+_EXTENSION = re.compile(r"#|(?<![a-z])L", re.IGNORECASE)
+_STEP_WITHOUT_RANGE = re.compile(r"(?<![^ ,])\w+/")
 # Commands that only wrap or prepare another command, and so make a poor job name.
 WRAPPERS = {
     "cd", "test", "[", "[[", "sh", "bash", "dash", "zsh", "nice", "ionice", "env", "exec", "sudo", "timeout", "flock",
@@ -114,15 +115,14 @@ def read(
         definition = job_pb2.JobDefinition(tenant=tenant)
         definition.spec.owner = owner
         definition.spec.runbook_url = runbook_url
-        job = Imported(definition, place, keeps_background=True)
+        # Under cron, processes may outlive their command.
+        job = Imported(definition, place, worker_options=" --keep-background")
         _, stdin = split_input(stripped)
         # Trailing blanks are part of a command's input.
         entry = stripped if stdin is None else line.lstrip(BLANKS).removesuffix("\r")
         if import_entry(job, entry, settings, report, user_field=user_field):
             found.append(job)
 
-    if any(not each.definition.spec.schedule.zone for each in found):
-        report.note(file, "cron used its machine's time zone; without --zone the jobs use UTC")
     if found:
         _report_worker_needs(found, settings, file, report)
         report.differ(*UNLIKE_CRON)
@@ -185,8 +185,7 @@ def import_entry(
     place = job.place
     spec = job.definition.spec
     if line.startswith("-") and not line[1:2].isspace():
-        report.note(place, "the '-' before the time kept it out of the system's log; it is ignored")
-        line = line[1:]
+        line = line[1:]  # The '-' only keeps the command out of the system's log.
     parts = _ENTRY.fullmatch(line)
     after_time = parts[2] if parts else ""
     refusal = check_foreign_format(line, after_time)
@@ -214,12 +213,11 @@ def import_entry(
     if not command:
         report.lose(place, f"{line!r} has no command")
         return False
-    if stdin is not None:
-        report.note(place, "input after '%': the printed worker gives it to the command; it is in the payload's stdin")
 
-    set_schedule(spec.schedule, re.sub(r"[ \t]+", " ", when), place, report)
+    # A TZ line is no zone for the schedule, because cron only passes it on to the command.
+    zone = settings.environment.get("CRON_TZ") or settings.zone
+    set_schedule(spec.schedule, re.sub(r"[ \t]+", " ", when), zone, place, report)
     _report_dialects(spec.schedule.cron, command, place, report)
-    spec.schedule.zone = settings.environment.get("CRON_TZ") or settings.zone
     spec.jitter_ms = settings.jitter_ms
     set_cron_policies(spec)
     fill_payload(spec, command, stdin, settings)
@@ -233,8 +231,10 @@ def _report_dialects(schedule: str, command: str, place: str, report: Report) ->
     """Report the parts of a line whose meaning depends on which cron has read it."""
     if _EXTENSION.search(schedule):
         report.note(place, f"Debian's cron rejects or misreads {schedule!r}: check its times with 'tenure job preview'")
+    if _STEP_WITHOUT_RANGE.search(schedule):
+        report.lose(place, f"the times of {schedule!r}, on which crons disagree. Give each step a range, as in 5-59/10")
     if "\\\\" in command:
-        report.note(place, r"'\\' is kept, as in cronie. Debian's cron made it '\': if you used that, edit the command")
+        report.lose(place, r"'\\', on which crons disagree. It is kept, but Debian's cron made it '\'. Use a script")
 
 
 def _import_command_prefix(job: Imported, command: str, report: Report, *, user_field: bool | None) -> str | None:
@@ -252,10 +252,7 @@ def _import_command_prefix(job: Imported, command: str, report: Report, *, user_
     elif user_field is None:
         _reject_possible_user(command, place)
     flags = _BSD_FLAGS.fullmatch(command)
-    if flags is not None:
-        report.note(place, f"{flags[1]} before the command controls email, logging or overlaps; it is ignored")
-        command = flags[2]
-    return command
+    return flags[2] if flags else command
 
 
 def _reject_possible_user(command: str, place: str) -> None:

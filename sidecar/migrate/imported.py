@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from sidecar.files import job_files, job_yaml
+from sidecar.files.errors import FileError
 from sidecar.text import durations
 
 if TYPE_CHECKING:
@@ -31,8 +32,7 @@ class Imported:
     comments: list[str] = field(default_factory=list)
     # The shell command that the job's worker should run, as one printable line.
     command: str = ""
-    # Whether processes may outlive the command, as they do under cron but not in a container.
-    keeps_background: bool = False
+    worker_options: str = ""
     # The job's YAML, which is set during validation.
     text: str = ""
 
@@ -59,14 +59,18 @@ class Report:
         self.differences += [text for text in texts if text not in self.differences]
 
 
-def set_schedule(schedule: job_pb2.Schedule, text: str, place: str, report: Report) -> None:
+def set_schedule(schedule: job_pb2.Schedule, text: str, zone: str, place: str, report: Report) -> None:
     """Set a cron expression, or the interval of "@every 5m". ``validate_jobs`` reports an invalid one."""
+    if not zone:
+        message = f"{place}: the schedule has no time zone, so it used that of the old scheduler's machine"
+        raise FileError(message, reason="IMPORT", todo="name that zone with --zone, such as --zone UTC")
+    schedule.zone = zone
     schedule.cron = text
     if every := durations.EVERY.fullmatch(text):
         with suppress(ValueError):
             if every_ms := durations.parse_duration(every[1]):  # The job file would omit a zero.
                 schedule.interval.every_ms = every_ms
-                report.note(place, "@every counts from 1970, so it is due at round times; set anchor to shift them")
+                report.note(place, "@every is due at round times, not from the old start; set anchor to shift them")
 
 
 def assign_names(found: list[Imported], prefix: str, report: Report) -> list[Imported]:
@@ -128,8 +132,7 @@ def file_of(found: list[Imported]) -> str:
         lines += [f"  # {format_comment(text)}" for text in each.comments]
         if each.command:
             name = f"{each.definition.tenant}/{each.definition.name}"
-            flag = " --keep-background" if each.keeps_background else ""
-            lines.append(f"  # its worker: tenure worker --job {name}{flag} -- {each.command}")
+            lines.append(f"  # its worker: tenure worker --job {name}{each.worker_options} -- {each.command}")
         lines += [f"  {line}" if line else "" for line in each.text.splitlines()]
     return "\n".join(lines) + "\n"
 

@@ -5,13 +5,18 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 
 # Shells in which 'exec </dev/null' redirects standard input for all following commands.
 POSIX_SHELLS = {"sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "busybox"}
 # A shell would silently drop a NUL, so it stays for ``validate_jobs`` to report.
 _ESCAPES = {"\\": r"\\", "\n": r"\n", "\t": r"\t", "\0": "\0"}
-_REFERENCE = re.compile(r"\$\$|\$\(([A-Za-z_][\w.-]*)\)")
+# Kubernetes reads a reference up to the first ')', and expands nothing inside it.
+_REFERENCE = re.compile(r"(\$\$|\$\([^)]*\))")
+SHELL_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+# Every worker or its shell has these. In a container, they come from the image, whose variables are not expanded.
+_AMBIENT = re.compile(r"HOME|HOSTNAME|PATH|(OLD)?PWD|IFS|PS[124]|PPID|OPTIND|LINENO|RANDOM|SECONDS|E?UID|SHLVL|_")
 
 
 def build_cron_command(command: str, text: str | None, environment: Mapping[str, str]) -> str:
@@ -57,44 +62,64 @@ def _in_shell(shell: str, script: str) -> str:
     return f"{shlex.quote(shell)} -c {shlex.quote(script)}"
 
 
-def build_container_command(
-    command: Sequence[str], directory: str, values: Mapping[str, str], own: Sequence[str]
-) -> str:
-    """Return a shell command that runs ``command`` as its container would.
+@dataclass
+class ContainerVariables:
+    """A container's variables, for a shell command that expands $(NAME) as Kubernetes does."""
 
-    ``values`` maps each variable to its shell-quoted value. ``own`` lists the variables that the command sets itself.
-    The others must come from the worker's environment.
-    """
-    env = ["env", *(f"{shlex.quote(name)}={values[name]}" for name in own)] if own else []
-    program = " ".join([*env, *(expand_references(word, values) for word in command)])
-    start = f"cd {shlex.quote(directory)} && " if directory else ""
-    return _on_one_line(f"{start}exec {program} </dev/null")
+    # The names that only their own definition supplies. An earlier reference to one stays text.
+    reserved: set[str]
+    # Each variable that has been defined so far, as a shell word.
+    words: dict[str, str] = field(default_factory=dict)
+    # The variables that the command sets, as the manifest wrote them. The others come from the worker.
+    literals: dict[str, str] = field(default_factory=dict)
+    required: list[str] = field(default_factory=list)
+    # The references that the manifest does not resolve. A secret, a config map or a service may have done so.
+    undefined: list[str] = field(default_factory=list)
+
+    def define(self, name: str, text: str) -> None:
+        self.words[name] = self._expand(text)
+        self.literals[name] = text
+
+    def inherit(self, name: str, *, optional: bool) -> None:
+        """Take a variable from the worker. Like its pod, the command does not start without a required one."""
+        self.words[name] = _value_or_reference(name)
+        self.literals.pop(name, None)
+        if not optional:
+            self.required.append(name)
+
+    def build_command(self, command: Sequence[str], directory: str) -> str:
+        """Return a shell command that runs ``command`` as its container would."""
+        env = ["env", *(f"{shlex.quote(name)}={self.words[name]}" for name in self.literals)] if self.literals else []
+        steps = [f': "${{{name}?give it to the worker}}"' for name in self.required]
+        if directory:
+            steps.append(f"cd {shlex.quote(directory)}")
+        steps.append(" ".join(["exec", *env, *map(self._expand, command), "</dev/null"]))
+        return _on_one_line(" && ".join(steps))
+
+    def _expand(self, text: str) -> str:
+        """Quote ``text`` as one shell word. $$ is a dollar sign, and a reference without a value stays text."""
+        word = ""
+        literal = ""  # the text since the last expanded reference, which is not quoted yet
+        for position, part in enumerate(_REFERENCE.split(text)):
+            if position % 2 == 0:
+                literal += part
+            elif part == "$$":
+                literal += "$"
+            elif value := self._look_up(part[2:-1]):
+                word += (shlex.quote(literal) if literal else "") + value
+                literal = ""
+            else:
+                literal += part
+        return word + shlex.quote(literal) if literal or not word else word
+
+    def _look_up(self, name: str) -> str:
+        if name in self.words:
+            return self.words[name]
+        if name in self.reserved or _AMBIENT.fullmatch(name):
+            return ""
+        self.undefined.append(name)
+        return _value_or_reference(name) if SHELL_NAME.fullmatch(name) else ""
 
 
-def expand_references(text: str, values: Mapping[str, str]) -> str:
-    """Quote ``text`` as one shell word, expanding $(NAME) as Kubernetes does.
-
-    $$ is a literal dollar sign, and a reference to an unknown variable is left unchanged.
-    """
-    parts = []
-    literal = ""  # the text since the last expanded reference, which is not quoted yet
-    at = 0
-    for found in _REFERENCE.finditer(text):
-        literal += text[at : found.start()]
-        at = found.end()
-        reference = found[0]
-        name = found[1]
-        if reference == "$$":
-            literal += "$"
-        elif name not in values:
-            literal += reference
-        else:
-            if literal:
-                parts.append(shlex.quote(literal))
-            parts.append(values[name])
-            literal = ""
-    literal += text[at:]
-    # Empty text must still become a word: ''.
-    if literal or not parts:
-        parts.append(shlex.quote(literal))
-    return "".join(parts)
+def _value_or_reference(name: str) -> str:
+    return f'"${{{name}-\\$({name})}}"'

@@ -22,7 +22,7 @@ from sidecar.scheduling.cron import EPOCH_ORDINAL, pattern
 def imported(*objects: object) -> tuple[list[Imported], list[str]]:
     report = Report()
     text = "\n---\n".join(map(json.dumps, objects))
-    found = cronjob.read(text.encode(), "k8s", "acme", "o", "https://example.org/r", "", report)
+    found = cronjob.read(text.encode(), "k8s", "acme", "o", "https://example.org/r", "UTC", report)
     return validate_jobs(assign_names(found, "", report), report), report.lines
 
 
@@ -123,7 +123,7 @@ def test_printed_worker_command_matches_container() -> None:
         ],
     }  # fmt: skip
     (job,), _ = imported(cronjob_of(container))
-    assert f"# its worker: tenure worker --job acme/report -- {job.command}\n" in file_of([job])
+    assert f"# its worker: tenure worker --job acme/report --slots 10 -- {job.command}\n" in file_of([job])
     environment = {"PATH": os.environ["PATH"], "TOKEN": "se cret"}
     done = subprocess.run(
         shlex.split(job.command),
@@ -135,6 +135,25 @@ def test_printed_worker_command_matches_container() -> None:
         timeout=30,
     )
     assert done.stdout == "it's a b+se cret se cret $(PLAIN) $(NONE) \na b a b+se cret\n/usr/bin\n"
+
+
+@pytest.mark.parametrize(
+    ("job", "pod", "lost"),
+    [
+        ({"parallelism": 1, "completions": 1}, {"activeDeadlineSeconds": 60}, 0),
+        ({"activeDeadlineSeconds": 60, "backoffLimit": 0}, {}, 0),
+        ({"activeDeadlineSeconds": 60}, {}, 1),
+        ({"activeDeadlineSeconds": 60, "backoffLimit": 0}, {"activeDeadlineSeconds": 600}, 1),
+        ({}, {"containers": [{"command": ["x"], "args": "--dry-run"}]}, 1),
+        ({}, {"containers": [{"command": ["x"], "env": [{"name": "a.b", "valueFrom": {"fieldRef": {}}}]}]}, 1),
+        ({}, {"containers": [{"command": ["x", "$(a.b)"], "envFrom": [{"secretRef": {"name": "s"}}]}]}, 2),
+    ],
+)
+def test_only_a_change_of_meaning_counts_as_lost(job: dict[str, object], pod: dict[str, object], lost: int) -> None:
+    template = {"spec": job | {"template": {"spec": {"containers": [{"command": ["x"]}]} | pod}}}
+    metadata = {"annotations": {cronjob.LAST_APPLIED: "{}"}}
+    _, lines = imported(cronjob_of(jobTemplate=template) | {"metadata": metadata})
+    assert sum("NOT carried over" in line for line in lines) == lost, lines
 
 
 def test_missing_command_gets_entrypoint_placeholder() -> None:

@@ -93,9 +93,7 @@ def test_seconds_and_year_fields_are_rejected(line: str) -> None:
 
 def test_other_cron_dialects_are_reported() -> None:
     (job,) = imported("0 5 * * * -n /opt/backup\n@daily -qs /opt/x\n")[0][:1]
-    lines = imported("0 5 * * * -n /opt/b")[1]
     assert job.definition.spec.payload == b'{"command":"/opt/backup"}'
-    assert any("-n before the command" in line for line in lines)
     for line in ("1 5 cron.daily nice run-parts /etc/cron.daily", "@monthly 45 cron.monthly run-parts /etc/x"):
         found, lines = imported(line)
         assert found == []
@@ -219,3 +217,9 @@ def test_only_a_difference_gets_a_remark(line: str, remarks: int) -> None:
     found, lines = imported(line)
     assert found
     assert len(lines) == remarks, lines
+
+
+@pytest.mark.parametrize("line", ["5/10 * * * * x", r"@daily x a\\b"])
+def test_line_with_two_meanings_counts_as_lost(line: str) -> None:
+    _, (remark,) = imported(line)
+    assert "NOT carried over" in remark

@@ -25,10 +25,7 @@ Owner = Annotated[
     Option("--owner", help="The owner of the jobs: a team or person to contact."),
 ]
 RunbookUrl = Annotated[str, Option("--runbook-url", metavar="URL", help="The runbook for when the jobs fail.")]
-Zone = Annotated[
-    str,
-    Option("--zone", help="The IANA time zone if the file has none, such as Europe/Berlin.", show_default="UTC"),
-]
+Zone = Annotated[str, Option("--zone", help="The old scheduler's IANA time zone. Required if a schedule has none.")]
 Prefix = Annotated[
     str,
     Option("--prefix", help="A prefix for each job name, to avoid clashes with other machines or namespaces."),
@@ -54,7 +51,7 @@ def crontab(
     tenant: Tenant = DEFAULT_TENANT,
     json: Json = False,
 ) -> None:
-    """Convert a crontab to YAML for 'tenure job apply', and report what could not be carried over."""
+    """Convert a crontab to YAML for 'tenure job apply', and exit with 1 if anything is not carried over."""
     from sidecar.migrate.crontab import read
 
     report = Report()
@@ -75,7 +72,7 @@ def cronjob(
     tenant: Tenant = DEFAULT_TENANT,
     json: Json = False,
 ) -> None:
-    """Convert Kubernetes CronJobs to YAML for 'tenure job apply', and report what could not be carried over."""
+    """Convert Kubernetes CronJobs to YAML for 'tenure job apply', and exit with 1 if anything is not carried over."""
     from sidecar.files.job_files import content_of, label_of
     from sidecar.migrate.cronjob import read
 
@@ -116,12 +113,8 @@ def _has_other_content(path: Path) -> bool:
 
 
 def finish(found: list[Imported], report: Report, prefix: str, files: str, out: Path | None, *, json: bool) -> None:
-    """Name and validate the imported jobs, write the job file, and print the report. Fail if no job is left."""
-    from sidecar.scheduling import zones
-
+    """Name and validate the imported jobs, write the job file, and print the report. Fail if anything was lost."""
     kept = validate_jobs(assign_names(found, prefix, report), report)
-    for message in filter(None, map(zones.warning, sorted({each.definition.spec.schedule.zone for each in kept}))):
-        report.note("zone", message)
     if not json:
         for line in report.lines:
             print(display.foreign(line), file=sys.stderr)
@@ -140,18 +133,14 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
             {"jobs": len(kept), "not_carried_over": report.lost, "report": report.lines,
              "differences": report.differences, "yaml": text}
         )  # fmt: skip
-        return
-    if out is None:
-        output.print_file(text)
-
-    _print_summary(report, len(kept), out)
-
-
-def _print_summary(report: Report, job_count: int, out: Path | None) -> None:
-    lost = f"; {display.pluralize(report.lost, 'thing')} not carried over" if report.lost else ""
-    remarks = f", {display.pluralize(len(report.lines), 'remark')} above" if report.lines else ""
-    print(f"{display.pluralize(job_count, 'job')}{lost}{remarks}", file=sys.stderr)
-    print("what is different from now on:", file=sys.stderr)
-    for difference in report.differences:
-        print(f"  * {difference}", file=sys.stderr)
-    print(f"next: tenure job apply --dry-run -f {out or 'FILE'}", file=sys.stderr)
+    else:
+        if out is None:
+            output.print_file(text)
+        print("what is different from now on:", *report.differences, sep="\n  * ", file=sys.stderr)
+    written = f"wrote {display.pluralize(len(kept), 'job')}"
+    preview = f"tenure job apply --dry-run -f {display.quote(str(out or 'FILE'))}"
+    if report.lost:
+        message = f"{written}, but did not carry over {display.pluralize(report.lost, 'thing')}"
+        raise CliError(message, reason="IMPORT", todo=f"replace what the report lists, and then run:\n{preview}")
+    if not json:
+        print(f"{written}; next: {preview}", file=sys.stderr)

@@ -36,7 +36,7 @@ def crontab(text: str, zone: str = "UTC", *, user_field: bool | None = False) ->
 
 def cronjobs(text: str) -> tuple[list[Imported], list[str]]:
     report = Report()
-    found = import_cronjob.read(text.encode(), "k8s", *OWN, "", report)
+    found = import_cronjob.read(text.encode(), "k8s", *OWN, "UTC", report)
     return validate_jobs(number_duplicates(found), report), report.lines
 
 
@@ -90,7 +90,7 @@ def test_crontab_stdin_user_and_percent_signs_are_imported() -> None:
     (job,), lines = crontab("-5 4 * * * root  mail -s 100\\% you%hello%there", user_field=True)
     assert job.definition.spec.payload == b'{"command":"mail -s 100% you","stdin":"hello\\nthere\\n"}'
     assert job.definition.spec.labels["cron-user"] == "root"
-    assert len(lines) == 3
+    assert len(lines) == 1
 
 
 BLANKS = st.text(alphabet=" \t", min_size=1, max_size=3)
@@ -126,9 +126,18 @@ def test_unexpected_or_missing_user_field_is_rejected() -> None:
     assert any("nobody-here, which this machine does not know" in line for line in lines)
 
 
-def test_missing_time_zone_is_reported() -> None:
-    _, lines = crontab("@daily x", zone="")
-    assert "cron used its machine's time zone" in lines[0]
+@pytest.mark.parametrize(
+    "text", ["@daily x", "TZ=America/Chicago\n0 9 * * * x", "@daily x\nCRON_TZ=UTC\n@daily y", "CRON_TZ=\n@daily x"]
+)
+def test_line_without_zone_needs_the_option(text: str) -> None:
+    with pytest.raises(FileError, match="has no time zone") as caught:
+        crontab(text, zone="")
+    assert "--zone" in caught.value.todo
+
+
+def test_cronjob_without_zone_needs_the_option() -> None:
+    with pytest.raises(FileError, match="k8s: a: the schedule has no time zone"):
+        import_cronjob.read(minimal("a", "").encode(), "k8s", *OWN, "", Report())
 
 
 @pytest.mark.parametrize(
@@ -197,7 +206,7 @@ def test_cronjob_fields_are_imported() -> None:
     )
     for said in (
         "metadata.annotations", "spec.parallelism",
-        "serviceAccountName", "containers[0].resources", "env TOKEN", "container side",
+        "serviceAccountName", "containers[0].resources", "for all attempts together", "container side",
     ):  # fmt: skip
         assert any("NOT carried over" in line and said in line for line in lines), (said, lines)
 
@@ -223,7 +232,6 @@ def test_lists_and_documents_are_read_and_other_kinds_reported() -> None:
         ("concurrencyPolicy: Other", "concurrencyPolicy 'Other' is not known"),
         ("startingDeadlineSeconds: 99999999", "the nearest value is used"),
         ("startingDeadlineSeconds: soon", "'soon' is not a whole number"),
-        ("x: 1", "has no timeZone"),
     ],
 )
 def test_unusual_cronjob_settings_are_reported(spec: str, said: str) -> None:
@@ -239,23 +247,25 @@ def test_inline_zone_and_interval_in_schedule_are_imported() -> None:
     assert job.definition.spec.schedule.interval.every_ms == 5_400_000
 
 
-def test_import_prints_jobs_and_reports_omissions(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_import_with_omissions_writes_jobs_and_fails(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     tab = tmp_path / "tab"
     tab.write_text("@daily backup\n@reboot x\n")
-    given_ = ["job", "import", "crontab", str(tab), "--owner", "o", "--runbook-url", "https://example.org/"]
-    assert run(given_) == 0
+    given_ = ["job", "import", "crontab", str(tab), "--zone", "UTC", "--owner", "o", "--runbook-url", OWN[2]]
+    assert run(given_) == 1
     said = capsys.readouterr()
     assert said.out.startswith("jobs:\n")
     assert "NOT carried over: @reboot" in said.err
-    assert "1 job; 1 thing not carried over, 2 remarks above" in said.err
+    assert "wrote 1 job, but did not carry over 1 thing" in said.err
     out = tmp_path / "jobs.yaml"
-    assert run([*given_, "--out", str(out)]) == 0
+    assert run([*given_, "--out", str(out)]) == 1
     assert capsys.readouterr().out == ""
     assert out.read_text().startswith("jobs:\n")
-    assert run([*given_, "--zone", "EST"]) == 0
-    assert "zone: EST stays at UTC-5 in summer" in capsys.readouterr().err
+    assert run([*given_, "--json"]) == 1
+    assert json.loads(capsys.readouterr().out)["not_carried_over"] == 1
     tab.write_text("@reboot x\n")
     assert run(given_) == 1
+    tab.write_text("@daily backup\n")
+    assert run(given_) == 0
 
 
 @given(text=st.text(alphabet="*/0159 -,@~%\\=\"'\tabSHMAILTO#\n\x01ä:&;(", max_size=80))
@@ -273,6 +283,7 @@ def test_import_replaces_only_an_earlier_import(tmp_path: Path, capsys: pytest.C
         "import",
         "crontab",
         str(tmp_path / "tab"),
+        "--zone=UTC",
         "--owner",
         "o",
         "--runbook-url",
@@ -290,7 +301,7 @@ def test_import_replaces_only_an_earlier_import(tmp_path: Path, capsys: pytest.C
 
 def test_job_file_is_utf8_in_any_locale(tmp_path: Path) -> None:
     tab = tmp_path / "tab"
-    tab.write_bytes("@daily /srv/café\n".encode())
+    tab.write_bytes("CRON_TZ=UTC\n@daily /srv/café\n".encode())
     with (tmp_path / "jobs").open("w", encoding="ascii", errors="backslashreplace") as out, redirect_stdout(out):
         assert run(["job", "import", "crontab", str(tab), "--owner", "o", "--runbook-url", OWN[2]]) == 0
     assert "; /srv/café'".encode() in (tmp_path / "jobs").read_bytes()

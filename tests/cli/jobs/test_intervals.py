@@ -35,7 +35,9 @@ def run_importers(capsys, text):
     Path("crontab").write_text(f"{text} /bin/true\n")
     Path("cronjob").write_text(json.dumps({"kind": "CronJob", "spec": {"schedule": text}}))
     for kind in ("crontab", "cronjob"):
-        status = run(["job", "import", kind, kind, "--owner", "a", "--runbook-url", "https://example.org"])
+        status = run(
+            ["job", "import", kind, kind, "--zone", "UTC", "--owner", "a", "--runbook-url", "https://example.org"]
+        )
         yield Ended(status, *capsys.readouterr())
 
 
@@ -51,7 +53,7 @@ def test_at_every_changes_no_equal_interval(terminal, capsys, text, written, ms)
     for ended in apply_files(terminal, text):
         assert "1 unchanged" in ended.out, ended
     for ended in run_importers(capsys, text):
-        assert yaml.safe_load(ended.out)["jobs"][0]["schedule"] == {"every": written}
+        assert yaml.safe_load(ended.out)["jobs"][0]["schedule"]["every"] == written
 
 
 async def test_preview_accepts_at_every(terminal):

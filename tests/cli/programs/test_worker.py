@@ -541,7 +541,7 @@ def test_imported_background_work_outlives_its_worker(run: Callable[..., Done], 
     starts = ("env", "nohup", "setsid")
     (tmp_path / "work").write_text("until [ -e go ]; do sleep 0.05; done; echo out && echo $WORD >&2 && touch $1")
     (tmp_path / "launcher").write_text("".join(f"{each} sh work {each} &\n" for each in starts))
-    tab = f"HOME={tmp_path}\nWORD=finished\n@yearly sh launcher\n"
+    tab = f"CRON_TZ=UTC\nHOME={tmp_path}\nWORD=finished\n@yearly sh launcher\n"
     jobs = run("job", "import", "crontab", "-", "--owner", "a", "--runbook-url", "https://example.org/", given=tab)
     assert "everything" not in jobs.stderr
     assert run("job", "apply", "-f", "-", given=jobs.stdout).returncode == 0
