@@ -15,7 +15,7 @@ from typing import Annotated
 
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.failures import CliError, UsageError
+from sidecar.cli.terminal.failures import REFUSED, CliError, UsageError
 from sidecar.cli.terminal.options import DEFAULT_TENANT, Json, Tenant
 from sidecar.migrate.imported import Imported, Report, assign_names, file_of, validate_jobs
 from sidecar.text import decoding, display
@@ -137,10 +137,8 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
         if out is None:
             output.print_file(text)
         print("what is different from now on:", *report.differences, sep="\n  * ", file=sys.stderr)
-    written = f"wrote {display.pluralize(len(kept), 'job')}"
-    preview = f"tenure job apply --dry-run -f {display.quote(str(out or 'FILE'))}"
+        lost = f", but did not carry over {display.pluralize(report.lost, 'thing')} (see above)" if report.lost else ""
+        print(f"wrote {display.pluralize(len(kept), 'job')}{lost}", file=sys.stderr)
+        print(f"next: tenure job apply --dry-run -f {out or 'FILE'}", file=sys.stderr)
     if report.lost:
-        message = f"{written}, but did not carry over {display.pluralize(report.lost, 'thing')}"
-        raise CliError(message, reason="IMPORT", todo=f"replace what the report lists, and then run:\n{preview}")
-    if not json:
-        print(f"{written}; next: {preview}", file=sys.stderr)
+        raise SystemExit(REFUSED)
