@@ -53,8 +53,6 @@ from tenure._session.records.dedup import (
 from tenure._session.serving.handler_calls import Handler, returns_awaitable
 from tenure._session.switches import Guard
 
-__all__ = ["Agent", "LeaseOptions"]
-
 log = logging.getLogger("tenure")
 
 P = ParamSpec("P")

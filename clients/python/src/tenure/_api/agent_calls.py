@@ -14,8 +14,6 @@ from tenure._base import errors
 from tenure._base.values import LeaseInfo
 from tenure._session.watching import OutageLog, check_on_outage
 
-__all__ = ["AgentCalls"]
-
 P = ParamSpec("P")
 T = TypeVar("T")
 

@@ -56,9 +56,6 @@ from tenure.v1 import (
     session_pb2,
 )
 
-__all__ = ["Client", "ConnectOptions", "Connecting", "IdempotentOptions", "connect"]
-
-
 P = ParamSpec("P")
 T = TypeVar("T")
 

@@ -22,8 +22,6 @@ from tenure._session.records.attempts import Owner
 from tenure._session.serving.serving import Serving
 from tenure.v1 import lease_pb2
 
-__all__ = ["ClientState"]
-
 log = logging.getLogger("tenure")
 
 LOCK_DELAY_MAX_MS = 3_600_000

@@ -35,8 +35,6 @@ from tenure._jobs.threads import fail_starting_run
 from tenure._jobs.unawaited import as_coroutine_function
 from tenure._session.records.dedup import InDoubt
 
-__all__ = ["effect", "step"]
-
 F = TypeVar("F", bound=Callable[..., Any])
 Needed = bool | Callable[..., object]
 # Makes one call of a decorated function, given the run (if any), the driver, the arguments and the site.

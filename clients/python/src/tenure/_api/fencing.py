@@ -11,8 +11,6 @@ from tenure._base import errors
 from tenure._session.connection import causes
 from tenure._session.leases.lease import Lease, state_of
 
-__all__ = ["Right", "effect_key", "fence_name", "raise_if_over", "run_without_loop", "stale_token_error"]
-
 T = TypeVar("T")
 Right = Run | Lease | SyncLease
 

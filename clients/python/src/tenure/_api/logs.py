@@ -8,9 +8,6 @@ from typing import Any
 
 from tenure._api.run import current
 
-__all__ = ["add_log_fields", "log_fields"]
-__dir__ = __all__.copy
-
 OUTSIDE_A_RUN = {"tenure_job": "-", "tenure_occurrence": "-", "tenure_attempt": 0}
 
 

@@ -18,9 +18,6 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-__all__ = ["Clock", "ClusterClock", "Validity", "margin", "now"]
-__dir__ = __all__.copy
-
 # A function that returns seconds since an arbitrary point. Only differences are meaningful.
 Clock = Callable[[], float]
 

@@ -7,17 +7,6 @@ import functools
 import re
 from collections.abc import Iterator
 
-__all__ = [
-    "MASK",
-    "find_labelled_secrets",
-    "has_secret",
-    "is_credential",
-    "mask_error",
-    "mask_for_approver",
-    "mask_text",
-    "name_of_pair",
-]
-
 MASK = "***"
 
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|[\W_]+")

@@ -1,7 +1,5 @@
 """The default waits for a budget and for a shared limit."""
 
-__all__ = ["BUDGET_WAIT_S", "LIMIT_WAIT_S", "DefaultWait"]
-
 
 class DefaultWait(float):
     """A ``wait`` that the user has not chosen, and that a run may therefore extend (_jobs/waits.py)."""

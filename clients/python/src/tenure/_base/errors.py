@@ -19,52 +19,6 @@ from tenure._base.escaping import escape_lines
 from tenure._base.marks import Suspension
 from tenure.v1 import error_pb2
 
-__all__ = [
-    "ApprovalRejected",
-    "AttemptStale",
-    "ClientClosed",
-    "ClientForkedError",
-    "Compacted",
-    "ConnectError",
-    "Definite",
-    "Indefinite",
-    "InvalidArgument",
-    "JobConflict",
-    "LeaseHeld",
-    "LeaseLost",
-    "LimitReached",
-    "NotDone",
-    "NotFound",
-    "OccurrenceCancelled",
-    "OccurrenceFailed",
-    "OccurrenceUnknown",
-    "OperationTimeout",
-    "OverBudget",
-    "Overloaded",
-    "PermissionDenied",
-    "RecordFailed",
-    "RecordInProgress",
-    "RecordMismatch",
-    "RecordUnknown",
-    "ResultNotKept",
-    "ResultTimeout",
-    "RunEnded",
-    "SessionLost",
-    "Skipped",
-    "StaleToken",
-    "SwitchStateUnknown",
-    "SwitchedOff",
-    "TenureError",
-    "TooLarge",
-    "Unavailable",
-    "UnsupportedType",
-    "flatten_group",
-    "format_error",
-    "from_detail",
-    "from_rpc_error",
-    "too_large",
-]
-
 DETAILS_KEY = "grpc-status-details-bin"
 
 

@@ -9,8 +9,6 @@ import logging
 import traceback
 import unicodedata
 
-__all__ = ["EscapingFilter", "escape_lines", "one_line"]
-
 # Invisible characters that are part of normal text: the zero-width joiners and the emoji variation selector.
 HARMLESS = frozenset("\u200c\u200d\ufe0f")
 # The prefix of each continuation line of untrusted text.

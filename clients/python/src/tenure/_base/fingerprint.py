@@ -14,9 +14,6 @@ from pathlib import PurePath
 from typing import Any, get_origin
 from uuid import UUID
 
-__all__ = ["fingerprint"]
-__dir__ = __all__.copy
-
 _EXACT_FLOAT_MAX = 2**53
 # Types whose `str()` describes the value completely.
 _AS_TEXT = (date, datetime, time, timedelta, Decimal, UUID, PurePath)

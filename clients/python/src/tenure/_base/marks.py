@@ -2,8 +2,6 @@
 
 from enum import Enum
 
-__all__ = ["HandedOver", "Mark", "Suspension"]
-
 
 class Mark(Enum):
     """A flag on an exception. The value names the attribute, which is pickled with the exception."""

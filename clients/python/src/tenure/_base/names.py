@@ -8,8 +8,6 @@ from hashlib import blake2b
 
 from tenure._base import errors
 
-__all__ = ["file_name", "job_name", "normalize_name"]
-
 _PLAIN = re.compile(r"[a-z0-9]+([._-][a-z0-9]+)*")
 PLAIN_MAX = 64
 

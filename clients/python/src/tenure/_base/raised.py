@@ -10,8 +10,6 @@ from concurrent.futures import Future
 from types import TracebackType
 from typing import TypeVar
 
-__all__ = ["as_exc_info", "first_error", "result_of"]
-
 T = TypeVar("T")
 
 

@@ -1,7 +1,5 @@
 """Advice that the messages of several parts share."""
 
-__all__ = ["STORE_ELSEWHERE"]
-
 STORE_ELSEWHERE = (
     "The limit is fixed. Store the data elsewhere, and keep only a reference: "
     "docs/guide/steps-and-effects.md#large-results"

@@ -20,8 +20,6 @@ from typing import (
 
 from tenure._base import errors
 
-__all__ = ["JsonSerializer", "Serializer", "encode_value", "serializer_for", "type_hints", "yields"]
-
 # Types that are stored as plain JSON, without pydantic. `Any` is listed because it is a class since Python 3.11.
 _PLAIN = (str, int, float, bool, dict, list, tuple, type(None), object, Any)
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-__all__ = ["read_socket_id"]
-
 
 def read_socket_id(path: str | Path) -> str:
     """Return the value for ``Attach.socket_id``. Raise OSError if the file cannot be examined.

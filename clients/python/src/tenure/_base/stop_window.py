@@ -8,8 +8,6 @@ from __future__ import annotations
 import math
 import time
 
-__all__ = ["SAME_STOP_S", "StopWindow"]
-
 SAME_STOP_S = 0.5
 
 

@@ -7,8 +7,6 @@ each other's values. Add a row when a module with classes moves.
 import sys
 from importlib import import_module
 
-__all__ = ["current_module", "register_stored_modules", "stored_module"]
-
 # A package stands for its modules. Of several rows for one module, the last is written.
 _CURRENT = {
     "tenure._base.library_errors.provider_errors": "tenure._jobs.library_errors.provider_errors",

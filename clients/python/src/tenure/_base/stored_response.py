@@ -6,8 +6,6 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
-__all__ = ["ErrorResponse", "StoredResponse", "error_for", "status_of", "summarize_response"]
-
 BODY_BYTES_MAX = 65_536
 _LIBRARIES = ("requests", "httpx", "httpx2", "aiohttp", "urllib3", "http")
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["VALUE_SHOWN_MAX", "format_value", "shorten"]
-
 VALUE_SHOWN_MAX = 80
 
 

@@ -18,17 +18,6 @@ from tenure._base.escaping import MARK, escape_lines
 from tenure._base.raised import first_error
 from tenure._base.text import shorten
 
-__all__ = [
-    "ERROR_BYTES_MAX",
-    "TrimmingFilter",
-    "describe_error",
-    "find_application",
-    "identify_error",
-    "is_internal",
-    "list_causes",
-    "package_of",
-]
-
 ERROR_BYTES_MAX = 1_024
 CAUSES_MAX = 100
 STANDARD_LIBRARY = "(standard library)"

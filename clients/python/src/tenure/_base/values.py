@@ -8,9 +8,6 @@ from typing import TypeVar
 
 from tenure.v1 import dedup_pb2, lease_pb2, watch_pb2
 
-__all__ = ["Event", "EventKind", "LeaseHolder", "LeaseInfo", "LeaseWaiter", "RecordInfo", "RecordState", "TokenCheck"]
-__dir__ = __all__.copy
-
 T = TypeVar("T")
 
 

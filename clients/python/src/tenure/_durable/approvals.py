@@ -31,8 +31,6 @@ from tenure._inspection.identity.instances import plain_data, public_attributes
 from tenure._inspection.identity.older_approvals import released_action_key
 from tenure.v1 import job_pb2
 
-__all__ = ["Approval"]
-
 # The limits of one report. A later attempt files the requests beyond them.
 REQUESTS_MAX = 1_000
 REQUEST_BYTES_MAX = 800_000

@@ -19,8 +19,6 @@ from tenure._jobs.active_run import ActiveRun, DurableCalls
 from tenure._session.records.records import Admission
 from tenure.v1 import job_pb2
 
-__all__ = ["admit_key", "attach", "current_run", "enter", "find_run"]
-
 # By the id of their run. An ended run lets go of its state, but a call that outlives it must still find the same one.
 _states: WeakValueDictionary[int, RunState] = WeakValueDictionary()
 

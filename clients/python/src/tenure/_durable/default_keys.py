@@ -11,8 +11,6 @@ from tenure._durable.inputs import Arguments, Inputs
 from tenure._inspection.identity.captured import find_instance, list_captured
 from tenure._jobs import views
 
-__all__ = ["check_same_work"]
-
 # For each attempt and store, the digests of the first call that has used the default key.
 _first_calls: WeakKeyDictionary[object, dict[object, str]] = WeakKeyDictionary()
 

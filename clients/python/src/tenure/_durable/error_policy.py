@@ -24,8 +24,6 @@ from tenure._session.records.attempts import Failure
 from tenure._session.records.dedup import Classify
 from tenure.v1 import dedup_pb2
 
-__all__ = ["ErrorPolicy", "may_await_approval"]
-
 log = logging.getLogger("tenure")
 
 # An error's text is cut to this size before a remedy, so that the limit of a record does not cut the remedy off.

@@ -22,8 +22,6 @@ from tenure._durable.journal.entries import Entry, Outcome
 from tenure._durable.journal.handling import list_handled
 from tenure._durable.journal.locations import TaskLocation
 
-__all__ = ["Fallbacks"]
-
 
 @dataclass(slots=True)
 class _Seen:

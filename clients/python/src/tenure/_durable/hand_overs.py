@@ -33,8 +33,6 @@ from tenure._inspection.codec.exceptions import decode_error
 from tenure._session.connection import causes
 from tenure._session.records.attempts import current_owner
 
-__all__ = ["check_may_start", "wait_for_cancellation"]
-
 # A call waits this long for its cancellation. The wait must end, because the handler's cleanup may wait for the call.
 CANCEL_WAIT_S = 1.0
 

@@ -30,8 +30,6 @@ from tenure._session.records.dedup import (
     state_of,
 )
 
-__all__ = ["Idempotency"]
-
 P = ParamSpec("P")
 T = TypeVar("T")
 

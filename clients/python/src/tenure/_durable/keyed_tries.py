@@ -20,8 +20,6 @@ from tenure._durable.calls import call_id
 from tenure._durable.definitions import Definition
 from tenure._durable.journal.entries import Entry
 
-__all__ = ["Failures", "KeyedTry"]
-
 # The stamp of a call whose digest is that of the failure, and so does not show its item. It matches no call.
 UNCLEAR = "?"
 # By a step's group and a digest: the series and the values of the first failure that no call has retried.

@@ -21,8 +21,6 @@ from tenure._durable.steps import Step
 from tenure._inspection.identity.graph_arguments import stabilize
 from tenure._inspection.identity.older_approvals import released_action_key
 
-__all__ = ["choose_effect", "choose_step"]
-
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 

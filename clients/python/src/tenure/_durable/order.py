@@ -34,8 +34,6 @@ from tenure._base.runtime.spawned import count_running_calls, has_runnable_task
 from tenure._durable.journal.entries import Entry
 from tenure._durable.path import Path
 
-__all__ = ["Order", "Position", "Rank"]
-
 POLL_MIN_S = 0.0005
 POLL_MAX_S = 0.05
 # An outcome goes ahead if the first in the queue has not been delivered for this long, as in a blocked event loop.

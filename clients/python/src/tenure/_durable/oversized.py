@@ -20,8 +20,6 @@ from tenure._durable.records import hold_try
 from tenure._durable.state import RunState
 from tenure.v1.dedup_pb2 import RECORD_STATE_IN_PROGRESS, RECORD_STATE_RETRYABLE
 
-__all__ = ["explain_not_kept", "give_up"]
-
 # Only a record's text tells the size limit from a full store. These are the released wordings of both clients.
 SIZE = re.compile(r"cannot be stored: it has (\d+) bytes, (?:more than|and the limit is) (\d+)")
 

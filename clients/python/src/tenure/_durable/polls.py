@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-__all__ = ["is_pending_poll"]
-
 PENDING = re.compile(
     r"pending|queued|waiting|running|processing|validating|finalizing|in.progress|not.ready", re.IGNORECASE
 )

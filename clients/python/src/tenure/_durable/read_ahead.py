@@ -25,8 +25,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import GET_RECORD, GET_STEP, Kind
 from tenure.v1 import dedup_pb2, job_pb2
 
-__all__ = ["EffectScan", "StepScan"]
-
 T = TypeVar("T")
 Ask = Callable[[Kind[Any, Any], Any], Awaitable[Any]]
 

@@ -18,8 +18,6 @@ from tenure._session.records.late_outcomes import report_late, send_in_any_sessi
 from tenure._session.records.records import Admission, begin_record
 from tenure.v1 import dedup_pb2
 
-__all__ = ["check_inputs", "hold_path", "hold_try", "report_never_started"]
-
 
 async def hold_path(
     run: RunState, driver: Driver, about: Call, why: str, question: Question = Question.PATH, tags: str = ""

@@ -21,8 +21,6 @@ from tenure._durable.order import Order
 from tenure._durable.path import Path
 from tenure.v1 import job_pb2
 
-__all__ = ["Replay"]
-
 log = logging.getLogger("tenure")
 
 

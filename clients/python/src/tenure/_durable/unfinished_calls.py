@@ -26,8 +26,6 @@ from tenure._durable.journal.locations import TaskLocation, find_location
 from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._jobs.handler_errors import Retry
 
-__all__ = ["UnfinishedCalls"]
-
 _REFUSALS = (errors.OverBudget, errors.LimitReached)
 
 

@@ -23,8 +23,6 @@ from tenure._session.connection import causes
 from tenure._session.leases.state import LeaseState
 from tenure._session.records.open_keys import OpenKeys
 
-__all__ = ["KeyWait"]
-
 KEYS_TIMEOUT_S = 5.0
 # Delayed keys start when the cleanup has had no open key for this long, or has lasted KEYS_TIMEOUT_S.
 IDLE_CLEANUP_S = 1.0

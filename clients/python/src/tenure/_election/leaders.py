@@ -48,8 +48,6 @@ from tenure._session.serving.serving import Serving
 from tenure._session.serving.stall_reports import build_stall
 from tenure.v1 import election_pb2, lease_pb2
 
-__all__ = ["Leader", "Leaders", "check_function", "leader_name"]
-
 log = logging.getLogger("tenure")
 
 BACKOFF_S = 1.0

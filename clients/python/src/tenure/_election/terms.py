@@ -23,8 +23,6 @@ from tenure._session.serving.handler_calls import CallerContext, Handler, Handle
 from tenure._session.serving.stall_reports import build_stall
 from tenure.v1 import election_pb2, lease_pb2
 
-__all__ = ["Term", "tolerated_block_s"]
-
 log = logging.getLogger("tenure")
 
 POLL_S = 0.25

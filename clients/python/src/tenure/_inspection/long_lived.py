@@ -19,8 +19,6 @@ from tenure._base.runtime.host_process import inspection
 from tenure._inspection.changes.objects import SCALARS, is_library
 from tenure._inspection.databases.lazy_values import own_dict
 
-__all__ = ["LongLived"]
-
 OBJECTS_MAX = 20_000
 PARTS_MAX = 2_000  # of one object
 _FILLING = ("add", "append", "extend", "update")

@@ -19,8 +19,6 @@ from tenure._base.amounts import Cost
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.runtime.host_process.waits import is_racing_call, waits_for_tasks
 
-__all__ = ["Activity", "Block"]
-
 
 class OpenCall(Protocol):
     is_effect: bool

@@ -21,8 +21,6 @@ from tenure._base import errors
 from tenure._jobs.active_run import ActiveRun
 from tenure._session.connection import causes
 
-__all__ = ["cancel_when_overdue", "is_spared", "wait_for_effects"]
-
 log = logging.getLogger("tenure")
 
 POLL_S = 0.02

@@ -36,8 +36,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import REPORT_CALLS, Operation, Session
 from tenure.v1 import job_pb2
 
-__all__ = ["CallLog", "LogEntry", "current_entry"]
-
 log = logging.getLogger("tenure")
 
 NOTICES = {

@@ -27,8 +27,6 @@ from tenure._session.connection import causes
 from tenure._session.connection.jitter import positive_jitter
 from tenure.v1 import job_pb2, job_pb2_grpc, session_pb2
 
-__all__ = ["check_start", "confirm", "interrupt", "interrupt_of", "needs_confirmation", "set_deadline"]
-
 log = logging.getLogger("tenure")
 
 # A run starts without a confirmation if that costs it at most this fraction of its time, within the bounds below.

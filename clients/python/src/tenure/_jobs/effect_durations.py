@@ -8,8 +8,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-__all__ = ["EffectDurations"]
-
 MARGIN_S = 2.0
 # A new replica has seen few calls. So, as in TCP's timeout, a multiple of their spread is added to the longest.
 SPREADS = 5

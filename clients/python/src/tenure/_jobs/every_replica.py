@@ -30,8 +30,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.serving.handler_calls import is_async
 from tenure._session.watching import Watch
 
-__all__ = ["EveryReplica"]
-
 log = logging.getLogger("tenure")
 
 Function = Callable[[datetime], Any]

@@ -17,8 +17,6 @@ import math
 import time
 from collections.abc import Callable
 
-__all__ = ["USUAL_KILL_S", "HandOverTimer", "wait_before_hand_over"]
-
 HAND_OVER_S = 15.0
 DEFAULT_WAIT_S = 15.0
 USUAL_KILL_S = 30.0

@@ -6,8 +6,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import call_unary
 from tenure.v1 import job_pb2, job_pb2_grpc
 
-__all__ = ["fetch_jobs"]
-
 
 async def fetch_jobs(
     connection: Connection, prefix: str, page_size: int, page_token: str, timeout: float, *, retry: bool = True

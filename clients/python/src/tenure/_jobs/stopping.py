@@ -11,8 +11,6 @@ from weakref import WeakSet
 from tenure._base.runtime.host_process.waits import waits_for_tasks
 from tenure._jobs.effect_durations import EffectDurations
 
-__all__ = ["Stopping"]
-
 
 class NestedCall(Protocol):
     name: str

@@ -19,8 +19,6 @@ from tenure._jobs.handler_errors import Permanent
 from tenure._jobs.views import find_run
 from tenure._session.serving.handler_calls import HandlerCall
 
-__all__ = ["fail_starting_run", "note_older_threads"]
-
 # A thread of these pools serves every caller, and not only the run that started it.
 POOLS = ("concurrent.futures.", "anyio.")
 

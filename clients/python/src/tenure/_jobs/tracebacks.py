@@ -10,8 +10,6 @@ from typing import Any
 
 from tenure._base.tracebacks import ERROR_BYTES_MAX, find_application, is_internal, package_of
 
-__all__ = ["format_traceback"]
-
 TRACEBACK_BYTES_MAX = 8_192
 
 

@@ -17,8 +17,6 @@ from tenure._session.switches import enum_name
 from tenure.v1 import job_pb2
 from tenure.version import __version__
 
-__all__ = ["in_span"]
-
 
 def _build_parent_context(trace: Any, run: ActiveRun, name: str, attributes: dict[str, Any]) -> Any:
     """Return the parent context for a run's span.

@@ -12,8 +12,6 @@ from tenure._base import errors
 from tenure._base.job_values.unfinished import FUTURES, GENERATORS, explain_unfinished, find_unfinished, has_started
 from tenure._jobs.proxies import is_proxy
 
-__all__ = ["CHECKPOINT_CALL", "Unawaited", "as_coroutine_function"]
-
 log = logging.getLogger("tenure")
 
 T = TypeVar("T")

@@ -12,8 +12,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import GET_JOB
 from tenure.v1 import job_pb2
 
-__all__ = ["log_unknown", "unknown"]
-
 log = logging.getLogger("tenure.unknown")
 
 # How many job names to search for similar spellings, and how many to suggest.

@@ -13,18 +13,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import Session
 from tenure.v1 import job_pb2
 
-__all__ = [
-    "CreateView",
-    "RunView",
-    "as_synchronous",
-    "current",
-    "current_run",
-    "enter",
-    "find_run",
-    "make_asynchronous",
-    "state_of",
-]
-
 
 class RunView(Protocol):
     """The members are private to keep them out of a handler's API. Use the functions below."""

@@ -16,8 +16,6 @@ from tenure._base.runtime.scopes import BlockScope
 from tenure._base.values import from_message
 from tenure.v1 import switch_pb2
 
-__all__ = ["Guard", "SwitchInfo", "SwitchMode", "SwitchState", "enum_name", "switch_info"]
-
 SwitchMode = Literal["pause", "drain", "kill"]
 
 

@@ -24,9 +24,6 @@ from tenure._session.connection.quota_log import log_if_exhausted
 from tenure._session.leases.waits import Waits
 from tenure.v1 import lease_pb2, lease_pb2_grpc, watch_pb2, watch_pb2_grpc
 
-__all__ = ["Watch", "observe"]
-__dir__ = __all__.copy
-
 log = logging.getLogger("tenure")
 
 BACKOFF_FIRST = 0.05

@@ -13,8 +13,6 @@ from tenure._session.connection.unary import iterate_pages
 from tenure._session.switches import enum_name
 from tenure.v1 import approval_pb2, approval_pb2_grpc
 
-__all__ = ["ApprovalRequest", "list_approvals"]
-
 
 @dataclass(frozen=True, slots=True)
 class ApprovalRequest:

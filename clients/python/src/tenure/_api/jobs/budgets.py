@@ -14,8 +14,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import call_unary
 from tenure.v1 import budget_pb2, budget_pb2_grpc
 
-__all__ = ["UNITS", "BudgetInfo", "budget_info", "find_budget", "parse_cap", "put_cap"]
-
 UNITS = {"usd": budget_pb2.BUDGET_UNIT_USD_MICROS, "tokens": budget_pb2.BUDGET_UNIT_TOKENS}
 # The syntax of job files.
 _CAP = re.compile(r"(\d{1,18}(?:\.\d{1,18})?(?:[eE][+-]?\d\d?)?)([kKMB]?) */ *((?i:hour|day|month))", re.ASCII)

@@ -6,8 +6,6 @@ import calendar
 import re
 from typing import NamedTuple
 
-__all__ = ["LEAP_YEAR", "minutes_of_day"]
-
 LEAP_YEAR = 2024
 
 ALIASES = {

@@ -10,8 +10,6 @@ from types import TracebackType
 from tenure._base import errors
 from tenure._base.marks import Mark
 
-__all__ = ["MISSING_JOB", "ShortTraceback", "format_duration", "log_warning_once", "option_of", "reword"]
-
 log = logging.getLogger("tenure")
 
 WARNINGS_REMEMBERED = 10_000

@@ -19,8 +19,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.level_check import is_too_old
 from tenure.v1 import job_pb2, job_pb2_grpc
 
-__all__ = ["check_key", "read_result", "select_occurrence", "wait_for_outcome"]
-
 # One call waits at most POLL_S, so that the client leaves a sidecar that is partitioned or frozen.
 POLL_S = 20.0
 RESPONSE_S = 1.0

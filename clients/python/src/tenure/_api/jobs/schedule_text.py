@@ -7,8 +7,6 @@ from datetime import datetime
 
 from tenure._base.text import format_value
 
-__all__ = ["LOOKS_LIKE_CRON", "describe_clock_change", "describe_unreadable", "parse_time"]
-
 # Such a text gets the sidecar's own error, which names the faulty field.
 LOOKS_LIKE_CRON = re.compile(r"\s*(@|(CRON_)?TZ=|([\d*,/-]+\s+){2}\S+\s+\S)")
 _TIME = re.compile(

@@ -8,8 +8,6 @@ import zoneinfo
 
 from tenure._base.text import format_value
 
-__all__ = ["describe_unknown_zone", "is_known_zone", "is_surely_unknown_zone", "zone_names"]
-
 # The time zone database adds new zones only to these areas. An unknown name in one of them may therefore be valid on a
 # sidecar with a newer database.
 _AREAS = ("Africa", "America", "Antarctica", "Arctic", "Asia", "Atlantic", "Australia", "Europe", "Indian", "Pacific")

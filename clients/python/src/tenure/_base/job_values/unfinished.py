@@ -16,8 +16,6 @@ from typing import Any
 
 from tenure._base.job_values.parts import SCALARS
 
-__all__ = ["FUTURES", "GENERATORS", "explain_unfinished", "find_unfinished", "has_started"]
-
 GENERATORS = (GeneratorType, AsyncGeneratorType)
 FUTURES = (asyncio.Future, concurrent.futures.Future)
 # Each result is searched, so the search ends after this many values. It takes the outer ones first.

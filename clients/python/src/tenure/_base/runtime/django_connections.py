@@ -34,8 +34,6 @@ from tenure._base.runtime import forks
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools, surround_pool_calls
 from tenure._base.runtime.spawned import track_executors
 
-__all__ = ["ConnectionScope", "manage_anyio_thread", "share_transactions"]
-
 log = logging.getLogger("tenure")
 
 P = ParamSpec("P")

@@ -20,18 +20,6 @@ from tenure._base.runtime.django_connections import manage_anyio_thread
 from tenure._base.runtime.loop import IOThread
 from tenure._base.runtime.scopes import wait_uninterrupted
 
-__all__ = [
-    "IN_LOOP",
-    "IN_THREAD",
-    "Driver",
-    "await_if_needed",
-    "bind_work",
-    "call_either",
-    "call_off_loop",
-    "reject_awaitable",
-    "run_blocking",
-]
-
 T = TypeVar("T")
 Work = Callable[[], Coroutine[Any, Any, T]]
 # A function's value, its exception, and the cancellation that arrived while it could not be interrupted.

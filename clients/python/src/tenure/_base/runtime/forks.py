@@ -36,9 +36,6 @@ import grpc
 from tenure._base.errors import ClientForkedError, ConnectError
 from tenure._base.runtime.host_process.forked_child import close_connections, detach_from_parent, endpoint_of
 
-__all__ = ["Owner", "clients", "close_in_child", "keep_from_child", "mark_used"]
-
-
 FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
 
 # Name prefixes of gRPC's threads.

@@ -37,8 +37,6 @@ from tenure._base.runtime.mailbox import CallbackThread, Mailbox
 from tenure._base.runtime.stalls import PING_INTERVAL_S
 from tenure._base.tracebacks import TrimmingFilter
 
-__all__ = ["IOThread", "current", "on_io_thread", "wait"]
-
 log = logging.getLogger("tenure")
 
 P = ParamSpec("P")

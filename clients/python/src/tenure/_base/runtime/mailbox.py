@@ -15,8 +15,6 @@ from typing import Any, Protocol, TypeVar
 
 from tenure._base.runtime.stalls import StallDetector
 
-__all__ = ["CallbackThread", "Dispatcher", "Mailbox", "for_callback"]
-
 log = logging.getLogger("tenure")
 
 T = TypeVar("T")

@@ -10,8 +10,6 @@ from typing import Any
 
 from tenure._base.runtime import forks, loop
 
-__all__ = ["BlockScope", "wait_uninterrupted"]
-
 
 class BlockScope:
     """Lets any thread cancel the code inside an ``async with`` block. Create it in the task that runs the block."""

@@ -7,8 +7,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-__all__ = ["SentEmail", "SentRequest", "describe_request", "note_body", "note_bytes", "note_recipient", "start_email"]
-
 BODY_BYTES_MAX = 4_000_000
 # The attribute of a connection, or of an aiohttp response, that has what was sent before the response is awaited.
 _SENT = "_tenure_sent"

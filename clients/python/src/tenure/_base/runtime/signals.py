@@ -36,8 +36,6 @@ from typing import Any
 from tenure._base.runtime.host_process import inspection
 from tenure._base.stop_window import StopWindow
 
-__all__ = ["Interrupted", "handle_signals"]
-
 log = logging.getLogger("tenure")
 
 Handler = Any  # a signal handler, as accepted and returned by signal.signal

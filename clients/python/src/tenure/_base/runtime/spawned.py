@@ -29,16 +29,6 @@ from tenure._base.runtime.host_process.inspection import anyio_calls
 from tenure._base.runtime.host_process.tasks import read_context, visit_new_tasks
 from tenure._base.runtime.host_process.waits import waits_for_tasks
 
-__all__ = [
-    "SpawnTracker",
-    "count_running_calls",
-    "has_runnable_task",
-    "is_tracked",
-    "list_handler_tasks",
-    "runs_alone",
-    "track_executors",
-]
-
 log = logging.getLogger("tenure")
 
 POLL_S = 0.02

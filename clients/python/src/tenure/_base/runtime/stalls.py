@@ -9,8 +9,6 @@ from collections.abc import Callable
 
 from tenure._base.runtime.host_process.inspection import current_line, is_at_breakpoint
 
-__all__ = ["StallDetector"]
-
 log = logging.getLogger("tenure")
 
 # How often a user's event loop is pinged, and how long a reply may take before the loop counts as blocked.

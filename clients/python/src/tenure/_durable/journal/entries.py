@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 
-__all__ = ["Answer", "Entry", "Outcome", "Owed", "Page", "StoppedCall"]
-
 
 class Outcome(StrEnum):
     OPEN = "open"

@@ -12,8 +12,6 @@ from types import CoroutineType
 from tenure._base.runtime.host_process.inspection import list_referents
 from tenure._base.tracebacks import identify_error, list_causes
 
-__all__ = ["list_handled", "list_handled_in_task"]
-
 STATEMENT = re.compile(r"(\s*)(?:async +)?(\w+)")
 
 

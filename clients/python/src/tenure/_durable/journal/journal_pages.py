@@ -14,8 +14,6 @@ from tenure._durable.journal.entries import Answer, Entry, Outcome, Owed, Page, 
 from tenure._session.connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure.v1 import job_pb2
 
-__all__ = ["JournalPages"]
-
 PAGE_BYTES_MAX = 900_000
 _DEFAULTS = {each.name: each.default for each in dataclasses.fields(Entry)}
 

@@ -26,8 +26,6 @@ from tenure._inspection.identity.arguments import name_mapped_row, stored_fields
 from tenure._jobs.origins import Origin, current_location
 from tenure._jobs.proxies import is_proxy
 
-__all__ = ["TaskLocation", "find_location"]
-
 # Tasks often share a large argument, so only the start of each one counts.
 ITEMS_MAX = 12
 TEXT_MAX = 200

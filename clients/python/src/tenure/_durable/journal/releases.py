@@ -15,8 +15,6 @@ from typing import Generic, TypeVar
 
 from tenure._durable.journal.entries import Owed
 
-__all__ = ["AttemptFacts", "Ending", "FailureFacts", "decide_ending"]
-
 Call = TypeVar("Call")  # Calls are only compared, so none of their state can affect the decision.
 
 

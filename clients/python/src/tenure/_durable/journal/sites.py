@@ -9,8 +9,6 @@ from typing import NamedTuple
 
 from tenure._durable.calls import call_id
 
-__all__ = ["Site", "find_site", "function_of"]
-
 
 class Site(NamedTuple):
     code: CodeType

@@ -33,8 +33,6 @@ from tenure._inspection.changes.omissions import (
 )
 from tenure._inspection.changes.stored import StoredChange
 
-__all__ = ["OmittedChanges", "hold_if_skipped", "hold_unless_accepted"]
-
 
 async def hold_unless_accepted(run: RunState, driver: Driver, call: Call, why: str) -> None:
     if decisions.decide_unrestored(run.facts, call.key).action is Action.HOLD:

@@ -20,8 +20,6 @@ from tenure._session.connection.resending import persist
 from tenure._session.connection.session import GET_RECORD, GET_STEP
 from tenure.v1 import dedup_pb2, job_pb2
 
-__all__ = ["Overlaps", "describe_place", "load_changes"]
-
 
 def describe_place(change: StoredChange, edit: Edit) -> str:
     return ".".join([change.root.partition(":")[2], *map(str, edit.place)])

@@ -19,8 +19,6 @@ from tenure._inspection.databases.transactions import find_connections, has_open
 from tenure._session.records.attempts import Failure
 from tenure.v1 import job_pb2
 
-__all__ = ["COMMIT_INSIDE", "ROLL_BACK_INSIDE", "TransactionCheck"]
-
 COMMIT_INSIDE = "Begin and commit each transaction inside one effect"
 ROLL_BACK_INSIDE = "Roll back inside the effect when it fails"
 

@@ -14,8 +14,6 @@ from uuid import UUID
 
 from tenure._inspection.codec.loaded_classes import derives, find_loaded
 
-__all__ = ["MEMORY_FILES", "checksum_for", "is_sampled", "sum_value"]
-
 # Of a larger frame or array, only evenly spaced rows count.
 CELLS_MAX = 1_000_000
 BUFFER_BYTES_MAX = 32_000_000

@@ -13,8 +13,6 @@ from uuid import UUID
 from tenure._base.credentials import has_secret
 from tenure._inspection.changes.objects import SCALARS, is_secret, list_parts, read_parts
 
-__all__ = ["ABSENT", "digest_data"]
-
 ABSENT = object()  # stands for the value of a field that does not exist
 VALUES_MAX = 2_000
 

@@ -24,8 +24,6 @@ from tenure._inspection.changes.objects import (
 from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.databases.lazy_values import own_dict
 
-__all__ = ["Edit", "Footprint", "Operation", "apply", "compare", "count", "is_present", "trim_path"]
-
 # These names are the stored format.
 Operation = Literal[
     "set",  # replaces a part

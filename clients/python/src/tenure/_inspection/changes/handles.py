@@ -5,8 +5,6 @@ from __future__ import annotations
 import sys
 import weakref
 
-__all__ = ["Handle", "Handles"]
-
 HANDLES_PER_SWEEP = 500  # on average
 
 

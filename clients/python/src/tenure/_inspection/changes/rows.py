@@ -16,8 +16,6 @@ from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.databases.lazy_values import own_dict, row_state
 from tenure._inspection.databases.uncommitted_writes import count_uncommitted
 
-__all__ = ["Rows", "find_session", "list_states"]
-
 # Beyond the watched rows, this many pending or related rows are compared by their values.
 OTHERS_MAX = 100
 

@@ -20,8 +20,6 @@ from tenure._base.runtime.host_process.techniques import enabled
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._inspection.changes.tracker import Tracker, Watch
 
-__all__ = ["watch_function"]
-
 # The objects that the slices of one call may compare. After that, it counts as running all the time, like a thread.
 COMPARISONS_MAX = 20_000
 

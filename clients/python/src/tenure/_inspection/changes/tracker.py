@@ -46,8 +46,6 @@ from tenure._inspection.changes.unrestored import Unrestored
 from tenure._inspection.changes.values import ValueEncoder
 from tenure._inspection.codec.encoder import Unstorable
 
-__all__ = ["Change", "Root", "Tracker", "Watch"]
-
 OBJECTS_MAX = 5_000  # under one root
 HIDDEN_OBJECTS_MAX = 1_000
 EXPOSED_BYTES_MAX = 100_000  # of one change

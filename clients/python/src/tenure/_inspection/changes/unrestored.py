@@ -24,8 +24,6 @@ from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.databases.lazy_values import own_dict, row_state
 from tenure._jobs.proxies import is_proxy
 
-__all__ = ["Unrestored"]
-
 # The private attributes of these packages' objects are bookkeeping.
 _FRAMEWORKS = {"agents", "django", "langchain", "langchain_core", "langgraph", "pydantic", "pydantic_ai", "sqlalchemy"}
 _CACHE_NAMES = ("_result_cache", "_wrapped")  # of Django's querysets and lazy objects

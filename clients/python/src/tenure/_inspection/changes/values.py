@@ -23,8 +23,6 @@ from tenure._inspection.changes.objects import (
 from tenure._inspection.codec import codec
 from tenure._inspection.codec.object_state import obstacle
 
-__all__ = ["HAS_SECRET", "ValueEncoder", "decode_values"]
-
 # The only keys of the dicts that stand for an object that the state already had, and for an earlier part of the values.
 LINK = "$tenure-link"
 SAME = "$tenure-same"

@@ -14,8 +14,6 @@ from tenure._inspection.codec.database_encoder import DatabaseEncoder
 from tenure._inspection.codec.decoder import Decoder
 from tenure._inspection.codec.encoder import Encoder
 
-__all__ = ["decode", "encode", "is_tagged"]
-
 _FAMILY = b"tenure-value:"
 PREFIX = _FAMILY + b"1:"
 

@@ -12,8 +12,6 @@ from tenure._inspection.codec.loaded_classes import reference_to
 from tenure._inspection.codec.orm_objects import RETURN_KEYS, RETURN_ROWS, find_orm_obstacle
 from tenure._inspection.codec.rows import RowSplitter
 
-__all__ = ["DatabaseEncoder"]
-
 
 class DatabaseEncoder(Encoder):
     def __init__(self) -> None:

@@ -10,8 +10,6 @@ from typing import Any, NamedTuple
 
 from tenure._inspection.codec.loaded_classes import derives, find_loaded
 
-__all__ = ["CustomPrefetch", "Parts", "fill_model", "is_django_model", "is_model_state", "split_model"]
-
 _BASE = "django.db.models.base"
 _FETCH_MODES = "django.db.models.fetch_modes"
 _PREFETCHED = "_prefetched_objects_cache"

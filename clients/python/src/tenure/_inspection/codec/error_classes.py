@@ -15,8 +15,6 @@ from tenure._base.runtime.host_process.inspection import find_in_callers, list_i
 from tenure._base.stored_modules import current_module
 from tenure._inspection.codec.loaded_classes import ClassReference, find_loaded, reference_to
 
-__all__ = ["find_error_class", "import_library", "is_library", "reference_to_error"]
-
 # Stored data can cause an import only of these packages. A replay skips the call that would have loaded them.
 _LIBRARIES = {
     "aiohttp", "anthropic", "anyio", "botocore", "email", "grpc", "http", "httpcore", "httpcore2", "httpx", "httpx2",

@@ -17,8 +17,6 @@ from tenure._inspection.codec.stand_in import Stored
 from tenure._inspection.library_errors.error_outcomes import restore_outcomes
 from tenure._jobs.library_errors.provider_errors import restore_origin
 
-__all__ = ["ErrorDecoder", "Omitted"]
-
 
 class Omitted:
     """Stands for an object that an error's message shows, such as a connection."""

@@ -27,8 +27,6 @@ from tenure._inspection.codec.standard_types import base_of
 from tenure._inspection.library_errors.error_outcomes import list_outcomes
 from tenure._jobs.library_errors.provider_errors import framework_origin
 
-__all__ = ["ErrorEncoder"]
-
 CAUSES_MAX = 20
 # A shorter credential is masked only where it is a whole value, because it may also be part of a word.
 QUOTED_SECRET_MIN = 6

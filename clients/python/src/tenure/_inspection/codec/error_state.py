@@ -8,8 +8,6 @@ from typing import Any
 
 from tenure._inspection.codec.loaded_classes import derives, find_loaded
 
-__all__ = ["create_error", "read_parts", "read_state", "write_state"]
-
 # These cannot be assigned, or refer to an arbitrary object of the program.
 _SKIPPED = (vars(BaseExceptionGroup)["message"], vars(BaseExceptionGroup)["exceptions"], vars(AttributeError)["obj"])
 

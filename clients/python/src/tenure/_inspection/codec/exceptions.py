@@ -14,8 +14,6 @@ from tenure._base.credentials import MASK, mask_text
 from tenure._inspection.codec.error_decoder import ErrorDecoder
 from tenure._inspection.codec.error_encoder import ErrorEncoder
 
-__all__ = ["decode_error", "encode_error"]
-
 log = logging.getLogger("tenure")
 
 STORED_BYTES_MAX = 100_000

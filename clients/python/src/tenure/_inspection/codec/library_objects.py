@@ -13,8 +13,6 @@ from typing import Any, NamedTuple
 
 from tenure._inspection.codec.loaded_classes import find_loaded
 
-__all__ = ["Form", "find_form", "find_result_form"]
-
 UNREAD_BYTES_MAX = 1_000_000
 
 

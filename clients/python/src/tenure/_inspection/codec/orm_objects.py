@@ -8,8 +8,6 @@ from tenure._inspection.codec import sqlalchemy_rows
 from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.codec.object_state import Obstacle, has, is_model
 
-__all__ = ["RETURN_KEYS", "RETURN_ROWS", "find_orm_obstacle", "is_promise", "is_query"]
-
 RETURN_KEYS = "Return primary keys, and load the objects where you use them"
 RETURN_ROWS = "Return primary keys or plain rows, in a list"
 _QUERIES = (

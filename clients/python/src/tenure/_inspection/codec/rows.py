@@ -16,8 +16,6 @@ from typing import Any
 from tenure._inspection.codec import sqlalchemy_rows
 from tenure._inspection.codec.loaded_classes import ClassFinder, ClassReference, find_loaded, require_loaded
 
-__all__ = ["RowSplitter", "find_named_tuple", "row_builder"]
-
 _ASYNCPG = "asyncpg.protocol.protocol"
 _ASYNCPG_UUID = ("asyncpg.pgproto.pgproto", "UUID")
 # Django, psycopg, psycopg2 and pandas give these names to the named tuples that they create for each list of columns.

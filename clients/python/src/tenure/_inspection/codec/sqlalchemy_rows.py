@@ -13,8 +13,6 @@ from typing import Any
 
 from tenure._inspection.codec.loaded_classes import require_loaded
 
-__all__ = ["MODULE", "describe_columns", "is_outdated", "row_builder"]
-
 MODULE = "sqlalchemy.engine.row"
 _ANONYMOUS = "%("  # in a generated name, which contains an address
 

@@ -7,8 +7,6 @@ from typing import Any, NamedTuple
 
 from tenure._inspection.codec.loaded_classes import ClassReference
 
-__all__ = ["StandIn", "Stored", "stored_form_of"]
-
 
 class Stored(NamedTuple):
     """An object as it was stored: a tag, its class, and what the decoder needs to build it."""

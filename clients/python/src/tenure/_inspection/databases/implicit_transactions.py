@@ -14,8 +14,6 @@ from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.databases.transactions import is_open
 from tenure._inspection.databases.uncommitted_writes import list_connections
 
-__all__ = ["has_implicit_write"]
-
 # Postgres gives a transaction its ID at its first write or row lock.
 HAS_WRITTEN = b"select pg_catalog.txid_current_if_assigned() is not null"
 IDLE_IN_TRANSACTION = 2

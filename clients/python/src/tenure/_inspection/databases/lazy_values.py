@@ -12,8 +12,6 @@ from typing import Any
 from tenure._inspection.codec.loaded_classes import find_loaded
 from tenure._jobs.proxies import is_proxy
 
-__all__ = ["NotLoadable", "check_loadable", "may_load", "name_row", "own_dict", "row_state"]
-
 
 class NotLoadable(Exception):
     """A row's field cannot be read. This is no TypeError, for which an identity would just leave the row out."""

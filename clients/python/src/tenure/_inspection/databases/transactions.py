@@ -18,8 +18,6 @@ from tenure._base.runtime.host_process.inspection import list_referents
 from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.databases.uncommitted_writes import count_uncommitted
 
-__all__ = ["find_connections", "has_open_transaction", "is_open"]
-
 # Every effect pays for this check, so it covers only the outer parts of large arguments.
 OBJECTS_MAX = 100
 

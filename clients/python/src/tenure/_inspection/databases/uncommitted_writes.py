@@ -15,8 +15,6 @@ from weakref import WeakKeyDictionary, WeakSet
 from tenure._base.runtime.host_process.techniques import enabled
 from tenure._inspection.codec.loaded_classes import derives, require_loaded
 
-__all__ = ["count_uncommitted", "list_connections"]
-
 _WRITE = re.compile(
     r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:(?:insert|update|delete|merge|replace)\b"
     r"|with\b.*?[()]\s*(?:insert\s+into|update\s+\S+\s+set|delete\s+from)\b)",

@@ -25,21 +25,6 @@ from tenure._inspection.databases.lazy_values import check_loadable, name_row, o
 from tenure._jobs.call_log import DETAIL_BYTES_MAX
 from tenure._jobs.proxies import is_proxy
 
-__all__ = [
-    "canonicalize",
-    "captured_by",
-    "comparable_fields",
-    "describe_arguments",
-    "digest",
-    "exactly",
-    "fields_of",
-    "is_plain",
-    "name_mapped_row",
-    "serialize",
-    "stored_fields",
-    "summarize",
-]
-
 ARGUMENTS_BYTES_MAX = 4_096
 TEXT_SHOWN_MAX = 80
 ITEMS_SHOWN_MAX = 12

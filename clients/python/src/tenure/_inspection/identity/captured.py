@@ -11,8 +11,6 @@ from typing import Any, NamedTuple
 
 from tenure._inspection.changes.objects import is_library
 
-__all__ = ["Variable", "find_instance", "list_captured", "read_variables"]
-
 
 class Variable(NamedTuple):
     cell: CellType

@@ -24,20 +24,6 @@ from tenure._inspection.identity.instances import plain_data, public_attributes
 from tenure._inspection.identity.parts import DESCEND, has_part, replace_parts
 from tenure._inspection.identity.plain_values import plain_values
 
-__all__ = [
-    "SEND",
-    "describe_objects",
-    "has_graph_parts",
-    "has_throwaway_thread",
-    "is_generated",
-    "is_injected",
-    "is_message",
-    "is_runtime",
-    "list_configured",
-    "list_threads",
-    "stabilize",
-]
-
 # The entry of a node's config that writes to the graph's channels.
 SEND = "__pregel_send"
 MESSAGES = "langchain_core.messages.base"

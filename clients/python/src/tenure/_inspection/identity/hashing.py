@@ -22,8 +22,6 @@ from typing import Any, NamedTuple
 from tenure._base.fingerprint import dump_canonical, start_hash
 from tenure._inspection.identity.arguments import canonicalize, serialize
 
-__all__ = ["EMPTY_HASH", "Conversations", "Hash", "start_step_hash"]
-
 # A remembered conversation keeps its texts alive, so a run has only a few, and no huge one.
 REMEMBERED_MAX = 8
 CHARACTERS_MAX = 4_000_000

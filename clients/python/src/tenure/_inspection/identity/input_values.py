@@ -35,8 +35,6 @@ from tenure._inspection.identity.tool_contexts import data_of, is_context
 from tenure._inspection.long_lived import LongLived
 from tenure._jobs.proxies import is_proxy
 
-__all__ = ["IGNORED", "Reducer"]
-
 IGNORED = object()
 DEPTH_MAX = 6
 ITEMS_MAX = 200  # of one input

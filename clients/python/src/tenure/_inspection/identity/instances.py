@@ -20,8 +20,6 @@ from tenure._inspection.codec.object_state import layout_of
 from tenure._inspection.identity.arguments import digest, fields_of
 from tenure._jobs.proxies import is_proxy
 
-__all__ = ["naming_attributes", "plain_data", "public_attributes"]
-
 
 def public_attributes(instance: Any) -> dict[str, object]:
     """Return an object's public attributes, without its caches and tallies."""

@@ -21,8 +21,6 @@ from tenure._inspection.identity.graph_arguments import (
 )
 from tenure._inspection.identity.parts import DESCEND, replace_parts
 
-__all__ = ["MessageIds"]
-
 SEPARATOR = "@message-"
 
 

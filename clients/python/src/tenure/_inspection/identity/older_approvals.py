@@ -10,8 +10,6 @@ from itertools import islice
 from tenure._base.text import shorten
 from tenure._inspection.identity.arguments import comparable_fields, digest, fields_of
 
-__all__ = ["released_action_key"]
-
 _SECRET = re.compile(r"passw|secret|token|auth|credential|cookie|api.?key|private.?key", re.IGNORECASE)
 
 

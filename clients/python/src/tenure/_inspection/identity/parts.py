@@ -12,8 +12,6 @@ from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.databases.lazy_values import may_load
 from tenure._inspection.identity.arguments import fields_of, is_plain
 
-__all__ = ["DESCEND", "has_part", "is_plain_list", "replace_parts"]
-
 DESCEND = object()
 DEPTH_MAX = 30
 _SCALARS = frozenset({str, int, float, bool, NoneType})

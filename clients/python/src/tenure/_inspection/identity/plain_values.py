@@ -15,8 +15,6 @@ from tenure._inspection.databases.lazy_values import NotLoadable, name_row, row_
 from tenure._inspection.identity.arguments import fields_of, name_mapped_row
 from tenure._jobs.proxies import is_proxy
 
-__all__ = ["COLLECTIONS", "DEPTH_MAX", "plain_values"]
-
 DEPTH_MAX = 4
 COLLECTIONS = (list, tuple, set, frozenset)
 # The attributes that count in a nested object, which may as well be a customer as a connection.

@@ -10,8 +10,6 @@ from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.identity.arguments import digest
 from tenure._inspection.identity.plain_values import plain_values
 
-__all__ = ["data_of", "identify_context", "is_context", "list_agent_runs"]
-
 # Each class, with its attribute that has the application's data.
 _CONTEXTS = (("pydantic_ai", "RunContext", "deps"), ("agents", "RunContextWrapper", "context"))
 

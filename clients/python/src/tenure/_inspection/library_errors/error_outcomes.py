@@ -21,18 +21,6 @@ from tenure._base.errors import NotDone, RecordInProgress
 from tenure._base.marks import Mark
 from tenure._base.stored_response import ErrorResponse
 
-__all__ = [
-    "IN_DOUBT",
-    "NOT_DONE",
-    "RETRY_HEADER",
-    "Outcome",
-    "list_outcomes",
-    "outcome_of",
-    "outcome_of_response",
-    "outcome_of_status",
-    "restore_outcomes",
-]
-
 Outcome = Literal["in_doubt", "not_done"]
 IN_DOUBT: Final = "in_doubt"
 NOT_DONE: Final = "not_done"

@@ -16,8 +16,6 @@ from __future__ import annotations
 
 from enum import Enum
 
-__all__ = ["Evidence", "Verdict", "decide_verdict"]
-
 
 class Evidence(Enum):
     STATED = "stated"  # The function itself has raised `NotDone`, or an operator has settled the same stop.

@@ -19,8 +19,6 @@ from tenure._jobs.handler_errors import Retry, verdict_of
 from tenure._jobs.library_errors.provider_errors import Verdict, classify, has_left_limit
 from tenure.v1 import job_pb2
 
-__all__ = ["belongs_to_block", "delay_source", "find_hold"]
-
 # A reset time that the handler has read a moment earlier gives a slightly longer delay.
 CLOCK_TOLERANCE_S = 1.0
 

@@ -7,8 +7,6 @@ from tenure._jobs.handler_errors import NotNow, Permanent, Retry
 from tenure._jobs.library_errors.provider_errors import WITHHELD, classify
 from tenure._jobs.library_errors.rejections import rejection_in
 
-__all__ = ["unwrap"]
-
 
 def unwrap(error: BaseException) -> BaseException:
     """Return the Tenure error that an SDK or a framework has wrapped, unless the handler has chosen the outcome."""

@@ -37,25 +37,6 @@ from tenure._jobs.library_errors.retry_after import (
     status_of,
 )
 
-__all__ = [
-    "LEFT_LIMIT",
-    "RETRY_WITHHELD",
-    "WITHHELD",
-    "Verdict",
-    "causes_of",
-    "classify",
-    "classify_response",
-    "find_delay",
-    "framework_origin",
-    "has_left_limit",
-    "is_own_error",
-    "is_unanswered",
-    "judge_body_error",
-    "mark_left_limit",
-    "restore_origin",
-    "retry_after",
-]
-
 PERMANENT_CODES = frozenset(
     {"insufficient_quota", "billing_hard_limit_reached", "budget_exceeded", "context_length_exceeded"}
 )

@@ -10,8 +10,6 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-__all__ = ["Provider", "identify_provider", "is_model_request"]
-
 # For each model provider: a pattern for its hosts, its Python package, and the words that name it in a limit.
 _MODEL_PROVIDERS = (
     (r"\.azure\.com$", "", {"azure", "openai", "gpt"}),

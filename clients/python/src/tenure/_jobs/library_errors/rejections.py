@@ -11,8 +11,6 @@ from tenure._base import errors
 from tenure._base.marks import Mark
 from tenure._base.raised import first_error
 
-__all__ = ["add_base", "carried", "rejection_in"]
-
 WRAPPERS_MAX = 20
 
 

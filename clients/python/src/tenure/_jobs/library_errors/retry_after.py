@@ -13,8 +13,6 @@ from typing import Any, Protocol
 
 from tenure._base.durations import LONGEST
 
-__all__ = ["OVERLOAD_STATUSES", "Answer", "Delay", "attribute", "headers_of", "read_delay", "status_of"]
-
 # HTTP statuses for overload: too many requests, unavailable (also vLLM's full queue), and Anthropic's "overloaded".
 OVERLOAD_STATUSES = frozenset({429, 503, 529})
 _PART = re.compile(r"(\d+(?:\.\d+)?)(ms|us|µs|ns|[dhms])")

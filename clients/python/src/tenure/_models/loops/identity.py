@@ -10,8 +10,6 @@ from collections.abc import Iterable
 
 from tenure._inspection.identity.arguments import digest
 
-__all__ = ["digest_texts"]
-
 
 def digest_texts(messages: Iterable[object]) -> list[str]:
     """Hash each message, and drop duplicates: a framework's memory may add a message of an earlier attempt again."""

@@ -49,8 +49,6 @@ from tenure._models.loops.tools import Kind, ToolCall, find_stop, tool_key
 from tenure._session.records.records import begin_record
 from tenure.v1 import job_pb2
 
-__all__ = ["Framework", "Loop"]
-
 POLL_S = 0.2
 
 

@@ -30,8 +30,6 @@ from tenure._inspection.identity.arguments import digest
 from tenure._models.loops.prompts import Prompt, PromptDigests
 from tenure._models.loops.times import PromptTimes, list_moments, may_replay, read_times
 
-__all__ = ["Numbering", "Seat"]
-
 LOAD_POLL_S = 1.0
 
 

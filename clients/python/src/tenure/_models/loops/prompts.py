@@ -8,8 +8,6 @@ from typing import NamedTuple
 
 from tenure._inspection.identity.arguments import digest
 
-__all__ = ["CLOCKS", "DATES", "Prompt", "PromptDigests"]
-
 DAY_S = 86_400
 
 # A loop's key omits exactly these times, so the pattern must never change.

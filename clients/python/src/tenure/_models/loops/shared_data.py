@@ -10,8 +10,6 @@ from tenure._inspection.changes.handles import Handle
 from tenure._inspection.changes.tracker import Root
 from tenure._inspection.identity.plain_values import plain_values
 
-__all__ = ["identify_data", "remember_data"]
-
 
 class _Unloaded(NamedTuple):
     """Stands for the plain values of a row or a lazy object, until a sub-agent needs them."""

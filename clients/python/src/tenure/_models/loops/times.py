@@ -14,8 +14,6 @@ from typing import NotRequired, TypedDict
 
 from tenure._models.loops.prompts import CLOCKS, DATES
 
-__all__ = ["PromptTimes", "are_equal", "list_moments", "may_replay", "read_times"]
-
 DAY_MINUTES = 1_440
 ZONE_MINUTES = 15  # Every time zone's offset is a multiple of this.
 WEST_MINUTES = 12 * 60

@@ -16,8 +16,6 @@ from tenure._durable.state import RunState
 from tenure._jobs.account import Account
 from tenure._models.metering.meter import Meter, MeteredCall
 
-__all__ = ["Key", "count", "expect"]
-
 RESPONSES_MAX = 10_000
 
 # The provider's host, and the ID of a response.

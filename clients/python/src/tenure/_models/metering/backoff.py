@@ -24,8 +24,6 @@ from tenure._models.providers.body_errors import BodyError
 from tenure._models.providers.outages import RunRequests, model_of
 from tenure._session.connection import causes
 
-__all__ = ["Try"]
-
 REASON = "requests to this model time out or get gateway errors"
 
 

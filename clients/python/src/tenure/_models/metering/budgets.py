@@ -28,8 +28,6 @@ from tenure._models.metering.fees import warn_if_capped
 from tenure._models.metering.request_log import RequestLog, cause_of
 from tenure._models.metering.usage import Price, highest_cost, micros, read_tokens, read_usage, validate_tokens
 
-__all__ = ["Account", "Reservation"]
-
 log = logging.getLogger("tenure")
 
 WARNINGS_MAX = 100

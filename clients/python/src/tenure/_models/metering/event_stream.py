@@ -9,8 +9,6 @@ from typing import Any
 
 from tenure._models.metering.requests import as_object, parse_json
 
-__all__ = ["EventStream"]
-
 # A frame starts with its size, the size of its headers and a checksum. It ends with another checksum.
 PRELUDE = struct.Struct(">III")
 CHECKSUM_BYTES = 4

@@ -13,8 +13,6 @@ from typing import Any
 from tenure._base.notices import warn_once
 from tenure._jobs.account import Account
 
-__all__ = ["VARIANT", "unpriced_counters", "unpriced_in_request", "unpriced_item", "warn_if_capped"]
-
 # Tools that the caller runs, and hosted tools that cost only their model tokens.
 FREE_TOOLS = re.compile(
     r"function(_declarations)?|custom|namespace|local_shell|apply_patch|computer(_use|_use_preview|_toolset)?|bash"

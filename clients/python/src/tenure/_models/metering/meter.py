@@ -45,8 +45,6 @@ from tenure._models.metering.responses import ResponseReader, stored_sizes
 from tenure._models.metering.usage import Price, max_cost, read_usage
 from tenure.v1 import job_pb2
 
-__all__ = ["LimitUse", "Meter", "MeteredCall", "notice_websocket"]
-
 log = logging.getLogger("tenure")
 
 SIZES_MAX = 10_000

@@ -11,8 +11,6 @@ from tenure._jobs.views import current_run
 from tenure._models.providers.body_errors import find_temporary_cause
 from tenure._models.providers.outages import RunRequests
 
-__all__ = ["not_now"]
-
 
 def not_now(error: BaseException) -> NotNow | None:
     """Convert a provider's rate limit, overload or outage to `tenure.NotNow`. Return None for any other error.

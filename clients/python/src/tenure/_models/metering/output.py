@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from typing import Any
 
-__all__ = ["BYTES_PER_TOKEN", "estimate_output"]
-
 # For a body that cannot be read until it is whole.
 BYTES_PER_TOKEN = 3
 # Each match stands for a token. Tokenizers keep longer words whole, so this errs on the high side for ordinary text.

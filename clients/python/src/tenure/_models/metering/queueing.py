@@ -15,8 +15,6 @@ from tenure._base.durations import Seconds
 from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._jobs.waits import Wait
 
-__all__ = ["queue_for_run"]
-
 # The cluster counts a request for up to this long. A limit that names a longer delay is on hold.
 WINDOW_S = 65.0
 ROUND_MIN_S = 1.0

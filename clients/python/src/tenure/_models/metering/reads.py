@@ -7,8 +7,6 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-__all__ = ["Read"]
-
 
 class Read:
     """One try of a GET, and then the body of its response. ``failed`` has the URLs whose last try has failed."""

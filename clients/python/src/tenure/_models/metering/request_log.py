@@ -25,8 +25,6 @@ from tenure._jobs.library_errors.provider_names import is_model_request
 from tenure._jobs.library_errors.rejections import rejection_in
 from tenure._jobs.library_errors.retry_after import attribute, headers_of, status_of
 
-__all__ = ["RequestLog", "cause_of", "current_logs", "was_rejected"]
-
 current_logs: ContextVar[tuple[RequestLog, ...]] = ContextVar("tenure_request_logs", default=())
 pass_to_thread_pools(current_logs)
 

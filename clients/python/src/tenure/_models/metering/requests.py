@@ -14,17 +14,6 @@ from typing import Any, Literal
 
 from tenure._models.metering.fees import unpriced_in_request
 
-__all__ = [
-    "Assumptions",
-    "ModelRequest",
-    "as_object",
-    "count_choices",
-    "fetched_id",
-    "kind_of",
-    "parse_json",
-    "read_request",
-]
-
 # Model tokens that a provider adds: its chat template, and its instructions for calling tools.
 TEMPLATE_TOKENS = 100
 TOOLS_TOKENS = 1_000

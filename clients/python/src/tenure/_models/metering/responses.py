@@ -17,8 +17,6 @@ from tenure._models.metering.event_stream import EventStream
 from tenure._models.metering.output import BYTES_PER_TOKEN, estimate_output
 from tenure._models.metering.requests import as_object
 
-__all__ = ["ResponseReader", "stored_sizes"]
-
 # A document up to this size is parsed whole. A larger one loses its long strings and arrays first.
 DOCUMENT_BYTES_MAX = 1 << 20
 ARRAY_BYTES_MAX = 1 << 17

@@ -38,8 +38,6 @@ from tenure._models.metering.responses import COST_HEADER, ResponseReader
 from tenure._models.providers.body_errors import BodyError
 from tenure._models.providers.outages import RunRequests
 
-__all__ = ["METERED", "AsyncTransport", "Transport", "bind", "guard_for"]
-
 # The request extension that keeps a second metered transport from counting the same request.
 METERED = "tenure_metered"
 ERROR_BYTES_MAX = 1 << 16

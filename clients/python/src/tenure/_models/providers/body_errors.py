@@ -16,8 +16,6 @@ from tenure._jobs.library_errors.provider_errors import causes_of, classify, jud
 from tenure._jobs.library_errors.rejections import rejection_in
 from tenure._jobs.library_errors.retry_after import attribute, status_of
 
-__all__ = ["BodyError", "find_temporary_cause"]
-
 QUOTE_LENGTH_MIN = 10
 SHOWN_LENGTH_MAX = 500
 

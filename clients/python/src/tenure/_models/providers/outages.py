@@ -18,8 +18,6 @@ from weakref import WeakKeyDictionary
 
 from tenure._models.providers.body_errors import BodyError
 
-__all__ = ["Model", "RunRequests", "forget_models", "model_of"]
-
 K = TypeVar("K")
 V = TypeVar("V")
 

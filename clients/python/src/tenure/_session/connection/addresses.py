@@ -24,8 +24,6 @@ from tenure._base.errors import ConnectError
 from tenure._base.runtime import forks
 from tenure._base.socket_id import read_socket_id
 
-__all__ = ["DEFAULT_ADDRESS", "Address", "ProbeResult", "advice", "open_channel", "parse_addresses", "probe"]
-
 log = logging.getLogger("tenure")
 
 DEFAULT_ADDRESS = "unix:/run/tenure/tenure.sock"

@@ -7,8 +7,6 @@ import time
 
 from tenure._base import errors
 
-__all__ = ["log_if_exhausted"]
-
 log = logging.getLogger("tenure")
 
 # Each reason is logged at most once in this interval.

@@ -9,8 +9,6 @@ from typing import TypeVar
 from tenure._base import errors
 from tenure.v1 import job_pb2
 
-__all__ = ["RETRY_DELAY_S", "UNANSWERED", "persist"]
-
 T = TypeVar("T")
 
 # Errors after which a request is sent to the cluster again.

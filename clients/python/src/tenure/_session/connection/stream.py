@@ -16,8 +16,6 @@ from tenure._session.connection.quota_log import log_if_exhausted
 from tenure._session.connection.session import Session
 from tenure.v1 import session_pb2, session_pb2_grpc
 
-__all__ = ["Stream"]
-
 _Call = grpc.aio.StreamStreamCall[session_pb2.ConnectRequest, session_pb2.ConnectResponse]
 
 

@@ -7,8 +7,6 @@ from dataclasses import dataclass
 
 from tenure.v1 import election_pb2, lease_pb2
 
-__all__ = ["Candidacy"]
-
 
 @dataclass(frozen=True)
 class Candidacy:

@@ -16,8 +16,6 @@ from tenure._session.connection.session import CHECKPOINT_LEASE, Session
 from tenure._session.leases.state import LeaseState
 from tenure.v1 import lease_pb2
 
-__all__ = ["encode_state", "read", "write"]
-
 BYTES_MAX = 16_384
 
 # One counter serves all leases, because two handles can have the same fencing token.

@@ -21,8 +21,6 @@ from tenure._session.leases.unclaimed import UnclaimedLeases
 from tenure._session.leases.waits import Waits
 from tenure.v1 import lease_pb2
 
-__all__ = ["Leases"]
-
 log = logging.getLogger("tenure")
 
 EARLY_STEP_DOWNS_MAX = 256

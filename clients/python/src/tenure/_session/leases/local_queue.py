@@ -9,8 +9,6 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-__all__ = ["LocalQueue"]
-
 
 class LocalQueue:
     """A first-in, first-out queue of this client's tasks for each lease name. Any thread can use it."""

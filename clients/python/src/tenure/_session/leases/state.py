@@ -37,8 +37,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import RELEASE, TRANSFER, UNKNOWN_TOKEN, LeaseEvent, Operation, Session
 from tenure.v1 import election_pb2, lease_pb2
 
-__all__ = ["LeaseState"]
-
 log = logging.getLogger("tenure")
 
 T = TypeVar("T")

@@ -19,8 +19,6 @@ from tenure._session.connection.session import Session
 from tenure._session.leases.local_queue import LocalQueue
 from tenure._session.leases.state import LeaseState
 
-__all__ = ["UnclaimedLeases"]
-
 SESSION_CHECK_S = 60.0
 
 

@@ -8,8 +8,6 @@ from contextlib import asynccontextmanager, suppress
 
 from tenure._base import errors
 
-__all__ = ["Waits"]
-
 
 class Waits:
     """The lease waits of one client. Any thread can use it."""

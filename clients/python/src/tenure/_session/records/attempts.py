@@ -20,8 +20,6 @@ from tenure._session.records.late_outcomes import report_late, send_in_any_sessi
 from tenure._session.records.open_keys import OpenKey
 from tenure.v1 import dedup_pb2
 
-__all__ = ["RESULT_BYTES_MAX", "AttemptState", "Failure", "Owner", "current_owner", "unstorable"]
-
 log = logging.getLogger("tenure")
 
 ERROR_BYTES_MAX = 4_096

@@ -10,8 +10,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import iterate_pages
 from tenure.v1 import dedup_pb2, dedup_pb2_grpc
 
-__all__ = ["EffectInDoubt", "list_doubts", "list_records"]
-
 PAGE_SIZE = 1_000
 
 

@@ -13,8 +13,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED
 from tenure._session.connection.session import Kind
 
-__all__ = ["report_late", "send_in_any_session"]
-
 log = logging.getLogger("tenure")
 
 

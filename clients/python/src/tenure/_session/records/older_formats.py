@@ -7,8 +7,6 @@ from functools import cache
 
 from tenure.v1 import job_pb2
 
-__all__ = ["KEY_SEPARATORS", "is_interrupted", "old_key", "warn_of_old_schema"]
-
 log = logging.getLogger("tenure")
 
 # The characters that can follow an occurrence's idempotency key. Release 0.1.0 used the slash.

@@ -20,8 +20,6 @@ from typing import NamedTuple
 from tenure._base.runtime import forks
 from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 
-__all__ = ["OpenKey", "OpenKeys", "open_key", "open_key_in_thread"]
-
 
 class OpenKey:
     """One key of a term. Only its request and its attempt refer to it strongly."""

@@ -38,8 +38,6 @@ from tenure._session.records.dedup import (
 from tenure._session.records.open_keys import OpenKey, open_key, open_key_in_thread
 from tenure.v1 import dedup_pb2
 
-__all__ = ["Admission", "begin_in_thread", "begin_record", "give_up"]
-
 OWNER_LOSS = {"retry": dedup_pb2.OWNER_LOSS_POLICY_RETRY, "unknown": dedup_pb2.OWNER_LOSS_POLICY_UNKNOWN}
 RETENTION_MAX_MS = 90 * 86_400_000
 # If no more than this is left of a wait, the request is not repeated.

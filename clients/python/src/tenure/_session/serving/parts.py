@@ -9,8 +9,6 @@ from typing import Any
 from tenure._session.connection.session import Feed, Session
 from tenure.v1 import election_pb2
 
-__all__ = ["Part"]
-
 
 class Part(Feed, ABC):
     """The functions of one kind that a client serves. Any thread may read the properties, and call `runs_in`."""

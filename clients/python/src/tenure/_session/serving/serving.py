@@ -38,8 +38,6 @@ from tenure._session.serving.status_log import StatusLog
 from tenure._session.switches import Guard
 from tenure.v1 import election_pb2, session_pb2
 
-__all__ = ["DefaultTimeout", "Serving"]
-
 log = logging.getLogger("tenure")
 
 SLOTS_MAX = 1_000

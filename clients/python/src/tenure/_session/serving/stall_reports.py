@@ -12,8 +12,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import REPORT_STALLS, Session
 from tenure.v1 import election_pb2, session_pb2
 
-__all__ = ["StallReports", "build_stall"]
-
 CHECK_MAX_S = 1.0
 CHECKS_PER_TTL = 4
 STALLS_MAX = 32

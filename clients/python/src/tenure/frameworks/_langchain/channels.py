@@ -16,8 +16,6 @@ from tenure._inspection.codec import codec
 from tenure._inspection.identity.graph_arguments import SEND, list_configured
 from tenure.frameworks._langchain.messages import restore, store
 
-__all__ = ["Channels", "list_loop_state"]
-
 READ = "__pregel_read"
 
 

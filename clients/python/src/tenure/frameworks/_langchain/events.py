@@ -31,8 +31,6 @@ from tenure._jobs.library_errors.rejections import add_base
 from tenure._models.loops.loop import Loop
 from tenure._models.loops.tools import Kind, find_stop, may_repeat
 
-__all__ = ["Answer", "Chain", "Watch", "find_graph", "is_delegated", "let_stop_pass"]
-
 # The error handlers of a tool, and the texts that LangChain uses if they are True.
 HANDLERS = {"handle_tool_error": "Tool execution error", "handle_validation_error": "Tool input validation error"}
 # A graph calls its callbacks through fewer frames than this.

@@ -9,8 +9,6 @@ from langchain_core.messages import BaseMessage, messages_from_dict
 
 from tenure._inspection.identity.parts import DESCEND, replace_parts
 
-__all__ = ["list_user_contents", "restore", "store"]
-
 MESSAGE = "$message"
 
 

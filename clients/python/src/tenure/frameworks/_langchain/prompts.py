@@ -12,8 +12,6 @@ from tenure._inspection.identity.graph_arguments import has_throwaway_thread
 from tenure._models.loops.loop import Loop
 from tenure._models.loops.prompts import Prompt
 
-__all__ = ["describe_prompt"]
-
 
 class _ThreadPrompt(Prompt):
     """A prompt whose key always includes the LangGraph thread's ID, even if that ID does not count as input."""

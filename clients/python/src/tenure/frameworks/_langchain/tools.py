@@ -12,8 +12,6 @@ from tenure._inspection.codec.loaded_classes import find_loaded
 from tenure._inspection.identity.arguments import captured_by
 from tenure._models.loops.tools import Kind, kind_of
 
-__all__ = ["find_function", "find_kind", "is_delegation"]
-
 FILE_READERS = ("ls", "read_file", "glob", "grep")
 FILE_WRITERS = ("write_file", "edit_file", "delete")
 

@@ -11,8 +11,6 @@ from typing import Any
 
 import agents
 
-__all__ = ["Guardrails"]
-
 # How long a tool leaves it to the SDK to end a run whose guardrail has failed.
 CANCEL_WAIT_S = 1.0
 

@@ -8,8 +8,6 @@ from typing import Any
 import agents
 from agents.tool import get_function_tool_origin
 
-__all__ = ["find_handoff_target", "find_inner_agent", "is_mcp_tool", "list_mcp_servers"]
-
 
 def find_inner_agent(tool: Any) -> Any:
     """Return the agent behind ``as_tool()`` if that agent inherits the run's configuration, or else None."""

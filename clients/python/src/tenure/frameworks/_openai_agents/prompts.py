@@ -9,8 +9,6 @@ from typing import Any
 from tenure._models.loops.loop import Loop
 from tenure._models.loops.prompts import Prompt
 
-__all__ = ["list_contents", "preview_prompt", "read_prompt"]
-
 
 def list_contents(items: object, *roles: str) -> list[Any]:
     if not isinstance(items, list):

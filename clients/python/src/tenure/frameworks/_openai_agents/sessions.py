@@ -22,8 +22,6 @@ from tenure._models.loops.loop import Loop
 from tenure._models.loops.prompts import Prompt
 from tenure._models.loops.tools import Kind, reraise
 
-__all__ = ["RecordedSession"]
-
 
 def _can_be_recorded(session: Any) -> bool:
     """Return whether the SDK would use a session only through the plain methods that `RecordedSession` has."""

@@ -9,8 +9,6 @@ import pydantic_ai as ai
 
 from tenure._models.loops.prompts import Prompt
 
-__all__ = ["list_contents", "read_prompt"]
-
 # A request does not tell an agent's own texts from those of `override` or of a system prompt's function. If a version
 # lacks one of these attributes, its texts count as built, which is the safe side.
 CONSTANTS = ("_system_prompts", "_instructions", "_cap_instructions")

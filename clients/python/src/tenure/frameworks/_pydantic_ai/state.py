@@ -9,8 +9,6 @@ from contextlib import suppress
 import pydantic_ai as ai
 from pydantic_ai import capabilities
 
-__all__ = ["find_capability_state"]
-
 
 def find_capability_state(ctx: ai.RunContext) -> dict[str, object]:
     """Return this tool call's copies of the capabilities' state, by names that are equal in every attempt."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 import ctypes
 import gc
 
-__all__ = ["replace_builtin_method"]
-
 
 def replace_builtin_method(kind: type, name: str, method: object) -> None:
     """Replace a method of a built-in class in place, which `setattr` does not allow.

@@ -14,15 +14,6 @@ from typing import Any
 
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = [
-    "Derive",
-    "OnSubmit",
-    "find_passed_context",
-    "pass_to_thread_pools",
-    "surround_pool_calls",
-    "watch_executors",
-]
-
 OnSubmit = Callable[[Future[Any], Callable[..., Any]], None]
 # Returns the value for a call in a pool, given that of its submitter, and the function with its arguments.
 Derive = Callable[[Any, tuple[object, ...]], object]

@@ -24,8 +24,6 @@ from typing import NamedTuple
 from tenure._base.runtime.host_process import techniques
 from tenure._base.stop_window import StopWindow
 
-__all__ = ["Shutdown", "stop_at_exit"]
-
 POLL_S = 0.5  # The wait wakes up this often, so that signal handlers can run.
 THREADS_WAIT_S = 5.0
 THREADS_POLL_S = 0.01

@@ -20,8 +20,6 @@ from typing import Any, NamedTuple
 
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = ["SUCCESS", "GuardedCoroutine", "as_error", "guard_tasks", "is_for_process", "is_success"]
-
 SUCCESS = (None, 0)
 # An exit that has passed through one of these modules comes from a pool, or from what `wait_for` awaits.
 _RELAYS = ("concurrent.futures.", "anyio.to_thread", "asyncio.tasks")

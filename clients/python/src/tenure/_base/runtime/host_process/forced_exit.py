@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 
-__all__ = ["exit_now"]
-
 
 def exit_now(signal_number: int) -> None:
     """Exit without cleanup, as the signal would have done if the client had not handled it."""

@@ -17,8 +17,6 @@ from typing import Any
 
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = ["close_connections", "detach_from_parent", "endpoint_of"]
-
 
 def detach_from_parent(
     loops: Mapping[asyncio.AbstractEventLoop, int], tasks: Iterable[asyncio.Task[Any]], grpc_objects: Iterable[object]

@@ -18,23 +18,6 @@ from typing import Any
 from tenure._base.runtime.host_process.exits import GuardedCoroutine
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = [
-    "anyio_calls",
-    "awaiting_line",
-    "current_line",
-    "find_in_callers",
-    "find_main_task",
-    "is_at_breakpoint",
-    "list_instances",
-    "list_names",
-    "list_referents",
-    "list_stacks",
-    "read_frames",
-    "refers_to",
-    "task_arguments",
-    "task_frames",
-]
-
 # Enough references to lead from a variable to an item of a list in an attribute.
 REFERENCES_MAX = 3
 

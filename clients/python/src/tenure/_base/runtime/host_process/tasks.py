@@ -21,8 +21,6 @@ from weakref import ref
 
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = ["read_context", "visit_new_tasks"]
-
 TaskReference = ref[asyncio.Task[Any]]
 
 _REGISTRY_NAMES = {(3, 11): "_all_tasks", (3, 12): "_scheduled_tasks", (3, 13): "_scheduled_tasks"}

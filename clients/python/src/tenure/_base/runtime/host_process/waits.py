@@ -13,16 +13,6 @@ from typing import Any
 from tenure._base.runtime.host_process.inspection import read_frames, task_frames
 from tenure._base.runtime.host_process.techniques import enabled
 
-__all__ = [
-    "ThreadState",
-    "find_unread_error",
-    "is_loop_at_rest",
-    "is_racing_call",
-    "thread_states",
-    "waits_for_lock",
-    "waits_for_tasks",
-]
-
 _OWN_WAITS = "tenure._base.runtime.drivers"
 _SYNCHRONIZING = {f"asyncio.{name}" for name in ("locks", "queues", "taskgroups", "tasks", "threads")}
 

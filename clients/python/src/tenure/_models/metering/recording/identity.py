@@ -11,8 +11,6 @@ from tenure._models.loops.prompts import Prompt
 from tenure._models.loops.times import list_moments
 from tenure._models.metering.requests import as_object, count_choices, parse_json
 
-__all__ = ["Identity", "identify"]
-
 # Frameworks put the IDs of their traces and sessions here.
 LABELS = ("metadata", "prompt_cache_key")
 SYSTEM_KEYS = ("system", "instructions", "systemInstruction", "system_instruction")

@@ -36,8 +36,6 @@ from tenure._session.connection.resending import persist
 from tenure._session.connection.session import GET_STEP
 from tenure.v1 import job_pb2
 
-__all__ = ["RequestStep", "memory_of"]
-
 log = logging.getLogger("tenure")
 
 NAME = "model"

@@ -10,8 +10,6 @@ from tenure._models.metering.recording.steps import RequestStep
 from tenure._models.metering.recording.tape import Stored, Tape, split_body
 from tenure._session.records.attempts import current_owner
 
-__all__ = ["AsyncStream", "LiveStream", "StoredStream", "SyncStream", "close_response"]
-
 
 async def close_response(driver: Driver, response: Any) -> None:
     await await_if_needed(response.close() if driver is IN_THREAD else response.aclose())

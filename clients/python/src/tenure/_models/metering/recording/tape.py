@@ -9,8 +9,6 @@ from collections.abc import Mapping
 from tenure._models.loops.times import PromptTimes
 from tenure._models.metering.responses import UNFINISHED, ResponseReader
 
-__all__ = ["Stored", "Tape", "split_body"]
-
 # Other headers can hold cookies, or describe a rate limit that is long over.
 HEADERS = ("content-type", "request-id", "x-request-id")
 

@@ -27,8 +27,6 @@ from tenure._models.metering.recording.tape import Stored, Tape, split_body
 from tenure._models.metering.requests import kind_of
 from tenure._models.metering.transport import METERED, AsyncTransport, Transport, bind, guard_for
 
-__all__ = ["AsyncRecordingTransport", "RecordingTransport"]
-
 BODY_HEADERS = (b"content-length", b"content-type", b"transfer-encoding")
 EXPIRED = (404, 410)
 
