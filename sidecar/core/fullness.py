@@ -2,7 +2,7 @@
 
 Rules
   * What gives way to a new entry does not count: finished one-shot jobs, the history of occurrences with all
-    that it stores, and expired access tokens. The rest is *pinned*.
+    that it stores, old results of keys, and expired access tokens. The rest is *pinned*.
   * A tenant can evict only from larger tenants and from itself. So for the tenant that has pinned the most, every other
     tenant keeps up to as much, pinned or not, and that counts against the cluster's limit.
   * Stores that always evict have no fullness: events, call logs, tombstones, notifications and the audit log.
@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from sidecar.core.coordination.elections import ELECTIONS_MAX, ELECTIONS_PER_TENANT_MAX, Elections
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.extensions.access.tokens import TOKENS_MAX, Tokens
@@ -26,7 +27,11 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 
 # Without its feature, a store that is full of evictable entries can still reject.
-_EVICTS_SINCE = {"job_bytes": Feature.DEFINITIONS_EVICT, "step_bytes": Feature.STEP_EVICTION}
+_EVICTS_SINCE = {
+    "job_bytes": Feature.DEFINITIONS_EVICT,
+    "record_bytes": Feature.LASTING_KEYS,
+    "step_bytes": Feature.STEP_EVICTION,
+}
 
 
 class Fullness(NamedTuple):
@@ -72,6 +77,8 @@ def _count_pinned(context: Context, usage: Usage) -> Mapping[str, int]:
         return usage.used
     rows_give_way = usage.kind == "occurrences" or context.has(Feature.HISTORY_GIVES_WAY)
     evictable = usage.in_history if usage.in_history and rows_give_way else usage.evictable
+    if usage.kind == "record_bytes":
+        evictable = context.part(Records).space.count_droppable_bytes()
     pinned = {tenant: used - evictable.get(tenant, 0) for tenant, used in usage.used.items()}
     if usage.kind == "jobs" and usage.evictable:
         # A job that will not be due again stays while it has work.

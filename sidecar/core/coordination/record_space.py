@@ -1,70 +1,92 @@
-"""The space of idempotency records, which decides how long a record lasts if its caller chose no retention.
+"""What happens when the idempotency records reach a limit.
 
 Rules
-  * A record lasts a month if it begins while all records use less than a quarter of the limits, and otherwise a day.
-  * That day is *extended* to a month if, at the record's outcome, the store is not *crowded*. It is crowded if records
-    use a quarter of a limit even without the decorated effects of triggers, which no success needs any more.
-  * Such an effect loses its extension when its trigger has finally succeeded (spent_effects.py). Until then it crowds
-    the store like any other record, so that all extended records together fit into a quarter.
-  * A record counts against limits and quotas only for as long as it would have lasted without its extension. So an
-    extension never causes a rejection, and in the worst case the table holds a quarter more than its limits.
+  * No key is forgotten early. When the bytes run out, a result is dropped instead, and its key stays. That applies only
+    to a large result of a plain key with the default retention, once it is a day old.
+  * The largest tenant that has such results loses its oldest. No tenant displaces those of a smaller one.
+  * Then new keys are rejected. They leave an eighth of both limits to decorated effects, so accepted work can finish.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections import Counter
 
-from sidecar.core.coordination.tenants import Tenants
+from msgspec.structs import replace
 
+from sidecar.core.coordination.tenants import Tenants, Usage
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.field_bounds import RETENTION_DEFAULT_MS
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Key, Sorted
+from sidecar.core.kernel.results import Rejected
 
-class Footprint(NamedTuple):
-    tenant: str
-    size: int
-    is_counted: bool  # against limits and quotas
-    crowds: bool
-    wants_month: bool  # True if its retention depends on the space, and may still matter after a day
-    has_only_day: bool  # True during the day to which its retention was shortened
+EFFECTS_PART = 8
+_HOUR_MS = 3_600_000
+_KEYS_REJECTED = (
+    "New keys leave an eighth of that limit to the effects of accepted work. "
+    "Raise the limit on every node, or give keys a shorter retention"
+)
 
 
 class RecordSpace:
-    """Sums over the table of records. All of them are derived."""
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._tenants = context.part(Tenants)
+        self._bytes = self._tenants.usage["record_bytes"]
+        # Both are derived, and describe the results that can be dropped once they are a day old.
+        self._results: dict[str, Sorted[tuple[int, str]]] = {}  # for each tenant: when the record ended, and its key
+        self._hourly_bytes: dict[tuple[str, int], int] = {}  # by tenant and the hour of that end
 
-    def __init__(self, tenants: Tenants) -> None:
-        self._rows = tenants.usage["records"]
-        self._bytes = tenants.usage["record_bytes"]
-        # The amounts that crowd the store, minus those that count against the limits.
-        self._rows_offset = 0
-        self._bytes_offset = 0
-        # For each tenant, the number of records that want a month, and of those that have only a day instead.
-        self.wanting_month: dict[str, int] = {}
-        self.shortened: dict[str, int] = {}
+    def count_result(self, tenant: str, key: str, ended_ms: int, change: int) -> None:
+        """Add a result whose removal would free ``change`` bytes, or remove it if ``change`` is negative."""
+        self._bytes.add_evictable(tenant, change)
+        hour = (tenant, ended_ms // _HOUR_MS)
+        if size := self._hourly_bytes.pop(hour, 0) + change:
+            self._hourly_bytes[hour] = size
+        if change > 0:
+            self._results.setdefault(tenant, Sorted()).add((ended_ms, key))
+            return
+        self._results[tenant].remove((ended_ms, key))
+        if not self._results[tenant]:
+            del self._results[tenant]
 
-    def add(self, footprint: Footprint, sign: int) -> None:
-        """Add a record with the sign 1, or remove it with -1."""
-        tenant, size, is_counted, crowds, wants_month, has_only_day = footprint
-        if is_counted:
-            self._rows.add(tenant, sign)
-            self._bytes.add(tenant, sign * size)
-        offset = sign * (crowds - is_counted)
-        self._rows_offset += offset
-        self._bytes_offset += offset * size
-        if wants_month:
-            _count(self.wanting_month, tenant, sign)
-            if has_only_day:
-                _count(self.shortened, tenant, sign)
+    def count_droppable_bytes(self) -> Counter[str]:
+        """Return how many bytes each tenant's results could free now. A result counts up to an hour late."""
+        now_ms = self._context.now_ms
+        droppable = Counter(self._bytes.evictable)
+        for hour in range((now_ms - RETENTION_DEFAULT_MS) // _HOUR_MS, now_ms // _HOUR_MS + 1):
+            for tenant in self._results:
+                droppable[tenant] -= self._hourly_bytes.get((tenant, hour), 0)
+        return droppable
 
-    def list_past_quarter(self) -> list[str]:
-        """Return the names of the limits of which all records use at least a quarter."""
-        return [usage.limit_name for usage in (self._rows, self._bytes) if usage.total >= usage.limit // 4]
+    def find_result_to_drop(self, tenant: str, growth: int) -> Key | None:
+        """Return the record whose result gives way to a tenant that cannot grow by ``growth``."""
+        if not self._context.has(Feature.LASTING_KEYS):
+            return None
+        used = self._bytes.used
+        own = used.get(tenant, 0)
+        owners = [tenant] if self._exceeds_quota(self._bytes, tenant, growth) else self._results
+        ended_by_ms = self._context.now_ms - RETENTION_DEFAULT_MS
+        found = [
+            (used[owner], owner)
+            for owner in owners
+            if owner in self._results and used[owner] >= own and self._results[owner].first()[0] <= ended_by_ms
+        ]
+        if not found:
+            return None
+        _, largest = max(found)
+        _, key = self._results[largest].first()
+        return largest, key
 
-    def list_crowded(self, without: Footprint | None = None) -> list[str]:
-        """Return the names of the limits that leave no space for an extension, optionally ignoring a stored record."""
-        rows, size = (1, without.size) if without is not None and without.crowds else (0, 0)
-        usages = ((self._rows, self._rows_offset - rows), (self._bytes, self._bytes_offset - size))
-        return [usage.limit_name for usage, offset in usages if usage.total + offset >= usage.limit // 4]
+    def refusal(self, usage: Usage, tenant: str, growth: int, *, is_new_key: bool) -> Rejected | None:
+        """Return a rejection if the tenant's records cannot grow by ``growth``, in rows or in bytes."""
+        if not is_new_key or not self._context.has(Feature.LASTING_KEYS):
+            return usage.refusal(tenant, growth)
+        refusal = usage.refusal(tenant, growth, beside=usage.limit // EFFECTS_PART)
+        if refusal is None or self._exceeds_quota(usage, tenant, growth):
+            return refusal
+        return replace(refusal, message=f"{refusal.message}. {_KEYS_REJECTED}")
 
-
-def _count(counts: dict[str, int], tenant: str, change: int) -> None:
-    counts[tenant] = counts.get(tenant, 0) + change
-    if not counts[tenant]:
-        del counts[tenant]
+    def _exceeds_quota(self, usage: Usage, tenant: str, growth: int) -> bool:
+        quota = self._tenants.quota(tenant, usage.kind)
+        return quota is not None and usage.used.get(tenant, 0) + growth > quota

@@ -13,9 +13,9 @@ Rules
     whose result was not kept, can still get one.
   * The retention starts when an attempt has an outcome. Retryable records expire too. After that, the key's next
     attempt has the number 1 again. Running and unknown records never expire.
-  * Records are never evicted early. At a limit, new keys are rejected.
-  * If the caller chose no retention, the record is kept for a month. It is kept for only a day if space is short
-    (record_space.py).
+  * Records are never evicted early. At a limit, old results can give way, and new keys are rejected (record_space.py).
+  * If the caller chose no retention, the record is kept for a month. A decorated effect is kept only until a day after
+    its occurrence's final success (spent_effects.py).
   * If the work was done but its result cannot be stored, the record is completed with an error that explains why. A
     later ``begin`` receives that error as a failure.
   * Once an attempt has begun, there is always capacity for its error, or for a result of up to 4,096 bytes.
@@ -59,7 +59,7 @@ from sidecar.core.coordination.commands import (
     ResolveRecord,
 )
 from sidecar.core.coordination.leases import Leases
-from sidecar.core.coordination.record_space import Footprint, RecordSpace
+from sidecar.core.coordination.record_space import RecordSpace
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.coordination.tenants import Tenants
@@ -119,6 +119,7 @@ class RetentionKind(IntEnum):
     DEFAULT = 1
     # The default, for a decorated effect. The placement cannot tell, because a lost step marks any effect as decorated.
     DECORATED = 2
+    UNTIL_SUCCESS = 3  # like DECORATED, for an effect that began with LASTING_KEYS
 
 
 class PastDoubt(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -194,7 +195,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     # Final once ``triggered`` has left the table. Until then, the occurrence itself has the outcome.
     trigger_end: Annotated[TriggerEnd | None, Since(Feature.TRIGGER_ENDS)] = None
     retention_kind: Annotated[RetentionKind, Since(Feature.EXTENDED_KEYS)] = RetentionKind.GIVEN
-    # True if a retention of a day was extended (record_space.py). ``counted_until_ms`` is then when the record would
+    # True if a retention of a day was extended (legacy/level_9.py). ``counted_until_ms`` is then when the record would
     # have expired without that, or 0 once it would be gone.
     extended: Annotated[bool, Since(Feature.EXTENDED_KEYS)] = False
     counted_until_ms: Annotated[int, Since(Feature.EXTENDED_KEYS)] = 0
@@ -218,8 +219,16 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
 
     @property
     def ends_with_success(self) -> bool:
-        """True if nobody relies on the record once its trigger has finally succeeded."""
-        return self.retention_kind is RetentionKind.DECORATED and self.is_trigger_effect
+        """True if the record's month ends early once its occurrence has finally succeeded."""
+        if self.retention_kind is RetentionKind.UNTIL_SUCCESS:
+            return self.retention_ms == RETENTION_LONG_MS and not self.has_job_scope
+        return self.extended and self.retention_kind is RetentionKind.DECORATED and self.is_trigger_effect
+
+    @property
+    def spare_bytes(self) -> int:
+        """The bytes that dropping the result frees, or 0 if it must stay. Replays need the result of an effect."""
+        is_plain = self.effect is None and self.retention_kind is RetentionKind.DEFAULT and self.is_counted
+        return len(self.result) - len(NOT_KEPT) if is_plain and len(self.result) > RECORD_OVERHEAD_BYTES else 0
 
     @property
     def has_job_scope(self) -> bool:
@@ -302,6 +311,22 @@ class OldDoubts(ABC):
         """Return whether such a report was stored as a failure, before the record was known to be an effect."""
 
 
+class OldRetention(ABC):
+    """The seam for default retentions that depend on the free space. legacy/ implements it."""
+
+    @abstractmethod
+    def count(self, record: Record, sign: int) -> None:
+        """Count a record that is stored, with the sign 1, or removed, with -1."""
+
+    @abstractmethod
+    def denies_month(self) -> bool:
+        """Return whether a record that begins now gets only a day."""
+
+    @abstractmethod
+    def extend(self, record: Record, stored: Record | None) -> Record:
+        """Return a record that gets its outcome now, with a month instead of a day if there is space."""
+
+
 class Records(Part):
     """The table of records. Its commands arrive through progress.py and late_outcomes.py."""
 
@@ -311,12 +336,13 @@ class Records(Part):
         self._leases = context.part(Leases)
         self._switches = context.part(Switches)
         self._old_doubts = context.seam(OldDoubts)
+        self._old_retention = context.seam(OldRetention)
         self.table = {(row.tenant, row.key): row for row in context.stored.rows(RECORDS)}
         # The remaining attributes are derived from the table.
         usages = context.part(Tenants).usage
         self._rows = usages["records"]
         self._bytes = usages["record_bytes"]
-        self.space = RecordSpace(context.part(Tenants))
+        self.space = RecordSpace(context)
         keys_by_state: dict[RecordState, list[RecordKey]] = {state: [] for state in RecordState}
         self._running: dict[str, dict[RecordKey, None]] = {}
         # ``_effects`` holds the record keys of each occurrence's effects, ``_doubts`` those with an unknown outcome,
@@ -371,11 +397,12 @@ class Records(Part):
     ) -> RecordBegun | Rejected:
         """Store a new running attempt. ``before`` is the key's retryable record, or None for a new key."""
         new_rows = 0 if before is not None and before.is_counted else 1
-        refusal = self._rows.refusal(command.tenant, new_rows)
+        is_new_key = before is None and not command.placement.decorated
+        refusal = self.space.refusal(self._rows, command.tenant, new_rows, is_new_key=is_new_key)
         if refusal is not None:
             return refusal
 
-        keep_long = command.keep_long and not self.space.list_past_quarter()
+        keep_long = command.keep_long and not self._old_retention.denies_month()
         last_attempt = 0 if before is None else before.attempt
         effect = None
         if before is not None and before.effect is not None:
@@ -399,7 +426,7 @@ class Records(Part):
         )
 
         # ``link`` stores the placement afterwards and cannot reject it, so it must fit now.
-        refusal = self._check_capacity(record, extra=_placement_size(command.placement))
+        refusal = self._check_capacity(record, extra=_placement_size(command.placement), is_new_key=is_new_key)
         if refusal is not None:
             return refusal
         self._put(record)
@@ -416,12 +443,17 @@ class Records(Part):
         if not command.keep_long or not self._context.has(Feature.EXTENDED_KEYS):
             return RetentionKind.GIVEN
         is_decorated = command.placement.decorated and not command.placement.after_loss
-        return RetentionKind.DECORATED if is_decorated else RetentionKind.DEFAULT
+        if not is_decorated:
+            return RetentionKind.DEFAULT
+        return RetentionKind.UNTIL_SUCCESS if self._context.has(Feature.LASTING_KEYS) else RetentionKind.DECORATED
 
-    def add_trigger_key(self, key: str, fingerprint: bytes, occurrence: ProgressKey) -> Rejected | None:
+    def add_trigger_key(
+        self, key: str, fingerprint: bytes, occurrence: ProgressKey, retention_ms: int
+    ) -> Rejected | None:
         """Store a trigger's unused key, so that a repeat finds ``occurrence``. Reject a key that does not fit."""
         tenant = occurrence[0]
         self._current(tenant, key)  # removes an expired record
+        default_ms = RETENTION_DEFAULT_MS if self._old_retention.denies_month() else RETENTION_LONG_MS
         record = Record(
             tenant=tenant,
             key=key,
@@ -430,13 +462,14 @@ class Records(Part):
             owner="",
             fingerprint=fingerprint,
             owner_loss=OwnerLoss.RETRY,
-            retention_ms=RETENTION_DEFAULT_MS if self.space.list_past_quarter() else RETENTION_LONG_MS,
+            retention_ms=retention_ms or default_ms,
             begun_ms=self._context.now_ms,
             triggered=occurrence,
         )
         # No work belongs to the record. Completing it at once starts its retention.
         record = self._with_outcome(record, RecordState.COMPLETED)
-        refusal = self._rows.refusal(tenant, 1) or self._check_capacity(record)
+        refusal = self.space.refusal(self._rows, tenant, 1, is_new_key=True)
+        refusal = refusal or self._check_capacity(record, is_new_key=True)
         if refusal is None:
             self._put(record)
         return refusal
@@ -478,9 +511,11 @@ class Records(Part):
         record = _without_extension(record)
         self._put(replace(record, effect=effect, retention_ms=retention_ms, expires_ms=expires_ms))
 
-    def end_extension(self, record: Record) -> None:
-        """Let an extended record expire when it would have without the extension."""
-        self._put(replace(_without_extension(record), expires_ms=record.counted_until_ms or self._context.now_ms))
+    def end_month(self, record: Record) -> None:
+        """Let a spent effect expire in a day or, if it was extended, when it would have without the extension."""
+        now_ms = self._context.now_ms
+        expires_ms = (record.counted_until_ms or now_ms) if record.extended else now_ms + RETENTION_DEFAULT_MS
+        self._put(replace(_without_extension(record), retention_ms=RETENTION_DEFAULT_MS, expires_ms=expires_ms))
 
     def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
         """Mark a record as an effect of an occurrence. ``begun`` is the result of ``begin``, and is returned."""
@@ -827,9 +862,8 @@ class Records(Part):
         """Return a copy of the record with its outcome. The retention starts now, unless the outcome is unknown."""
         now_ms = self._context.now_ms
         record = _without_extension(record)
-        if state is not RecordState.UNKNOWN and self._can_extend(record):
-            until_ms = now_ms + record.retention_ms
-            record = replace(record, retention_ms=RETENTION_LONG_MS, extended=True, counted_until_ms=until_ms)
+        if state is not RecordState.UNKNOWN and record.retention_ms < RETENTION_LONG_MS:
+            record = self._old_retention.extend(record, self.table.get((record.tenant, record.key)))
         expires_ms = 0 if state is RecordState.UNKNOWN else now_ms + record.retention_ms
         # An effect records when a doubt starts, and keeps a trace of a doubt that ends.
         if state is RecordState.UNKNOWN and record.effect is not None:
@@ -862,25 +896,21 @@ class Records(Part):
         latest = (*effect.past_doubts, doubt)[-PAST_DOUBTS_MAX:]
         return replace(record, effect=replace(effect, past_doubts=latest))
 
-    def _can_extend(self, record: Record) -> bool:
-        is_short = record.retention_ms < RETENTION_LONG_MS and _has_default_retention(record)
-        if not is_short or not self._context.has(Feature.EXTENDED_KEYS):
-            return False
-        stored = self.table.get((record.tenant, record.key))
-        return not self.space.list_crowded(without=None if stored is None else _footprint(stored))
-
-    def _check_capacity(self, record: Record, extra: int = 0) -> Rejected | None:
-        """Return a rejection if storing the record would exceed the byte limit, even after removing expired records."""
+    def _check_capacity(self, record: Record, extra: int = 0, *, is_new_key: bool = False) -> Rejected | None:
+        """Return a rejection if storing the record would exceed the byte limit, even after freeing what can go."""
         before = self.table.get((record.tenant, record.key))
-        replaced_size = _size(before) if before is not None and before.is_counted else 0
-        growth = _size(record) + extra - replaced_size
+        replaced_size = size_of(before) if before is not None and before.is_counted else 0
+        growth = size_of(record) + extra - replaced_size
         while True:
-            refusal = self._bytes.refusal(record.tenant, growth)
+            refusal = self.space.refusal(self._bytes, record.tenant, growth, is_new_key=is_new_key)
             if refusal is None:
                 return None
-            found_expired_record = self._forget_first()
-            if not found_expired_record:
+            if self._forget_first():
+                continue
+            key = self.space.find_result_to_drop(record.tenant, growth)
+            if key is None:
                 return refusal
+            self._put(replace(self.table[key], result=b"", error=NOT_KEPT))
 
     # ---- the table -----------------------------------------------------------------------------------------------
 
@@ -895,8 +925,16 @@ class Records(Part):
         for follower in self.followers:
             follower.on_record_stored(record)
 
+    def _count(self, record: Record, sign: int) -> None:
+        if record.is_counted:
+            self._rows.add(record.tenant, sign)
+            self._bytes.add(record.tenant, sign * size_of(record))
+        if spare_bytes := record.spare_bytes:
+            self.space.count_result(record.tenant, record.key, record.ended_ms, sign * spare_bytes)
+        self._old_retention.count(record, sign)
+
     def _index(self, key: RecordKey, record: Record) -> None:
-        self.space.add(_footprint(record), 1)
+        self._count(record, 1)
         if group := _job_group(record):
             if group not in self._of_job:
                 self._of_job[group] = SortedKeys()
@@ -924,7 +962,7 @@ class Records(Part):
             follower.on_record_removed(record)
 
     def _unindex(self, key: RecordKey, record: Record) -> None:
-        self.space.add(_footprint(record), -1)
+        self._count(record, -1)
         if group := _job_group(record):
             self._of_job[group].remove(key)
             if not self._of_job[group]:
@@ -992,25 +1030,13 @@ def _takes_report(record: Record, command: CompleteRecord | FailRecord) -> bool:
     return record.state is RecordState.IN_PROGRESS or is_late_outcome
 
 
-def _has_default_retention(record: Record) -> bool:
-    return record.retention_kind is not RetentionKind.GIVEN or record.triggered is not None
-
-
 def _without_extension(record: Record) -> Record:
     if not record.extended:
         return record
     return replace(record, retention_ms=RETENTION_DEFAULT_MS, extended=False, counted_until_ms=0)
 
 
-def _footprint(record: Record) -> Footprint:
-    crowds = record.extended or not record.is_trigger_effect
-    wants_month = _has_default_retention(record) and not record.has_job_scope and not record.ends_with_success
-    # A later expiry means that the day is over, and that an occurrence has kept the record.
-    has_only_day = record.expires_ms == record.ended_ms + RETENTION_DEFAULT_MS
-    return Footprint(record.tenant, _size(record), record.is_counted, crowds, wants_month, has_only_day)
-
-
-def _size(record: Record) -> int:
+def size_of(record: Record) -> int:
     """Return the number of bytes that a record counts against record_bytes_max."""
     may_get_outcome = record.state in _AWAITING_OUTCOME or record.orphaned
     reserve = OUTCOME_RESERVE_BYTES if may_get_outcome else 0

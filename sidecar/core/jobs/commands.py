@@ -246,9 +246,13 @@ class TriggerJob(Command, frozen=True, tag=45):
     key: Annotated[str, Since(Feature.TRIGGER_KEYS), Bound(0, bounds.KEY_BYTES_MAX)] = ""
     # The hashes of the words in the caller's key.
     key_words: Annotated[bytes, Since(Feature.KEY_WORDS), Bound(0, bounds.KEY_WORDS_BYTES_MAX)] = b""
+    # True to queue one follow-up if the overlap policy would skip the trigger.
+    follow_up: Annotated[bool, Since(Feature.FOLLOW_UPS)] = False
+    # How long ``key`` is kept. 0 means the default.
+    retention_ms: Annotated[int, Since(Feature.LASTING_KEYS), Bound(0, bounds.RETENTION_MAX_MS)] = 0
 
     def normalized(self) -> Self:
-        return replace(self, for_fleet=False, key_words=b"")
+        return replace(self, for_fleet=False, key_words=b"", follow_up=False)
 
     def problem(self) -> str | None:
         too_large = self.payload is not None and len(self.payload) > specification.PAYLOAD_BYTES_MAX

@@ -103,8 +103,7 @@ STORED_ORDER = (
     "one_shot", "lost_allowance", "deferrals_in_a_row", "triggered_by", "by_operator", "reports_costs",
     "checkpoint_revision", "needs_paths", "asked", "forgotten", "spared", "result_type", "restarts", "restart_series",
     "succeeded_token", "handed_over", "outage_since_ms", "key_words", "capped_by_unconfirmed", "kept_payload",
-    "woken",
-    "rejected_attempt",
+    "woken", "rejected_attempt", "is_follow_up", "has_fixed_deadline",
 )  # fmt: skip
 
 # A field keeps the position that a base class has given it. So ``Occurrence`` can declare its fields in any order.
@@ -183,6 +182,10 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     # was such a wait, and stays true until the next attempt starts.
     wait: Annotated[Wait | None, Since(Feature.BUDGETS)] = None
     waited: Annotated[bool, Since(Feature.BUDGETS)] = False
+    # True for a trigger that was queued although the overlap policy would have skipped it.
+    is_follow_up: Annotated[bool, Since(Feature.FOLLOW_UPS)] = False
+    # True once a deferral has extended the starting deadline, which the time spent running no longer moves.
+    has_fixed_deadline: Annotated[bool, Since(Feature.LONG_DEFERRALS)] = False
     # True if a wake has come since the latest attempt started (retries.py).
     woken: Annotated[bool, Since(Feature.WAKES)] = False
     # The revision of the job for which the occurrence was approved, or 0.

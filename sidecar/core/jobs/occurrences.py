@@ -19,7 +19,9 @@ Rules
   * The overlap policy is applied at creation, against all unfinished occurrences of the job, catch-ups included.
     For a trigger with ``despite_pause``, only running ones count. Catch-ups and backfills are always queued.
   * A trigger with its own payload and a one-shot job are always queued too.
-  * With the policy SKIP, a due time that meets only triggers with another payload is queued, as they do other work.
+  * A program's trigger that the overlap policy would skip is queued as a *follow-up*. Until that starts, it answers
+    for further such triggers.
+  * With the policy SKIP, a due time that meets only follow-ups and triggers with another payload is queued.
   * A one-shot time that is too old to run when it is applied is recorded as missed, unless it may have run before.
   * A trigger with a key has its own payload, by default a copy of the job's. While its record lasts (records.py), a
     repeat returns the first occurrence, whatever has become of it or of the job. A rejected trigger stores no key.
@@ -29,7 +31,8 @@ Rules
     a second, because that run may have ended and its report may be in flight. If that run has timed out or was
     interrupted, the occurrence also waits for the run's grace period. Once it starts, it has its usual deadline.
   * An attempt may end with a deferral ("not now"), which does not use up an attempt. The occurrence then waits without
-    a run. It must start again within the starting deadline, which does not include the time spent running.
+    a run. It must start again within the starting deadline, which does not include the time spent running. Once an
+    effect is done, the handler's own deferral extends a default deadline to an hour before the next due time.
   * An effect is in doubt if nobody knows whether it happened. An occurrence with such an effect does not finish. It is
     held as UNKNOWN until all such effects are resolved. A hold is not a failure, and later occurrences still run.
   * An occurrence that waits for the approval of actions has no slot, and the overlap policy ignores it. Later
@@ -102,7 +105,7 @@ from sidecar.core.jobs.repeats import OUTCOME_LOST, SUPERSEDED, Obstacle, Repeat
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.commands import FailRun
 from sidecar.core.jobs.seams import OldEvidence, OldKeys
-from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind
+from sidecar.core.jobs.specification import HOUR_MS, STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind
 from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, IN_LINE, SLICE, WAITING_GROUPS, Ending, Group, Slice, Sweep
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.agenda import Rank
@@ -252,6 +255,8 @@ class Occurrences(OccurrenceTable):
         overrides = command.despite_pause and self._context.has(Feature.OPERATOR_RIGHTS)
         if refusal := self._check_trigger_rights(command, job, overrides=overrides):
             return refusal
+        if command.follow_up and command.payload is None and (waiting := self._find_follow_up(job)):
+            return TriggerRepeated(due_ms=waiting.due_ms, sequence=waiting.sequence, revision=self._context.revision)
 
         payload = command.payload
         if command.key and payload is None:
@@ -265,7 +270,7 @@ class Occurrences(OccurrenceTable):
         if command.key:
             created = (job.tenant, job.name, due_ms, sequence)
             fingerprint = trigger_payloads.fingerprint(self._context, command.payload)
-            if refusal := self._records.add_trigger_key(command.key, fingerprint, created):
+            if refusal := self._records.add_trigger_key(command.key, fingerprint, created, command.retention_ms):
                 return refusal
         self._create(
             job,
@@ -278,6 +283,7 @@ class Occurrences(OccurrenceTable):
             despite_pause=command.despite_pause,
             traceparent=command.traceparent,
             key_words=command.key_words,
+            follow_up=command.follow_up,
         )
 
         # This result names the overridden pauses for the audit log.
@@ -286,6 +292,12 @@ class Occurrences(OccurrenceTable):
             pauses = tuple(row.switch for row in overridden)
             return PauseOverridden(due_ms=due_ms, sequence=sequence, revision=self._context.revision, switches=pauses)
         return OccurrenceCreated(due_ms=due_ms, sequence=sequence, revision=self._context.revision)
+
+    def _find_follow_up(self, job: Job) -> Occurrence | None:
+        """Return the job's follow-up that has yet to start, unless a switch has stopped it."""
+        rows = (self.as_swept(row) for row in self.special((job.tenant, job.name)) if row.is_follow_up)
+        waiting = (row for row in rows if row.state is OccurrenceState.PENDING and not row.attempt)
+        return next((row for row in waiting if not self.is_switched_off(row)), None)
 
     def _repeat_trigger(self, command: TriggerJob, record: Record) -> TriggerRepeated | Rejected:
         """Answer a trigger whose key is known with the occurrence that the first trigger created."""
@@ -415,6 +427,7 @@ class Occurrences(OccurrenceTable):
         despite_pause: bool = False,
         traceparent: str = "",
         key_words: bytes = b"",
+        follow_up: bool = False,
     ) -> None:
         """Create an occurrence, and skip it if a switch or the overlap policy requires that.
 
@@ -453,6 +466,8 @@ class Occurrences(OccurrenceTable):
 
         if scheduled and self._end_if_repeat(job, row):
             return
+        if follow_up and self._why_overlap_skips(job, row):
+            row = replace(row, is_follow_up=True)
         self._apply_overlap_policy(job, row)
 
     def _apply_overlap_policy(self, job: Job, row: Occurrence) -> None:
@@ -588,7 +603,7 @@ class Occurrences(OccurrenceTable):
             return ""
         catches_up = row.origin in (Origin.CATCH_UP, Origin.BACKFILL)
         is_always_queued = catches_up or row.one_shot or self._is_payload_trigger(row.origin, row.payload)
-        if is_always_queued:
+        if is_always_queued or row.is_follow_up:
             return ""
 
         match spec.overlap:
@@ -604,14 +619,15 @@ class Occurrences(OccurrenceTable):
         return ""
 
     def _meets_only_other_work(self, job: Job, row: Occurrence) -> bool:
-        """Return whether a due time overlaps only with triggers whose payload differs from the job's."""
+        """Return whether a due time overlaps only with follow-ups, and triggers whose payload is not the job's."""
         if row.origin is not Origin.SCHEDULE or not self._context.has(Feature.OVERLAP_BY_PAYLOAD):
             return False
         key = (job.tenant, job.name)
         groups = (rows for group, rows in self.by_job[key].backlog.remaining() if group is not Group.ASKING)
         # Short groups go first, so that an earlier due time is found without reading thousands of triggers.
         others = (self.table[(*key, *position)] for rows in sorted(groups, key=len) for position in rows)
-        return all(each.origin is Origin.TRIGGER and each.payload not in (None, job.spec.payload) for each in others)
+        own = (None, job.spec.payload)
+        return all(each.is_follow_up or (each.origin is Origin.TRIGGER and each.payload not in own) for each in others)
 
     def _may_await_report(self, job: Job, origin: Origin) -> bool:
         """Return whether a new occurrence should briefly wait instead of being skipped for overlap.
@@ -660,8 +676,9 @@ class Occurrences(OccurrenceTable):
         if not is_recurring or not self._context.has(Feature.OVERLAP_WAITS):
             return False
         # Only the policy SKIP drops a later occurrence because of this one.
-        if job is None or job.spec.overlap is not Overlap.SKIP:
-            return False
+        return job is not None and job.spec.overlap is Overlap.SKIP and self._has_later_due_time(row)
+
+    def _has_later_due_time(self, row: Occurrence) -> bool:
         latest = self.by_job[(row.tenant, row.job)].order[-OVERTAKING_SEARCH_MAX:]
         scheduled_ms = (due_ms for due_ms, sequence in reversed(latest) if not sequence)
         return any(due_ms > row.due_ms for due_ms in scheduled_ms)
@@ -950,6 +967,11 @@ class Occurrences(OccurrenceTable):
         # deadline.
         if left_ms <= 0:
             left_ms = self.starting_deadline_ms(row, job)
+        elif row.has_fixed_deadline:
+            left_ms = row.start_by_ms - self._context.now_ms
+        if deferrals.is_own(command) and (longer_ms := self._extended_wait_ms(row, job)) > max(left_ms, 0):
+            left_ms = longer_ms
+            row = replace(row, has_fixed_deadline=True)
 
         wait_ms = deferrals.delay_ms(row, job.spec.retry, command, left_ms, self._context.level)
         if wait_ms >= left_ms:
@@ -967,6 +989,18 @@ class Occurrences(OccurrenceTable):
         wait_ms += spread(span_ms, "not_now", *row_key(row), row.attempt)
         row = replace(row, reason=reasons.write(Why.DEFERRED, by), start_by_ms=self._context.now_ms + left_ms)
         self.retry(row, wait_ms, error=error)
+
+    def _extended_wait_ms(self, row: Occurrence, job: Job) -> int:
+        """Return how long a recurring occurrence may defer itself because it has done an effect, or else 0."""
+        if row.has_fixed_deadline or self.is_accepted(row) or not self._context.has(Feature.LONG_DEFERRALS):
+            return 0
+        if job.spec.starting_deadline_ms != job.spec.default_deadline_ms or self._has_later_due_time(row):
+            return 0
+        if all(each.state is not RecordState.COMPLETED for each in self._records.effects(progress_key(row))):
+            return 0
+        if not job.next_due_ms:
+            return STARTING_DEADLINE_MAX_MS
+        return min(STARTING_DEADLINE_MAX_MS, job.next_due_ms - HOUR_MS - self._context.stamp.wall_ms)
 
     def set_aside(self, row: Occurrence, wait: Wait, start_by_ms: int) -> None:
         """Keep the occurrence from being assigned until ``resume`` is called."""

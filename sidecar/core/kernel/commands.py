@@ -34,10 +34,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # The most lease names in use. The same maximum applies separately to the total number of lease holders.
     leases_max: int = 200_000
     waiters_per_lease_max: int = 10_000
-    records_max: int = 1_000_000
+    records_max: Annotated[int, Becomes(Feature.LASTING_KEYS, 1_500_000)] = 1_000_000
     # The total size of all idempotency records: keys, fingerprints, results and errors, plus a reserve for each attempt
     # that has no outcome yet.
-    record_bytes_max: int = 256 * 1024 * 1024
+    record_bytes_max: Annotated[int, Becomes(Feature.LASTING_KEYS, 600_000_000)] = 256 * 1024 * 1024
     requests_max: int = 200_000
     # How long the result of a unary request is cached. A full cache may evict a result sooner, but only once the result
     # is ``request_retention_min_ms`` old.

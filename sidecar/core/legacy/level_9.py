@@ -3,4 +3,65 @@
 Features that level 9 lacks
   * FIRST_TRIES: an effect's placement has no ``inputs``. Each attempt stores its own ``arguments``, even if an earlier
     try may have happened, and no record names that try.
+  * FOLLOW_UPS: the overlap policy skips any trigger that has no payload.
+  * LASTING_KEYS: the limits on records are lower, new keys can use all of them, and no result is dropped. The default
+    retention depends on the free space, as below.
+  * LONG_DEFERRALS: no deferral extends the starting deadline.
+
+The default retention
+  * A record lasts a month if it begins while all records use less than a quarter of the limits, and otherwise a day.
+  * That day is *extended* to a month if, at the record's outcome, the store is not *crowded*. It is crowded if records
+    use a quarter of a limit even without the decorated effects of triggers, which no success needs any more.
+  * Such an effect loses its extension when its trigger has finally succeeded (spent_effects.py). Until then it crowds
+    the store like any other record, so that all extended records together fit into a quarter.
+  * A record counts against limits and quotas only for as long as it would have lasted without its extension. So an
+    extension never causes a rejection, and in the worst case the table holds a quarter more than its limits.
 """
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.coordination.records import OldRetention, Record, RetentionKind, size_of
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.field_bounds import RETENTION_LONG_MS
+from sidecar.core.kernel.levels import Feature
+
+
+class Level9Retention(OldRetention):
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        # Derived: the amounts that crowd the store, minus those that count against the limits.
+        self._offsets = {"records": 0, "record_bytes": 0}
+
+    def count(self, record: Record, sign: int) -> None:
+        if offset := sign * (_crowds(record) - record.is_counted):
+            self._offsets["records"] += offset
+            self._offsets["record_bytes"] += offset * size_of(record)
+
+    def denies_month(self) -> bool:
+        return not self._context.has(Feature.LASTING_KEYS) and self._is_past_quarter(dict.fromkeys(self._offsets, 0))
+
+    def extend(self, record: Record, stored: Record | None) -> Record:
+        has_default = record.retention_kind is not RetentionKind.GIVEN
+        if self._context.has(Feature.LASTING_KEYS):  # The attempt may have begun before the upgrade.
+            return replace(record, retention_ms=RETENTION_LONG_MS) if has_default else record
+        if not (has_default or record.triggered) or not self._context.has(Feature.EXTENDED_KEYS):
+            return record
+        offsets = dict(self._offsets)
+        if stored is not None and _crowds(stored):
+            offsets["records"] -= 1
+            offsets["record_bytes"] -= size_of(stored)
+        if self._is_past_quarter(offsets):
+            return record
+        until_ms = self._context.now_ms + record.retention_ms
+        return replace(record, retention_ms=RETENTION_LONG_MS, extended=True, counted_until_ms=until_ms)
+
+    def _is_past_quarter(self, offsets: dict[str, int]) -> bool:
+        usages = self._context.part(Tenants).usage
+        return any(usages[kind].total + offset >= usages[kind].limit // 4 for kind, offset in offsets.items())
+
+
+def _crowds(record: Record) -> bool:
+    return record.extended or not record.is_trigger_effect

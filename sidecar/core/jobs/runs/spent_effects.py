@@ -1,12 +1,12 @@
-"""Ends the extended retention (record_space.py) of the effects that nothing can replay any more.
+"""Ends the retention of the effects that nothing can replay any more.
 
 Rules
-  * A decorated effect is *spent* once its trigger has succeeded and cannot be retried. No other occurrence has that
-    trigger's idempotency key. The effects of a due time are never spent, because a backfill shares them.
+  * A decorated effect is *spent* once its occurrence has succeeded and cannot be retried. It expires a day later. Only
+    a backfill that is confirmed to repeat a forgotten due time (repeats.py) can then reach its key.
   * An effect that has job scope or an explicit retention is never spent. Nor is one that has failed or was ever in
     doubt, because only its record tells the occurrence's story how it ended.
-  * The effects of a large run are shortened over several applies. If its trigger leaves the history meanwhile, the
-    remaining ones keep their month.
+  * The effects of a large run are shortened over several applies. If its occurrence leaves the history meanwhile,
+    the remaining ones keep their month.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ class SpentEffects(JobListener):
         super().__init__(context)
         self._records = context.part(Records)
         self._occurrences = context.part(Occurrences)
-        # Both are derived: the extended effects that a final success makes spent, and the triggers that have had it.
-        self._extended: dict[ProgressKey, Sorted[RecordKey]] = {}
+        # Both are derived: the effects that a final success makes spent, and the occurrences that have had it.
+        self._unspent: dict[ProgressKey, Sorted[RecordKey]] = {}
         self._succeeded: dict[ProgressKey, None] = {}
         for record in self._records.table.values():
             self.on_record_stored(record)
@@ -37,8 +37,8 @@ class SpentEffects(JobListener):
         for _ in range(SHORTENED_PER_APPLY_MAX):
             if not self._succeeded:
                 return
-            key = next(iter(self._extended[min(self._succeeded)]))
-            self._records.end_extension(self._records.table[key])
+            key = next(iter(self._unspent[min(self._succeeded)]))
+            self._records.end_month(self._records.table[key])
 
     def next_deadline_ms(self) -> int | None:
         return self._context.now_ms if self._succeeded else None
@@ -51,26 +51,26 @@ class SpentEffects(JobListener):
     def on_record_stored(self, record: Record) -> None:
         self.on_record_removed(record)
         effect = record.effect
-        if effect is None or not record.extended or not record.ends_with_success:
+        if effect is None or not record.ends_with_success:
             return
         if record.state is RecordState.COMPLETED and not (record.resolved or record.late or effect.past_doubts):
-            self._extended.setdefault(effect.occurrence, Sorted()).add((record.tenant, record.key))
+            self._unspent.setdefault(effect.occurrence, Sorted()).add((record.tenant, record.key))
             self.on_retention_changed(effect.occurrence)  # An effect can finish after its run.
 
     def on_record_removed(self, record: Record) -> None:
         if record.effect is None:
             return
         occurrence = record.effect.occurrence
-        keys = self._extended.get(occurrence)
+        keys = self._unspent.get(occurrence)
         key = (record.tenant, record.key)
         if keys is not None and next(keys.starting_at(key), None) == key:
             keys.remove(key)
             if not keys:
-                del self._extended[occurrence]
+                del self._unspent[occurrence]
                 self._succeeded.pop(occurrence, None)
 
     def on_retention_changed(self, occurrence: ProgressKey) -> None:
-        row = self._occurrences.table.get(occurrence) if occurrence in self._extended else None
+        row = self._occurrences.table.get(occurrence) if occurrence in self._unspent else None
         if row is not None and row.is_final_success:
             self._succeeded[occurrence] = None
 

@@ -2832,6 +2832,7 @@ class TriggerJobRequest(_message.Message):
     PAYLOAD_FIELD_NUMBER: _builtins.int
     DESPITE_PAUSE_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
+    FOLLOW_UP_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     actor: _builtins.str
@@ -2846,6 +2847,10 @@ class TriggerJobRequest(_message.Message):
     """
     traceparent: _builtins.str
     """The caller's W3C trace context, if any. The spans of the runs become its descendants."""
+    follow_up: _builtins.bool
+    """If true, the overlap policy does not skip the trigger. It queues one follow-up instead, which later triggers with
+    this field return until it starts. Below feature level 10 it is ignored, or rejected as unknown by release 0.9.0.
+    """
     def __init__(
         self,
         *,
@@ -2857,10 +2862,11 @@ class TriggerJobRequest(_message.Message):
         payload: _builtins.bytes | None = ...,
         despite_pause: _builtins.bool = ...,
         traceparent: _builtins.str = ...,
+        follow_up: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "payload", b"payload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "actor", b"actor", "despite_pause", b"despite_pause", "name", b"name", "payload", b"payload", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "actor", b"actor", "despite_pause", b"despite_pause", "follow_up", b"follow_up", "name", b"name", "payload", b"payload", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__payload: _TypeAlias = _typing.Literal["payload"]  # noqa: Y015
     _WhichOneofArgType__payload: _TypeAlias = _typing.Literal["_payload", b"_payload"]  # noqa: Y015
@@ -2906,6 +2912,7 @@ class TriggerJobOnceRequest(_message.Message):
     DESPITE_PAUSE_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    RETENTION_MS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     actor: _builtins.str
@@ -2918,9 +2925,11 @@ class TriggerJobOnceRequest(_message.Message):
     despite_pause: _builtins.bool
     traceparent: _builtins.str
     key: _builtins.str
-    """1 to 512 bytes, unique within the job. A hash of it is kept as an idempotency record: for 30 days (one day if
-    GetStatus warns that space is short), and after that until the occurrence leaves the history.
+    """1 to 512 bytes, unique within the job. A hash of it is kept as an idempotency record: for its retention, and after
+    that until the occurrence leaves the history.
     """
+    retention_ms: _builtins.int
+    """From 1 second to 90 days. Defaults to 30 days. A repeat does not change it. It needs feature level 10."""
     def __init__(
         self,
         *,
@@ -2933,14 +2942,20 @@ class TriggerJobOnceRequest(_message.Message):
         despite_pause: _builtins.bool = ...,
         traceparent: _builtins.str = ...,
         key: _builtins.str = ...,
+        retention_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "payload", b"payload"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "_retention_ms", b"_retention_ms", "payload", b"payload", "retention_ms", b"retention_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "actor", b"actor", "despite_pause", b"despite_pause", "key", b"key", "name", b"name", "payload", b"payload", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "_retention_ms", b"_retention_ms", "actor", b"actor", "despite_pause", b"despite_pause", "key", b"key", "name", b"name", "payload", b"payload", "reason", b"reason", "request_id", b"request_id", "retention_ms", b"retention_ms", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__payload: _TypeAlias = _typing.Literal["payload"]  # noqa: Y015
     _WhichOneofArgType__payload: _TypeAlias = _typing.Literal["_payload", b"_payload"]  # noqa: Y015
+    _WhichOneofReturnType__retention_ms: _TypeAlias = _typing.Literal["retention_ms"]  # noqa: Y015
+    _WhichOneofArgType__retention_ms: _TypeAlias = _typing.Literal["_retention_ms", b"_retention_ms"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__payload) -> _WhichOneofReturnType__payload | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__retention_ms) -> _WhichOneofReturnType__retention_ms | None: ...
 
 Global___TriggerJobOnceRequest: _TypeAlias = TriggerJobOnceRequest  # noqa: Y015
 
