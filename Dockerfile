@@ -67,6 +67,6 @@ ENV TENURE_DATA_DIR=/var/lib/tenure \
 # Agents share /run/tenure. The socket for operators lies with the data: docker exec CONTAINER tenure status
 VOLUME ["/var/lib/tenure", "/run/tenure"]
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=30s --timeout=10s --start-period=30s CMD ["python3", "-m", "sidecar.alive"]
+HEALTHCHECK --interval=30s --timeout=10s --start-period=10m CMD ["python3", "-m", "sidecar.alive"]
 ENTRYPOINT ["tenure"]
 CMD ["serve"]

@@ -393,7 +393,7 @@ spec:
           timeoutSeconds: 2
         resources:
           limits:
-            memory: 5Gi
+            memory: 13Gi
           requests:
             cpu: 250m
             memory: 512Mi

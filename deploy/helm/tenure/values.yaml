@@ -20,9 +20,10 @@ voters:
   settings: {}  # from docs/reference/settings.md, such as {log_level: debug}
   resources:
     requests: {cpu: 250m, memory: 512Mi}  # for about 400 agent pods; see docs/operate/scale.md#size-the-voters
-    limits: {memory: 5Gi}  # holds a state that fills all default limits. A CPU limit would delay heartbeats
+    limits: {memory: 13Gi}  # holds a state that fills all default limits. A CPU limit would delay heartbeats
   storage: {size: 5Gi, className: ""}
-  backups: {enabled: false, size: 10Gi, className: ""}  # a second volume for daily backups. Decide at installation
+  # A second volume for daily backups. Decide at installation. Default size: the release's current one, or else 15Gi.
+  backups: {enabled: false, size: "", className: ""}
   spread:
     hosts: required  # or preferred, for a test cluster with fewer machines than voters
     zones: preferred  # or required, if every machine has a zone label

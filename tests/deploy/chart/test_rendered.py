@@ -13,6 +13,8 @@ import pytest
 import yaml
 
 from scripts.render_manifests import CHART, DEPLOY, TEMPLATES, render_manifest
+from sidecar.config.settings import Settings
+from sidecar.server.sizing import snapshot_bytes
 from sidecar.tls.contexts import identity_uri
 from sidecar.tls.issue import role_uri
 from tests.deploy.test_manifests import of_kind, one, settings_of
@@ -215,3 +217,11 @@ def test_claim_templates_name_their_kind():
     (voters,) = of_kind(render("--set=voters.backups.enabled=true"), "StatefulSet")
     kinds = [(each["apiVersion"], each["kind"]) for each in voters["spec"]["volumeClaimTemplates"]]
     assert kinds == [("v1", "PersistentVolumeClaim")] * 2
+
+
+def test_backup_volume_fits_default_limits():
+    (voters,) = of_kind(render("--set=voters.backups.enabled=true"), "StatefulSet")
+    claims = {each["metadata"]["name"]: each["spec"] for each in voters["spec"]["volumeClaimTemplates"]}
+    size = claims["backups"]["resources"]["requests"]["storage"]
+    # The oldest backup is deleted only after a new one is complete.
+    assert int(size.removesuffix("Gi")) << 30 > (Settings().backups_kept + 1) * snapshot_bytes(Settings().limits)

@@ -75,6 +75,11 @@ spec:
         {{- toYaml $annotations | nindent 8 }}
     spec:
       {{- include "tenure.merged" (list (include "tenure.voterPod" .) $voters.pod) | nindent 6 }}
+  {{- /* Claim templates cannot change, so an upgrade keeps the default size of its installation. */}}
+  {{- $sizes := dict "backups" "15Gi" }}
+  {{- range dig "spec" "volumeClaimTemplates" list (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+    {{- $_ := set $sizes .metadata.name .spec.resources.requests.storage }}
+  {{- end }}
   volumeClaimTemplates:
     {{- range $volume, $claim := dict "data" $voters.storage "backups" $voters.backups }}
     {{- if or (eq $volume "data") $claim.enabled }}
@@ -87,6 +92,6 @@ spec:
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
-          requests: {storage: {{ $claim.size }}}
+          requests: {storage: {{ $claim.size | default (get $sizes $volume) }}}
     {{- end }}
     {{- end }}
