@@ -24,6 +24,7 @@ from bench import (
     spending,
     workloads,
 )
+from bench.capacity import command as capacity
 from bench.command import (
     EXIT_FAILED,
     EXIT_SIGNALLED,
@@ -50,6 +51,7 @@ from bench.year import command as year
 EXIT_USAGE = 2
 REPORT = Path("bench-report")
 STANDALONE = {
+    "capacity": capacity.main,
     "commits": commits.main,
     "cost": cost.main,
     "disk": disk_writes.main,
@@ -84,6 +86,7 @@ cost         how the cost of each command and read grows with the state
 history      how long commands and reads block the event loop beside a long history
 eviction     how long the eviction of history blocks the event loop, in a full store and after a limit is lowered
 kill         how long a kill, deletion, pause or resume of many queued occurrences blocks the event loop
+capacity     90 days of 10,000 customers on default settings, and the memory and restart time of their state
 year         whether the state levels off, keys last and warnings are true, over months of virtual time
 """
 PRODUCTS = ("tenure", "etcd", "redis")
