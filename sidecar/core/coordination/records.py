@@ -343,6 +343,7 @@ class Records(Part):
         self._rows = usages["records"]
         self._bytes = usages["record_bytes"]
         self.space = RecordSpace(context)
+        self.effects_total = 0
         keys_by_state: dict[RecordState, list[RecordKey]] = {state: [] for state in RecordState}
         self._running: dict[str, dict[RecordKey, None]] = {}
         # ``_effects`` holds the record keys of each occurrence's effects, ``_doubts`` those with an unknown outcome,
@@ -926,6 +927,7 @@ class Records(Part):
             follower.on_record_stored(record)
 
     def _count(self, record: Record, sign: int) -> None:
+        self.effects_total += sign * (record.effect is not None)
         if record.is_counted:
             self._rows.add(record.tenant, sign)
             self._bytes.add(record.tenant, sign * size_of(record))
