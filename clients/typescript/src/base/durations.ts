@@ -5,6 +5,9 @@ import { invalid } from "./arguments.js";
 /** A number of milliseconds, or text such as `"500ms"`, `"20s"` or `"1h30m"`. */
 export type Duration = number | string;
 
+/** The longest delay that a handler can request before its next attempt. */
+export const DELAY_MAX_MS = 30 * 86_400_000;
+
 const UNITS_MS: Record<string, number> = { ms: 1, s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 const PART = /(\d{1,15}(?:\.\d{1,15})?) ?(ms|s|m|h|d) ?/gy;
 

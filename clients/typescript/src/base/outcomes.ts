@@ -1,11 +1,11 @@
 /** The errors that a handler throws to decide how its run ends. */
 
-import { checkOptions } from "./arguments.js";
-import { type Duration, toMs } from "./durations.js";
+import { checkOptions, invalid } from "./arguments.js";
+import { DELAY_MAX_MS, type Duration, toMs } from "./durations.js";
 import { InvalidArgument } from "./errors.js";
 
 export interface RetryOptions extends ErrorOptions {
-  /** The minimum delay before the next attempt. */
+  /** The minimum delay before the next attempt, up to 30 days. */
   after?: Duration;
   /** The text that `tenure explain` shows. */
   reason?: string;
@@ -18,6 +18,12 @@ export interface NotNowOptions extends RetryOptions {
   nothingDone?: boolean;
 }
 
+function delayOf({ after }: RetryOptions): number {
+  const ms = toMs(after ?? 0, "after");
+  if (ms <= DELAY_MAX_MS) return ms;
+  throw invalid("after", `after must be at most 30 days, not ${after}. For later work, apply a job that runs once`);
+}
+
 /** Fails the attempt. The job is retried if it has attempts left, after its backoff or `after`, whichever is longer. */
 export class Retry extends Error {
   override name = "Retry";
@@ -26,7 +32,7 @@ export class Retry extends Error {
   constructor(options: RetryOptions = {}) {
     checkOptions(options, "Retry", { after: "any", reason: "string", cause: "any" });
     super(options.reason, options);
-    this.afterMs = toMs(options.after ?? 0, "after");
+    this.afterMs = delayOf(options);
   }
 }
 
@@ -45,7 +51,7 @@ export class NotNow extends Error {
     const types = { after: "any", reason: "string", cause: "any", limit: "any", nothingDone: "boolean" } as const;
     checkOptions(options, "NotNow", types);
     super(options.reason, options);
-    this.afterMs = toMs(options.after ?? 0, "after");
+    this.afterMs = delayOf(options);
     this.limit = options.limit;
     this.nothingDone = options.nothingDone ?? false;
     if (this.limit != null && (typeof this.limit !== "string" || !this.limit)) {

@@ -24,12 +24,13 @@ import { DelaySource, ResultType } from "../base/generated/tenure/v1/job_pb.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
 import { STORE_ELSEWHERE } from "../base/remedies.js";
 import { withStack } from "../base/stacks.js";
+import { LEVEL_OF_LONG_DELAYS } from "../session/connection/level.js";
 import type { Attempt } from "./attempt.js";
 import type { Action, CostReport } from "./extensions.js";
 import { isDeferral, unwrap } from "./failures.js";
 import { holdLimit } from "./limits.js";
 
-const RETRY_AFTER_MAX_MS = 86_400_000;
+const DAY_MS = 86_400_000;
 const RETRY_MS = 200;
 /** A reset time that the handler has read a moment earlier gives a slightly longer delay. */
 const CLOCK_TOLERANCE_MS = 1_000;
@@ -109,7 +110,9 @@ export class Report {
     const permanent = errors.find((each) => each instanceof Permanent || each instanceof ApprovalRejected);
     const delays = errors.filter((each) => each instanceof Retry || each instanceof NotNow);
     const longest = delays.toSorted((a, b) => b.afterMs - a.afterMs)[0];
-    const retryAfterMs = BigInt(Math.min(longest?.afterMs ?? 0, RETRY_AFTER_MAX_MS));
+    const afterMs = longest?.afterMs ?? 0;
+    const takesLongDelays = attempt.message.featureLevel >= LEVEL_OF_LONG_DELAYS;
+    const retryAfterMs = BigInt(takesLongDelays ? afterMs : Math.min(afterMs, DAY_MS));
 
     if (permanent) return this.#fail(permanent.message || "the handler failed for good", { retryable: false });
     if (errors.every(isDeferral)) return this.#defer(errors, { retryAfterMs, workerStopped });

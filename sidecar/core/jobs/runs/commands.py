@@ -207,7 +207,9 @@ class ActionRequest(msgspec.Struct, frozen=True, array_like=True):
 class FailRun(HolderCommand, frozen=True, tag=54):
     error: Error
     retryable: bool
-    retry_after_ms: Annotated[int, Bound(0, bounds.RETRY_AFTER_MAX_MS)] = 0
+    retry_after_ms: Annotated[
+        int, Bound(0, bounds.RETRY_AFTER_MAX_MS, later=((Feature.TRUE_TIMES, bounds.DELAY_MAX_MS),))
+    ] = 0
     # The attempt ended because its worker was stopped, not because the work failed.
     worker_stopped: Annotated[bool, Since(Feature.LOST_WORKERS)] = False
     # True for a deferral: the run did not fail, but an external service asked the run to try again later.

@@ -88,7 +88,7 @@ from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Causes, Cost
 from sidecar.core.kernel.events import Kind
-from sidecar.core.kernel.field_bounds import OUTCOME, RETRY_AFTER_MAX_MS
+from sidecar.core.kernel.field_bounds import OUTCOME
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import EndedSession, Handlers
@@ -290,10 +290,9 @@ class RunEnds(JobListener):
             return
 
         own_wait_ms = _wait_after_disturbance(row, job) if command.worker_stopped else backoff_ms(job.spec.retry, row)
-        requested_ms = min(command.retry_after_ms, RETRY_AFTER_MAX_MS)
         stopped = command.worker_stopped and self._context.has(Feature.STOPPED_RUNS)
         cause = EndCause.STOPPED if stopped else EndCause.FAILED
-        self._retry(row, run, cause, max(own_wait_ms, requested_ms), error=command.error)
+        self._retry(row, run, cause, max(own_wait_ms, command.retry_after_ms), error=command.error)
 
     def _ask_or_restart(self, run: Run, job: Job, command: FailRun) -> bool:
         """End a run that needs approvals or another attempt at once. Return False for any other report."""

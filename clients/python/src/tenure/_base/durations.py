@@ -1,10 +1,11 @@
 """Parsing of durations: seconds, a timedelta, or text such as ``"10m"``, as in job files and on the command line.
 
-Infinity and very large numbers mean the longest supported duration.
+Infinity means the longest supported duration. For a timeout, so does a year or more. No other duration is shortened.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from datetime import timedelta
 
@@ -17,14 +18,16 @@ Seconds = float | timedelta | str
 
 # One year, in seconds. Each option also has its own maximum.
 LONGEST = 366 * 86_400.0
+# More seconds than any range allows. As milliseconds, they still fit a field, so the sidecar can reject them.
+OVERLONG = 1e12
 
 _UNITS = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _PART = re.compile(r"([0-9]{1,15})(ms|[smhd])")
 _TEXT = re.compile(rf"(?:{_PART.pattern})+|[0-9]{{1,15}}")
 
 
-def seconds(time: Seconds | None, field: str, *, zero: bool = True) -> float:
-    """Convert a duration to seconds, capped at one year. None also means one year.
+def seconds(time: Seconds | None, field: str, *, zero: bool = True, longest: float = LONGEST) -> float:
+    """Convert a duration to seconds, capped at ``longest``. None means one year.
 
     Raises InvalidArgument, naming ``field``, if the duration is invalid, or if it is 0 and ``zero`` is false.
     """
@@ -41,7 +44,7 @@ def seconds(time: Seconds | None, field: str, *, zero: bool = True) -> float:
     if not is_allowed:
         allowed = "0 or more" if zero else "more than 0"
         raise errors.InvalidArgument(f"{field} must be {allowed}, not {time!r}", facts={"field": field})
-    return float(min(time, LONGEST))
+    return float(min(time, longest))
 
 
 def _parse_text(text: str, field: str) -> float:
@@ -58,17 +61,17 @@ def resolve_timeout(timeout: Seconds | None, usual: float) -> float:
     return usual if timeout is None else seconds(timeout, "timeout", zero=False)
 
 
-def milliseconds(time: Seconds, field: str, most: int) -> int:
-    """Convert a duration to milliseconds. A year or more becomes ``most``, the cluster's maximum for this field."""
-    found = seconds(time, field)
-    return most if found >= LONGEST else round(found * 1000)
+def milliseconds(time: Seconds, field: str, most: int, *, is_timeout: bool = False) -> int:
+    """Convert a duration to milliseconds. An unlimited one becomes ``most``, the cluster's maximum for this field."""
+    found = seconds(time, field, longest=OVERLONG)
+    is_unlimited = found >= LONGEST if is_timeout else time == math.inf
+    return most if is_unlimited else round(found * 1000)
 
 
 def parse_milliseconds(time: Seconds, field: str, most: int) -> int:
     """Convert a duration like `milliseconds`, but treat a number without a unit as milliseconds."""
     if isinstance(time, str) and time.isdecimal():
         time = int(time)
-    if isinstance(time, (int, float)):
-        seconds(time, field)  # Validate the number before scaling it, so that an error quotes the caller's value.
-        time = min(time, LONGEST * 1000) / 1000
+    if isinstance(time, (int, float)) and time != math.inf:
+        time = seconds(time, field, longest=OVERLONG * 1000) / 1000  # An error quotes the caller's own number.
     return milliseconds(time, field, most)

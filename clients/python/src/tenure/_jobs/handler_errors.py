@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from datetime import timedelta
 from types import EllipsisType
@@ -19,11 +20,13 @@ from tenure._jobs.library_errors.retry_after import Answer
 
 __all__ = ["NotNow", "Permanent", "Retry", "check_limit", "is_deferral", "is_deferred", "verdict_of"]
 
+DELAY_MAX_S = 30 * 86_400
+
 
 class Retry(Exception):
     """Raise this in a handler to fail the attempt. The job is retried if it has attempts left.
 
-    ``after`` is the minimum delay in seconds. The job's backoff applies if it is longer. ``after`` can also be a
+    ``after`` is the minimum delay, up to 30 days. The job's backoff applies if it is longer. ``after`` can also be a
     provider's response or exception. If that names a retry time, the run is deferred as with `NotNow`, which uses up no
     attempt. A billing error or a request that can never fit stays a failure.
     """
@@ -44,6 +47,9 @@ class Retry(Exception):
             is_permanent = self._verdict is not None and self._verdict.permanent
             # A provider that names a delay turns the retry into a deferral, which uses up no attempt.
             self.not_now = delay is not None and not is_permanent
+        elif after != math.inf and durations.seconds(after or 0, "after") > DELAY_MAX_S:
+            message = f"after must be at most 30 days, not {after!r}. For later work, apply a job that runs once"
+            raise errors.InvalidArgument(message, facts={"field": "after"})
         self.after = durations.seconds(after or 0, "after")
         """The minimum delay before the next attempt, in seconds."""
 

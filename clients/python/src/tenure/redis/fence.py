@@ -10,7 +10,7 @@ from redis.exceptions import ClusterCrossSlotError, ResponseError
 
 from tenure._api.fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
 from tenure._base import errors
-from tenure._base.durations import Seconds, seconds
+from tenure._base.durations import OVERLONG, Seconds, seconds
 from tenure._durable.default_keys import check_same_work
 from tenure.redis.clients import is_cluster, require_client, script, text
 from tenure.redis.command_keys import find_keys
@@ -111,7 +111,7 @@ async def _run_fenced(
 ) -> list[Any]:
     """Run the commands through the script ``FENCED``, and return their replies. With a ``key``, they run only once."""
     _check_commands(commands)
-    keep_ms = math.ceil(seconds(keep, "keep", zero=False) * 1000) if key else 0
+    keep_ms = math.ceil(seconds(keep, "keep", zero=False, longest=OVERLONG) * 1000) if key else 0
     raise_if_over(right)
     # A backfill has the same idempotency key as the original occurrence, but its default fence name may differ. Both
     # must find the same record, so the record's key includes the fence name only if the caller has set one.

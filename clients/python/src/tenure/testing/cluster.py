@@ -83,7 +83,7 @@ class Cluster:
         Schedules never fire in the fake cluster. If time would advance by the period of a defined job or more, this
         method raises an error and leaves the clock unchanged.
         """
-        seconds = durations.seconds(time, "time")
+        seconds = durations.seconds(time, "time", longest=durations.OVERLONG)
 
         def advance() -> None:
             self.sidecar.check_advance(round(seconds * 1000))

@@ -3,6 +3,7 @@
 import { create } from "@bufbuild/protobuf";
 import { ApprovalCause } from "../../base/generated/tenure/v1/approval_pb.js";
 import * as pb from "../../base/generated/tenure/v1/job_pb.js";
+import { TIMER_MAX_MS } from "../../session/replica.js";
 import type { Budget } from "./budget.js";
 import type { History } from "./history.js";
 import type { End } from "./lifecycle.js";
@@ -72,7 +73,7 @@ export class Triggered {
       if (this.#isWoken && isOwn) return ready();
       this.#endDelay = ready;
       this.update({ state: RETRYING });
-      const delayMs = Math.min(Number(this.#failure?.retryAfterMs) || BACKOFF_MS, DAY_MS);
+      const delayMs = Math.min(Number(this.#failure?.retryAfterMs) || BACKOFF_MS, TIMER_MAX_MS);
       setTimeout(() => this.#endDelay === ready && this.wake(), delayMs).unref();
     });
   }

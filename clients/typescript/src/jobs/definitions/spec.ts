@@ -35,11 +35,15 @@ const RENAMED: Record<string, string> = {
   "schedule.once_after_ms": "after",
 };
 
-/** Converts a duration to milliseconds. 366 days or more stand for the field's maximum, as in the Python client. */
+const TIMEOUTS = ["timeout_ms", "interrupt_grace_ms", "starting_deadline_ms", "catch_up_window_ms", "retry.max_ms"];
+
+/** Converts a duration to milliseconds. Infinity is the field's maximum, and so is a timeout of a year or more. */
 function duration(path: string): Convert {
   return (value, option) => {
-    const ms = value === Number.POSITIVE_INFINITY ? value : toMs(value as Duration, option);
-    return ms >= YEAR_MS ? (LONGEST_MS[path] ?? YEAR_MS) : ms;
+    const longestMs = LONGEST_MS[path];
+    if (value === Number.POSITIVE_INFINITY && longestMs) return longestMs;
+    const ms = toMs(value as Duration, option);
+    return longestMs && ms >= YEAR_MS && TIMEOUTS.includes(path) ? longestMs : ms;
   };
 }
 

@@ -7,6 +7,7 @@
  */
 
 import { checkOptions, wrongValue } from "../../base/arguments.js";
+import { DELAY_MAX_MS } from "../../base/durations.js";
 import { NotDone, TenureError } from "../../base/errors.js";
 import { NotNow, Permanent, Retry } from "../../base/outcomes.js";
 import type { Costs, Deferral, ProviderErrors } from "../../jobs/extensions.js";
@@ -91,7 +92,9 @@ function defer(cause: unknown, limit: string | null | undefined): NotNow | undef
     return inferred && asOutage(inferred);
   }
   const limitToHold = known.hasHeldLimit ? null : limit; // A metered `fetch` may have held its own limit already.
-  const deferral = new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: limitToHold });
+  // A provider's overlong delay ends after a day, so that the occurrence is not missed.
+  const after = (known.afterMs ?? 0) > DELAY_MAX_MS ? "1d" : known.afterMs;
+  const deferral = new NotNow({ after, reason: known.reason, cause, limit: limitToHold });
   const isThrottling = !known.isModelFailure;
   return isThrottling ? deferral : deferForOutage(cause, deferral);
 }

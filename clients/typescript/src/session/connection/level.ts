@@ -9,6 +9,7 @@ import type { Address, Settings } from "./options.js";
 
 const LEVEL_MIN = 9;
 const LEVEL_OF_INPUTS = 10;
+export const LEVEL_OF_LONG_DELAYS = 10;
 const TOO_OLD =
   `the cluster is below feature level ${LEVEL_MIN}, which this client needs. ` +
   "Upgrade it as docs/operate/upgrade.md describes";

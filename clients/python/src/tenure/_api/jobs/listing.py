@@ -6,6 +6,7 @@ The sidecar filters by the pattern's literal prefix and by a single state. The c
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -64,7 +65,7 @@ def parse_since(since: datetime | Seconds | None) -> int:
     if since is None:
         return 0
     if not isinstance(since, datetime):
-        since = datetime.now(UTC) - timedelta(seconds=seconds(since, "since"))
+        since = datetime.now(UTC) - timedelta(seconds=seconds(since, "since", longest=time.time()))
     return max(wall_ms("since", since), 0)
 
 

@@ -19,11 +19,11 @@ from tenure._api.jobs.schedule_text import describe_clock_change, describe_unrea
 from tenure._api.jobs.zones import describe_unknown_zone, is_known_zone
 from tenure._base import errors
 from tenure._base.amounts import NOTHING, Cost
-from tenure._base.durations import LONGEST, Seconds, milliseconds
+from tenure._base.durations import OVERLONG, Seconds, milliseconds
 from tenure._base.text import format_value
 from tenure._session.switches import enum_name
 from tenure.v1 import job_pb2
-from tenure.v1._job_ranges import INTERVAL_MS, RANGES
+from tenure.v1._job_ranges import RANGES
 
 __all__ = [
     "ApprovalOptions",
@@ -91,13 +91,13 @@ class JobOptions(TypedDict, total=False):
     Omitting it keeps the stored value, which is True for a new job.
     """
     anchor: datetime | str
-    """The time from which an interval counts, forwards and backwards. Defaults to the start of 1970.
+    """The time from which an interval counts, forwards and backwards.
 
-    In a decorator, use a fixed time, because the current time would move the schedule at every restart.
+    Without it, a new interval counts from ``start``, or else from today's midnight in ``zone``. Only a changed
+    ``start`` in the future moves it later. In a decorator, an ``anchor`` of "now" would move it at every restart.
     """
     after: Seconds
-    """Run once, this long after the job is applied, by the cluster's clock. Only for `apply_job`, without a schedule.
-    """
+    """Run once, up to ten years after the apply, by the cluster's clock. Only for `apply_job`, without a schedule."""
     zone: str
     """The time zone of the schedule, such as "Europe/Berlin". Defaults to UTC."""
     exclude: Sequence[str | date]
@@ -115,7 +115,7 @@ class JobOptions(TypedDict, total=False):
     catch_up_max: int
     """The maximum number of due times to catch up, from 1 to 1,000. Only for ``misfire_policy="all"``."""
     catch_up_window: Seconds
-    """Due times older than this are not caught up. Defaults to one hour."""
+    """Due times older than this are not caught up. Defaults to one hour, or the time of ``catch_up_max`` periods."""
     starting_deadline: Seconds
     """The time to start, or to continue after deferrals, before an occurrence is missed.
 
@@ -143,9 +143,10 @@ class JobOptions(TypedDict, total=False):
     retry_initial: Seconds
     """The backoff before the second attempt. Defaults to 1 second.
 
-    Each further backoff grows by ``retry_multiplier_percent`` (default 200), up to ``retry_max`` (default 60 seconds).
+    Each further backoff grows by ``retry_multiplier_percent`` (default 200), up to ``retry_max``.
     """
     retry_max: Seconds
+    """The longest backoff. Defaults to 60 seconds, or a longer ``retry_initial``."""
     retry_multiplier_percent: int
     retry_jitter_percent: int
     """The jitter of each backoff, in percent. Defaults to 20."""
@@ -229,7 +230,8 @@ class HandlerOptions(JobOptions, total=False):
     """Another name for ``run_timeout``, as used in job files."""
 
 
-_YEAR_MS = round(LONGEST * 1000)
+_OVERLONG_MS = round(OVERLONG * 1000)
+_TIMEOUTS = ("timeout_ms", "interrupt_grace_ms", "starting_deadline_ms", "catch_up_window_ms", "retry.max_ms")
 # The fields of JobSpec that `job_spec` converts one by one.
 _IRREGULAR = ("schedule", "retry", "limits", "labels", "selector", "expected_by", "canary", "approval", "payload")
 _REGULAR = [field.name for field in job_pb2.JobSpec.DESCRIPTOR.fields if field.name not in _IRREGULAR]
@@ -326,7 +328,7 @@ def _set_plain(message: Any, path: str, name: str, value: Any) -> None:
     if field.enum_type is not None:
         value = _choice(name, value, field.enum_type)
     elif path.endswith("_ms"):
-        value = milliseconds(value, name, most=RANGES[path][1])
+        value = milliseconds(value, name, most=RANGES[path][1], is_timeout=path in _TIMEOUTS)
     _set(message, field.name, name, value)
 
 
@@ -377,9 +379,11 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
         if not schedule.HasField("interval"):
             raise ValueError("anchor needs an interval, such as schedule='every 8h'. To delay a schedule, pass start")
         schedule.interval.anchor_wall_ms = _time_option("anchor", options["anchor"], schedule.zone)
-        own_zone = getattr(getattr(options["anchor"], "tzinfo", None), "key", "UTC")
-        if own_zone != "UTC" and not schedule.zone and schedule.interval.every_ms % 86_400_000 == 0:
-            log.warning("anchor is in %s, but the job follows UTC. To keep the local time, pass zone", own_zone)
+    origin = "anchor" if "anchor" in options else "start"
+    own_zone = getattr(getattr(options.get(origin), "tzinfo", None), "key", "UTC")
+    is_whole_days = schedule.HasField("interval") and schedule.interval.every_ms % 86_400_000 == 0
+    if own_zone != "UTC" and not schedule.zone and is_whole_days:
+        log.warning("%s is in %s, but the job follows UTC. To keep the local time, pass zone", origin, own_zone)
     if "dst_policy" in options:
         _set_plain(schedule, "schedule.dst_policy", "dst_policy", options["dst_policy"])
     if "start" in options:
@@ -395,13 +399,13 @@ def _set_schedule_kind(schedule: job_pb2.Schedule, options: JobOptions) -> None:
     if "after" in options:
         if kind is not None:
             raise ValueError("schedule and after both set when the job is due: pass only one of them")
-        schedule.once_after_ms = milliseconds(options["after"], "after", _YEAR_MS)
+        schedule.once_after_ms = milliseconds(options["after"], "after", most=_OVERLONG_MS)
     elif kind is None or kind == "manual":
         schedule.manual.SetInParent()
     elif isinstance(kind, str):
         if every := re.fullmatch(r"@?every\b\s*(.*)", kind.strip(), re.IGNORECASE | re.DOTALL):
             try:
-                schedule.interval.every_ms = milliseconds(every[1], "schedule", most=INTERVAL_MS[1])
+                schedule.interval.every_ms = milliseconds(every[1], "schedule", most=_OVERLONG_MS)
             except errors.InvalidArgument:
                 raise errors.InvalidArgument(describe_unreadable(kind), facts={"field": "schedule"}) from None
         elif parse_time(kind):

@@ -114,7 +114,7 @@ class Limit(NeedsAsyncWith):
             name=self.name,
             requests=requests,
             tokens=tokens,
-            wait_ms=milliseconds(wait, "wait", limit_holds.HOLD_MAX_MS),
+            wait_ms=milliseconds(wait, "wait", limit_holds.HOLD_MAX_MS, is_timeout=True),
             priority=self._priority or 0,
             run_id=run_id,
             request_id=uuid.uuid4().hex,
