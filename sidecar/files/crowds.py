@@ -30,7 +30,7 @@ def warning(jobs: Iterable[job_pb2.JobDefinition], wall_ms: int) -> str:
         recurs = spec.schedule.WhichOneof("kind") in ("cron", "interval")
         is_enabled = spec.enabled or not spec.HasField("enabled")
         if recurs and is_enabled and spec.jitter_ms < MINUTE_MS and not spec.limits:
-            for minute in _minutes(schedule_of(spec.schedule, "schedule"), wall_ms):
+            for minute in _minutes(schedule_of(spec.schedule, "schedule").with_origin(None, wall_ms), wall_ms):
                 due_in.setdefault(minute, []).append(job.name)
     if not due_in:
         return ""

@@ -13,6 +13,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import replace
 from tenure.v1 import job_pb2
 
 from sidecar.core.jobs import reasons
@@ -80,7 +81,8 @@ class Comparison:
     ) -> None:
         self._job = job
         self._span = span
-        self._schedule = compile_schedule(job_specs.schedule_of(job.spec.schedule, "schedule"))
+        schedule = job_specs.schedule_of(job.spec.schedule, "schedule")
+        self._schedule = compile_schedule(replace(schedule, anchor_ms=job.implied_anchor_wall_ms or schedule.anchor_ms))
         self._late_ms = span.tolerance_ms + job.spec.jitter_ms  # how late a start may be and still match
         # Only scheduled occurrences, which have sequence 0.
         self._history = sorted((each for each in history if not each.sequence), key=lambda each: each.due_wall_ms)

@@ -15,6 +15,7 @@ import msgspec
 
 from sidecar.core.jobs.specification import (
     AFTER_MAX_MS,
+    HOUR_MS,
     INTERVAL_MAX_MS,
     INTERVAL_MIN_MS,
     WALL_MAX_MS,
@@ -207,8 +208,8 @@ class Compiled:
         words = [self.brief()]
         if spec.exclude:
             words.append(f"not on {', '.join(spec.exclude)}")
-        if spec.anchor_ms:
-            words.append(f"counted from {self._local(spec.anchor_ms)}")
+        if spec.anchor_ms or (spec.origin_ms not in (0, spec.start_ms) and HOUR_MS % spec.interval_ms):
+            words.append(f"counted from {self._local(anchor_of(spec))}")
         if spec.start_ms:
             words.append(f"starts at {self._local(spec.start_ms)}")
         if spec.end_ms:
@@ -253,12 +254,32 @@ def _interval(spec: Schedule, at: Zone) -> Times:
     """Return the due times of an interval. Whole days follow the zone's calendar; other intervals use elapsed time."""
     is_whole_days = spec.interval_ms % DAY_MS == 0
     if not is_whole_days or at.name == "UTC":
-        return IntervalTimes(spec.interval_ms, spec.anchor_ms)
-    # An anchor of 0 means that none was given. In that case use the zone's recent UTC offset, because its offset in
-    # 1970 may have been different.
-    offset_ms = at.offset_ms(spec.anchor_ms or RECENT_MS)
-    days = EveryDays(spec.interval_ms, spec.anchor_ms + offset_ms)
+        return IntervalTimes(spec.interval_ms, anchor_of(spec))
+    # An interval that counts from 1970 uses the zone's recent UTC offset, because it may have been different then.
+    fixed_ms = spec.anchor_ms or spec.origin_ms
+    local_ms = fixed_ms + at.offset_ms(fixed_ms or RECENT_MS)
+    days = EveryDays(spec.interval_ms, local_ms - local_ms % DAY_MS if spec.from_midnight else local_ms)
     return ZonedPattern(days, at, _rule(spec.dst, fixed_time=True))
+
+
+def anchor_of(spec: Schedule) -> int:
+    """Return the time from which an interval counts, or 0 for 1970."""
+    if not spec.from_midnight:
+        return spec.anchor_ms or spec.origin_ms
+    at = zone(spec.zone)
+    return at.instant_ms(at.clock(spec.origin_ms).replace(hour=0, minute=0, second=0, microsecond=0))
+
+
+def implied_anchor_ms(spec: Schedule) -> int:
+    """Return the anchor that a new job needs to get a stored schedule's due times, or 0 if it needs none."""
+    if spec.kind is not ScheduleKind.INTERVAL or spec.anchor_ms or _validate(spec):
+        return 0
+    times = compile_schedule(spec).whole
+    # Two days in a row and one in the other season stand for each day on which the new job may be created.
+    anchors = (anchor_of(spec.with_origin(None, RECENT_MS + days * DAY_MS)) for days in (0, 1, 182))
+    if all(times.first(each, each + 1) is not None for each in anchors):
+        return 0
+    return anchor_of(spec) or times.first(RECENT_MS, WALL_MAX_MS) or 0
 
 
 def clock_change_marks(compiled: Compiled, due_ms: int) -> str:
@@ -285,7 +306,7 @@ def problems(spec: Schedule) -> list[Problem]:
     has_delay = spec.after_ms >= 0
     if spec.kind is ScheduleKind.MANUAL or has_delay:
         return []
-    compiled = compile_schedule(spec)
+    compiled = compile_schedule(spec.with_origin(None, RECENT_MS) if spec.start_ms else spec)
     # Search an endless schedule from a recent date, because one from 1970 would use obsolete time zone rules.
     is_endless = isinstance(compiled.whole, ZonedPattern) and not spec.end_ms
     if compiled.next_after(RECENT_MS if is_endless else -1) is not None:

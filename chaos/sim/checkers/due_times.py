@@ -16,6 +16,7 @@ from zoneinfo import ZoneInfo
 from sidecar.core.jobs.specification import DstPolicy, Schedule, ScheduleKind
 
 _MINUTE_MS = 60_000
+_DAY_MS = 86_400_000
 _MINUTE = timedelta(minutes=1)
 _CHANGE_MAX = timedelta(hours=3)
 
@@ -26,7 +27,10 @@ def due_times(schedule: Schedule, after_ms: int, until_ms: int) -> list[int]:
     if schedule.end_ms:
         until_ms = min(until_ms, schedule.end_ms - 1)
     if schedule.kind is ScheduleKind.INTERVAL:
-        first_ms = after_ms + 1 + (schedule.anchor_ms - after_ms - 1) % schedule.interval_ms
+        anchor_ms = schedule.anchor_ms or schedule.origin_ms
+        if schedule.from_midnight:
+            anchor_ms -= anchor_ms % _DAY_MS  # The workload's intervals are in UTC.
+        first_ms = after_ms + 1 + (anchor_ms - after_ms - 1) % schedule.interval_ms
         return list(range(first_ms, until_ms + 1, schedule.interval_ms))
     if schedule.kind is ScheduleKind.ONCE:
         return [schedule.at_ms] if after_ms < schedule.at_ms <= until_ms else []

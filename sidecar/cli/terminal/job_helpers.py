@@ -40,6 +40,14 @@ async def get_job(target: Target, channel: Channel, tenant: str, name: str) -> j
     return response.job
 
 
+def definition_of(job: job_pb2.Job) -> job_pb2.JobDefinition:
+    """Return a definition that gives the job's due times, even if it creates the job anew."""
+    definition = job_pb2.JobDefinition(tenant=job.tenant, name=job.name, spec=job.spec)
+    if job.implied_anchor_wall_ms:
+        definition.spec.schedule.interval.anchor_wall_ms = job.implied_anchor_wall_ms
+    return definition
+
+
 async def explain_at(
     target: Target, channel: Channel, tenant: str, job: str, due_ms: int
 ) -> job_pb2.ExplainOccurrenceResponse:

@@ -39,15 +39,29 @@ class JobDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     source: Annotated[str, Since(Feature.CODE_DEFINITIONS)] = ""
     # True if the author gave no starting deadline, so that ``spec`` has the default.
     omits_deadline: Annotated[bool, Since(Feature.CATCH_UP_DEADLINES)] = False
+    # Likewise for the longest backoff and the catch-up window.
+    omits_retry_max: Annotated[bool, Since(Feature.TRUE_TIMES)] = False
+    omits_window: Annotated[bool, Since(Feature.TRUE_TIMES)] = False
 
     def normalized(self) -> JobDefinition:
         """Return the definition as every feature level reads it, because the level can rise before a retry."""
-        return replace(self, spec=_normalized_spec(self), omits_deadline=False)
+        return replace(
+            self, spec=_normalized_spec(self), omits_deadline=False, omits_retry_max=False, omits_window=False
+        )
 
 
 def _normalized_spec(definition: JobDefinition | DefineJob) -> JobSpec:
-    spec = definition.spec.resolve_enabled(None)
-    return spec.with_old_deadline() if definition.omits_deadline else spec
+    return older_forms(definition, definition.spec.resolve_enabled(None))[-1]
+
+
+def older_forms(definition: JobDefinition | DefineJob, spec: JobSpec) -> tuple[JobSpec, JobSpec]:
+    """Return ``spec`` with the defaults from before TRUE_TIMES, and with those from before CATCH_UP_DEADLINES."""
+    if definition.omits_retry_max:
+        spec = replace(spec, retry=replace(spec.retry, max_ms=specification.Retry().max_ms))
+    if definition.omits_window:
+        spec = replace(spec, catch_up_window_ms=specification.HOUR_MS)
+    oldest = spec.with_old_deadline() if definition.omits_deadline else spec
+    return (oldest if definition.omits_window else spec), oldest
 
 
 class ApplyJobs(Command, frozen=True, tag=40):
@@ -117,9 +131,13 @@ class DefineJob(Command, frozen=True, tag=47):
     # The authenticated identity of the caller, which approvers see.
     identity: Annotated[ReasonText, Since(Feature.AUTHORS)] = ""
     omits_deadline: Annotated[bool, Since(Feature.CATCH_UP_DEADLINES)] = False  # as in JobDefinition
+    omits_retry_max: Annotated[bool, Since(Feature.TRUE_TIMES)] = False
+    omits_window: Annotated[bool, Since(Feature.TRUE_TIMES)] = False
 
     def normalized(self) -> DefineJob:
-        return replace(self, spec=_normalized_spec(self), omits_deadline=False)
+        return replace(
+            self, spec=_normalized_spec(self), omits_deadline=False, omits_retry_max=False, omits_window=False
+        )
 
     def problem(self) -> str | None:
         return job_name_problem(self.name) or specification_problem(self.spec)

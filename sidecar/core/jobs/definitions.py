@@ -14,8 +14,8 @@ Rules
   * A definition never changes a protected job. It becomes active without an effect, so it does not take effect later
     when the protection is removed.
   * A job that was not created by code stays unchanged until the code changes.
-  * A definition from before CATCH_UP_DEADLINES is still recognized, although its omitted starting deadline now has
-    another default. A default that follows the catch-up window does not overwrite an edited deadline.
+  * A definition from an older release is still recognized, although an option that it omits now has another default.
+    A default that follows another option does not overwrite an edited value.
   * A definition stays pending while its job has past due times that the leader has not processed, or while there is no
     capacity for the definition.
 
@@ -35,7 +35,7 @@ from msgspec.structs import replace
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs import protection
-from sidecar.core.jobs.commands import ApplyJobs, DefineJob, DeleteJob, JobDefinition
+from sidecar.core.jobs.commands import ApplyJobs, DefineJob, DeleteJob, JobDefinition, older_forms
 from sidecar.core.jobs.jobs import BY_CODE, Job, Jobs, size_of
 from sidecar.core.jobs.specification import HOUR_MS, JobSpec, Retry
 from sidecar.core.jobs.specification_checks import specification_problem
@@ -63,6 +63,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # definition. Sorted.
     edited: Annotated[tuple[str, ...], Since(Feature.TOMBSTONES)] = ()
     chose_old_deadline: Annotated[bool, Since(Feature.CATCH_UP_DEADLINES)] = False  # as in JobRevision
+    chose_old_window: Annotated[bool, Since(Feature.TRUE_TIMES)] = False
 
 
 class SessionDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -127,7 +128,7 @@ class Definitions(Part):
             if refusal is not None:
                 return refusal
 
-        received = self._find(key, spec) or self._new_definition(key, spec, omits_deadline=command.omits_deadline)
+        received = self._find(key, spec) or self._new_definition(key, spec, command)
         definer = SessionDefinition(
             session=session.session,
             tenant=command.tenant,
@@ -140,23 +141,23 @@ class Definitions(Part):
         return self._register(key, definer, received)
 
     def wanted_spec(self, command: DefineJob) -> JobSpec:
-        """Return the command's specification, with the old default deadline if the cluster knows it in that form."""
-        key = (command.tenant, command.name)
+        """Return the command's specification, with older defaults if the cluster knows it in that form."""
         spec = command.spec
-        old = spec.with_old_deadline()
-        if not command.omits_deadline or old == spec:
-            return spec
+        forms = (old for old in older_forms(command, spec) if old != spec)
+        return next((old for old in forms if self._keeps_old_form((command.tenant, command.name), old, spec)), spec)
+
+    def _keeps_old_form(self, key: Key, old: JobSpec, spec: JobSpec) -> bool:
         known = self._find(key, old)
-        # If both forms are known, the code has had the longer deadline, and must not lose it by omitting it.
+        # If both forms are known, the code has had the newer value, and must not lose it by omitting it.
         if self._find(key, spec) and not (known and known.counts):
-            return spec
+            return False
         if known:
-            return spec if known.chose_old_deadline else old
+            return not old.differs_in(spec, deadline=known.chose_old_deadline, window=known.chose_old_window)
         job = self._jobs.table.get(key)
-        is_stored = job and self._jobs.keeps_old_deadline(
-            key, replace(spec, protected=job.spec.protected, enabled=job.spec.enabled)
+        is_stored = job and self._jobs.keeps_old_form(
+            key, replace(old, protected=job.spec.protected, enabled=job.spec.enabled), spec
         )
-        return old if is_stored or self._tombstones.number_of(key, old) else spec
+        return bool(is_stored or self._tombstones.number_of(key, old))
 
     def _find(self, key: Key, spec: JobSpec) -> Definition | None:
         return next((row for row in self._known.get(key, {}).values() if row.spec == spec), None)
@@ -182,7 +183,7 @@ class Definitions(Part):
         self._activate(key, newest.number)
         return applied
 
-    def _new_definition(self, key: Key, spec: JobSpec, *, omits_deadline: bool) -> Definition:
+    def _new_definition(self, key: Key, spec: JobSpec, command: DefineJob) -> Definition:
         """Return a numbered row for a definition that is not stored yet.
 
         If the job's tombstone lists the definition, the definition gets its old number back.
@@ -193,9 +194,10 @@ class Definitions(Part):
         # as edited, so that this old definition does not overwrite them.
         if old_number and not self._is_from_code(key):
             edited = sorted(_changed_fields(spec, self._jobs.table[key].spec))
-        elif omits_deadline and self._default_would_undo_edit(key, spec):
-            edited = ["starting_deadline_ms"]
-        states_deadline = not omits_deadline and self._context.has(Feature.CATCH_UP_DEADLINES)
+        elif active := self._active(key):
+            edited = _list_spared_edits(command, active.spec, self._jobs.table[key].spec, spec)
+        states_deadline = not command.omits_deadline and self._context.has(Feature.CATCH_UP_DEADLINES)
+        states_window = not command.omits_window and self._context.has(Feature.TRUE_TIMES)
         return Definition(
             tenant=key[0],
             name=key[1],
@@ -203,18 +205,8 @@ class Definitions(Part):
             spec=spec,
             edited=tuple(edited),
             chose_old_deadline=states_deadline and spec.has_old_deadline,
+            chose_old_window=states_window and spec.has_old_window,
         )
-
-    def _default_would_undo_edit(self, key: Key, spec: JobSpec) -> bool:
-        """Return whether the code moves from one default deadline to another, while the job has a chosen one."""
-        active = self._active(key)
-        if active is None:
-            return False
-        before_ms = active.spec.starting_deadline_ms
-        if before_ms not in (HOUR_MS, active.spec.default_deadline_ms) or before_ms == spec.starting_deadline_ms:
-            return False
-        present = self._jobs.table[key].spec
-        return present.starting_deadline_ms not in (before_ms, present.default_deadline_ms)
 
     def _next_number(self, key: Key) -> int:
         last_deleted = self._tombstones.last_number(key)
@@ -330,6 +322,12 @@ class Definitions(Part):
 
     # ---- reads ---------------------------------------------------------------------------------------------------
 
+    def has_seen(self, command: DefineJob) -> bool:
+        """Return whether the cluster knows this definition, even if it is not active or its job was deleted."""
+        key = (command.tenant, command.name)
+        spec = self.wanted_spec(command)
+        return bool(self._find(key, spec) or self._tombstones.number_of(key, spec))
+
     def of(self, key: Key) -> tuple[bool, int]:
         """Return whether code has ever defined the job, and how many live sessions define it."""
         return key in self._known, len(self._definers.get(key, ()))
@@ -378,6 +376,23 @@ def _rank(row: SessionDefinition) -> tuple[int, bool, str]:
     If two sessions have the same definition, the one that has ``replaces`` set wins.
     """
     return row.number, row.replaces, row.session
+
+
+def _list_spared_edits(command: DefineJob, before: JobSpec, present: JobSpec, new: JobSpec) -> list[str]:
+    """Return the edited fields of the ``present`` job that only a default moves, as the code goes to ``new``."""
+    spared = []
+    if command.omits_window and before.catch_up_window_ms not in (present.catch_up_window_ms, new.catch_up_window_ms):
+        spared.append("catch_up_window_ms")
+    before_ms = before.starting_deadline_ms
+    default_moves = before_ms in (HOUR_MS, before.default_deadline_ms) and before_ms != new.starting_deadline_ms
+    is_chosen = present.starting_deadline_ms not in (before_ms, present.default_deadline_ms)
+    if command.omits_deadline and default_moves and (is_chosen or spared):
+        spared.append("starting_deadline_ms")
+    longest_ms = present.retry.max_ms
+    is_edited = before.retry.max_ms not in (longest_ms, new.retry.max_ms)
+    if command.omits_retry_max and is_edited and longest_ms >= new.retry.initial_ms:
+        spared.append("retry.max_ms")
+    return sorted(spared)
 
 
 S = TypeVar("S", bound=msgspec.Struct)

@@ -21,8 +21,11 @@ Rules
   * A change that only disables a job needs no capacity. In a full store, its revision displaces the job's oldest ones.
   * ``ApplyJobs`` is atomic. A specification that equals the current one changes nothing, whatever revision was
     expected. A rollback creates a new revision with an old specification.
-  * An omitted starting deadline covers the catch-up window. A revision from before CATCH_UP_DEADLINES has an hour
-    instead, and does not show whether its author chose that. It keeps the hour until something else in it changes.
+  * A new interval without an anchor counts from its start, or else from the last midnight in its zone. Later, only a
+    changed start in the future moves it, so that a start of "now" at each boot neither shifts nor runs the job.
+  * The defaults of the starting deadline, the catch-up window and the longest backoff follow other options. A revision
+    from an older release has fixed ones, and does not show whether its author chose them. It keeps them until something
+    else in it changes.
   * A job with ``remove_when_over`` is deleted once it will never be due again and its history has expired. It is
     deleted before its history expires if a new job needs the capacity, unless it is protected (protection.py).
   * A job can be expected to succeed within some time after each due time. The success of that occurrence, or of a later
@@ -51,7 +54,15 @@ from sidecar.core.coordination.commands import SetSwitch
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import protection
-from sidecar.core.jobs.commands import ApplyJobs, DeleteJob, JobDefinition, RollbackJob, Settlement, SetTzdata
+from sidecar.core.jobs.commands import (
+    ApplyJobs,
+    DeleteJob,
+    JobDefinition,
+    RollbackJob,
+    Settlement,
+    SetTzdata,
+    older_forms,
+)
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Mode, Schedule, ScheduleKind, notify_of
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
@@ -171,6 +182,7 @@ class JobRevision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     notify_trusted: Annotated[bool, Since(Feature.STRICT_APPROVALS)] = False
     # True if the starting deadline is an hour although the default was longer, so that omitting it is a change.
     chose_old_deadline: Annotated[bool, Since(Feature.CATCH_UP_DEADLINES)] = False
+    chose_old_window: Annotated[bool, Since(Feature.TRUE_TIMES)] = False  # likewise for the catch-up window
 
 
 # Snapshots store this placeholder instead of the specification of a job's current revision. The job's own row holds the
@@ -399,21 +411,24 @@ class Jobs(Part):
 
     def _resolve(self, definition: JobDefinition, by: Author | None) -> JobDefinition:
         """Return the definition to store. Its time becomes absolute."""
-        return self._with_absolute_time(replace(definition, spec=self.wanted_spec(definition, by)))
+        spec = self.wanted_spec(definition, by)
+        if self._context.has(Feature.TRUE_TIMES):
+            spec = spec.with_origin(self._spec_of(definition), self._context.stamp.wall_ms)
+        return self._with_absolute_time(replace(definition, spec=spec))
 
     def wanted_spec(self, definition: JobDefinition, by: Author | None) -> JobSpec:
-        """Return what a definition asks of the present job, which may keep protection, ``enabled`` and deadline."""
+        """Return what a definition asks of the present job, which may keep protection, ``enabled`` and defaults."""
         present = self._spec_of(definition)
         spec = protection.effective_spec(present, definition.spec.resolve_enabled(present), by)
-        if definition.omits_deadline and self.keeps_old_deadline((definition.tenant, definition.name), spec):
-            return spec.with_old_deadline()
-        return spec
+        key = (definition.tenant, definition.name)
+        return next((old for old in older_forms(definition, spec) if self.keeps_old_form(key, old, spec)), spec)
 
-    def keeps_old_deadline(self, key: Key, spec: JobSpec) -> bool:
-        """Return whether the job differs from ``spec`` only by the default deadline from before CATCH_UP_DEADLINES."""
-        if key not in self.table or self.revisions[key][-1].chose_old_deadline:
+    def keeps_old_form(self, key: Key, old: JobSpec, spec: JobSpec) -> bool:
+        """Return whether the job is ``old``, which an older release has made of the definition that gives ``spec``."""
+        if key not in self.table or self.table[key].spec != old:
             return False
-        return self.table[key].spec == spec.with_old_deadline()
+        row = self.revisions[key][-1]
+        return not old.differs_in(spec, deadline=row.chose_old_deadline, window=row.chose_old_window)
 
     def _check_definition(self, definition: JobDefinition, by: Author | None) -> Rejected | None:
         if mismatch := self._check_revision(definition):
@@ -752,6 +767,7 @@ class Jobs(Part):
         elif not identity:
             identity = self._context.caller_identity
         chose_old_deadline = job.spec.has_old_deadline and self._context.has(Feature.CATCH_UP_DEADLINES)
+        chose_old_window = job.spec.has_old_window and self._context.has(Feature.TRUE_TIMES)
         revision = JobRevision(
             tenant=job.tenant,
             name=job.name,
@@ -762,6 +778,7 @@ class Jobs(Part):
             reason=reason,
             rolled_back_to=restored.revision if restored else 0,
             chose_old_deadline=restored.chose_old_deadline if restored else chose_old_deadline,
+            chose_old_window=restored.chose_old_window if restored else chose_old_window,
             identity=identity,
             notify_trusted=bool(job.trusted_notify) and job.trusted_notify == notify_of(job.spec),
         )
@@ -796,10 +813,13 @@ class Jobs(Part):
         self.revisions[key] = (*kept, revision)
 
     def _only_disables(self, before: JobSpec, after: JobSpec) -> bool:
-        """Return whether a change disables a job, and at most gives it today's default deadline besides."""
+        """Return whether a change disables a job, and at most gives it today's defaults besides."""
         if not after.is_disabled or not self._context.has(Feature.FREE_DISABLING):
             return False
         enabled = replace(after, enabled=None)
+        if self._context.has(Feature.TRUE_TIMES):
+            retry = replace(enabled.retry, max_ms=before.retry.max_ms)
+            enabled = replace(enabled, retry=retry, catch_up_window_ms=before.catch_up_window_ms)
         return before in (enabled, enabled.with_old_deadline())
 
     def _check_capacity(

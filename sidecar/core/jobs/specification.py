@@ -43,6 +43,8 @@ STARTING_DEADLINE_MIN_MS = 1_000
 STARTING_DEADLINE_MAX_MS = 31 * DAY_MS
 # An occurrence counts as a misfire only if it is late by more than this. A leader change alone takes a second or two.
 MISFIRE_THRESHOLD_MS = 10_000
+# A start lies in the future only if it is ahead by more than this, because the author's clock may be ahead too.
+START_AHEAD_MS = 2_000
 CONCURRENT_MAX = 1_000
 BACKOFF_MAX_MS = DAY_MS
 SELECTOR_TERMS_MAX = 8
@@ -88,7 +90,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     kind: ScheduleKind
     cron: str = ""  # five fields, or an alias such as @hourly
-    # INTERVAL: due at anchor_ms + n * interval_ms, n any integer.
+    # INTERVAL: due at anchor_ms + n * interval_ms, n any integer. Without an anchor, the origin takes its place.
     interval_ms: int = 0
     anchor_ms: WallTime = 0
     at_ms: WallTime = 0  # the due time of a ONCE schedule
@@ -102,6 +104,29 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     exclude: Annotated[tuple[str, ...], Bound(0, EXCLUDE_MAX), Since(Feature.JOB_POLICIES)] = ()
     # For ONCE, a delay relative to when the job is applied. Applying converts it to at_ms and resets it to -1.
     after_ms: Annotated[int, Bound(-1, AFTER_MAX_MS), Since(Feature.JOB_POLICIES)] = -1
+    # The time from which an interval without an anchor counts, or 0 for 1970. Applying sets it, and no definition can.
+    origin_ms: Annotated[WallTime, Since(Feature.TRUE_TIMES)] = 0
+    # True to count from the midnight in ``zone`` that precedes ``origin_ms``.
+    from_midnight: Annotated[bool, Since(Feature.TRUE_TIMES)] = False
+
+    @property
+    def repeats(self) -> bool:
+        return self.kind in (ScheduleKind.CRON, ScheduleKind.INTERVAL)
+
+    def with_origin(self, present: Schedule | None, wall_ms: int) -> Schedule:
+        """Return this schedule as a job stores it at ``wall_ms``. ``present`` is the job's schedule, if it exists."""
+        if self.kind is not ScheduleKind.INTERVAL or self.anchor_ms:
+            return self
+        origin = (self.start_ms, False)
+        is_round = DAY_MS % self.interval_ms == 0 and not self.start_ms  # Any midnight gives the same due times.
+        if not self.start_ms and not (is_round and self.zone == "UTC"):
+            origin = (max(1, min(wall_ms, WALL_MAX_MS)), True)
+        if present is not None and present.interval_ms == self.interval_ms and not present.anchor_ms:
+            has_new_start = present.start_ms != self.start_ms > wall_ms + START_AHEAD_MS
+            has_new_midnight = is_round and not present.origin_ms and present.zone != self.zone
+            if not has_new_start and not has_new_midnight:
+                origin = (present.origin_ms, present.from_midnight)
+        return msgspec.structs.replace(self, origin_ms=origin[0], from_midnight=origin[1])
 
 
 @unique
@@ -271,6 +296,10 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         deciding = present if self.enabled is None and present is not None else self
         return msgspec.structs.replace(self, enabled=False if deciding.is_disabled else None)
 
+    def with_origin(self, present: JobSpec | None, wall_ms: int) -> JobSpec:
+        schedule = self.schedule.with_origin(present.schedule if present else None, wall_ms)
+        return msgspec.structs.replace(self, schedule=schedule)
+
     def has_due_times_of(self, other: JobSpec) -> bool:
         return self.schedule == other.schedule and self.is_disabled == other.is_disabled
 
@@ -292,6 +321,17 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     def has_old_deadline(self) -> bool:
         """True if the starting deadline would be the default only without CATCH_UP_DEADLINES."""
         return self.starting_deadline_ms == HOUR_MS < self.default_deadline_ms
+
+    @property
+    def has_old_window(self) -> bool:
+        """True if the catch-up window is the default from before TRUE_TIMES, and today's may be longer."""
+        return self.misfire is Misfire.ALL and self.catch_up_window_ms == HOUR_MS
+
+    def differs_in(self, other: JobSpec, *, deadline: bool, window: bool) -> bool:
+        """Compare the starting deadlines if ``deadline`` is set, and the catch-up windows if ``window`` is."""
+        if deadline and self.starting_deadline_ms != other.starting_deadline_ms:
+            return True
+        return window and self.catch_up_window_ms != other.catch_up_window_ms
 
     def with_old_deadline(self) -> JobSpec:
         """Return the specification with the default starting deadline from before CATCH_UP_DEADLINES."""

@@ -57,10 +57,6 @@ def _format(ms: int) -> str:
 # ---- schedules ----------------------------------------------------------------------------------------------------
 
 
-def _repeats(spec: JobSpec) -> bool:
-    return spec.schedule.kind in (ScheduleKind.CRON, ScheduleKind.INTERVAL)
-
-
 def _needs_schedule(spec: JobSpec) -> str:
     if spec.schedule.kind is not ScheduleKind.MANUAL:
         return ""
@@ -69,7 +65,7 @@ def _needs_schedule(spec: JobSpec) -> str:
 
 def _dst_without_local_times(spec: JobSpec) -> str:
     schedule = spec.schedule
-    if not _repeats(spec) or schedule.interval_ms % DAY_MS:
+    if not spec.schedule.repeats or schedule.interval_ms % DAY_MS:
         return "it has no effect, because the schedule is neither cron nor an interval of whole days. Remove it"
     # TWICE asks for plain matching against the clock, which is what happens in UTC.
     if schedule.zone == "UTC" and schedule.dst is not s.DstPolicy.TWICE:
@@ -78,7 +74,7 @@ def _dst_without_local_times(spec: JobSpec) -> str:
 
 
 def _jitter_drops_occurrences(spec: JobSpec) -> str:
-    if not _repeats(spec):
+    if not spec.schedule.repeats:
         return ""
     if spec.jitter_ms >= spec.starting_deadline_ms:  # An apply rejects this, but code and an edit can add up to it.
         return f"an occurrence delayed by over {_format(spec.starting_deadline_ms)} is missed. Raise starting_deadline"
@@ -91,7 +87,7 @@ def _jitter_drops_occurrences(spec: JobSpec) -> str:
 
 
 def _never_over(spec: JobSpec) -> str:
-    if spec.schedule.kind is ScheduleKind.ONCE or (_repeats(spec) and spec.schedule.end_ms):
+    if spec.schedule.kind is ScheduleKind.ONCE or (spec.schedule.repeats and spec.schedule.end_ms):
         return ""
     return "the job is never removed, because it has no last due time. Give it a schedule with an end, or delete it"
 
@@ -114,7 +110,7 @@ def _window_cut_short(spec: JobSpec) -> str:
 
 
 def _catch_up_beyond_window(spec: JobSpec) -> str:
-    if not _repeats(spec):
+    if not spec.schedule.repeats:
         return ""
     option = "catch_up_window"
     span_ms = spec.catch_up_window_ms
@@ -135,7 +131,7 @@ def _catch_up_beyond_window(spec: JobSpec) -> str:
 
 def _catch_up_without_queue(spec: JobSpec) -> str:
     """Report that the default overlap policy or buffer drops the due times that pass while the sidecars are up."""
-    if spec.misfire is not Misfire.ALL or not _repeats(spec):
+    if spec.misfire is not Misfire.ALL or not spec.schedule.repeats:
         return ""
     if spec.overlap is Overlap.SKIP:
         kept = 1
@@ -160,7 +156,7 @@ def _catch_up_without_queue(spec: JobSpec) -> str:
 
 def _deadline_of_accepted_work(spec: JobSpec) -> str:
     # A longer deadline is of use to any job, because it also limits the wait for a failing model provider.
-    if _repeats(spec) or spec.starting_deadline_ms > _DEFAULTS.starting_deadline_ms:
+    if spec.schedule.repeats or spec.starting_deadline_ms > _DEFAULTS.starting_deadline_ms:
         return ""
     return (
         f"a trigger or a one-shot job waits {_format(s.STARTING_DEADLINE_MAX_MS)} for a replica, not "
@@ -171,7 +167,7 @@ def _deadline_of_accepted_work(spec: JobSpec) -> str:
 def _deadline_beyond_window(spec: JobSpec) -> str:
     window_ms = _DEFAULTS.catch_up_window_ms
     is_raised_alone = spec.catch_up_window_ms == window_ms < spec.starting_deadline_ms - spec.jitter_ms
-    if not is_raised_alone or spec.misfire is Misfire.SKIP or not _repeats(spec):
+    if not is_raised_alone or spec.misfire is Misfire.SKIP or not spec.schedule.repeats:
         return ""
     if most_due(spec.schedule, window_ms + 1) > 1:  # A later due time is within the window, and runs instead.
         return ""
@@ -192,7 +188,7 @@ def _buffer_unused(spec: JobSpec) -> str:
 
 
 def _buffer_beyond_deadline(spec: JobSpec) -> str:
-    most = most_due(spec.schedule, spec.starting_deadline_ms) if _repeats(spec) else spec.buffer_max
+    most = most_due(spec.schedule, spec.starting_deadline_ms) if spec.schedule.repeats else spec.buffer_max
     if most >= spec.buffer_max:
         return ""
     return (
@@ -206,7 +202,7 @@ def _queue_of_one(spec: JobSpec) -> str:
     if (
         spec.overlap is not Overlap.BUFFER_ALL
         or not has_defaults
-        or not _repeats(spec)
+        or not spec.schedule.repeats
         or most_due(spec.schedule, HOUR_MS) > 1
     ):
         return ""
@@ -271,7 +267,7 @@ def _growth_capped(spec: JobSpec) -> str:
 
 def _count_beyond_age(spec: JobSpec) -> str:
     is_raised_alone = spec.history_count > _DEFAULTS.history_count and spec.history_age_ms == _DEFAULTS.history_age_ms
-    if not is_raised_alone or not _repeats(spec):
+    if not is_raised_alone or not spec.schedule.repeats:
         return ""
     most = most_due(spec.schedule, spec.history_age_ms)
     if most >= spec.history_count:
@@ -284,7 +280,7 @@ def _count_beyond_age(spec: JobSpec) -> str:
 
 def _age_beyond_count(spec: JobSpec) -> str:
     is_raised_alone = spec.history_age_ms > _DEFAULTS.history_age_ms and spec.history_count == _DEFAULTS.history_count
-    if not is_raised_alone or not _repeats(spec):
+    if not is_raised_alone or not spec.schedule.repeats:
         return ""
     most = most_due(spec.schedule, spec.history_age_ms)
     if most <= spec.history_count:
@@ -334,8 +330,7 @@ def _unchecked(paths: str) -> dict[str, tuple[()]]:
 # Each check returns a warning or "". The first warning counts.
 CHECKS: dict[str, tuple[Callable[[JobSpec], str], ...]] = {
     "schedule.cron": (schedule_warnings.check_cron,),
-    "schedule.interval_ms": (schedule_warnings.check_origin_of_interval, schedule_warnings.check_longest_duration),
-    "schedule.after_ms": (schedule_warnings.check_longest_duration,),
+    "schedule.interval_ms": (schedule_warnings.check_origin_of_interval,),
     "schedule.zone": (schedule_warnings.check_zone_of_interval,),
     "schedule.dst": (_dst_without_local_times,),
     "schedule.start_ms": (_needs_schedule,),
@@ -366,7 +361,8 @@ CHECKS: dict[str, tuple[Callable[[JobSpec], str], ...]] = {
     # These have timers of their own, which the starting deadline does not shorten.
     **_unchecked("timeout_ms interrupt_grace_ms approval.within_ms"),
     # Nothing overrules these, except shadow mode, whose purpose is to run nothing.
-    **_unchecked("schedule.kind schedule.anchor_ms schedule.at_ms"),
+    **_unchecked("schedule.kind schedule.anchor_ms schedule.origin_ms schedule.from_midnight"),
+    **_unchecked("schedule.at_ms schedule.after_ms"),
     **_unchecked("retry.on_failure retry.on_timeout approval.required enabled"),
     **_unchecked("owner runbook_url description labels payload priority selector mode protected pause_after_failures"),
     **_unchecked("replica_backoff"),

@@ -11,10 +11,12 @@ from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.jobs.reasons import Why, parse
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.specification import Delivery, JobSpec, Overlap
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import AppliedJob, JobChange
 from sidecar.runtime import Runtime
 from sidecar.scheduling import zones
 from sidecar.scheduling.expected import expected_ms
+from sidecar.scheduling.schedules import implied_anchor_ms
 from sidecar.services.diagnoses import history_warnings, limit_warnings, option_warnings, remembered_keys
 from sidecar.services.diagnoses.caveats import describe_caveat, has_merged_effects
 from sidecar.services.diagnoses.clock_warnings import warn_of_clock
@@ -69,12 +71,15 @@ class Views:
         wall_ms = self.wall_ms()
         defined_by_code, definers = machine.job_definers(row.tenant, row.name)
         recent = self._recent(row)
+        has_true_times = machine.level >= Feature.TRUE_TIMES
         return job_pb2.Job(
             tenant=row.tenant,
             name=row.name,
             revision=row.revision,
             spec=job_specs.spec_message(row.spec, with_payload=not listed),
             schedule_text=job_specs.text_of(row.spec),
+            implied_anchor_wall_ms=implied_anchor_ms(row.spec.schedule) if has_true_times else 0,
+            default_catch_up_window_ms=job_specs.default_window_ms(row.spec) if has_true_times else 0,
             next_due_wall_ms=max(0, row.next_due_ms),  # negative until the leader has computed it
             settled_wall_ms=row.settled_ms,
             created_wall_ms=row.created_wall_ms,

@@ -249,7 +249,7 @@ def test_manual_job_is_never_removed():
 @pytest.mark.parametrize(
     ("warning", "schedule"),
     [
-        ("schedule.zone: an interval of 6h counts from midnight in UTC", every(6 * HOUR_MS, zone="Europe/Berlin")),
+        ("an interval of 6h counts from 1970", every(6 * HOUR_MS, zone="Europe/Berlin")),
         ("schedule.dst_policy: it has no effect", every(HOUR_MS, zone="Europe/Berlin", dst=s.DstPolicy.SKIP)),
         ("because zone is UTC", cron("30 2 * * *", dst=s.DstPolicy.SKIP)),
     ],

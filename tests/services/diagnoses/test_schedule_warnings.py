@@ -17,13 +17,13 @@ NEW_YORK = "America/New_York"
 @pytest.mark.parametrize(
     ("schedule", "warning"),
     [
-        (every(DAY_MS, zone=NEW_YORK), "counts from midnight in UTC"),
-        (every(6 * HOUR_MS, zone=NEW_YORK, exclude=("12-25",)), "counts from midnight in UTC"),
+        (every(DAY_MS, zone=NEW_YORK), "counts from 1970"),
+        (every(6 * HOUR_MS, zone=NEW_YORK, exclude=("12-25",)), "counts from 1970"),
         (every(12 * HOUR_MS, zone=NEW_YORK, anchor_ms=RECENT_MS + 2 * HOUR_MS), '"0 9,21 * * *"'),
-        (every(7 * DAY_MS), "not from today"),
-        (every(36 * HOUR_MS, zone=NEW_YORK), "not from today"),
-        (every(DAY_MS, start_ms=RECENT_MS + HOUR_MS), "not from start"),
-        (every(366 * DAY_MS, anchor_ms=RECENT_MS), "shorten any longer duration"),
+        (every(7 * DAY_MS), "counts from 1970"),
+        (every(36 * HOUR_MS, zone=NEW_YORK), "counts from 1970"),
+        (every(DAY_MS, start_ms=RECENT_MS + HOUR_MS), "counts from 1970"),
+        (every(12 * HOUR_MS, zone=NEW_YORK).with_origin(None, RECENT_MS), '"0 0,12 * * *"'),
         (cron("0 9 13 * FRI"), "and also on every weekday FRI"),
         (cron("0 9 1-31/2 * *"), "1-31/2 starts again in each month"),
         (cron("0 9 1 */5 *"), "*/5 starts again in each year"),
@@ -41,6 +41,11 @@ def test_plain_schedule_has_no_warning():
     intervals = (every(DAY_MS), every(DAY_MS, zone="Europe/London"), every(7 * DAY_MS, start_ms=RECENT_MS))
     for schedule in (*map(cron, expressions), *intervals, every(600_000, start_ms=RECENT_MS + 1)):
         assert warnings(job(schedule=schedule)) == [], schedule
+
+
+def test_new_interval_has_no_warning():
+    for schedule in (every(DAY_MS, zone=NEW_YORK), every(7 * DAY_MS), every(DAY_MS, start_ms=RECENT_MS + HOUR_MS)):
+        assert warnings(job(schedule=schedule.with_origin(None, RECENT_MS))) == [], schedule
 
 
 def test_anchored_hours_keep_their_local_times_or_warn():

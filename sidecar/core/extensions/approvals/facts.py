@@ -31,7 +31,7 @@ _FILE_KEYS = {
     "schedule.at_ms": "schedule.once",
     "schedule.kind": "schedule.manual",
 }
-_TIMES = ("at_ms", "anchor_ms", "start_ms", "end_ms")
+_TIMES = ("at_ms", "anchor_ms", "origin_ms", "start_ms", "end_ms")
 _UNITS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1))
 
 
@@ -147,7 +147,7 @@ def _flatten(struct: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, ob
             # Only a manual schedule has no field of its own, such as ``cron``, that shows its kind.
             if value is ScheduleKind.MANUAL:
                 yield prefix + name, True
-        elif name in (*_TIMES, "interval_ms", "after_ms") and value <= 0:
+        elif name in (*_TIMES, "interval_ms", "after_ms", "from_midnight") and value <= 0:
             continue  # not set
         elif value not in (None, "", (), b""):
             yield prefix + name, value

@@ -579,7 +579,8 @@ class IntervalSchedule(_message.Message):
     every_ms: _builtins.int
     """From 1,000 to 31,622,400,000 (366 days)."""
     anchor_wall_ms: _builtins.int
-    """The job is due at anchor + n * every. The anchor is UTC wall time in milliseconds, and 0 is the Unix epoch.
+    """The job is due at anchor + n * every. The anchor is UTC wall time in milliseconds. With 0, a new interval counts
+    from the start, or else from the last midnight in the zone. Only a changed start in the future moves it later.
     Intervals of whole days follow the calendar of the time zone, so they keep their time of day across clock changes.
     """
     def __init__(
@@ -700,7 +701,7 @@ class RetryPolicy(_message.Message):
     """
     multiplier_percent: _builtins.int
     max_ms: _builtins.int
-    """The longest backoff. Defaults to 60,000."""
+    """The longest backoff. Defaults to 60,000, or a longer `initial_ms`."""
     jitter_percent: _builtins.int
     """Defaults to 20."""
     on_failure: _builtins.bool
@@ -1089,7 +1090,7 @@ class JobSpec(_message.Message):
     misfire_policy: Global___MisfirePolicy.ValueType
     catch_up_max: _builtins.int
     catch_up_window_ms: _builtins.int
-    """Defaults to 3,600,000."""
+    """Defaults to 3,600,000, or the time of `catch_up_max` periods."""
     starting_deadline_ms: _builtins.int
     """Defaults to 3,600,000, or to `catch_up_window_ms` if that is longer. A definition that was stored before feature
     level 7 keeps its deadline until it changes.
@@ -1349,6 +1350,8 @@ class Job(_message.Message):
     CAVEAT_FIELD_NUMBER: _builtins.int
     AWAITING_APPROVAL_FIELD_NUMBER: _builtins.int
     LAST_SUCCESS_WALL_MS_FIELD_NUMBER: _builtins.int
+    IMPLIED_ANCHOR_WALL_MS_FIELD_NUMBER: _builtins.int
+    DEFAULT_CATCH_UP_WINDOW_MS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     revision: _builtins.int
@@ -1402,6 +1405,10 @@ class Job(_message.Message):
     """The number of pending approval requests."""
     last_success_wall_ms: _builtins.int
     """When an occurrence last succeeded, even if it has left the history. 0 if none has."""
+    implied_anchor_wall_ms: _builtins.int
+    """For an interval without an anchor, the anchor that a new job needs to get the same due times. 0 if it needs none."""
+    default_catch_up_window_ms: _builtins.int
+    """The catch-up window that the job would have if its definition omitted that. 0 below feature level 10."""
     @_builtins.property
     def spec(self) -> Global___JobSpec: ...
     @_builtins.property
@@ -1455,10 +1462,12 @@ class Job(_message.Message):
         caveat: _builtins.str = ...,
         awaiting_approval: _builtins.int = ...,
         last_success_wall_ms: _builtins.int = ...,
+        implied_anchor_wall_ms: _builtins.int = ...,
+        default_catch_up_window_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "cancelled_total", b"cancelled_total", "caveat", b"caveat", "changed_by", b"changed_by", "changed_identity", b"changed_identity", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "served", b"served", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "cancelled_total", b"cancelled_total", "caveat", b"caveat", "changed_by", b"changed_by", "changed_identity", b"changed_identity", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "default_catch_up_window_ms", b"default_catch_up_window_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "implied_anchor_wall_ms", b"implied_anchor_wall_ms", "last_success_wall_ms", b"last_success_wall_ms", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "served", b"served", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4184,7 +4193,9 @@ class FailRunRequest(_message.Message):
     retryable: _builtins.bool
     """True if another attempt may succeed."""
     retry_after_ms: _builtins.int
-    """The minimum delay before the next attempt in milliseconds, for example from a Retry-After header."""
+    """The minimum delay before the next attempt in milliseconds, for example from a Retry-After header. At most 30 days,
+    or a day below feature level 10.
+    """
     request_id: _builtins.str
     worker_stopped: _builtins.bool
     """Set if the attempt ended because its worker shut down, not because the work failed. The attempt does not count

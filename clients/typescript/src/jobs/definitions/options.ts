@@ -15,8 +15,9 @@ export interface SpecOptions {
    */
   schedule?: string | Date;
   /**
-   * The time from which an interval counts, forwards and backwards. Defaults to the start of 1970.
-   * In `agent.job`, use a fixed time, because the current time would move the schedule at every restart.
+   * The time from which an interval counts, forwards and backwards.
+   * Without it, a new interval counts from `start`, or else from today's midnight in `zone`. Only a changed `start` in
+   * the future moves it later. In `agent.job`, an `anchor` of "now" would move it at every restart.
    */
   anchor?: Date | string;
   /** The time zone of the schedule, such as "Europe/Berlin". Defaults to UTC. */
@@ -35,7 +36,7 @@ export interface SpecOptions {
   misfirePolicy?: "skip" | "latest" | "all";
   /** The maximum number of due times to catch up, from 1 to 1,000. */
   catchUpMax?: number;
-  /** Due times older than this are not caught up. Defaults to one hour. */
+  /** Due times older than this are not caught up. Defaults to one hour, or the time of `catchUpMax` periods. */
   catchUpWindow?: Duration;
   /**
    * The time to start, or to continue after deferrals, before an occurrence is missed. Defaults to one hour, or a longer
@@ -58,9 +59,9 @@ export interface SpecOptions {
   onHolderLoss?: "retry" | "skip" | "hold_for_person";
   /** The number of attempts, including the first. Defaults to 3, or to 1 with "at_most_once". */
   attemptsMax?: number;
-  /** The first backoff (1 s). Each further one grows by `retryMultiplierPercent` (200), up to `retryMax` (60 s). */
+  /** The first backoff (1 s). Each further one grows by `retryMultiplierPercent` (200), up to `retryMax`. */
   retryInitial?: Duration;
-  /** The longest backoff. */
+  /** The longest backoff. Defaults to 60 s, or a longer `retryInitial`. */
   retryMax?: Duration;
   /** Each backoff as a percentage of the previous one. */
   retryMultiplierPercent?: number;
