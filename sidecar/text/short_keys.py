@@ -1,7 +1,7 @@
-"""Abbreviates a record's key, so that a command with it fits a line.
+"""Abbreviates a record's key, so that a command with it fits a line, or hides it from a viewer.
 
 A short key is the start of the key, two dots, and a digest of the tenant and the whole key. It names no other record,
-even when it is pasted much later, or in another tenant.
+even when it is pasted much later, or in another tenant. A hidden key has the same form, but keeps nothing of the key.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import re
 
 START_MAX = 12
 DIGEST_LENGTH = 16
+HIDDEN_START = "hidden"
 _SHORT_KEY = re.compile(rf"(\w[\w-]*)\.\.[0-9a-f]{{{DIGEST_LENGTH}}}")
 
 
@@ -21,6 +22,19 @@ def abbreviate(tenant: str, key: str) -> str:
         return key
     digest = hashlib.sha256(f"{tenant}/{key}".encode()).hexdigest()
     return min(key, f"{start[0]}..{digest[:DIGEST_LENGTH]}", key=len)
+
+
+def hide_key(key: str) -> str:
+    """Return a name for the key that spells nothing out. Operators can use it in place of the key."""
+    import hashlib
+
+    if start_of(key) == HIDDEN_START:
+        return key
+    return f"{HIDDEN_START}..{hashlib.sha256(key.encode()).hexdigest()[:DIGEST_LENGTH]}"
+
+
+def matches(text: str, tenant: str, key: str) -> bool:
+    return text in (key, abbreviate(tenant, key), hide_key(key))
 
 
 def start_of(text: str) -> str:

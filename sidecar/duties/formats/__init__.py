@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from sidecar.core.extensions.notifications.notifications import RECOVERED, Notification
 from sidecar.core.extensions.notifications.receivers import Receiver, receiver_of
 from sidecar.duties.formats import alertmanager, discord, generic, pagerduty, slack, teams
+from sidecar.duties.formats.masking import without_credentials
 from sidecar.duties.formats.wording import TEST
 from sidecar.duties.formats.wording import Sender as Sender
 from sidecar.duties.webhooks import Message
@@ -29,8 +30,9 @@ _BODIES: dict[Receiver, Callable[[Sequence[Notification], Sender], object]] = {
 def render(rows: Sequence[Notification], sender: Sender) -> Message:
     """Return one message for notifications that have the same URL, oldest first.
 
-    The generic format takes one notification, and PagerDuty those of one alert.
+    The generic format takes one notification, and PagerDuty those of one alert. A job takes the generic format.
     """
+    rows = [without_credentials(row) for row in rows]
     url = rows[0].target
     name = generic.message_id(rows[-1])
     receiver = receiver_of(url)

@@ -97,7 +97,67 @@ def test_generic_format_escapes_slack_markup_in_text_but_not_in_data():
     message = render([told(error=MARKUP)], SENDER)
     text, links = read_slack(message.body)
     assert text.startswith("Job t/nightly_sync failed") and not links
-    assert message.signed and json.loads(message.body)["data"]["error"] == MARKUP
+    assert message.signed and json.loads(message.body)["data"]["error"] == MARKUP.replace("https://", "")
+
+
+RECEIVERS = ["generic", *CHATS, "pagerduty", "alertmanager"]
+# Each error, and what a receiver gets.
+LEAKS = {
+    "401 for url 'https://ann:S3CRET@api.test/v1?key=S3CRET'": "401 for url 'api.test'",
+    "GET https://api.test:8443/hooks/S3CRET?code=S3CRET#S3CRET: timeout": "GET api.test:8443: timeout",
+    "no (postgresql+psycopg://ann:S3@CRET@db:5432/app).": "no (db:5432).",
+    "no postgres://ann:S3/CRET@db/app": "no ***",
+    "no postgres://ann:12#S3CRET@db/app": "no ***",
+    "no amqp://ann:S3'CRET@[::1]:5672/": "no [::1]:5672",
+    "no mongodb://ann:S3CRET@a:1,b:2/app": "no a:1,b:2",
+    "no jdbc:sqlserver://db;user=ann;pass=S3CRET": "no jdbc:db",
+    '{"url":"https:\\/\\/api.test\\/S3CRET","status":429}': '{"url":"api.test","status":429}',
+    "Max retries exceeded with url: /hooks/S3CRET (Caused by X)": "Max retries exceeded with url: /*** (Caused by X)",
+    "POST api.test/hooks/S3CRET failed": "POST api.test/*** failed",
+    "GET /callback?code=S3CRET&state=S3CRET": "GET /callback?code=***&state=***",
+    "next=https%3A%2F%2Fann%3AS3CRET%40db": "next=https%3A%2F%2F***",
+    "dial ann:S3CRET@tcp(db:3306)/app": "dial ann:***@tcp(db:3306)/app",
+    "['curl', '-u', 'ann:S3CRET', '--api-key', 'S3CRET']": "['curl', '-u', 'ann:***', '--api-key', '***']",
+    "{'Authorization': 'Bearer S3CRET1', 'x-api-key': 'S3CRET'}": "{'Authorization': 'Bearer ***', 'x-api-key': '***'}",
+    "{'password': 'open S3CRET'}": "{'password': '***'}",
+    "host=db password=S3CRET": "host=db password=***",
+    "expired: eyJS3CRET.S3CRET.S3CRET": "expired: eyJ***",
+    "x" * 1_006 + " https://S3CRETabc": "x" * 1_006 + " https://",
+}
+
+
+def read_error(error):
+    return json.loads(render([told(error=error)], SENDER).body)["data"]["error"]
+
+
+@pytest.mark.parametrize("error", LEAKS, ids=lambda error: error[:30])
+def test_error_keeps_only_hosts(error):
+    assert read_error(error) == LEAKS[error]
+
+
+@pytest.mark.parametrize("receiver", RECEIVERS)
+@pytest.mark.parametrize("what", [kinds.FAILED, kinds.HELD, kinds.NEEDS_APPROVAL, kinds.FAILING])
+def test_no_field_carries_a_credential_at_any_length(receiver, what):
+    about = {"job": "", "election": "e"} if what == kinds.FAILING else {}
+    for leak in list(LEAKS)[:-1]:
+        for padding in ("", "word " * 25, "word " * 400):
+            text = f"{padding}{leak} {padding}{leak}"
+            facts = json.dumps({"triggered_by": {"reason": text}, "changed_by": [{"reason": text}]}).encode()
+            body = render([told(receiver, what=what, reason=text, error=text, facts=facts, **about)], SENDER).body
+            assert b"CRET" not in body, text
+            assert b"https://wiki.test/sync" in body and b"https://tenure.test/#/" in body
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "the ledger rejected line 17, because its account is closed; " * 11,
+        'File "/app/jobs/sync.py", line 3: KeyError: token; mail ann@x.test at 10:30',
+        "cannot open sqlite:///data/app.db: token: expired",
+    ],
+)
+def test_error_without_credentials_stays_whole(error):
+    assert read_error(error) == error
 
 
 @pytest.mark.parametrize("chat", CHATS)
