@@ -24,10 +24,11 @@ import msgspec
 
 from sidecar.core.coordination.tenants import OBSERVERS, WATCHES
 from sidecar.core.kernel.event_history import EventHistory
-from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.events import RECORD_KINDS, Event, Kind
 from sidecar.pacing import WRITE_COST, Pace
 from sidecar.proposer import Failed, Subscriber
 from sidecar.stream_quotas import StreamQuota
+from sidecar.text.short_keys import hide_key
 
 
 class WatchFilter(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,13 +37,15 @@ class WatchFilter(msgspec.Struct, frozen=True, kw_only=True):
     tenants: frozenset[str] = frozenset()
     kinds: frozenset[Kind] = frozenset()
     subject_prefix: str = ""
+    hides_keys: bool = False  # A viewer could otherwise find a key letter by letter.
 
     def matches(self, event: Event) -> bool:
         if self.tenants and event.tenant not in self.tenants:
             return False
         if self.kinds and event.kind not in self.kinds:
             return False
-        return event.subject.startswith(self.subject_prefix)
+        is_hidden = self.hides_keys and self.subject_prefix and event.kind in RECORD_KINDS
+        return (hide_key(event.subject) if is_hidden else event.subject).startswith(self.subject_prefix)
 
 
 class Delivery(NamedTuple):

@@ -158,11 +158,12 @@ async def get(target: Target, key: Key) -> None:
 async def _expand(target: Target, key: str) -> str:
     """Return the whole key for a short one. Any other text is returned as it is."""
     if start := short_keys.start_of(key):
+        is_hidden = start == short_keys.HIDDEN_START
         # Few records are in doubt, so search those first.
         for state in (dedup_pb2.RECORD_STATE_UNKNOWN, dedup_pb2.RECORD_STATE_UNSPECIFIED):
-            request = dedup_pb2.ListRecordsRequest(tenant=target.tenant, prefix=start, state=state)
+            request = dedup_pb2.ListRecordsRequest(tenant=target.tenant, prefix="" if is_hidden else start, state=state)
             records = await calls.fetch_all(target, request, "records")
-            found = [each.key for each in records if key in (each.key, short_keys.abbreviate(each.tenant, each.key))]
+            found = [each.key for each in records if short_keys.matches(key, each.tenant, each.key)]
             if len(found) > 1:
                 raise UsageError(f"{key} matches several records", todo="explain with -o wide prints the whole key")
             if found:

@@ -33,6 +33,7 @@ from sidecar.story.calls import SettledDoubt
 from sidecar.story.periods import capitalize
 from sidecar.story.story import build_story
 from sidecar.text.frozen.stored import without_advice
+from sidecar.text.short_keys import hide_key
 
 
 class Stories(Resource):
@@ -46,7 +47,7 @@ class Stories(Resource):
 
     def get_story(self, request: story_pb2.GetStoryRequest, caller: Caller, answer: Answer) -> None:
         def produce(row: Occurrence, info: lease_pb2.ReadInfo) -> Message:
-            response = self._reader.tell(row, info)
+            response = self._reader.tell(row, info, quotes_keys=not caller.is_viewer)
             # Webhooks quote stories too, so the excerpt is added only here.
             response.occurrence.payload_excerpt = excerpt_of(row.payload)
             return response
@@ -85,7 +86,9 @@ class StoryReader:
         self._views = Views(runtime)
         self._explainer = Explainer(runtime)
 
-    def tell(self, row: Occurrence, info: lease_pb2.ReadInfo | None = None) -> story_pb2.GetStoryResponse:
+    def tell(
+        self, row: Occurrence, info: lease_pb2.ReadInfo | None = None, *, quotes_keys: bool = False
+    ) -> story_pb2.GetStoryResponse:
         """Build an occurrence's story: its attempts and calls, why it is in its state, and what a person can do."""
         machine = self._machine
         views = self._views
@@ -93,6 +96,9 @@ class StoryReader:
         occurrence = views.occurrence(row)
         shown = None if job is None else views.job(job, listed=True)
         entries = list_progress(machine, row, views.now_ms())
+        if not quotes_keys:  # The sentences name a call that has no name by its key.
+            for entry in (*entries, *(each.stands_for for each in entries if each.HasField("stands_for"))):
+                entry.name = facts.function_of(entry) or hide_key(entry.key)
         if entries:
             occurrence.progress.entries.extend(entries)
         for step in occurrence.steps:

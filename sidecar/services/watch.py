@@ -32,6 +32,7 @@ class Watches(Resource):
             tenants=frozenset((FLEET, *caller.tenants)),  # fleet events concern every tenant
             kinds=frozenset(Kind(check.choice(value, "kinds", _KIND_NAMES)) for value in request.kinds),
             subject_prefix=check.text(request.subject_prefix, "subject_prefix", KEY_BYTES_MAX),
+            hides_keys=caller.is_viewer,
         )
         first = check.number(request.from_revision, "from_revision", 0, check.TOKEN_MAX)
         try:

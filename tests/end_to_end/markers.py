@@ -45,11 +45,12 @@ NOT_FREE_TEXT = words("""
 """)
 # Fields that the viewers of the same tenant may read.
 NOT_SECRET = words("""
-    name job jobs key lease_name actor reason request_id source owner runbook_url description labels label value values
-    agent version host metadata limits budget parent stands_for function effect lease
+    name job jobs lease_name actor reason request_id source owner runbook_url description labels label value values
+    agent version host metadata limits budget parent function lease
 """)
 # The client sends a provider's error as the reason for a hold.
 SECRET_DESPITE_NAME = words("HoldLimitRequest.reason")
+PUBLIC_DESPITE_NAME = words("SelectorTerm.key")
 WEBHOOKS = words("on_failure on_missed on_recovery notify")
 
 
@@ -95,7 +96,7 @@ class Planter:
         return f"{self._receiver}/{self.marker(SECRET, field)}"
 
     def name(self, what: str) -> str:
-        self.known[what].append(self.marker(PUBLIC, what))
+        self.known[what].append(self.marker(SECRET if what == "key" else PUBLIC, what))
         return self.known[what][-1]
 
     def call(self, method: str, /, **given: Any) -> Any:
@@ -123,6 +124,7 @@ class Planter:
     def _value(self, field: FieldDescriptor) -> Any:
         name = f"{field.containing_type.name}.{field.name}"
         kind = PUBLIC if field.name in NOT_SECRET and name not in SECRET_DESPITE_NAME else SECRET
+        kind = PUBLIC if name in PUBLIC_DESPITE_NAME else kind
         text = self.marker(kind, name)
         if field.message_type is not None:
             return {text: self.marker(kind, name)}
@@ -319,7 +321,7 @@ def _plant_runs(p: Planter) -> None:
         p.call("GetStep", run_id=run["run_id"], key=step)
         p.call("SaveStep", **run, result=None)
         p.call("ReportCalls", **run, calls=[{"number": 1, "kind": 1, "state": "CALL_STATE_FAILED", "fatal": True}])
-        p.known["key"].append(key := f"{prefix}/{p.marker(PUBLIC, 'effect')}")
+        p.known["key"].append(key := f"{prefix}/{p.marker(SECRET, 'effect')}")
         p.call("BeginRecord", key=key, session_id=session, owner_loss="OWNER_LOSS_POLICY_UNKNOWN", placement={})
         if not stays_active:
             p.call("FailRecord", key=key, session_id=session, attempt=1, in_doubt=True)

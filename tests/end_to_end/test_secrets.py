@@ -198,7 +198,7 @@ class World:
             for fields in self._questions(name):
                 text = call(name, request_of(name, fields))
                 # An error may repeat the name that the reader has asked for.
-                for asked in re.findall(rf"{PUBLIC}\d+z", str(fields)):
+                for asked in re.findall(rf"(?:{PUBLIC}|{SECRET})\d+z", str(fields)):
                     text = text.replace(asked, "")
                 texts.append(f"{name}: {text}")
         return "\n".join(texts)
@@ -251,6 +251,7 @@ def test_an_operator_can_read_the_secret_of_every_field(world: World) -> None:
     # These are not stored.
     secret -= {"TestHooksRequest.url", "TriggerJobOnceRequest.key", "CostCause.code", "CostCause.text"}
     secret.remove("CheckpointLeaseRequest.state")  # Only a holder of the lease receives it, as markers.py checks.
+    secret -= {"ActionRequest.key", "ActionRequest.effect"}  # Only the run that follows the decisions has them.
     assert secret == {fields[marker] for marker in re.findall(rf"{SECRET}\d+z", text)}
     assert not re.search("<[0-9a-f]{24}>", text), "the mark of a secret was sent"
 

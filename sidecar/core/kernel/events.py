@@ -52,6 +52,10 @@ class Kind(IntEnum):
     LIMIT_WAIT_ENDED = 70  # subject: the limit's name; cause: granted, timeout, cancelled or limit_lowered
 
 
+# The subject of these events is a record's key.
+RECORD_KINDS = frozenset(kind for kind in Kind if kind.name.startswith("RECORD_"))
+
+
 class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: int
     kind: Kind

@@ -17,6 +17,7 @@ from sidecar.core.kernel.results import Rejected
 from sidecar.core.machine import Machine
 from sidecar.proposer.outcomes import Failed, Outcome
 from sidecar.services.calls.errors import shorten
+from sidecar.text.short_keys import hide_key
 
 log = logging.getLogger("tenure.audit")
 
@@ -49,9 +50,10 @@ def _describe_outcome(outcome: Outcome) -> str:
 
 
 def write_audit_line(by: Author, tenant: str, outcome: str, note: str = "", reason: str = "", detail: str = "") -> None:
+    about = hide_key(by.object) if by.call == "ResolveRecord" else by.object  # No erasure reaches a log.
     facts = {
         "identity": by.identity, "role": by.role.name.lower(), "address": by.address, "call": by.call, "tenant": tenant,
-        "object": by.object, "reason": reason, "outcome": outcome, "note": note,
+        "object": about, "reason": reason, "outcome": outcome, "note": note,
     }  # fmt: skip
     if detail:
         facts["detail"] = detail

@@ -16,11 +16,13 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
-from tenure.v1 import approval_pb2, job_pb2, overview_pb2, watch_pb2
+from tenure.v1 import approval_pb2, audit_pb2, dedup_pb2, job_pb2, overview_pb2, watch_pb2
 
+from sidecar.core.kernel.events import RECORD_KINDS
 from sidecar.services.calls.access.secret_text import conceal, mark_stored, reveal
 from sidecar.services.calls.access.visibility import Visibility, text_fields, visibility_of
 from sidecar.text.redacted import HIDDEN, hide_url
+from sidecar.text.short_keys import hide_key
 
 M = TypeVar("M", bound=Message)
 Rewrite = Callable[[Message, FieldDescriptor, Any], Any]
@@ -98,6 +100,8 @@ def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
         return ""
     if visibility is Visibility.SENTENCE:
         return conceal(value)
+    if visibility is Visibility.KEY:
+        return hide_key(value) if _is_users_key(message, field, value) else value
     if visibility is Visibility.WEBHOOK:
         return hide_url(value)
     if visibility is Visibility.STORED_REASON:
@@ -106,6 +110,17 @@ def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
         if not is_from_agent:
             return conceal(mark_stored(value))
     return HIDDEN.encode() if isinstance(value, bytes) else HIDDEN
+
+
+def _is_users_key(message: Message, field: FieldDescriptor, value: str) -> bool:
+    if isinstance(message, watch_pb2.Event):
+        return int(message.kind) in RECORD_KINDS
+    if isinstance(message, audit_pb2.Change):
+        return message.call == "ResolveRecord"
+    if isinstance(message, job_pb2.ProgressEntry) and field.name == "name":  # An effect without a name has its key.
+        return message.key in (value, hide_key(value))
+    # The client generates the key of a hold, whose end tells the CLI what it asks.
+    return not (isinstance(message, dedup_pb2.Record) and field.name == "key" and message.placement.whole_path)
 
 
 def _is_public_job_key(key: str) -> bool:

@@ -1,7 +1,7 @@
 """Which text fields of responses a viewer may read.
 
-Payloads, arguments, results, checkpoints, agents' error texts and the paths of webhook URLs are secret. Names, labels,
-owners, and the reasons that users give for their changes are public within a tenant.
+Payloads, arguments, results, checkpoints, keys, agents' error texts and the paths of webhook URLs are secret. Names,
+labels, owners, and the reasons that users give for their changes are public within a tenant.
 
 Every string, bytes or map field that a viewer can receive must be listed here; a test checks that. A field that is not
 listed is treated as secret. The values of a ``FieldChange`` are shown if the job's field that changed is public.
@@ -19,6 +19,7 @@ class Visibility(Enum):
     OMITTED = auto()  # viewers get an empty field
     SECRET = auto()  # viewers see only that the field is set
     WEBHOOK = auto()  # viewers see the host of a URL, or the name of a job
+    KEY = auto()  # it can be the key of a record or a step, for which viewers see a digest
     SENTENCE = auto()  # the services compose it, and mark its secrets with ``secret_text.secret``
     STORED_REASON = auto()  # the state machine composes it, and may append an agent's text
     PUBLIC = auto()
@@ -64,6 +65,17 @@ _TABLE: Mapping[Visibility, str] = {
         Hooks on_failure on_missed on_recovery
         JobSpec on_failure on_missed on_recovery
     """,
+    Visibility.KEY: """
+        ActionDecision effect
+        Call key
+        Change objects
+        Event subject
+        Placement stands_for
+        ProgressEntry name key
+        Record key first_key
+        ResolveRecordRequest key
+        RetryOccurrenceRequest drop_from_step
+    """,
     Visibility.SENTENCE: """
         ExplainOccurrenceResponse explanation brief_explanation
         GetStatusResponse warnings
@@ -83,7 +95,7 @@ _TABLE: Mapping[Visibility, str] = {
     """,
     Visibility.PUBLIC: """
         Action name label text brief_text warnings subject command
-        ActionDecision actor reason effect
+        ActionDecision actor reason
         AgentInfo agent version host labels
         Approval approval_id tenant job explanation owner runbook_url description warnings function
         Attention text names
@@ -93,9 +105,9 @@ _TABLE: Mapping[Visibility, str] = {
         BudgetRun tenant job run_id
         BudgetSpec zone parent owner runbook_url
         BudgetSpender tenant job
-        Call key name
+        Call name
         Canary label value
-        Change identity address call tenant objects actor reason refusal detail
+        Change identity address call tenant actor reason refusal detail
         CheckAccessResponse reason identity of_tenant
         CheckLeaseResponse holder_session_id killed_by
         ClusterNote text
@@ -111,7 +123,7 @@ _TABLE: Mapping[Visibility, str] = {
         Replica session_id agent host
         SickReplica tenant explanation brief_explanation handler job
         Stall lease job
-        Event tenant subject session_id actor identity run_id
+        Event tenant session_id actor identity run_id
         FeatureLevel release actor reason
         Fence lease_name
         FieldChange field
@@ -151,18 +163,16 @@ _TABLE: Mapping[Visibility, str] = {
         OperatorHold identity actor
         PeerStatus node_id address problem
         Period run_id replica process
-        Placement stands_for
         PreviewJobResponse schedule_text tzdata_version options_text warnings
         Problem kind tenant name group_id job other_jobs state owner runbook_url advice guide
         ProblemFact label
-        ProgressEntry name key
         Question heading text notes brief_notes remark
-        Record tenant key owner_session_id job name first_key
+        Record tenant owner_session_id job name
         RememberedKey tenant job reason outcome
         Requester identity unverified_actor reason
         ResolveOccurrenceRequest tenant job actor reason request_id
-        ResolveRecordRequest tenant key actor reason request_id
-        RetryOccurrenceRequest tenant job actor reason request_id drop_from_step
+        ResolveRecordRequest tenant actor reason request_id
+        RetryOccurrenceRequest tenant job actor reason request_id
         Run run_id tenant job session_id idempotency_key traceparent interrupt_cause interrupt_reason agent host
         Run due_local zone parent_traceparent limits
         Schedule cron zone exclude
