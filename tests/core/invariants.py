@@ -93,6 +93,9 @@ def check_outcome(row: Occurrence) -> None:
         assert row.ended_ms == row.ended_wall_ms == row.expires_ms == 0, row
     if row.held:
         assert row.state is OccurrenceState.UNKNOWN, row
+    if row.surplus:
+        assert row.origin is Origin.TRIGGER and row.state in ENDED and not row.held, row
+        assert not row.has_undone_payload, row
     if row.cancelled_for:
         assert row.held, row
 

@@ -11,7 +11,7 @@ from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Windo
 from sidecar.core.extensions.notifications.notifications import FAILED, NEEDS_APPROVAL, Notification
 from sidecar.core.jobs.specification import ApprovalPolicy
 from sidecar.core.kernel.costs import Unit
-from sidecar.core.kernel.levels import OLDEST_SERVED
+from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED
 from sidecar.duties.http_client import Response
 from sidecar.duties.outbox import Outbox
 from sidecar.duties.webhook_responses import Attempt, interpret
@@ -335,6 +335,19 @@ def give_up(world, created):
 def pages_and_open(world):
     world.run(5)
     return len(pager(world).pages), len(pager(world).open)
+
+
+def test_giving_up_all_failures_ends_their_alert_without_a_recovery():
+    world = Notifying(LEVEL, on_failure=PAGER, on_recovery=URL)
+    first, second = (world.end(error="no") for _ in range(2))
+    assert pages_and_open(world) == (1, 1)
+    give_up(world, first)
+    assert pages_and_open(world) == (1, 1)
+    give_up(world, second)
+    world.change_leader()
+    assert pages_and_open(world) == (1, 0) and all(each.url == PAGER for each in world.delivered)
+    world.end(error="no")
+    assert pages_and_open(world) == (2, 1)
 
 
 def test_hold_alert_outlasts_successes_and_hides_no_failure():

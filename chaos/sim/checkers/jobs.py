@@ -550,6 +550,11 @@ class JobChecker:
         if self.accepted.is_named_by(RetryOccurrence, key):
             self._on_occurrence_retried(host, key, event)
             return
+        known = self.occurrences.get(key)
+        state = "missed" if known is None else known.state  # A range of missed due times has no model.
+        if state == event.cause != "unknown" and self.accepted.is_named_by(ResolveOccurrence, key):
+            self.reach("failure given up")
+            return
         row = self.occurrences[key]
         if row.state != "unknown":
             self.violation("outcome-changed", host, f"{key} is resolved {event.cause}, it was {row.state}")
@@ -915,11 +920,12 @@ class JobChecker:
         if counts != expected:
             self.violation("history", host, f"job {key[1]} counts {counts}, the history {expected}")
         rows = machine.occurrences(*key, None, 100_000)
-        # The limit does not apply to held rows, nor to rows that keep their own payload for a retry.
+        # The limit does not apply to held rows, to rows that keep their own payload for a retry, nor to surplus rows.
         limited = []
         for row in rows:
             keeps_payload = (row.resumable or row.spared) and row.payload is not None
-            if not (row.held or keeps_payload):
+            is_surplus = machine.level >= 10 and row.surplus
+            if not (row.held or keeps_payload or is_surplus):
                 limited.append(row)
         ended = Counter(row.state.name.lower() for row in limited)
         kept = [count for state, count in ended.items() if state not in OPEN]

@@ -78,7 +78,7 @@ UNORDERED = {
     "Actions.by_approval", "Alerts._by_source", "Alerts._members", "Audit._partitions", "Audit._used",
     "Budgets._reserved", "CallLog._ranked", "Claims._by_scope", "Claims._scopes", "Definitions._of_session",
     "EventHistory.used", "JobIndex.ready", "Leases._waits", "Leases.held", "LimitQueues._waiting",
-    "Notifications._repeated", "Occurrences._ending_requests", "Occurrences._expiries_of", "Occurrences._large",
+    "Notifications._repeated", "Occurrences._ending_requests", "Occurrences._expiries_of", "HistoryOrder.shelves",
     "Occurrences.approval_order", "Occurrences.by_approval", "Occurrences.open", "Records._decorated",
     "Records._decorated[]", "Records._doubts", "Records._effects", "Records._path_holds", "Records._running",
     "Records._of_job",
@@ -86,16 +86,16 @@ UNORDERED = {
     "RunCosts._rankings", "Runs._by_job", "ScopeIndex._borrowers", "ScopeIndex._borrowers[]", "ScopeIndex._by_scope",
     "ScopeIndex._scopes", "SharedLimits._runs", "StepSpace._by_age", "StepSpace._cohorts", "StepSpace._sizes",
     "Switches._active", "Switches._kills", "Workers._busy", "Workers.outdated",
-    "Elections._by_tenant", "Backoff.served", "Usage.evictable", "SpentEffects._extended",
+    "Elections._by_tenant", "Backoff.served", "Usage.evictable", "SpentEffects._unspent",
     "Budgets._spent_from", "Coverage._terms", "References._names", "References._users", "Notifications._by_topic",
-    "Occurrences._attached", "Occurrences._ends_of",
+    "Occurrences._attached", "Requests._quoting",
     # Commands sort or count their entries, or take an extreme without ties.
     "Backlog.groups", "CallLog._used", "Claims._by_scope[]", "Definitions._waiting", "EventHistory._evicted",
     "EventHistory._older", "JobIndex.counted", "JobIndex.special", "Leases._queues", "Leases.held[]",
     "LimitQueues._wakes_ms", "Occurrences.budget_waiters", "Occurrences.budget_waiters[]", "Records._doubts[]",
     "Records._path_holds[]", "Records._running[]", "RunCosts._retired", "RunCosts._unconfirmed[][]",
     "RunCosts.unsettled", "ScopeIndex._by_scope[]", "StepSpace._by_size", "Usage.used",
-    "RecordSpace.shortened", "RecordSpace.wanting_month", "SpentEffects._succeeded",
+    "RecordSpace._results", "RecordSpace._hourly_bytes", "SpentEffects._succeeded",
     "LongHistories._bytes", "LongHistories._rows", "Usage.extra", "References._users[]",
     "Occurrences.shortenings", "Usage.in_history", "Usage.over_quota",
     # Commands treat each entry independently of the others, and emit no event for it.
@@ -113,7 +113,7 @@ ORDERED_BEFORE = {"JobIndex.counted": Feature.ORDERED_TRIMS}
 # The dicts that keep a key whose value has become empty or 0, which means the same as no key.
 KEEP_EMPTY = {
     "Definitions._of_session", "EventHistory.used", "JobIndex.counted", "JobIndex.undone", "LimitQueues._waiting",
-    "Occurrences._expiries_of", "Occurrences._large", "Requests.used", "RunCosts.unsettled", "Occurrences._ends_of",
+    "Occurrences._expiries_of", "Requests.used", "RunCosts.unsettled",
 }  # fmt: skip
 
 

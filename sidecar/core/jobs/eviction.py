@@ -1,28 +1,41 @@
-"""The eviction of history while the occurrences or their bytes exceed a limit or a quota.
+"""The eviction of history while the occurrences or their bytes exceed a limit or a quota, and of surplus rows.
 
 Rules
   * A command gets its capacity as if the history were already gone (tenants.py). The history shrinks afterwards, by a
     bounded amount in each slice of cluster time (sweeps.py). So it can exceed a limit until the eviction has caught up.
   * Unfinished and held occurrences are not history. Records keep their own retention.
   * A tenant over its quota goes first, and then the largest tenant with any history. Small tenants keep their reserve.
-  * When there are too many rows, the one that would expire first is evicted.
+  * Surplus rows (occurrence_table.py) go first, and without a warning. But those of the last hour go after older
+    history, while surplus rows take at most half of the tenant's history. Otherwise a burst could evict all of it.
+  * Undone payloads go last, while they take at most half of the tenant's history.
+  * When there are too many rows, the one that would expire first is evicted. If that is undone or ended in the last
+    day, the row that ended first goes instead.
   * When there are too many bytes, the row that ended first is evicted, unless large results and retry inputs make up
     at least half of the tenant's history. Then the oldest of those are dropped, and their rows stay.
+  * A day after its end, a surplus row is removed even if nothing is full. Each apply removes only a few.
 """
 
 from __future__ import annotations
+
+from msgspec.structs import replace
 
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import sweeps
-from sidecar.core.jobs.occurrence_rows import progress_key
+from sidecar.core.jobs.history_order import Shelf, Standing, standing_of
+from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.long_histories import REMOVED_PER_REQUEST_MAX, REMOVED_PER_TICK_MAX
+from sidecar.core.jobs.occurrence_rows import Occurrence, progress_key
+from sidecar.core.jobs.occurrence_table import COLLECTION_MS
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.sweeps import Slice
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Value
+
+FRESH_MS = 3_600_000
 
 EVICTED = Value(21, Slice, Slice(), since=Feature.HISTORY_GIVES_WAY)
 
@@ -33,6 +46,8 @@ class Eviction(Part):
         self._records = context.part(Records)
         self._steps = context.part(Steps)
         self._occurrences = context.part(Occurrences)
+        self._order = self._occurrences.history_order
+        self._jobs = context.part(Jobs)
         self._rows = context.part(Tenants).usage["occurrences"]
         self._bytes = context.part(Tenants).usage["job_bytes"]
         self._slice = context.stored.value(EVICTED)
@@ -50,7 +65,9 @@ class Eviction(Part):
             self._slice = Slice(self._slice.ends_ms, self._slice.rows + self._evict(*excess))
 
     def next_deadline_ms(self) -> int | None:
-        return max(self._context.now_ms, self._slice.ends_ms) if self._find_excess() else None
+        if self._find_excess():
+            return max(self._context.now_ms, self._slice.ends_ms)
+        return self._context.now_ms + sweeps.SLICE_MS if self._has_expired_surplus() else None
 
     def _find_excess(self) -> tuple[Usage, str] | None:
         if self._context.has(Feature.HISTORY_GIVES_WAY):
@@ -62,18 +79,75 @@ class Eviction(Part):
     def _evict(self, usage: Usage, tenant: str) -> int:
         """Evict one row, or its large parts. Return about how many rows of all tables that has touched."""
         occurrences = self._occurrences
-        is_mostly_large = 2 * usage.evictable.get(tenant, 0) >= usage.in_history[tenant]
-        if is_mostly_large and (row := occurrences.oldest_large(tenant)):
+        row, is_large = self._choose(usage, tenant)
+        surplus = occurrences.first_ended(tenant, (Standing.SURPLUS,))
+        if surplus is not None and not self._outlasts(surplus, row, usage):
+            row, is_large = surplus, False
+        if not row.surplus:
             occurrences.note_shortening((tenant, row.job), row.ended_ms, usage)
+        if is_large:
             occurrences.drop_large(row)
             return 1
-        key = occurrences.next_to_expire(tenant) if usage is self._rows else occurrences.first_to_end(tenant)
-        assert key is not None, f"the history of {tenant} has no row"
-        row = occurrences.oldest(key)
         progress = progress_key(row)
         touched = 1 + row.attempt + len(self._steps.of(progress)) + self._records.effect_count(progress)
-        occurrences.note_shortening(key, row.ended_ms, usage)
         occurrences.remove(row)
-        if usage is self._bytes:  # The row's own result may have filled the store, while a caller waits for it.
-            occurrences.trimmed.add(row, self._context.now_ms)
+        occurrences.trimmed.add(row, self._context.now_ms)  # A caller may be waiting for its result.
         return touched
+
+    def _choose(self, usage: Usage, tenant: str) -> tuple[Occurrence, bool]:
+        """Return the row that gives way unless a surplus one does, and whether it loses only its large parts."""
+        occurrences = self._occurrences
+        history = usage.in_history[tenant]
+        droppable = usage.evictable.get(tenant, 0)
+        standings = list(Standing)
+        has_spared_work = self._context.has(Feature.SPARED_WORK)
+        if has_spared_work and (undone := self._within_half(usage, tenant, Standing.UNDONE)):
+            standings.remove(Standing.UNDONE)
+            history -= undone.amounts[usage.kind]
+            droppable -= undone.droppable_bytes
+        if 2 * droppable >= history and (large := occurrences.first_ended(tenant, standings, large=True)):
+            return large, True
+
+        if usage is self._rows and (key := occurrences.next_to_expire(tenant)):
+            row = occurrences.oldest(key)
+            if standing_of(row) in standings and not (has_spared_work and self._ended_within(row, COLLECTION_MS)):
+                return row, False
+        # Undone rows may be the only ones, if the other bytes are those that extensions keep beside them.
+        oldest = occurrences.first_ended(tenant, standings) or occurrences.first_ended(tenant, Standing)
+        assert oldest is not None, f"the history of {tenant} has no row"
+        return oldest, False
+
+    def _outlasts(self, surplus: Occurrence, other: Occurrence, usage: Usage) -> bool:
+        """Return whether the tenant's oldest surplus row stays, so that ``other`` gives way instead."""
+        is_fresher = self._ended_within(surplus, FRESH_MS) and not self._ended_within(other, FRESH_MS)
+        return is_fresher and self._within_half(usage, surplus.tenant, Standing.SURPLUS) is not None
+
+    def _within_half(self, usage: Usage, tenant: str, standing: Standing) -> Shelf | None:
+        """Return the tenant's rows of a standing, if it has any and they take at most half of its history."""
+        shelf = self._order.shelves.get((tenant, standing))
+        return shelf if shelf and 2 * shelf.amounts[usage.kind] <= usage.in_history[tenant] else None
+
+    def _ended_within(self, row: Occurrence, ms: int) -> bool:
+        return self._context.now_ms < row.ended_ms + ms
+
+    # ---- surplus rows whose day is over ------------------------------------------------------------------------------
+
+    def remove_expired(self, *, is_tick: bool) -> None:
+        for _ in range(REMOVED_PER_TICK_MAX if is_tick else REMOVED_PER_REQUEST_MAX):
+            if not self._has_expired_surplus():
+                return
+            row = self._occurrences.table[self._order.surplus.first()[1:]]
+            job = self._jobs.table.get((row.tenant, row.job))
+            counted = self._occurrences.by_job[row.tenant, row.job].counted.get(row.state, ())
+            if job is not None and len(counted) < job.spec.history_count:  # The count may have been raised since.
+                self._occurrences.put(replace(row, surplus=False))
+            else:
+                self._occurrences.remove(row)
+
+    def next_expiry_ms(self) -> int | None:
+        surplus = self._order.surplus
+        return surplus.first()[0] + COLLECTION_MS if surplus and not self._has_expired_surplus() else None
+
+    def _has_expired_surplus(self) -> bool:
+        surplus = self._order.surplus
+        return bool(surplus) and surplus.first()[0] + COLLECTION_MS <= self._context.now_ms

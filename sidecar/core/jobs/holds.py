@@ -1,9 +1,11 @@
-"""Holds: how an occurrence whose outcome is UNKNOWN gets an outcome or another attempt.
+"""Holds: how an UNKNOWN occurrence gets an outcome or another attempt, and how failed work is given up.
 
 Rules
   * An operator can resolve an unknown outcome, or retry the occurrence unless a kill switch covers the job. The command
     must name the occurrence's last attempt, so a stale decision is rejected. Such a retry passes the checks of
     repeats.py, and itself confirms that an at-most-once handler may start again.
+  * Resolving a failed or missed occurrence as failed gives it up. It keeps its state, error, payload and end time, but
+    no longer needs attention, and is evicted like any other row (eviction.py).
   * An effect is in doubt if nobody knows whether it happened. An occurrence that is held for such effects continues
     automatically once all of them are resolved. If the occurrence was cancelled or its job was deleted, or if
     repeats.py finds an obstacle, it ends as cancelled instead.
@@ -60,14 +62,29 @@ class Holds(Part):
         refusal = self._check_resolution(row, command)
         if refusal is not None:
             return refusal
+        ended_for = reasons.write(Why.RESOLVED, subject=command.actor)
+        if self._gives_up(row, command):
+            return Done(revision=self._give_up(replace(row, reason=ended_for), command))
         retry = command.resolution is OccurrenceResolution.RETRY
         state = OccurrenceState.RETRYING if retry else OccurrenceState[command.resolution.name]
         row = replace(row, result=command.result, error=command.error)
         if retry:
             row = row.without_kept_payload(self._jobs.table[row.tenant, row.job].spec)
         self._decline_path_holds(row, command)
-        ended_for = reasons.write(Why.RESOLVED, subject=command.actor)
         return Done(revision=self._leave_unknown(row, state, ended_for, command.actor, command.reason))
+
+    def _gives_up(self, row: Occurrence, command: ResolveOccurrence) -> bool:
+        is_open_failure = row.state in (OccurrenceState.FAILED, OccurrenceState.MISSED) and not row.is_resolved
+        as_failed = command.resolution is OccurrenceResolution.FAILED
+        return is_open_failure and as_failed and self._context.has(Feature.SPARED_WORK)
+
+    def _give_up(self, row: Occurrence, command: ResolveOccurrence) -> int:
+        facts = {"cause": row.state.name.lower(), "actor": command.actor, "reason": command.reason}
+        row = self._occurrences.with_timeline_entry(row, "resolved", **facts)
+        self._occurrences.put(row)
+        for listener in self._context.parts(JobListener):
+            listener.on_occurrence_resolved(row)
+        return self._occurrences.emit(Kind.OCCURRENCE_RESOLVED, row, **facts)
 
     def cancel(self, row: Occurrence, actor: str, reason: str) -> None:
         """Cancel a held occurrence now, or once all its effects have an outcome."""
@@ -107,7 +124,7 @@ class Holds(Part):
         """
         cause = "retry" if state is OccurrenceState.RETRYING else state.name.lower()
         step = self._occurrences.new_timeline_entry("resolved", row.attempt, cause=cause, actor=actor, reason=reason)
-        row = replace(row, held=False, cancelled_for="", steps=append_to_timeline(row.steps, step))
+        row = replace(row, held=False, surplus=False, cancelled_for="", steps=append_to_timeline(row.steps, step))
         key = (row.tenant, row.job)
         # The occurrence no longer counts among the job's unknown outcomes.
         self._jobs.count(key, OccurrenceState.UNKNOWN.name.lower(), -1)
@@ -168,7 +185,7 @@ class Holds(Part):
 
     def _check_resolution(self, row: Occurrence, command: ResolveOccurrence) -> Rejected | None:
         facts = facts_of(row)
-        if row.state is not OccurrenceState.UNKNOWN:
+        if row.state is not OccurrenceState.UNKNOWN and not self._gives_up(row, command):
             message = f"only an unknown outcome can be resolved, and this one is {row.state.name.lower()}"
             return Rejected(reason=Reason.OCCURRENCE_NOT_HELD, message=message, facts=facts)
         if row.attempt != command.attempt:

@@ -5,7 +5,7 @@ Rules
   * Extra rows and their bytes count as free when anything asks for capacity, and they keep no trigger's key past its
     retention. So they cause no rejection, and no eviction of other rows.
   * They are removed, oldest first, while the occurrences or their bytes exceed ``FULL_PERCENT`` of the cluster's limit
-    or the tenant's quota. The history that has the most of them goes first.
+    or the tenant's quota. The history that has the most of them goes first. A recent trigger becomes surplus instead.
   * A long history shrinks by a few rows in each apply, whether for that reason, for its count or for its age.
 
 This file has the bookkeeping, which is derived from the table. occurrence_table.py removes the rows.

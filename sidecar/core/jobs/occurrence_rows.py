@@ -103,7 +103,7 @@ STORED_ORDER = (
     "one_shot", "lost_allowance", "deferrals_in_a_row", "triggered_by", "by_operator", "reports_costs",
     "checkpoint_revision", "needs_paths", "asked", "forgotten", "spared", "result_type", "restarts", "restart_series",
     "succeeded_token", "handed_over", "outage_since_ms", "key_words", "capped_by_unconfirmed", "kept_payload",
-    "woken", "rejected_attempt", "is_follow_up", "has_fixed_deadline",
+    "woken", "rejected_attempt", "is_follow_up", "has_fixed_deadline", "surplus",
 )  # fmt: skip
 
 # A field keeps the position that a base class has given it. So ``Occurrence`` can declare its fields in any order.
@@ -243,6 +243,7 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     # ---- outcome: how and when the occurrence ended ------------------------------------------------------------------
     # * The three times are 0 while the row is unfinished. Afterwards, ``expires_ms`` is later than ``ended_ms``.
     # * Only an UNKNOWN row is ``held``, and only a held row has ``cancelled_for``.
+    # * Only a trigger that has ended, and is not held, is ``surplus``.
 
     result: bytes = b""
     result_type: Annotated[ResultType, Since(Feature.RESULT_TYPES)] = ResultType.INFERRED
@@ -251,6 +252,8 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     ended_wall_ms: int = 0
     expires_ms: int = 0  # cluster time at which the row leaves the history
     held: bool = False  # for review; the row does not expire meanwhile
+    # True if the row is beyond its job's ``history_count``, and stays only for its caller to collect the result.
+    surplus: Annotated[bool, Since(Feature.SPARED_WORK)] = False
     # If the occurrence was cancelled while the outcome of one of its effects was unknown, the reason for the
     # cancellation. The occurrence ends as cancelled once all such effects are resolved.
     cancelled_for: Annotated[str, Since(Feature.EFFECTS)] = ""

@@ -3,6 +3,8 @@
 Rules
   * A job keeps up to ``history_count`` finished occurrences of each outcome, so many successes cannot push out a
     failure. The occurrence that ended first is removed first. Rows also expire after the job's current history age.
+  * So that callers can collect their results, a count of at least ``COLLECTING_COUNT_MIN`` removes no trigger that
+    ended in the last day. Such a row is marked as ``surplus`` instead, and no longer counts. eviction.py removes it.
   * A long history gives way to everything else, and shrinks gradually (long_histories.py).
   * Occurrences that are held for review are never removed.
   * ``history_count`` does not apply to unsuccessful occurrences with their own payload, so all of them can be retried.
@@ -26,7 +28,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
@@ -37,6 +39,7 @@ from sidecar.core.coordination.step_space import Need
 from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import reasons
+from sidecar.core.jobs.history_order import HistoryOrder, Standing
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.long_histories import ORDINARY_ROWS, REMOVED_PER_REQUEST_MAX, REMOVED_PER_TICK_MAX, LongHistories
 from sidecar.core.jobs.occurrence_rows import (
@@ -71,6 +74,9 @@ EVICTIONS_MAX = 100
 LARGE_BYTES = 4_096
 # An occurrence needs attention once it has lost this many replicas in a row.
 LOSSES_SHOWN = 5
+COLLECTION_MS = 86_400_000
+# It is the default count. Whoever sets a lower one wants few rows.
+COLLECTING_COUNT_MIN = 100
 
 # ---- the index of one job ------------------------------------------------------------------------------------------
 
@@ -161,15 +167,12 @@ class OccurrenceTable(Part, ABC):
         self._ending_requests = Counter[Key]()  # how many rows of each ``approval_order`` a sweep is to end
         self.expiries: Deadlines[Key] = Deadlines(self._expires_ms)
         self._expiries_of: dict[str, Deadlines[Key]] = {}  # like ``expiries``, per tenant
-        self._ends_of: dict[str, Deadlines[Key]] = {}  # for each tenant, its jobs by the end of their oldest rows
+        self.history_order = HistoryOrder()
         self._attached: dict[OccurrenceKey, int] = {}  # see ``count_bytes``
         # Jobs to recheck at the end of the apply, because a change may let one of their occurrences start. The
         # table marks a job whenever one of its rows is stored, becomes ready or goes into a sweep.
         self.changed: dict[Key, None] = {}
         self.without_history: dict[Key, None] = {}
-        # For each tenant, the finished occurrences whose result, payload or checkpoint can be dropped to free bytes.
-        # Each entry is ``ended_ms`` followed by the occurrence's key.
-        self._large: dict[str, Sorted[tuple[int, str, str, int, int]]] = {}
         for row in context.stored.rows(OCCURRENCES):
             self.put(row)
             if row.question is not None and self.is_ending(row):
@@ -237,10 +240,6 @@ class OccurrenceTable(Part, ABC):
     def _has_expired_rows(self) -> bool:
         at_ms = self.expiries.next_ms()
         return at_ms is not None and at_ms <= self._context.now_ms
-
-    def _first_end_ms(self, key: Key) -> int | None:
-        index = self.by_job.get(key)
-        return index.history[0][0] if index is not None and index.history else None
 
     def _expires_ms(self, key: Key) -> int | None:
         """Return when the job's oldest history row expires.
@@ -512,13 +511,12 @@ class OccurrenceTable(Part, ABC):
         insort(index.history, position)
         if row.is_undone_trigger:
             insort(index.undone.setdefault(row.state, []), position)
-        # ``history_count`` spares a row that has the only copy of a payload, so that it can still be retried.
-        if not row.has_undone_payload:
+        if _is_counted(row):
             insort(index.counted.setdefault(row.state, []), position)
             self._count_extra(index, row, 1)
         if droppable := _droppable_bytes(row):
             self._bytes.add_evictable(row.tenant, droppable)
-            self._large.setdefault(row.tenant, Sorted()).add((row.ended_ms, *key))
+        self.history_order.count(row, 1, _size_of(row), droppable)
         self._arm_expiry(index)
 
     def _add_unfinished(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
@@ -570,13 +568,13 @@ class OccurrenceTable(Part, ABC):
         if row.is_undone_trigger:
             undone = index.undone[row.state]
             del undone[bisect_left(undone, position)]
-        if not row.has_undone_payload:
+        if _is_counted(row):
             self._count_extra(index, row, -1)
             counted = index.counted[row.state]
             del counted[bisect_left(counted, position)]
         if droppable := _droppable_bytes(row):
             self._bytes.add_evictable(row.tenant, -droppable)
-            self._large[row.tenant].remove((row.ended_ms, *key))
+        self.history_order.count(row, -1, _size_of(row), droppable)
         self._arm_expiry(index)
 
     def _remove_unfinished(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
@@ -688,7 +686,7 @@ class OccurrenceTable(Part, ABC):
 
     def keeps_key(self, key: OccurrenceKey) -> bool:
         """Return whether an occurrence keeps its trigger's key past the key's retention."""
-        return key in self.table and not self._is_extra(key)
+        return key in self.table and not self.table[key].surplus and not self._is_extra(key)
 
     def _is_extra(self, key: OccurrenceKey) -> bool:
         row = self.table[key]
@@ -728,9 +726,18 @@ class OccurrenceTable(Part, ABC):
     def _trim_oldest(self, key: Key, positions: list[tuple[int, int, int]]) -> None:
         _, due_ms, sequence = positions[0]
         row = self.table[(*key, due_ms, sequence)]
+        if self._awaits_collection(row):
+            self.put(replace(row, surplus=True))
+            return
         self.remove(row)
         # A caller may still be waiting for the row's result (trimmed.py).
         self.trimmed.add(row, self._context.now_ms)
+
+    def _awaits_collection(self, row: Occurrence) -> bool:
+        job = self._jobs.table.get((row.tenant, row.job))
+        if job is None or job.spec.history_count < COLLECTING_COUNT_MIN or not self._context.has(Feature.SPARED_WORK):
+            return False
+        return row.origin is Origin.TRIGGER and self._context.now_ms < row.ended_ms + COLLECTION_MS
 
     def _outcomes_to_trim(self, index: JobIndex) -> list[OccurrenceState]:
         """Return the outcomes in the order of trimming, which decides how forgotten due times merge (repeats.py)."""
@@ -750,28 +757,22 @@ class OccurrenceTable(Part, ABC):
         tenant = index.key[0]
         if tenant not in self._expiries_of:
             self._expiries_of[tenant] = Deadlines(self._expires_ms)
-            self._ends_of[tenant] = Deadlines(self._first_end_ms)
         if expires_ms is None:
-            for heap in (self.expiries, self._expiries_of[tenant], self._ends_of[tenant]):
+            for heap in (self.expiries, self._expiries_of[tenant]):
                 heap.disarm(index.key)
         else:
             self.expiries.arm(index.key, expires_ms)
             self._expiries_of[tenant].arm(index.key, expires_ms)
-            self._ends_of[tenant].arm(index.key, index.history[0][0])
 
     def next_to_expire(self, tenant: str) -> Key | None:
         """Return the tenant's job whose history row expires next."""
         expiries = self._expiries_of.get(tenant)
         return None if expiries is None else expiries.first()
 
-    def first_to_end(self, tenant: str) -> Key | None:
-        """Return the job with the oldest history row of a tenant that has any."""
-        return self._ends_of[tenant].first()
-
-    def oldest_large(self, tenant: str) -> Occurrence | None:
-        """Return the tenant's oldest history row that has a large result or the inputs of a retry."""
-        large = self._large.get(tenant)
-        return self.table[large.first()[1:]] if large else None
+    def first_ended(self, tenant: str, standings: Iterable[Standing], *, large: bool = False) -> Occurrence | None:
+        """Return the tenant's oldest history row. A ``large`` one has a large result or the inputs of a retry."""
+        key = self.history_order.oldest(tenant, standings, large=large)
+        return None if key is None else self.table[key]
 
     def drop_large(self, row: Occurrence) -> None:
         """Drop the inputs that a row keeps for a retry, or else its result. A success keeps its result until then."""
@@ -872,7 +873,12 @@ def _is_special(row: Occurrence) -> bool:
     if not is_queued:
         return True
     was_held_back = row.waited or row.wait is not None or bool(row.needed)  # by an approval or a budget
-    return was_held_back or row.canary or row.one_shot
+    return was_held_back or row.canary or row.one_shot or row.is_follow_up
+
+
+def _is_counted(row: Occurrence) -> bool:
+    """Return whether ``history_count`` limits a history row. One with the only copy of a payload stays for a retry."""
+    return not row.has_undone_payload and not row.surplus
 
 
 def _droppable_bytes(row: Occurrence) -> int:

@@ -132,6 +132,7 @@ class Retries(Part):
             result_type=ResultType.INFERRED if row.state is OccurrenceState.SUCCEEDED else row.result_type,
             error="",
             held=False,
+            surplus=False,
             resumable=False,
             cancelled_for="",
             capped_by_unconfirmed=False,

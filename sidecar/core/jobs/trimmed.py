@@ -1,4 +1,4 @@
-"""The triggered occurrences that ``history_count`` has just removed, for callers that wait for their results.
+"""The triggered occurrences that were just trimmed or evicted, for callers that wait for their results.
 
 A busy job can push an occurrence out of its history in the batch that ends it, or while its caller reconnects. This
 cache is not part of the state: no command reads it, and a node that loads a snapshot starts without it.

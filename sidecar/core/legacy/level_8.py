@@ -17,6 +17,7 @@ Features that level 8 lacks
 from __future__ import annotations
 
 from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.jobs.history_order import Standing
 from sidecar.core.jobs.occurrence_table import EVICTIONS_MAX
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.seams import OldEviction, OldHistory
@@ -81,7 +82,8 @@ class Level8Eviction(OldEviction):
             return
         occurrences = self._context.part(Occurrences)
         while largest_user := self._context.part(Tenants).usage["job_bytes"].tenant_to_evict(tenant, growth):
-            row = occurrences.oldest_large(largest_user) or occurrences.oldest_large(tenant)
+            row = occurrences.first_ended(largest_user, Standing, large=True)
+            row = row or occurrences.first_ended(tenant, Standing, large=True)
             if row is None:
                 return
             occurrences.drop_large(row)

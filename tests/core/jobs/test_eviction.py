@@ -275,6 +275,8 @@ def test_long_history_is_warned_only_if_capacity_shortens_it(count, is_warned):
         store = Store(occurrences_max=20)
         store.change("j", history_count=count)
         store.succeed(0, count=20)
+        store.wait(DAY_MS + 1_000)
+        store.catch_up()
     assert len(store.rows) == min(count, 20 * long_histories.FULL_PERCENT // 100)
     assert ["limits_occurrences_max" in each for each in store.warnings()] == [True] * is_warned
 

@@ -16,6 +16,7 @@ Rules
     outbox. Pagers also get the end of each alert (alerts.py).
   * A job has recovered once none of its occurrences is held, and a success has followed every other problem. In pagers,
     its holds have their own alert, so that a failure still pages. That alert ends with the last hold.
+  * The alerts about failures also end once an operator has given up all failed work. That is no recovery.
   * Each tenant has its own quota in the outbox. A tenant at its quota loses its oldest notification to a new one. The
     end of an alert in PagerDuty goes later, because nothing else resolves that alert. Such losses are counted.
   * A run that a notification started never triggers another job, and a job never notifies itself. Notifications
@@ -56,6 +57,7 @@ from sidecar.core.extensions.notifications.notifications import (
 from sidecar.core.extensions.notifications.receivers import PAGERS, Receiver, receiver_of
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
+from sidecar.core.jobs.long_histories import ORDINARY_ROWS
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.specification import WebhookTargets
@@ -320,8 +322,21 @@ class Notifications(JobListener):
         self._end_review((job.tenant, job.name))
 
     def on_occurrence_resolved(self, row: Occurrence) -> None:
-        self._recover_if_settled((row.tenant, row.job), row)
-        self._end_review((row.tenant, row.job))
+        key = (row.tenant, row.job)
+        self._recover_if_settled(key, row)
+        self._end_review(key)
+        if key in self.troubles and self._context.has(Feature.SPARED_WORK) and self._is_all_given_up(key):
+            # With a new start, the next failure is not taken for a reminder (see ``_update_incident``).
+            self.troubles[key] = replace(self.troubles[key], since_ms=self._context.stamp.wall_ms)
+            self._stop_repeats(key, of_review=False)
+            self._resolve(self.alerts.close(*key, budget="", has_ended=lambda alert: alert.what in (FAILED, MISSED)))
+
+    def _is_all_given_up(self, key: Key) -> bool:
+        """Return whether no failed trigger is left, and an operator has resolved the job's latest failure."""
+        if any(self._occurrences.by_job[key].undone.get(state) for state in _EVENT_OF_STATE):
+            return False
+        recent = islice(self._occurrences.walk(*key, None, held=False, notable=True), ORDINARY_ROWS)
+        return next((row.is_resolved for row in recent if row.state in _EVENT_OF_STATE and not row.held), False)
 
     def _on_success(self, key: Key, row: Occurrence) -> None:
         """End the job's alerts about failures. Report its recovery too, unless an occurrence is still held."""
