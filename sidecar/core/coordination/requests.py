@@ -25,7 +25,7 @@ Terms
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from hashlib import blake2b
 from typing import Any
 
@@ -38,13 +38,29 @@ from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.levels import Feature, omit_added_defaults
 from sidecar.core.kernel.ordering import SortedKeys
-from sidecar.core.kernel.part import EndedSession, Part
-from sidecar.core.kernel.results import LeaseQueued, LimitQueued, Reason, Rejected, Result, reject
+from sidecar.core.kernel.part import ERASED, EndedSession, Part
+from sidecar.core.kernel.results import (
+    BeginOutcome,
+    LeaseQueued,
+    LimitQueued,
+    Reason,
+    RecordBegun,
+    RecordShared,
+    Rejected,
+    Result,
+    reject,
+)
 from sidecar.core.kernel.snapshot import Items, Saved, Table
 
 _FINGERPRINT_BYTES = 16
 
 _ENCODER = msgspec.msgpack.Encoder()
+# The rejections that can quote a record's key, with their messages after an erasure in the tenant.
+_WITHOUT_KEY = {
+    Reason.RECORD_NOT_FOUND: "nothing is known of the key",
+    Reason.EFFECT_CLAIMED: "another occurrence of the job has claimed the effect",
+    Reason.JOB_IN_DOUBT: "the job was not erased, because an outcome is in doubt; resolve that",
+}
 
 
 class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -63,6 +79,22 @@ def fingerprint_of(command: Command) -> bytes:
     """Return a hash that is equal for a command and its retries."""
     encoded = _ENCODER.encode(omit_added_defaults(command.normalized()))
     return blake2b(encoded, digest_size=_FINGERPRINT_BYTES).digest()
+
+
+def _may_quote_key(result: Result) -> bool:
+    if isinstance(result, RecordBegun):
+        return isinstance(result, RecordShared) or result.outcome is BeginOutcome.UNKNOWN
+    return isinstance(result, Rejected) and result.reason in _WITHOUT_KEY
+
+
+def _without_keys(result: Result, is_erased: Callable[[str], bool]) -> Result:
+    if isinstance(result, Rejected):
+        facts = tuple((name, ERASED if is_erased(value) else value) for name, value in result.facts)
+        return replace(result, message=_WITHOUT_KEY[result.reason], facts=facts)
+    if isinstance(result, RecordShared):
+        return replace(result, key=ERASED) if is_erased(result.key) else result
+    # The result does not name the record whose error it has. A retry still learns that the effect is in doubt.
+    return replace(result, error="")
 
 
 UNARY = Table(4, list[tuple[UnaryKey, CachedResult]])
@@ -91,6 +123,9 @@ class Requests(Part):
         self.used = Counter(tenant for tenant, _ in self.unary)
         for session, tenant in self._tenant_of.items():
             self.used[tenant] += len(self._operations[session])
+        # Derived: the few results that an erasure must read.
+        cached: list[tuple[UnaryKey | StreamKey, CachedResult]] = [*self.unary.items(), *self.stream.items()]
+        self._quoting = {key: None for key, answer in cached if _may_quote_key(answer.result)}
 
     def index_expiries(self) -> None:
         """List the unary results that expire. Repeatedly removing the first entry of a plain dict would be slow."""
@@ -166,6 +201,8 @@ class Requests(Part):
     def remember(self, key: RequestKey, fingerprint: bytes, result: Result) -> None:
         answer = CachedResult(fingerprint, self._context.now_ms, result)
         self.used[key.tenant] += 1
+        if _may_quote_key(result):
+            self._quoting[(key.origin, key.sequence) if key.origin else (key.tenant, key.name)] = None
         if key.origin:
             self._tenant_of[key.origin] = key.tenant
             self.stream[(key.origin, key.sequence)] = answer
@@ -200,6 +237,13 @@ class Requests(Part):
                 if type(answer.result) is Rejected and answer.result.reason is Reason.SWITCHED_OFF:
                     switch = dict(answer.result.facts).get("switch_id", "")
                     table[key] = replace(answer, result=by_switch.get(switch, answer.result))
+
+    def on_keys_erased(self, tenant: str, is_erased: Callable[[str], bool]) -> None:
+        for key in self._quoting:
+            is_unary = key in self.unary
+            table: dict[Any, CachedResult] = self.unary if is_unary else self.stream
+            if tenant == (key[0] if is_unary else self._tenant_of.get(key[0])):
+                table[key] = replace(table[key], result=_without_keys(table[key].result, is_erased))
 
     def forget(self, key: RequestKey | None) -> None:
         """Drop a request's cached result, so that a retry counts as a new request."""
@@ -244,6 +288,7 @@ class Requests(Part):
         """Update the indexes for a result that the caller has removed from ``stream``."""
         operations = self._operations[session]
         del operations[sequence]
+        self._quoting.pop((session, sequence), None)
         self.used[self._tenant_of[session]] -= 1
         if not operations:
             del self._operations[session], self._tenant_of[session]
@@ -262,6 +307,7 @@ class Requests(Part):
         tenant, name = key
         del self.unary[key]
         self._queue.pop(key, None)
+        self._quoting.pop(key, None)
         self.used[tenant] -= 1
         if "\n" in name:
             self._rounds.remove(key)

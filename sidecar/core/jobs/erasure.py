@@ -5,30 +5,50 @@ Rules
   * The command deletes the job and queues its name. Deadlines then remove a bounded number of rows in each slice of
     cluster time (sweeps.py), so the erasure finishes without its caller. Until then, no job can have that name.
   * Only the records that name the job are removed: its effects, its triggers' keys and its rejections.
-  * Last, each part blanks the texts that it has copied from the job (``Part.on_jobs_erased``).
-  * Names, keys, actors and reasons stay in events and in the audit log. So do spending and operators' switches.
+  * A *scan* then blanks the job's errors and keys in the events. It takes slices too, for one tenant at a time.
+  * Last, each part blanks the texts that it has copied from the job (``Part.on_jobs_erased``, ``Part.on_keys_erased``).
+  * A copy of a key can outlast its record, so the job is recognized by the start of the key. Jobs with similar names
+    share that start. Their keys are blanked too, but only those that no record has any more.
+  * Names, actors and reasons stay in events and in the audit log. So do spending and operators' switches.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
 
 from sidecar.core.coordination.records import Records, RecordState
 from sidecar.core.coordination.steps import Steps
 from sidecar.core.jobs import sweeps
 from sidecar.core.jobs.jobs import Jobs
-from sidecar.core.jobs.occurrence_rows import progress_key
+from sidecar.core.jobs.occurrence_rows import key_name, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.events import RECORD_KINDS, Event, Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
-from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.part import ERASED, Part
 from sidecar.core.kernel.results import Reason, Rejected, reject
-from sidecar.core.kernel.snapshot import Saved, Table
+from sidecar.core.kernel.snapshot import Saved, Table, Value
+
+EVENTS_PER_ROW = 20  # Reading this many events takes about as long as removing a row.
+_KINDS_WITH_ERRORS = (Kind.OCCURRENCE_ENDED, Kind.RUN_INTERRUPT_ACKNOWLEDGED)
+
+
+class Scan(msgspec.Struct, frozen=True, array_like=True):
+    """The jobs whose events are being blanked, and the revision at which that continues."""
+
+    tenant: str = ""
+    jobs: tuple[str, ...] = ()
+    revision: int = 0
+
 
 ERASURES = Table(52, list[Key], since=Feature.ERASURE)
+SCAN = Value(22, Scan, Scan(), since=Feature.ERASED_KEYS)
 
 
 class Erasure(Part):
@@ -38,13 +58,14 @@ class Erasure(Part):
         self._steps = context.part(Steps)
         self._occurrences = context.part(Occurrences)
         self._queue = context.part(Jobs).erasing
+        self._scan = context.stored.value(SCAN)
         self._slice_ms: int | None = None
         self._next_slice = context.agenda.kind(Rank.ERASURE, lambda _: self._slice_ms, self._erase_slice)
         for key in context.stored.rows(ERASURES):
             self.start(key)
 
     def collect_state(self) -> Saved:
-        return {ERASURES: list(self._queue)}
+        return {ERASURES: list(self._queue), SCAN: self._scan}
 
     def check(self, key: Key) -> Rejected | None:
         """Return a rejection if the job has work that is running or in doubt."""
@@ -82,11 +103,48 @@ class Erasure(Part):
             (self._queue if left <= 0 or is_cancelling else finished)[key] = None
             if left <= 0:
                 break
+        if self._context.has(Feature.ERASED_KEYS):
+            self._queue.update(finished)
+            finished = self._scan_events(finished)
+        elif finished:
+            self._context.history.blank_reasons(_KINDS_WITH_ERRORS, finished)
         if finished:
-            self._context.history.blank_reasons((Kind.OCCURRENCE_ENDED, Kind.RUN_INTERRUPT_ACKNOWLEDGED), finished)
             for part in self._context.overriding(Part, "on_jobs_erased"):
                 part.on_jobs_erased(finished)
         self._schedule()
+
+    def _scan_events(self, emptied: Collection[Key]) -> dict[Key, None]:
+        """Continue the scan, or start one for jobs that have no rows left. Return the jobs that it has finished."""
+        if emptied and not self._scan.jobs:
+            tenant, _ = next(iter(emptied))
+            self._scan = Scan(tenant, tuple(job for owner, job in emptied if owner == tenant))
+        tenant, jobs = self._scan.tenant, self._scan.jobs
+        if not jobs:
+            return {}
+        starts = tuple(f"{key_name(job)}-" for job in jobs)
+        old_starts = tuple(f"job/{job}/" for job in jobs)  # of release 0.1.0
+
+        def is_erased(key: str) -> bool:
+            return (key.startswith(old_starts) or _is_effect_key(key, starts)) and (
+                tenant,
+                key,
+            ) not in self._records.table
+
+        def blank(event: Event) -> Event:
+            if event.kind in RECORD_KINDS and is_erased(event.subject):
+                return replace(event, subject=ERASED)
+            return replace(event, reason="") if event.kind in _KINDS_WITH_ERRORS and event.subject in jobs else event
+
+        limit = sweeps.ROWS_PER_SLICE * EVENTS_PER_ROW
+        if revision := self._context.history.rewrite(tenant, self._scan.revision, limit, blank):
+            self._scan = replace(self._scan, revision=revision)
+            return {}
+        self._scan = Scan()
+        for part in self._context.overriding(Part, "on_keys_erased"):
+            part.on_keys_erased(tenant, is_erased)
+        for job in jobs:
+            del self._queue[tenant, job]
+        return dict.fromkeys((tenant, job) for job in jobs)
 
     def _remove_next(self, key: Key) -> int:
         """Remove one occurrence or record. Return how many rows that has touched, or 0 if nothing is left."""
@@ -98,3 +156,11 @@ class Erasure(Part):
             self._records.discard(record.tenant, record.key)
             return 1
         return 0
+
+
+def _is_effect_key(key: str, starts: tuple[str, ...]) -> bool:
+    """Return whether one of the starts is followed by the rest of an occurrence's key, and by a separator."""
+    if not key.startswith(starts):
+        return False
+    parts = (key.removeprefix(start).replace("/", "-").split("-", 2) for start in starts if key.startswith(start))
+    return any(due.isdigit() and len(digest) == 24 for due, digest, _ in (each for each in parts if len(each) == 3))

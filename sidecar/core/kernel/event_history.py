@@ -16,7 +16,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from itertools import chain, islice
 from operator import attrgetter
 
@@ -154,6 +154,18 @@ class EventHistory:
             for at, event in enumerate(list(events)):
                 if event.reason and event.kind in kinds and (event.tenant, event.subject) in subjects:
                     events[at] = msgspec.structs.replace(event, reason="")
+
+    def rewrite(self, tenant: str, revision: int, limit: int, change: Callable[[Event], Event]) -> int:
+        """Change a tenant's events from ``revision`` on, reading at most ``limit``. Return the next revision, or 0."""
+        for events in (self._older.get(tenant, deque[Event]()), self._recent):
+            start = bisect_left(events, revision, self._start if events is self._recent else 0, key=_REVISION)
+            for at, event in enumerate(list(islice(events, start, start + limit + 1)), start):
+                if not limit:
+                    return event.revision
+                limit -= 1
+                if event.tenant == tenant and (changed := change(event)) is not event:
+                    events[at] = changed
+        return 0
 
     def trim(self, events_max: int, keeps_older: bool) -> None:
         """Move the events beyond the last ``events_max`` to their tenants' older events, and enforce their limits.

@@ -18,6 +18,7 @@ from sidecar.core.kernel.snapshot import Saved
 
 # Maps each command class to the method that applies it.
 Handlers = Mapping[type[Any], Callable[[Any], Result]]
+ERASED = "(erased)"
 
 
 class EndedSession(NamedTuple):
@@ -66,6 +67,9 @@ class Part:
 
     def on_jobs_erased(self, jobs: Collection[Key]) -> None:
         """Remove or blank the texts that the part has copied from these jobs (jobs/erasure.py)."""
+
+    def on_keys_erased(self, tenant: str, is_erased: Callable[[str], bool]) -> None:
+        """Replace with ``ERASED`` the part's copies of the record keys that an erasure has removed."""
 
     def next_deadline_ms(self) -> int | None:
         """Return the cluster time at which the part needs an apply, apart from its deadlines in the agenda."""

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from chaos.sim import thresholds
 from sidecar.core import commands as c
-from sidecar.core.jobs import sweeps
+from sidecar.core.jobs import erasure, sweeps
 from sidecar.core.jobs.runs.commands import Call, CallState, HolderCommand, Notice
 from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy, Decision, Overlap
 from sidecar.core.kernel.identity import Author, Role
@@ -208,6 +208,66 @@ def test_large_job_goes_in_slices_and_keeps_its_name(monkeypatch):
     assert not isinstance(world.define(), Rejected)
 
 
+def leave_keys(level):
+    """Return a world in which events, the audit log and cached rejections quote keys, even those of removed records."""
+    world = Marked(level=level)
+    world.trigger()
+    for name in (f"to {MARK} one", f"{MARK}-two"):
+        world.effect(name, in_doubt=True, error=MARK)
+        world.begin(name)
+    world.give_up()
+    assert MARK in world.erase().message
+    for name in (f"to {MARK} one", f"{MARK}-two"):
+        key = world.key(name)
+        for resolution in (c.Resolution.FAILED, c.Resolution.FORGET, c.Resolution.FORGET):
+            command = c.ResolveRecord(tenant="t", key=key, attempt=1, resolution=resolution, **WHO)
+            world.do(command, replace(OPERATOR, call="ResolveRecord", object=key))
+    world.give_up()
+    return world
+
+
+@pytest.mark.parametrize("level", [9, 10])
+def test_keys_are_erased_from_level_10(level):
+    world = leave_keys(level)
+    if level == 9:
+        world.erase()
+        world.finish_erasure()
+        assert len(marked_tables(world.machine)) == 3
+        world.upgrade(10)
+    world.assert_erases()
+
+
+def test_events_are_blanked_in_slices(monkeypatch):
+    monkeypatch.setattr(sweeps, "ROWS_PER_SLICE", 2)
+    monkeypatch.setattr(erasure, "EVENTS_PER_ROW", 1)
+    world = leave_keys(10)
+    world.do(c.SetLimits(limits=replace(world.machine.limits, events_max=30)))
+    for _ in range(20):  # Another tenant's events turn some of these into older ones.
+        world.do(c.OpenSession(tenant="other", suffix="a" * 16, ttl_ms=600_000))
+
+    def count_marked():
+        return sum(MARK in event.subject for event in world.machine._context.history.events_for(["t"], 1, 1_000))
+
+    world.erase()
+    counts = [count_marked()]
+    while world.machine.is_erasing("t", "j"):
+        world.wait(sweeps.SLICE_MS - 1)
+        counts.append(count_marked())
+        assert counts[-2] - counts[-1] <= 2
+    assert counts[0] > 2 and marked_tables(world.machine) == []
+
+
+def test_similar_job_keeps_its_keys():
+    world = Marked(level=10)
+    world.trigger()
+    world.effect(MARK)
+    world.succeed()
+    world.do(c.DeleteJob(tenant="t", name="j:", erases=True, **WHO), OPERATOR)
+    while world.machine.is_erasing("t", "j:"):
+        world.wait(sweeps.SLICE_MS)
+    assert sum(MARK in each.subject for each in world.machine._context.history.events_from(1, 1_000)) == 2
+
+
 class ErasingWalk(Walk):
     """Marks all content with its job, and erases jobs at random moments."""
 
@@ -253,6 +313,6 @@ def test_random_histories_lose_only_the_erased_job():
     for seed in range(20):
         with thresholds.applied(thresholds.draw(seed)):
             walk = ErasingWalk(seed)
-            walk.run(7 + seed % 2)
+            walk.run(7 + seed % 4)
         erased += walk.erased
     assert erased >= 20

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from enum import IntEnum, unique
 from itertools import islice
 from typing import Annotated, Any
@@ -31,7 +31,7 @@ from sidecar.core.kernel.costs import format_change
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key, Sorted
-from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.part import ERASED, Handlers, Part
 from sidecar.core.kernel.results import (
     ActionDecided,
     Done,
@@ -191,6 +191,12 @@ class Audit(Part):
                 row = self.table[number]
                 if row.arguments and (tenant, row.objects[0]) in jobs:
                     self.table[number] = msgspec.structs.replace(row, arguments="")
+
+    def on_keys_erased(self, tenant: str, is_erased: Callable[[str], bool]) -> None:
+        for number in self._partitions.get((tenant, Section.PEOPLE), ()):
+            row = self.table[number]
+            if row.call == "ResolveRecord" and is_erased(row.objects[0]):
+                self.table[number] = msgspec.structs.replace(row, objects=(ERASED,))
 
     def used(self, partition: Partition) -> int:
         return self._used.get(partition, 0)
