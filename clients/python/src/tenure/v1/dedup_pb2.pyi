@@ -388,8 +388,8 @@ class BeginRecordRequest(_message.Message):
     owner_loss: Global___OwnerLossPolicy.ValueType
     retention_ms: _builtins.int
     """The time to keep the record after its outcome is known, from 1,000 to 7,776,000,000 ms (90 days). Defaults to 30
-    days. The default can drop to 1 day while a quarter of the capacity for records is in use: first for the decorated
-    effects of triggers that have finally succeeded, and then, with a warning in GetStatus, for all without job scope.
+    days, or for a decorated effect without job scope, to at most a day after its occurrence's final success. With the
+    default, a full store can drop a result of over 256 bytes after a day, unless it is an effect's. The key stays.
     """
     wait_ms: _builtins.int
     """The time to wait for the outcome if another attempt is running, in milliseconds. Limited by the call's deadline."""

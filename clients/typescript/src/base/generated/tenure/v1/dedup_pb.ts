@@ -353,8 +353,8 @@ export type BeginRecordRequest = Message<"tenure.v1.BeginRecordRequest"> & {
 
   /**
    * The time to keep the record after its outcome is known, from 1,000 to 7,776,000,000 ms (90 days). Defaults to 30
-   * days. The default can drop to 1 day while a quarter of the capacity for records is in use: first for the decorated
-   * effects of triggers that have finally succeeded, and then, with a warning in GetStatus, for all without job scope.
+   * days, or for a decorated effect without job scope, to at most a day after its occurrence's final success. With the
+   * default, a full store can drop a result of over 256 bytes after a day, unless it is an effect's. The key stays.
    *
    * @generated from field: optional int64 retention_ms = 7;
    */
