@@ -25,7 +25,7 @@ MODEL = "text-embedding-3-large"
 USD_PER_TOKEN = 0.065 / 1_000_000
 UNFINISHED = ("pending", "running", "retrying")
 JOB: dict[str, Any] = {"owner": "search", "runbook_url": "https://wiki.example/night", "attempts_max": 15}
-PART: dict[str, Any] = {**JOB, "overlap_policy": "allow", "concurrent_max": 1_000, "history_count": 10_000}
+PART: dict[str, Any] = {**JOB, "overlap_policy": "allow", "concurrent_max": 1_000}
 
 agent = tenure.Agent("embedder", slots=8)
 openai = AsyncOpenAI(

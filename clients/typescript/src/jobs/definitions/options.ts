@@ -105,7 +105,10 @@ export interface SpecOptions {
   mode?: "live" | "shadow";
   /** Sends `percent` of the occurrences to the agents whose `label` has this `value`. */
   canary?: { percent: number; label: string; value: string };
-  /** The number of finished occurrences to keep for each outcome, up to 200,000. Defaults to 100. */
+  /**
+   * The number of finished occurrences to keep for each outcome, up to 200,000. Defaults to 100. With 100 or more,
+   * every trigger is also kept for a day.
+   */
   historyCount?: number;
   /** How long finished occurrences are kept. Defaults to 30 days. */
   historyAge?: Duration;

@@ -188,7 +188,8 @@ class JobOptions(TypedDict, total=False):
     """
     canary: CanaryOptions
     history_count: int
-    """The number of finished occurrences to keep for each outcome, up to 200,000. Defaults to 100."""
+    """The number of finished occurrences to keep for each outcome, up to 200,000. Defaults to 100. With 100 or more,
+    every trigger is also kept for a day."""
     history_age: Seconds
     """How long finished occurrences are kept. Defaults to 30 days."""
     pause_after_failures: int
