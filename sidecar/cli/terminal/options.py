@@ -117,10 +117,6 @@ AgentAddress = Annotated[str, Option("--address", envvar="TENURE_ADDRESS", help=
 Tenant = Annotated[str, Option("--tenant", envvar="TENURE_TENANT", help="The tenant that names refer to.")]
 Timeout = Annotated[float, duration("--timeout", least=0.001, help="How long to wait for each response.")]
 
-Attempt = Annotated[
-    int,
-    Option("--attempt", min=0, max=2**31 - 1, help="The attempt that you checked. Protects later attempts."),
-]
 Limit = Annotated[int, Option("--limit", min=0, help="Maximum number to show; 0 shows all.")]
 
 

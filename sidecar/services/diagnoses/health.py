@@ -22,7 +22,7 @@ from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.machine import Machine
 from sidecar.scheduling.ahead import waits_for_clock
 from sidecar.scheduling.expected import expected_ms
-from sidecar.services.diagnoses.caveats import FAILED_TRIGGER_HOURS
+from sidecar.services.diagnoses.caveats import failures_since_ms
 from sidecar.services.diagnoses.doubts import DoubtKind
 from sidecar.services.diagnoses.replica_views import describe_backoff
 from sidecar.services.translate.job_views import Views
@@ -49,7 +49,7 @@ _CLOCK_WAS_AHEAD = "a clock was ahead"
 
 
 class FailedTriggers(NamedTuple):
-    """A job's recent failed or missed triggers that have their own payload."""
+    """A job's failed or missed triggers that have their own payload."""
 
     total: int = 0
     # The newest and the oldest of each outcome, newest first.
@@ -183,7 +183,7 @@ class HealthCheck:
         return JobHealth(job, _LATE, JobCause.JOB_CAUSE_BUDGET_MISSING, waiting, job.changed_wall_ms, name)
 
     def _check_last_outcome(self, job: Job) -> JobHealth | None:
-        """Report a job whose latest finished occurrences ended badly, together with its recent failed triggers."""
+        """Report a job whose latest finished occurrences ended badly, together with its failed triggers."""
         if not (job.failed or job.missed or job.unknown):  # No occurrence has ever ended badly.
             return None
         streak = list(takewhile(_is_open_failure, self._list_finished(job)))
@@ -193,7 +193,7 @@ class HealthCheck:
         since_ms = min(row.ended_wall_ms for row in (*streak, *triggers.examples))
 
         # Count the failures of the streak that ``triggers`` does not count already.
-        start_ms = self._failed_triggers_start_ms()
+        start_ms = failures_since_ms(self._machine, self._views.now_ms())
         others = 0
         for row in streak:
             is_in_triggers = row.is_undone_trigger and row.ended_ms >= start_ms
@@ -201,17 +201,14 @@ class HealthCheck:
                 others += row.count
         return _describe_failure(job, streak[0], since_ms, triggers, others)
 
-    def _failed_triggers_start_ms(self) -> int:
-        return self._views.now_ms() - FAILED_TRIGGER_HOURS * 3_600_000
-
     def _find_failed_triggers(self, job: Job) -> FailedTriggers:
-        """Return the recent failed or missed triggers that still have their own payload.
+        """Return the failed or missed triggers that still have their own payload.
 
         No other occurrence does the work of such a trigger, so a later success does not replace it.
         """
         if not (job.failed or job.missed or job.unknown):
             return FailedTriggers()
-        since_ms = self._failed_triggers_start_ms()
+        since_ms = failures_since_ms(self._machine, self._views.now_ms())
         found = [self._machine.undone_triggers(job, state, since_ms) for state in _BAD_STATES]
         examples = sorted((row for _, rows in found for row in rows), key=lambda row: row.ended_wall_ms, reverse=True)
         return FailedTriggers(sum(count for count, _ in found), tuple(examples))

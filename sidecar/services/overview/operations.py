@@ -27,7 +27,7 @@ from sidecar.services.calls.pages import Page, in_batches
 from sidecar.services.calls.resource import Resource
 from sidecar.services.cluster import Cluster
 from sidecar.services.diagnoses import doubtful_successes, replica_views
-from sidecar.services.diagnoses.caveats import FAILED_TRIGGER_HOURS, describe_caveat
+from sidecar.services.diagnoses.caveats import describe_caveat
 from sidecar.services.diagnoses.explain import Explainer, describe_default_decision, describe_deferral
 from sidecar.services.diagnoses.failure_places import describe_place
 from sidecar.services.diagnoses.health import RECENT_SCAN_MAX, HealthCheck, JobHealth
@@ -461,7 +461,7 @@ class Overviews(Resource):
 def _describe_triggers(health: JobHealth) -> str:
     count = health.failed_triggers.total
     triggers = "1 trigger with a payload" if count == 1 else f"{count} triggers with payloads"
-    return f"{triggers} did not succeed in the last {FAILED_TRIGGER_HOURS} hours" if count else ""
+    return f"{triggers} did not succeed" if count else ""
 
 
 def _count_jobs_by_cause(problems: Iterable[JobHealth]) -> list[overview_pb2.CauseCount]:

@@ -43,7 +43,7 @@ async def test_failed_triggers_stay_listed_after_a_success(tmp_path: Path) -> No
         status = await asyncio.to_thread(
             shell.paste, f"tenure status --all -o wide --address {shell.address}", status=1
         )
-        assert "3 triggers with payloads did not succeed in the last 24 hours" in status.text
+        assert "3 triggers with payloads did not succeed" in status.text
         [repair] = re.findall(r"tenure job retry .*", status.text)
         await asyncio.to_thread(shell.paste, repair.replace("--dry-run", "--yes --reason fixed"))
         assert (await get_job(cluster.stubs(), "orders", "other")).pending == 3

@@ -127,7 +127,7 @@ async def outlast_history(scene):
     for _ in range(3):
         await scene.succeed()
     assert "needs attention" in await do("status"), "later successes do not replace undone work"
-    scene.patch.setattr(health, "FAILED_TRIGGER_HOURS", 0)
+    await do("job resolve mail --all --as failed --reason abandoned --yes")
     await settle(scene)
 
 

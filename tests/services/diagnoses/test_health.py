@@ -12,7 +12,7 @@ from sidecar.services.diagnoses.health import HealthCheck
 from sidecar.services.overview.sentences import state_problem
 from tests.cli.agent import Agent
 from tests.client.budget_helpers import set_budget
-from tests.core.job_world import EPOCH_MS
+from tests.core.job_world import DAY_MS, EPOCH_MS, World
 from tests.core.jobs.fleet import in_second_pause
 from tests.services.api import open_session
 from tests.services.cluster import Cluster
@@ -67,15 +67,25 @@ async def test_each_cause_of_blocked_job_is_reported(cluster: Cluster) -> None:
     assert now.groups[5].example.otherwise.startswith("it is held for review in")
 
 
-async def test_succeeding_job_needs_attention_only_for_failed_payloads(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_succeeding_job_needs_attention_only_for_failed_payloads(cluster: Cluster) -> None:
     await fail_triggers_then_succeed(cluster, "plain", [None])
     await fail_triggers_then_succeed(cluster, "orders", [b"one", None, b"two"])
     now = await overview_with(cluster, failed=1)
     assert [(group.example.name, group.example.failed_triggers) for group in now.groups] == [("orders", 2)]
-    monkeypatch.setattr("sidecar.services.diagnoses.health.FAILED_TRIGGER_HOURS", 0)
-    await overview_with(cluster)
+
+
+@pytest.mark.parametrize(
+    ("level", "days", "is_listed"), [(9, 0, True), (9, 2, False), (LEVEL, 29, True), (LEVEL, 31, False)]
+)
+def test_failed_trigger_is_listed_for_its_history_age(level: int, days: int, is_listed: bool) -> None:
+    world = World(level=level)
+    world.trigger(payload=b"order")
+    world.fail(retryable=False)
+    world.trigger()
+    world.complete()
+    world.wait(days * DAY_MS)
+    check = HealthCheck(world.machine, mock.Mock(now_ms=lambda: world.now_ms, wall_ms=lambda: EPOCH_MS + world.now_ms))
+    assert any(each.failed_triggers.total for each in check.assess(world.machine.job("t", "j"), [])) == is_listed
 
 
 def test_late_work_beside_a_free_slot_names_the_backoff() -> None:

@@ -237,8 +237,8 @@ class JobSummary(_message.Message):
     switch_id: _builtins.str
     """The switch that prevents the job from running, if any."""
     failed_triggers: _builtins.int
-    """The number of triggered occurrences that failed or were missed in the last 24 hours and still have their own
-    payload. A later success does not replace them. Set only if the cause is FAILED or MISSED.
+    """The number of triggered occurrences that failed or were missed, still have their own payload and were not
+    given up. A later success does not replace them. Set only if the cause is FAILED or MISSED.
     """
     payload_excerpt: _builtins.str
     """Occurrence.payload_excerpt of the occurrence that the problem concerns. Set only in JobGroup.example."""

@@ -181,8 +181,8 @@ export type JobSummary = Message<"tenure.v1.JobSummary"> & {
   switchId: string;
 
   /**
-   * The number of triggered occurrences that failed or were missed in the last 24 hours and still have their own
-   * payload. A later success does not replace them. Set only if the cause is FAILED or MISSED.
+   * The number of triggered occurrences that failed or were missed, still have their own payload and were not
+   * given up. A later success does not replace them. Set only if the cause is FAILED or MISSED.
    *
    * @generated from field: int64 failed_triggers = 25;
    */
