@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 
 
 async def test_local_queue_is_fair_and_survives_cancellations() -> None:
-    from tenure._session.leases.lease import LocalQueue
+    from tenure._session.leases.local_queue import LocalQueue
 
     line = LocalQueue()
     assert await line.enter("a", 0)

@@ -12,8 +12,6 @@ from datetime import timedelta
 from tenure._base import errors
 from tenure._base.text import format_value
 
-__all__ = ["Seconds", "milliseconds", "parse_milliseconds", "resolve_timeout", "seconds"]
-
 Seconds = float | timedelta | str
 
 # One year, in seconds. Each option also has its own maximum.

@@ -18,8 +18,6 @@ from tenure._jobs.library_errors.provider_errors import (
 )
 from tenure._jobs.library_errors.retry_after import Answer
 
-__all__ = ["NotNow", "Permanent", "Retry", "check_limit", "is_deferral", "is_deferred", "verdict_of"]
-
 DELAY_MAX_S = 30 * 86_400
 
 

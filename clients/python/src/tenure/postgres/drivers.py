@@ -12,9 +12,6 @@ from tenure._base import errors
 from tenure._base.raised import first_error
 from tenure._base.runtime.drivers import await_if_needed
 
-__all__ = ["Database", "sqlstate_of"]
-__dir__ = __all__.copy
-
 # For each driver, an attribute that only its connections have. It tells a connection from an engine or a pool.
 DRIVERS = {"psycopg": "info", "asyncpg": "is_in_transaction", "sqlalchemy": "in_transaction"}
 

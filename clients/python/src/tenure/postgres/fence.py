@@ -21,8 +21,6 @@ from tenure._durable.default_keys import check_same_work
 from tenure._session.records.older_formats import warn_of_old_schema
 from tenure.postgres.drivers import Database, sqlstate_of
 
-__all__ = ["Done", "enter", "enter_fence", "enter_sync", "fenced_transaction", "once", "once_sync"]
-
 T = TypeVar("T")
 
 STALE = "TN001"

@@ -18,9 +18,6 @@ from tenure._base.runtime.drivers import await_if_needed
 from tenure.postgres.drivers import Database, sqlstate_of
 from tenure.postgres.fence import NO_FUNCTION, SERIALIZATION_FAILURE, fenced_transaction
 
-__all__ = ["Message", "Undeliverable", "deliver", "deliver_sync"]
-__dir__ = __all__.copy
-
 log = logging.getLogger("tenure")
 
 # The number of messages that one query reads.

@@ -19,9 +19,6 @@ from tenure._api.fencing import run_without_loop
 from tenure._base import errors
 from tenure.redis.clients import script, text
 
-__all__ = ["LOCKS", "LOCKS_MAX", "ChangeOver", "change_overs", "note", "watch"]
-__dir__ = __all__.copy
-
 # A Redis hash with one field for each lock or pattern. All times in it come from the Redis server's clock.
 LOCKS = "tenure:locks"
 LOCKS_MAX = 1_000

@@ -9,8 +9,6 @@ import redis.asyncio
 
 from tenure._base.runtime.drivers import await_if_needed
 
-__all__ = ["is_cluster", "require_client", "script", "text"]
-
 
 def require_client(client: Any, *, blocking: bool, otherwise: str) -> Any:
     """Return the client, or raise TypeError if it is of the wrong kind. ``otherwise`` names the function to suggest."""

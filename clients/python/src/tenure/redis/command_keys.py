@@ -7,9 +7,6 @@ from typing import Any
 
 from tenure.redis.clients import script
 
-__all__ = ["find_keys"]
-__dir__ = __all__.copy
-
 # The lookups are scripts, so that they reach the fence's node and redis-py does not reshape their replies.
 # POSITIONS returns the first key's position, the last one's, and the step between keys. It returns an empty list if the
 # positions depend on the arguments, and nil for an unknown command.

@@ -16,9 +16,6 @@ from tenure.redis.clients import is_cluster, require_client, script, text
 from tenure.redis.command_keys import find_keys
 from tenure.redis.integers import CALL_EXACTLY, correct
 
-__all__ = ["Command", "once", "once_sync", "write", "write_sync"]
-__dir__ = __all__.copy
-
 Command = Sequence[str | bytes | int | float]
 
 KEEP_S = 30 * 86_400

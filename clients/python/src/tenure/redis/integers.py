@@ -10,9 +10,6 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-__all__ = ["CALL_EXACTLY", "correct"]
-__dir__ = __all__.copy
-
 log = logging.getLogger("tenure")
 
 EXACT_BELOW = 2**53

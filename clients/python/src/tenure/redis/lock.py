@@ -30,9 +30,6 @@ from tenure._session.leases.lease import Lease, state_of
 from tenure.redis.change_over import LOCKS, ChangeOver, note
 from tenure.redis.clients import require_client, script, text
 
-__all__ = ["AsyncLock", "Lock"]
-__dir__ = __all__.copy
-
 log = logging.getLogger("tenure")
 
 L = TypeVar("L", Lease, SyncLease)

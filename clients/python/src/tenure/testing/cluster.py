@@ -17,8 +17,6 @@ from tenure._session.connection import addresses
 from tenure.testing._fake.checks import Rejected
 from tenure.testing.pretend import PretendSidecar, until
 
-__all__ = ["Cluster", "cluster", "present"]
-
 T = TypeVar("T")
 
 OTHER_HOLDER = "somebody-else"

@@ -41,9 +41,6 @@ from tenure.testing.cluster import present
 from tenure.testing.pretend import PretendSidecar, until
 from tenure.v1 import job_pb2
 
-__all__ = ["Ended", "Given", "run"]
-__dir__ = __all__.copy
-
 T = TypeVar("T")
 
 DUE_WALL_MS = 1_700_000_000_000

@@ -18,9 +18,6 @@ from tenure._api.sync import connect_sync
 from tenure._base import errors
 from tenure._session.connection.addresses import require_unix_sockets
 
-__all__ = ["Sidecar", "sidecar"]
-__dir__ = __all__.copy
-
 START_S = 60.0
 TRY_S = 1.0
 # Seconds to wait for a graceful shutdown before the sidecar is killed. A graceful shutdown waits for any clients that

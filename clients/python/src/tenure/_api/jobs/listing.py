@@ -19,18 +19,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import iterate_pages
 from tenure.v1 import job_pb2, job_pb2_grpc
 
-__all__ = [
-    "PAGE_SIZE_MAX",
-    "OccurrenceFilter",
-    "find_occurrence_to_retry",
-    "iterate_jobs",
-    "iterate_occurrences",
-    "literal_prefix",
-    "matches",
-    "parse_since",
-    "parse_states",
-]
-
 PAGE_SIZE_MAX = 1_000
 _STATES = {
     name.removeprefix("OCCURRENCE_STATE_").lower(): number for name, number in job_pb2.OccurrenceState.items() if number

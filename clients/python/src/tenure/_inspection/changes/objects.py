@@ -27,35 +27,6 @@ from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.codec.object_state import declares_fields, has, holds_access, layout_of
 from tenure._inspection.codec.standard_types import BY_CLASS, base_of
 
-__all__ = [
-    "COLLECTIONS",
-    "OPAQUE",
-    "SCALARS",
-    "Path",
-    "Walk",
-    "delete_part",
-    "find_private_field",
-    "follow",
-    "has_property",
-    "has_same_parts",
-    "is_client",
-    "is_connection",
-    "is_ignored_client",
-    "is_library",
-    "is_private_place",
-    "is_public",
-    "is_same",
-    "is_secret",
-    "is_too_large",
-    "layout_of",
-    "list_parts",
-    "read_attributes",
-    "read_parts",
-    "read_public",
-    "walk",
-    "write_part",
-]
-
 # The names, keys and indexes that lead from a root to an object.
 Path = tuple[Any, ...]
 

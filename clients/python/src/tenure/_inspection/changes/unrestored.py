@@ -21,6 +21,7 @@ from tenure._inspection.changes.edits import Edit, compare
 from tenure._inspection.changes.objects import OPAQUE, SCALARS, Path, is_client, is_same, is_secret, read_parts
 from tenure._inspection.changes.rows import Rows, find_session, list_states
 from tenure._inspection.codec.loaded_classes import derives
+from tenure._inspection.codec.object_state import layout_of
 from tenure._inspection.databases.lazy_values import own_dict, row_state
 from tenure._jobs.proxies import is_proxy
 
@@ -147,7 +148,7 @@ def _read_hidden(value: object) -> tuple[dict[str, Any], dict[str, Any]]:
         caches = {name: attributes.get(name) for name in _CACHE_NAMES}
         return {}, {name: each for name, each in caches.items() if each is not None and type(each) is not object}
 
-    cached = {name: attributes.pop(name) for name in objects.layout_of(cls).cached if name in attributes}
+    cached = {name: attributes.pop(name) for name in layout_of(cls).cached if name in attributes}
     if (state := row_state(value)) is not None:
         own = (name for name in attributes if name not in state.manager and not name.startswith("_AssociationProxy"))
         return {name: attributes[name] for name in own if not name.startswith(("_sa_", "__"))}, cached
@@ -155,7 +156,7 @@ def _read_hidden(value: object) -> tuple[dict[str, Any], dict[str, Any]]:
         model_state, prefetched = (attributes.pop(name, {}) for name in _MODEL_NAMES)
         cached |= own_dict(model_state).get("fields_cache", {}) | prefetched
     # The parts of a collection are its items, so all of its attributes are hidden.
-    has_items = objects.layout_of(cls).base.cls in objects.COLLECTIONS
+    has_items = layout_of(cls).base.cls in objects.COLLECTIONS
     names = (name for name, each in attributes.items() if has_items or not objects.is_public(cls, name, each))
     return {name: attributes[name] for name in names if not name.startswith("__")}, cached
 

@@ -15,13 +15,12 @@ from tenure._inspection.changes.objects import (
     has_same_parts,
     is_client,
     is_secret,
-    layout_of,
     list_parts,
     read_parts,
     write_part,
 )
 from tenure._inspection.codec import codec
-from tenure._inspection.codec.object_state import obstacle
+from tenure._inspection.codec.object_state import layout_of, obstacle
 
 # The only keys of the dicts that stand for an object that the state already had, and for an earlier part of the values.
 LINK = "$tenure-link"

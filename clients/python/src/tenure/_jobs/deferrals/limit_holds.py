@@ -18,8 +18,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import call_unary
 from tenure.v1 import limit_pb2, limit_pb2_grpc
 
-__all__ = ["hold", "hold_limits", "try_hold"]
-
 log = logging.getLogger("tenure")
 HOLD_MAX_MS = 86_400_000
 AGENT_BYTES_MAX = 128

@@ -34,8 +34,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import call_unary
 from tenure.v1 import limit_pb2, limit_pb2_grpc
 
-__all__ = ["Limit", "SyncLimit"]
-
 
 class Limit(NeedsAsyncWith):
     """A rate limit that all replicas share: ``async with agent.limit("openai", tokens=4_000):``.

@@ -23,8 +23,6 @@ from tenure._session.connection.session import Session
 from tenure._session.switches import SwitchInfo, SwitchState, switch_info
 from tenure.v1 import session_pb2
 
-__all__ = ["Switches"]
-
 log = logging.getLogger("tenure")
 
 WARN_EVERY = 60.0

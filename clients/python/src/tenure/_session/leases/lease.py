@@ -20,12 +20,8 @@ from tenure._base.values import TokenCheck, token_check
 from tenure._session.connection import causes
 from tenure._session.connection.session import ACQUIRE, CHECK, GET_LEASE, RELEASE, LeaseEvent
 from tenure._session.leases import checkpoints
-from tenure._session.leases.local_queue import LocalQueue
 from tenure._session.leases.state import LeaseState
 from tenure.v1 import lease_pb2
-
-__all__ = ["Lease", "LeaseContext", "LocalQueue"]
-
 
 Callback = Callable[["Lease"], object]
 
