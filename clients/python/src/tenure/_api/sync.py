@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -50,7 +49,6 @@ from tenure._session.switches import SwitchState
 
 __all__ = ["SyncAttempt", "SyncClient", "SyncLease", "connect_sync"]
 
-log = logging.getLogger("tenure")
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -43,7 +43,6 @@ NOTICES = {
         "was called again with identical arguments, and the calls were merged into one. If each should happen, pass "
         "an argument that tells them apart"
     ),
-    job_pb2.CALL_NOTICE_OTHER_ARGUMENTS: "has already happened with other arguments, so this call did nothing",
     job_pb2.CALL_NOTICE_SKIPPED: (
         "happened in an earlier attempt, and this attempt has skipped it. If the rest of that work is missing, make "
         "the work list a step"
@@ -263,16 +262,7 @@ class CallLog:
         finally:
             entry.end()
 
-    def notice(
-        self,
-        notice: job_pb2.CallNotice.ValueType,
-        name: str,
-        detail: str,
-        key: str,
-        text: str = "",
-        *,
-        is_shown: bool = True,
-    ) -> None:
+    def notice(self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str, text: str = "") -> None:
         """Show a notice on the occurrence's page, and log it. In the log, ``text`` replaces the usual wording."""
         if (notice, key) in self.notices:
             return
@@ -283,8 +273,7 @@ class CallLog:
         is_among_first = self._notice_counts[notice] <= NOTICES_LOGGED_MAX
         if is_among_first:
             log.warning("run %s of %s: %s", self.run.run_id, self.run.job, self.notices[notice, key])
-        if is_shown:
-            self.show_notice(notice, name, detail, key, is_spared=is_among_first)
+        self.show_notice(notice, name, detail, key, is_spared=is_among_first)
 
     def show_notice(
         self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str, *, is_spared: bool

@@ -43,7 +43,6 @@ class Switches:
         self.staleness = STALENESS_DEFAULT if staleness is None else staleness
         self.fail_open = fail_open
         self._lasts_with_session = staleness is None
-        self.epoch = 0
         self.on_change: Callable[[], None] = lambda: None
         self._clock = clock
         self._known: list[SwitchInfo] = []
@@ -56,7 +55,6 @@ class Switches:
         """Replace the cached switches."""
         self._session = session
         self._known = [switch_info(each) for each in message.switches]
-        self.epoch = message.kill_epoch
         self.on_change()
 
     def stale_at(self) -> float:
