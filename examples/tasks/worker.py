@@ -17,7 +17,7 @@ async def write(run: tenure.Run, prompt: str) -> str:
     return f"Your report for {run.due_local:%A}: {prompt}"
 
 
-@tenure.effect(key="customer", approval=True, one_write=True)  # A key can outlast erasure, so it is an opaque ID.
+@tenure.effect(key="customer", approval=True, one_write=True)
 async def send_email(customer: str, text: str) -> None:
     print(f"email to {customer}: {len(text)} characters", flush=True)
 
