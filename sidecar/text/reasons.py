@@ -27,6 +27,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.CATCH_UP_MAX: "it was due while nothing could be started, and the backlog exceeded the job's catch-up limit",
     Why.CATCH_UP_WINDOW: "it was due while nothing could be started, and is older than the catch-up window",
     Why.ALREADY_PAST: "its time had already passed when the schedule was set",
+    Why.RESCHEDULED: "an edit gave the job another time before it started",
     Why.RESTORED: "it was unfinished in the backup that this cluster was restored from, and may have run since",
     Why.IN_DOUBT: "an effect is in doubt",
     Why.SETTLED: "its doubts are settled, but it does not continue automatically",

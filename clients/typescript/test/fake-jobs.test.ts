@@ -172,7 +172,7 @@ for (const where of ["fake", "real"]) {
     await agent.editJob(job, { replicaBackoff: false });
     await agent.editJob(job, { payload: "new" });
     assert.deepEqual([await read(), await agent.waitForResult(await agent.triggerJob(job))], [false, "done"]);
-    await agent.editJob(job, { replicaBackoff: null });
+    await agent.editJob(job, { reset: ["replicaBackoff"] });
     assert.equal(await read(), true);
   });
 

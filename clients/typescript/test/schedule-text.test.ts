@@ -65,15 +65,21 @@ for (const where of ["fake", "real"]) {
     await assert.rejects(agent.editJob("task:text", { schedule: "2021-01-15 09:00" }), /has passed/);
   });
 
-  test(`${where}: a blank edit applies and is logged`, async (t) => {
-    const { agent, logged } = await open(t, where);
-    await agent.applyJob("task:blank", { ...JOB, schedule: "0 9 * * *", zone: "Asia/Tokyo", enabled: false });
-    // The second of each replaces nothing.
-    for (const each of [{ zone: "" }, { after: 0 }, { zone: "" }, { after: 0 }])
-      await agent.editJob("task:blank", each);
-    const { options } = await agent.getJob("task:blank");
-    assert.deepEqual([options?.zone, options?.schedule instanceof Date], ["UTC", true]);
-    const replaced = logged.flatMap((each) => /has replaced (.*) with/.exec(each)?.[1] ?? []);
-    assert.deepEqual(replaced, ["Asia/Tokyo", 'the schedule "0 9 * * *"']);
+  test(`${where}: a blank is rejected if it would change something`, async (t) => {
+    const { agent } = await open(t, where);
+    const given = { schedule: "0 9 * * *", zone: "Asia/Tokyo", enabled: false, budget: "team", payload: "tea" };
+    await agent.applyJob("task:blank", { ...JOB, ...given, maxCost: 0 });
+    const edit = (changes: object) => agent.editJob("task:blank", changes);
+    for (const blank of [null, ""]) {
+      for (const name of Object.keys(given)) await assert.rejects(edit({ [name]: blank }), /reset: \["/);
+      assert.equal(await edit({ after: blank, maxCost: blank, runTimeout: blank, description: blank }), 1);
+    }
+    await assert.rejects(edit({ after: 0 }), /reset: \["schedule"\]/);
+    for (const wrong of [{ reset: "zone" }, { reset: ["zome"] }, { reset: ["zone"], zone: "UTC" }]) {
+      await assert.rejects(edit(wrong), { name: "InvalidArgument" });
+    }
+    await edit({ after: "1h", reset: ["schedule", "zone", "budget"] });
+    const { zone, schedule, budget, maxCost } = (await agent.getJob("task:blank")).options;
+    assert.deepEqual([zone, schedule instanceof Date, budget, maxCost], ["UTC", true, undefined, undefined]);
   });
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 from itertools import pairwise
-from typing import Annotated, Self
+from typing import Annotated, Self, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -42,16 +42,22 @@ class JobDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # Likewise for the longest backoff and the catch-up window.
     omits_retry_max: Annotated[bool, Since(Feature.TRUE_TIMES)] = False
     omits_window: Annotated[bool, Since(Feature.TRUE_TIMES)] = False
+    # The caps that the author has left empty on purpose (kept_caps.py).
+    emptied: Annotated[tuple[str, ...], Since(Feature.KEPT_CAPS)] = ()
+    # True if ``spec`` is the stored specification with some changes (kept_caps.py, reminders.py).
+    is_edit: Annotated[bool, Since(Feature.EDITED_REMINDERS)] = False
 
     def normalized(self) -> JobDefinition:
         """Return the definition as every feature level reads it, because the level can rise before a retry."""
-        return replace(
-            self, spec=_normalized_spec(self), omits_deadline=False, omits_retry_max=False, omits_window=False
-        )
+        return _normalized(self)
 
 
-def _normalized_spec(definition: JobDefinition | DefineJob) -> JobSpec:
-    return older_forms(definition, definition.spec.resolve_enabled(None))[-1]
+D = TypeVar("D", "JobDefinition", "DefineJob")
+
+
+def _normalized(definition: D) -> D:
+    spec = older_forms(definition, definition.spec.resolve_enabled(None))[-1]
+    return replace(definition, spec=spec, omits_deadline=False, omits_retry_max=False, omits_window=False, emptied=())
 
 
 def older_forms(definition: JobDefinition | DefineJob, spec: JobSpec) -> tuple[JobSpec, JobSpec]:
@@ -133,11 +139,10 @@ class DefineJob(Command, frozen=True, tag=47):
     omits_deadline: Annotated[bool, Since(Feature.CATCH_UP_DEADLINES)] = False  # as in JobDefinition
     omits_retry_max: Annotated[bool, Since(Feature.TRUE_TIMES)] = False
     omits_window: Annotated[bool, Since(Feature.TRUE_TIMES)] = False
+    emptied: Annotated[tuple[str, ...], Since(Feature.KEPT_CAPS)] = ()
 
     def normalized(self) -> DefineJob:
-        return replace(
-            self, spec=_normalized_spec(self), omits_deadline=False, omits_retry_max=False, omits_window=False
-        )
+        return _normalized(self)
 
     def problem(self) -> str | None:
         return job_name_problem(self.name) or specification_problem(self.spec)

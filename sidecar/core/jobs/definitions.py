@@ -34,7 +34,7 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.tenants import Tenants
-from sidecar.core.jobs import protection
+from sidecar.core.jobs import kept_caps, protection
 from sidecar.core.jobs.commands import ApplyJobs, DefineJob, DeleteJob, JobDefinition, older_forms
 from sidecar.core.jobs.jobs import BY_CODE, Job, Jobs, size_of
 from sidecar.core.jobs.specification import HOUR_MS, JobSpec, Retry
@@ -76,6 +76,7 @@ class SessionDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=Tr
     agent: str
     replaces: bool = False
     identity: Annotated[str, Since(Feature.AUTHORS)] = ""
+    emptied: Annotated[tuple[str, ...], Since(Feature.KEPT_CAPS)] = ()  # as in JobDefinition
 
 
 DEFINITIONS = Table(17, list[Definition], since=Feature.CODE_DEFINITIONS)
@@ -137,6 +138,7 @@ class Definitions(Part):
             agent=session.agent or session.session,
             replaces=command.replaces,
             identity=command.identity,
+            emptied=command.emptied,
         )
         return self._register(key, definer, received)
 
@@ -219,11 +221,14 @@ class Definitions(Part):
         spec = definition.spec
         if job is not None:
             spec = self._updated_spec(job, definition, replaces=newest.replaces)
+            if self._context.has(Feature.KEPT_CAPS):
+                active = self._active(key)
+                spec = kept_caps.keep(job.spec, job.cap_setters, spec, newest.emptied, active.spec if active else None)
             if spec == job.spec or job.spec.protected:
                 same = AppliedJob(*key, JobChange.UNCHANGED, job.revision)
                 return JobsApplied(jobs=(same,), revision=self._context.revision)
 
-        wanted = JobDefinition(tenant=key[0], name=key[1], spec=spec)
+        wanted = JobDefinition(tenant=key[0], name=key[1], spec=spec, emptied=kept_caps.FIELDS)
         applied = self._jobs.apply(ApplyJobs(jobs=(wanted,), actor=newest.agent, reason=BY_CODE), newest.identity)
         if job is None or isinstance(applied, Rejected):
             return applied

@@ -17,7 +17,7 @@ Rules
     can be retried, because that rejection is not cached. The rule also holds while the job is paused, drained or
     killed, because skipped due times are recorded. A change that keeps the schedule does not affect due times.
   * A disabled job has no due times, and is never deleted automatically. Disabling and enabling count as changes of the
-    schedule, so nothing is caught up. Existing occurrences and triggers are not affected.
+    schedule, so nothing is caught up. Triggers and existing occurrences still run, but see reminders.py.
   * A change that only disables a job needs no capacity. In a full store, its revision displaces the job's oldest ones.
   * ``ApplyJobs`` is atomic. A specification that equals the current one changes nothing, whatever revision was
     expected. A rollback creates a new revision with an old specification.
@@ -53,7 +53,7 @@ from msgspec.structs import replace
 from sidecar.core.coordination.commands import SetSwitch
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.tenants import Tenants, Usage
-from sidecar.core.jobs import protection
+from sidecar.core.jobs import kept_caps, protection
 from sidecar.core.jobs.commands import (
     ApplyJobs,
     DeleteJob,
@@ -140,6 +140,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     within_floor_ms: Annotated[int, Since(Feature.STRICT_APPROVALS)] = 0
     # The cluster time and the fencing token of the job's latest run. They decide its queue time (runs/starts.py).
     last_start: Annotated[tuple[int, int], Since(Feature.JOB_ROTATION)] = (0, 0)
+    cap_setters: Annotated[kept_caps.Setters, Since(Feature.KEPT_CAPS)] = ()
 
     def is_settled_ahead(self, wall_ms: int) -> bool:
         return self.settled_ms > wall_ms + AHEAD_MS
@@ -216,8 +217,8 @@ class JobCallbacks(Protocol):
     """The calls that ``Jobs`` makes to parts that are constructed after it. See wiring.py."""
 
     @abstractmethod
-    def on_job_changed(self, job: Job) -> None:
-        """Apply a job's new revision to its existing occurrences."""
+    def on_job_changed(self, job: Job, before: Job | None, *, is_edit: bool) -> None:
+        """Apply a job's new revision to its existing occurrences. ``before`` is None for a new job."""
 
     @abstractmethod
     def on_edited(self, job: Job, spec: JobSpec) -> None:
@@ -421,6 +422,8 @@ class Jobs(Part):
         present = self._spec_of(definition)
         spec = protection.effective_spec(present, definition.spec.resolve_enabled(present), by)
         key = (definition.tenant, definition.name)
+        if present and protection.is_agent(by) and not definition.is_edit and self._context.has(Feature.KEPT_CAPS):
+            spec = kept_caps.keep(present, self.table[key].cap_setters, spec, definition.emptied)
         return next((old for old in older_forms(definition, spec) if self.keeps_old_form(key, old, spec)), spec)
 
     def keeps_old_form(self, key: Key, old: JobSpec, spec: JobSpec) -> bool:
@@ -433,7 +436,8 @@ class Jobs(Part):
     def _check_definition(self, definition: JobDefinition, by: Author | None) -> Rejected | None:
         if mismatch := self._check_revision(definition):
             return mismatch
-        return protection.check_change(definition.name, self._spec_of(definition), definition.spec, by)
+        refusal = protection.check_change(definition.name, self._spec_of(definition), definition.spec, by)
+        return refusal or kept_caps.check_estimates(definition.name, definition.spec)
 
     def _with_absolute_time(self, definition: JobDefinition) -> JobDefinition:
         """Convert a relative one-shot time (``after_ms``) to an absolute time, counted from this log entry."""
@@ -464,7 +468,11 @@ class Jobs(Part):
         name = definition.name
         spec = definition.spec
         job = self.table.get((tenant, name))
+        by_operator = command.reason != BY_CODE and not protection.is_agent(self._context.by)
+        claims_all = job is None or (by_operator and not definition.is_edit)
+        compared = None if claims_all else self._spec_of(definition)
         if job is not None and job.spec == spec:
+            self._record_setters(job, compared, by_operator=by_operator)
             return AppliedJob(tenant, name, JobChange.UNCHANGED, job.revision)
         if job is None:
             updated = self._create(definition, command.actor)
@@ -476,8 +484,17 @@ class Jobs(Part):
             updated = self._change(self._review.before_change(job), spec, command.actor)
             change = JobChange.CHANGED
         updated = self._review.after_change(updated, job, from_code=command.reason == BY_CODE)
+        updated = self._record_setters(updated, compared, by_operator=by_operator)
         self._keep_revision(updated, command.actor, command.reason, cause=change.name.lower(), identity=identity)
+        self._callbacks.on_job_changed(updated, job, is_edit=definition.is_edit)
         return AppliedJob(tenant, name, change, updated.revision)
+
+    def _record_setters(self, job: Job, before: JobSpec | None, *, by_operator: bool) -> Job:
+        """Store who has set the caps that differ from ``before``, and return the job."""
+        if self._context.has(Feature.KEPT_CAPS):
+            job = replace(job, cap_setters=kept_caps.record(job.cap_setters, before, job.spec, by_operator=by_operator))
+            self.table[job.tenant, job.name] = job
+        return job
 
     def _create(self, definition: JobDefinition, actor: str) -> Job:
         wall_ms = self._context.stamp.wall_ms
@@ -574,7 +591,9 @@ class Jobs(Part):
         marked = self._review.before_rollback(job, target.revision)
         changed = self._change(marked, target.spec, command.actor)
         updated = self._review.after_change(changed, job, from_code=False)
+        updated = self._record_setters(updated, job.spec, by_operator=True)
         revision = self._keep_revision(updated, command.actor, command.reason, cause="rolled_back", restored=target)
+        self._callbacks.on_job_changed(updated, job, is_edit=False)
         return JobRolledBack(from_revision=job.revision, job_revision=updated.revision, revision=revision)
 
     def find_deletable(self, command: DeleteJob) -> Job | Rejected:
@@ -783,7 +802,7 @@ class Jobs(Part):
             notify_trusted=bool(job.trusted_notify) and job.trusted_notify == notify_of(job.spec),
         )
         self._store_revision(job, revision)
-        event = self._context.emit(
+        return self._context.emit(
             Kind.JOB_APPLIED,
             *key,
             sequence=job.revision,
@@ -792,8 +811,6 @@ class Jobs(Part):
             reason=reason,
             identity=revision.identity,
         )
-        self._callbacks.on_job_changed(job)
-        return event
 
     def _store_revision(self, job: Job, revision: JobRevision) -> None:
         """Append a revision, and evict the oldest ones beyond ``job_revisions_max``."""

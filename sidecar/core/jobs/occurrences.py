@@ -18,7 +18,7 @@ Rules
     deadline counts from then.
   * The overlap policy is applied at creation, against all unfinished occurrences of the job, catch-ups included.
     For a trigger with ``despite_pause``, only running ones count. Catch-ups and backfills are always queued.
-  * A trigger with its own payload and a one-shot job are always queued too.
+  * A trigger with its own payload is always queued too. So is a one-shot job, unless it has a twin (reminders.py).
   * A program's trigger that the overlap policy would skip is queued as a *follow-up*. Until that starts, it answers
     for further such triggers.
   * With the policy SKIP, a due time that meets only follow-ups and triggers with another payload is queued.
@@ -45,8 +45,8 @@ Accepted work
     backfill, a one-shot job and a retried occurrence exist only once. They are called accepted work, and so is an
     occurrence that has asked for the approval of an action.
   * Accepted work stays queued through a pause, a drain, an exhausted budget and a lack of workers. A newer occurrence
-    does not cancel it while it waits. Once it is queued, only a kill, a delete, a rejected approval, shadow mode or
-    the outcome of its idempotency record ends it without a run.
+    does not cancel it while it waits. Once it is queued, only a kill, a delete, a rejected approval, shadow mode,
+    the outcome of its idempotency record or an edit (reminders.py) ends it without a run.
   * Accepted work gets the longest possible starting deadline, which restarts when a pause or a drain ends. Accepted
     work that would be missed is held for review instead.
   * The occurrence of a one-shot job stays accepted work if the job's schedule changes. It is created even if the table
@@ -57,8 +57,8 @@ Accepted work
 Terms
   * ``sequence`` is 0 for a scheduled occurrence, and ``attempt`` is 0 until the first run starts.
   * ``ready_ms`` is the earliest start, and ``start_by_ms`` the starting deadline. Both are cluster times.
-  * A ``parked`` occurrence waits for a pause or a drain to end. One that is *set aside* has a ``wait`` for an approval
-    or a budget.
+  * A ``parked`` occurrence waits for a pause or a drain to end, or for its job to be enabled. One that is *set aside*
+    has a ``wait`` for an approval or a budget.
   * ``question`` is an open approval request. While there is one, ``start_by_ms`` is the deadline for the decision.
   * ``awaits_report`` marks the short wait for an overlapping run to report its end.
   * ``forgotten`` marks due times that another occurrence may have run before it left the history (repeats.py).
@@ -472,6 +472,9 @@ class Occurrences(OccurrenceTable):
 
     def _apply_overlap_policy(self, job: Job, row: Occurrence) -> None:
         """Skip a new occurrence, or queue it and cancel those that it replaces."""
+        if row.one_shot and self.twins(job):  # The twin does the work, so nothing needs this copy of the payload.
+            self.end(replace(row, payload=None), OccurrenceState.SKIPPED, Why.OVERLAP)
+            return
         if why := self._why_overlap_skips(job, row):
             if not self._may_await_report(job, row.origin):
                 self.end(row, OccurrenceState.SKIPPED, why)
@@ -568,6 +571,21 @@ class Occurrences(OccurrenceTable):
             schedule.kind is ScheduleKind.ONCE and schedule.at_ms == due_ms and self._context.has(Feature.ACCEPTED_WORK)
         )
 
+    def unstarted_reminders(self, job: Job) -> list[Occurrence]:
+        """Return the job's one-shot occurrences that wait for their first attempt, and that a change reaches."""
+        rows = self.special((job.tenant, job.name)) if self._context.has(Feature.EDITED_REMINDERS) else ()
+        return [row for row in rows if row.one_shot and not row.attempt]
+
+    def twins(self, job: Job) -> list[Occurrence]:
+        """Return the unstarted one-shot occurrences that make another one with the job's payload redundant."""
+        merges = job.spec.overlap in (Overlap.SKIP, Overlap.BUFFER_ONE)
+        return [row for row in self.unstarted_reminders(job) if merges and row.payload == job.spec.payload]
+
+    def create_again(self, job: Job, withdrawn: Occurrence) -> None:
+        self.remove(withdrawn)
+        self._jobs.count((job.tenant, job.name), "cancelled", -1)
+        self._create(job, withdrawn.due_ms, 0, Origin.CATCH_UP)
+
     def _may_exceed_capacity(self, job: Job, due_ms: int) -> bool:
         """Return whether an occurrence for this due time may be created although the table is full.
 
@@ -583,9 +601,15 @@ class Occurrences(OccurrenceTable):
         return STARTING_DEADLINE_MAX_MS if self.is_accepted(row) else job.spec.starting_deadline_ms
 
     def is_switched_off(self, row: Occurrence) -> bool:
-        """Return whether a switch keeps this pending occurrence from starting."""
+        """Return whether a switch, or the disabling of its job, keeps this pending occurrence from starting."""
         switch = self._switches.effective(row.tenant, row.job)
-        return switch is not None and not switch.is_overridden(row.despite_pause)
+        return (switch is not None and not switch.is_overridden(row.despite_pause)) or self.is_disabled(row)
+
+    def is_disabled(self, row: Occurrence) -> bool:
+        """Return whether a one-shot occurrence must wait until its job is enabled. A retry by command need not."""
+        job = self._jobs.table.get((row.tenant, row.job))
+        is_first_try = row.one_shot and row.state is OccurrenceState.PENDING and not row.retries
+        return is_first_try and job is not None and job.spec.is_disabled and self._context.has(Feature.EDITED_REMINDERS)
 
     def _is_payload_trigger(self, origin: Origin, payload: bytes | None) -> bool:
         """Return whether this is a trigger with its own payload, which the overlap policy never skips."""
@@ -1189,7 +1213,7 @@ class Occurrences(OccurrenceTable):
         if self.reserve_in_slice(key):
             for row in self.unfinished(key):
                 if row.parked and not self.is_switched_off(row):
-                    self.put(_released(row, now_ms))
+                    self.put(released(row, now_ms))
         elif self._switches.effective(*key) is None:
             for sweep in self._sweeps_for(self.by_job[key], (Group.PARKED,)):
                 sweep.group = Group.QUEUED
@@ -1203,7 +1227,7 @@ class Occurrences(OccurrenceTable):
         sweep = self._sweep_of(row)
         if sweep is None:
             return row
-        row = _parked_or_released(row, sweep)
+        row = self._parked_or_released(row, sweep)
         ending = sweep.ending
         if ending is None:
             return row
@@ -1285,7 +1309,7 @@ class Occurrences(OccurrenceTable):
     def _sweep_row(self, sweep: Sweep, row: Occurrence) -> None:
         """Apply a sweep's decision to one of its rows."""
         self._leave_sweep(sweep, row)
-        row = _parked_or_released(row, sweep)
+        row = self._parked_or_released(row, sweep)
         ending = sweep.ending
         if ending is None:
             self.put(row)
@@ -1303,7 +1327,15 @@ class Occurrences(OccurrenceTable):
             return row
         assert sweep.ending is None, f"{row.job} of {row.due_ms} has already ended"
         self._leave_sweep(sweep, self.table[row_key(row)])
-        return _parked_or_released(row, sweep)
+        return self._parked_or_released(row, sweep)
+
+    def _parked_or_released(self, row: Occurrence, sweep: Sweep) -> Occurrence:
+        """Return a row after the pauses and resumes that its sweep has recorded."""
+        if sweep.released_ms:
+            row = replace(released(row, sweep.released_ms), despite_pause=False)
+        if sweep.group is Group.PARKED or (sweep.released_ms and self.is_disabled(row)):
+            row = replace(row, parked=True, despite_pause=False)
+        return row
 
     # ---- concurrency -------------------------------------------------------------------------------------------------
 
@@ -1344,19 +1376,10 @@ class Occurrences(OccurrenceTable):
         return self._context.emit(kind, row.tenant, row.job, due_ms=row.due_ms, sequence=row.sequence, **facts)
 
 
-def _released(row: Occurrence, at_ms: int) -> Occurrence:
+def released(row: Occurrence, at_ms: int) -> Occurrence:
     """Return a row after a resume. Its starting deadline restarts, but an open approval request keeps its own."""
     by_ms = row.start_by_ms if row.question else at_ms + STARTING_DEADLINE_MAX_MS
     return replace(row, parked=False, start_by_ms=by_ms)
-
-
-def _parked_or_released(row: Occurrence, sweep: Sweep) -> Occurrence:
-    """Return a row after the pauses and resumes that its sweep has recorded."""
-    if sweep.released_ms:
-        row = replace(_released(row, sweep.released_ms), despite_pause=False)
-    if sweep.group is Group.PARKED:
-        row = replace(row, parked=True, despite_pause=False)
-    return row
 
 
 def _stopped_by(switch: Switch) -> str:

@@ -45,6 +45,7 @@ class Why(StrEnum):
     CATCH_UP_MAX = auto()
     CATCH_UP_WINDOW = auto()
     ALREADY_PAST = auto()
+    RESCHEDULED = auto()
     # No further attempt follows.
     NOT_RETRYABLE = "not retryable"
     NO_RETRIES = "no retries of failures"
@@ -91,6 +92,7 @@ class WaitCause(StrEnum):
     PAUSED = auto()
     DRAINING = auto()
     KILLED = auto()
+    DISABLED = auto()
     APPROVAL = auto()
     BUDGET = auto()
     OVERLAP = auto()

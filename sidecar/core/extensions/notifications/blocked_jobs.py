@@ -230,6 +230,8 @@ class BlockedJobs(JobListener):
         """Return whether the occurrence waits for a person, or for the job's own jitter or backoff."""
         if row.question is not None or self._switches.effective(row.tenant, row.job) is not None:
             return True
+        if self._occurrences.is_disabled(row):
+            return True
         if row.is_deferred:
             return False
         is_retry = row.attempt > 0

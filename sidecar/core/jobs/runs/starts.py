@@ -271,6 +271,8 @@ class RunStarts(Part):
         index = self._occurrences.by_job.get((row.tenant, row.job))
         if job is None or index is None:
             return None
+        if row.parked and row.question is None and self._occurrences.is_disabled(row):
+            return Waiting(WaitCause.DISABLED)
         if row.wait is not None:
             return start_checks(self._context).waits_for(row.tenant, row.wait)
         retrying = row.state is OccurrenceState.RETRYING

@@ -102,7 +102,7 @@ GUARDED: Mapping[str, str] = {
     "An agent may define and delete its tenant's jobs, unless they are protected (protection.py, jobs.py).": """
         DeleteJob: name
         ApplyJobs: from_code
-        JobDefinition: name spec expected_revision source
+        JobDefinition: name spec expected_revision source is_edit clears_limits
         JobSpec: owner runbook_url description schedule jitter_ms misfire_policy catch_up_max catch_up_window_ms
             starting_deadline_ms overlap_policy buffer_max concurrent_max timeout_ms interrupt_grace_ms delivery
             on_holder_loss retry priority labels selector payload estimated_cost_micros mode canary history_count

@@ -106,16 +106,6 @@ async def test_text_is_local_to_the_stored_zone(client, name):
 
 
 @pytest.mark.process
-async def test_blank_edit_applies_and_is_logged(client, name, caplog):
-    await client.apply_job(name, schedule="0 9 29 2 *", zone="Asia/Tokyo", **JOB)
-    for changes in ({"zone": ""}, {"after": 0}) * 2:  # The second of each replaces nothing.
-        await client.edit_job(name, **changes)
-    options = (await client.get_job(name)).options
-    assert options["zone"] == "UTC" and isinstance(options["schedule"], datetime)
-    assert re.findall("has replaced (.*) with", caplog.text) == ["Asia/Tokyo", "the schedule '0 9 29 2 *'"]
-
-
-@pytest.mark.process
 async def test_sidecars_schedule_warnings_are_logged(real, name, caplog):
     async with tenure.connect(real.address) as client:
         await client.apply_job(name, after="700d", **JOB)

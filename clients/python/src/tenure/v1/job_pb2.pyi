@@ -1016,6 +1016,7 @@ Global___ApprovalPolicy: _TypeAlias = ApprovalPolicy  # noqa: Y015
 class JobSpec(_message.Message):
     """The specification of a job. An unset field takes its default. A field that is not marked `optional` counts as unset
     if it is 0. When you read an applied job, its specification has the defaults filled in.
+    From feature level 10, an agent that omits the budget, a cap, the limits or a webhook keeps an operator's value.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1213,23 +1214,25 @@ class JobSpec(_message.Message):
         expected_by: _builtins.str = ...,
         expected_within_ms: _builtins.int = ...,
         limits: _abc.Iterable[_builtins.str] | None = ...,
-        on_failure: _builtins.str = ...,
-        on_missed: _builtins.str = ...,
-        on_recovery: _builtins.str = ...,
-        budget: _builtins.str = ...,
+        on_failure: _builtins.str | None = ...,
+        on_missed: _builtins.str | None = ...,
+        on_recovery: _builtins.str | None = ...,
+        budget: _builtins.str | None = ...,
         estimated_tokens: _builtins.int = ...,
         approval: Global___ApprovalPolicy | None = ...,
         free: _builtins.bool = ...,
-        max_cost_micros: _builtins.int = ...,
-        max_tokens: _builtins.int = ...,
+        max_cost_micros: _builtins.int | None = ...,
+        max_tokens: _builtins.int | None = ...,
         protected: _builtins.bool = ...,
         enabled: _builtins.bool | None = ...,
         replica_backoff: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_enabled", b"_enabled", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_replica_backoff", b"_replica_backoff", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "enabled", b"enabled", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "replica_backoff", b"replica_backoff", "retry", b"retry", "schedule", b"schedule", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_budget", b"_budget", "_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_enabled", b"_enabled", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_max_cost_micros", b"_max_cost_micros", "_max_tokens", b"_max_tokens", "_on_failure", b"_on_failure", "_on_missed", b"_on_missed", "_on_recovery", b"_on_recovery", "_replica_backoff", b"_replica_backoff", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "budget", b"budget", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "enabled", b"enabled", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "max_cost_micros", b"max_cost_micros", "max_tokens", b"max_tokens", "on_failure", b"on_failure", "on_missed", b"on_missed", "on_recovery", b"on_recovery", "replica_backoff", b"replica_backoff", "retry", b"retry", "schedule", b"schedule", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_enabled", b"_enabled", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_replica_backoff", b"_replica_backoff", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "budget", b"budget", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_max", b"catch_up_max", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "delivery", b"delivery", "description", b"description", "enabled", b"enabled", "estimated_cost_micros", b"estimated_cost_micros", "estimated_tokens", b"estimated_tokens", "expected_by", b"expected_by", "expected_within_ms", b"expected_within_ms", "free", b"free", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "jitter_ms", b"jitter_ms", "labels", b"labels", "limits", b"limits", "max_cost_micros", b"max_cost_micros", "max_tokens", b"max_tokens", "misfire_policy", b"misfire_policy", "mode", b"mode", "on_failure", b"on_failure", "on_holder_loss", b"on_holder_loss", "on_missed", b"on_missed", "on_recovery", b"on_recovery", "overlap_policy", b"overlap_policy", "owner", b"owner", "pause_after_failures", b"pause_after_failures", "payload", b"payload", "priority", b"priority", "protected", b"protected", "remove_when_over", b"remove_when_over", "replica_backoff", b"replica_backoff", "retry", b"retry", "runbook_url", b"runbook_url", "schedule", b"schedule", "selector", b"selector", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_budget", b"_budget", "_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_enabled", b"_enabled", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_max_cost_micros", b"_max_cost_micros", "_max_tokens", b"_max_tokens", "_on_failure", b"_on_failure", "_on_missed", b"_on_missed", "_on_recovery", b"_on_recovery", "_replica_backoff", b"_replica_backoff", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "budget", b"budget", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_max", b"catch_up_max", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "delivery", b"delivery", "description", b"description", "enabled", b"enabled", "estimated_cost_micros", b"estimated_cost_micros", "estimated_tokens", b"estimated_tokens", "expected_by", b"expected_by", "expected_within_ms", b"expected_within_ms", "free", b"free", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "jitter_ms", b"jitter_ms", "labels", b"labels", "limits", b"limits", "max_cost_micros", b"max_cost_micros", "max_tokens", b"max_tokens", "misfire_policy", b"misfire_policy", "mode", b"mode", "on_failure", b"on_failure", "on_holder_loss", b"on_holder_loss", "on_missed", b"on_missed", "on_recovery", b"on_recovery", "overlap_policy", b"overlap_policy", "owner", b"owner", "pause_after_failures", b"pause_after_failures", "payload", b"payload", "priority", b"priority", "protected", b"protected", "remove_when_over", b"remove_when_over", "replica_backoff", b"replica_backoff", "retry", b"retry", "runbook_url", b"runbook_url", "schedule", b"schedule", "selector", b"selector", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__budget: _TypeAlias = _typing.Literal["budget"]  # noqa: Y015
+    _WhichOneofArgType__budget: _TypeAlias = _typing.Literal["_budget", b"_budget"]  # noqa: Y015
     _WhichOneofReturnType__buffer_max: _TypeAlias = _typing.Literal["buffer_max"]  # noqa: Y015
     _WhichOneofArgType__buffer_max: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max"]  # noqa: Y015
     _WhichOneofReturnType__catch_up_window_ms: _TypeAlias = _typing.Literal["catch_up_window_ms"]  # noqa: Y015
@@ -1244,12 +1247,24 @@ class JobSpec(_message.Message):
     _WhichOneofArgType__history_count: _TypeAlias = _typing.Literal["_history_count", b"_history_count"]  # noqa: Y015
     _WhichOneofReturnType__interrupt_grace_ms: _TypeAlias = _typing.Literal["interrupt_grace_ms"]  # noqa: Y015
     _WhichOneofArgType__interrupt_grace_ms: _TypeAlias = _typing.Literal["_interrupt_grace_ms", b"_interrupt_grace_ms"]  # noqa: Y015
+    _WhichOneofReturnType__max_cost_micros: _TypeAlias = _typing.Literal["max_cost_micros"]  # noqa: Y015
+    _WhichOneofArgType__max_cost_micros: _TypeAlias = _typing.Literal["_max_cost_micros", b"_max_cost_micros"]  # noqa: Y015
+    _WhichOneofReturnType__max_tokens: _TypeAlias = _typing.Literal["max_tokens"]  # noqa: Y015
+    _WhichOneofArgType__max_tokens: _TypeAlias = _typing.Literal["_max_tokens", b"_max_tokens"]  # noqa: Y015
+    _WhichOneofReturnType__on_failure: _TypeAlias = _typing.Literal["on_failure"]  # noqa: Y015
+    _WhichOneofArgType__on_failure: _TypeAlias = _typing.Literal["_on_failure", b"_on_failure"]  # noqa: Y015
+    _WhichOneofReturnType__on_missed: _TypeAlias = _typing.Literal["on_missed"]  # noqa: Y015
+    _WhichOneofArgType__on_missed: _TypeAlias = _typing.Literal["_on_missed", b"_on_missed"]  # noqa: Y015
+    _WhichOneofReturnType__on_recovery: _TypeAlias = _typing.Literal["on_recovery"]  # noqa: Y015
+    _WhichOneofArgType__on_recovery: _TypeAlias = _typing.Literal["_on_recovery", b"_on_recovery"]  # noqa: Y015
     _WhichOneofReturnType__replica_backoff: _TypeAlias = _typing.Literal["replica_backoff"]  # noqa: Y015
     _WhichOneofArgType__replica_backoff: _TypeAlias = _typing.Literal["_replica_backoff", b"_replica_backoff"]  # noqa: Y015
     _WhichOneofReturnType__starting_deadline_ms: _TypeAlias = _typing.Literal["starting_deadline_ms"]  # noqa: Y015
     _WhichOneofArgType__starting_deadline_ms: _TypeAlias = _typing.Literal["_starting_deadline_ms", b"_starting_deadline_ms"]  # noqa: Y015
     _WhichOneofReturnType__timeout_ms: _TypeAlias = _typing.Literal["timeout_ms"]  # noqa: Y015
     _WhichOneofArgType__timeout_ms: _TypeAlias = _typing.Literal["_timeout_ms", b"_timeout_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__budget) -> _WhichOneofReturnType__budget | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__buffer_max) -> _WhichOneofReturnType__buffer_max | None: ...
     @_typing.overload
@@ -1264,6 +1279,16 @@ class JobSpec(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__history_count) -> _WhichOneofReturnType__history_count | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__interrupt_grace_ms) -> _WhichOneofReturnType__interrupt_grace_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_cost_micros) -> _WhichOneofReturnType__max_cost_micros | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_tokens) -> _WhichOneofReturnType__max_tokens | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__on_failure) -> _WhichOneofReturnType__on_failure | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__on_missed) -> _WhichOneofReturnType__on_missed | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__on_recovery) -> _WhichOneofReturnType__on_recovery | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__replica_backoff) -> _WhichOneofReturnType__replica_backoff | None: ...
     @_typing.overload
@@ -1282,6 +1307,8 @@ class JobDefinition(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     EXPECTED_REVISION_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
+    IS_EDIT_FIELD_NUMBER: _builtins.int
+    CLEARS_LIMITS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     """1 to 128 bytes of UTF-8, without "/"."""
@@ -1289,6 +1316,12 @@ class JobDefinition(_message.Message):
     """If set, the job is applied only if this is its current revision. 0 means that the job must not exist yet."""
     source: _builtins.str
     """The job file that defines the job, at most 256 bytes. Used to detect jobs that were removed from the file."""
+    is_edit: _builtins.bool
+    """True if `spec` is the stored specification with some changes. An omitted field then never keeps an operator's
+    value, and a new time cancels a one-shot occurrence that has not started. It needs feature level 10.
+    """
+    clears_limits: _builtins.bool
+    """True if `spec.limits` is empty on purpose. Below feature level 10 it is ignored, or rejected by release 0.9.0."""
     @_builtins.property
     def spec(self) -> Global___JobSpec: ...
     def __init__(
@@ -1299,10 +1332,12 @@ class JobDefinition(_message.Message):
         spec: Global___JobSpec | None = ...,
         expected_revision: _builtins.int | None = ...,
         source: _builtins.str = ...,
+        is_edit: _builtins.bool = ...,
+        clears_limits: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_revision", b"_expected_revision", "expected_revision", b"expected_revision", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_revision", b"_expected_revision", "expected_revision", b"expected_revision", "name", b"name", "source", b"source", "spec", b"spec", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_revision", b"_expected_revision", "clears_limits", b"clears_limits", "expected_revision", b"expected_revision", "is_edit", b"is_edit", "name", b"name", "source", b"source", "spec", b"spec", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_revision: _TypeAlias = _typing.Literal["expected_revision"]  # noqa: Y015
     _WhichOneofArgType__expected_revision: _TypeAlias = _typing.Literal["_expected_revision", b"_expected_revision"]  # noqa: Y015
@@ -2542,6 +2577,12 @@ class GetJobResponse(_message.Message):
 
     JOB_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    REMINDER_WAITS_FIELD_NUMBER: _builtins.int
+    feature_level: _builtins.int
+    """The cluster's feature level. 0 before release 0.10.0."""
+    reminder_waits: _builtins.bool
+    """True if the job's one-shot time has come, and its occurrence has yet to start. Enabling the job then runs it."""
     @_builtins.property
     def job(self) -> Global___Job: ...
     @_builtins.property
@@ -2551,10 +2592,12 @@ class GetJobResponse(_message.Message):
         *,
         job: Global___Job | None = ...,
         read: _lease_pb2.ReadInfo | None = ...,
+        feature_level: _builtins.int = ...,
+        reminder_waits: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level", "job", b"job", "read", b"read", "reminder_waits", b"reminder_waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -29,7 +29,7 @@ export class Budget {
   admit(history: History, needed?: Amounts): boolean {
     const successes = this.#charges.filter((each) => each.hasSucceeded && each.job === history.run.job);
     const recent = successes.slice(-RECENT_MAX).map((each) => each.cost);
-    const ownCaps = { usdMicros: history.spec.maxCostMicros, tokens: history.spec.maxTokens };
+    const ownCaps = { usdMicros: history.spec.maxCostMicros ?? 0n, tokens: history.spec.maxTokens ?? 0n };
     const amounts = { usdMicros: 0n, tokens: 0n };
     for (const { unit, cap } of this.uses()) {
       const estimate = recent.length ? sum(recent, unit) / BigInt(recent.length) : cap.amount / 100n;

@@ -3,20 +3,13 @@
 import { isDeepStrictEqual } from "node:util";
 import { InvalidArgument } from "../../base/errors.js";
 import type { JobSpec } from "../../base/generated/tenure/v1/job_pb.js";
+import { DEFAULTS, fillDefaults } from "../../jobs/definitions/defaults.js";
 import { readOptions } from "../../jobs/definitions/edits.js";
 import { LONGEST_MS } from "../../jobs/definitions/generated/ranges.js";
 import type { AppliedOptions } from "../../jobs/definitions/options.js";
 import { buildSpec } from "../../jobs/definitions/spec.js";
 import { unsupported } from "./options.js";
 
-const HOUR_MS = 3_600_000;
-const DEFAULTS: AppliedOptions = {
-  ...{ zone: "UTC", dstPolicy: "vixie", misfirePolicy: "latest", catchUpWindow: HOUR_MS, mode: "live" },
-  ...{ overlapPolicy: "skip", bufferMax: 100, concurrentMax: 1, historyCount: 100, historyAge: 720 * HOUR_MS },
-  ...{ runTimeout: HOUR_MS, interruptGrace: 10_000, delivery: "at_least_once", onHolderLoss: "retry", attemptsMax: 3 },
-  ...{ retryInitial: 1_000, retryMax: 60_000, retryMultiplierPercent: 200, retryJitterPercent: 20 },
-  ...{ retryOnFailure: true, retryOnTimeout: true, labels: {}, selector: {} },
-};
 const SUPPORTED = `owner runbookUrl description schedule zone payload enabled protected removeWhenOver budget maxCost
   maxTokens attemptsMax runTimeout interruptGrace startingDeadline replicaBackoff`.split(/\s+/);
 const CRON_FIELDS = [
@@ -30,9 +23,10 @@ const CRON_FIELDS = [
 export function withDefaults(spec: JobSpec): JobSpec {
   const { after, ...given } = readOptions(spec);
   if (after !== undefined) given.schedule = new Date(Date.now() + Number(after));
-  given.startingDeadline ??= Math.max(HOUR_MS, Number(given.catchUpWindow ?? 0));
-  const once = given.delivery === "at_most_once" && ({ attemptsMax: 1, onHolderLoss: "hold_for_person" } as const);
-  return buildSpec({ ...DEFAULTS, ...once, ...given, payload: spec.payload });
+  for (const name of ["budget", "maxCost", "maxTokens", "onFailure", "onMissed", "onRecovery"] as const) {
+    if (!given[name]) delete given[name];
+  }
+  return buildSpec({ ...fillDefaults(given), payload: spec.payload });
 }
 
 function check(isValid: unknown, field: string, allowed: string, reason = "FIELD_INVALID"): void {

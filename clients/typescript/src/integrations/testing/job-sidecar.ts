@@ -13,7 +13,7 @@ import { Budget, sum } from "./budget.js";
 import { checkName, checkSize, checkSpec, withDefaults } from "./definitions.js";
 import { History } from "./history.js";
 import { checkCanRun, checkCanTrigger, unsupported } from "./options.js";
-import { Store } from "./store.js";
+import { FEATURE_LEVEL, Store } from "./store.js";
 import { Triggered } from "./triggered.js";
 
 /** The test's handlers. */
@@ -93,7 +93,7 @@ export class JobSidecar {
       if (each.isApplied && (busy.has(job) || !applied || this.isDisposed)) continue;
       busy.add(job);
       const { spec } = applied ?? each.history;
-      each.tryStart(spec, this.#budgets.get(spec.budget));
+      each.tryStart(spec, this.#budgets.get(spec.budget ?? ""));
     }
   }
 
@@ -139,7 +139,10 @@ export class JobSidecar {
     const costs = this.#occurrencesOf(name).map((each) => each.occurrence.cost as pb.Cost);
     const cost = { total: { usdMicros: sum(costs, "usdMicros"), tokens: sum(costs, "tokens") } };
     const pending = unfinished.length - running;
-    return { job: { name, ...stored, running, pending, cost, warnings: warningsOf(stored.spec) } };
+    return {
+      job: { name, ...stored, running, pending, cost, warnings: warningsOf(stored.spec) },
+      featureLevel: FEATURE_LEVEL,
+    };
   }
 
   /** Like the other lists, this ignores the filters that the client applies again. */

@@ -23,7 +23,7 @@ export class RunCap {
   #share = create(ShareSchema);
 
   constructor(spec: JobSpec) {
-    this.#leftAtStart = { usdMicros: spec.maxCostMicros, tokens: spec.maxTokens };
+    this.#leftAtStart = { usdMicros: spec.maxCostMicros ?? 0n, tokens: spec.maxTokens ?? 0n };
     this.#cappedUnits = UNITS.filter((unit) => this.#leftAtStart[unit] > 0n);
   }
 

@@ -93,7 +93,7 @@ export class Triggered {
     this.#budget = budget;
     this.#isWoken = false;
     history.cap.budget = budget && {
-      name: spec.budget,
+      name: spec.budget ?? "",
       units: budget.uses().map((each) => each.unit),
       couldFit: (needed) => budget.couldFit(needed),
       reserve: (needed) => budget.reserve(history, needed),

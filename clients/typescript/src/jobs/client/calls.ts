@@ -6,11 +6,12 @@ import { encodeJobValue } from "../../base/codec/values.js";
 import { InvalidArgument, NotFound, Skipped, TenureError } from "../../base/errors.js";
 import { JobService, type Occurrence as OccurrenceMessage } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, standardError } from "../../base/log.js";
+import { LEVEL_OF_EDITS } from "../../session/connection/level.js";
 import type { Connection } from "../../session/connection/types.js";
 import { applyDefinition, defaultActor } from "../definitions/definitions.js";
-import { editSpec, warnOfBlanks } from "../definitions/edits.js";
+import { editSpec } from "../definitions/edits.js";
 import type { AppliedOptions } from "../definitions/options.js";
-import { buildSpec } from "../definitions/spec.js";
+import { buildSpec, texts } from "../definitions/spec.js";
 import { fetchJob, type Occurrence, occurrences, toOccurrence } from "./listing.js";
 import { select } from "./results.js";
 
@@ -26,11 +27,14 @@ export interface ApplyOptions extends AppliedOptions, Omit<ChangeOptions, "reaso
   expectedRevision?: number;
 }
 
-/** The options of `agent.editJob`, which are those of `applyJob`. Null resets one, and undefined keeps it. */
-export type EditOptions = { [Name in keyof AppliedOptions]?: AppliedOptions[Name] | null } & Pick<
-  ApplyOptions,
-  "expectedRevision"
-> &
+/**
+ * The options of `agent.editJob`, which are those of `applyJob`. Undefined keeps an option, and `reset` lists those to
+ * remove. A null or "" that would change something is rejected. So is `after` if the job recurs, unless `reset` lists
+ * "schedule".
+ */
+export type EditOptions = { [Name in keyof AppliedOptions]?: AppliedOptions[Name] | null } & {
+  reset?: readonly (keyof AppliedOptions)[];
+} & Pick<ApplyOptions, "expectedRevision"> &
   ChangeOptions;
 
 export interface DeleteOptions extends ChangeOptions {
@@ -111,20 +115,21 @@ export async function editJob(
   options: EditOptions,
 ): Promise<number> {
   entries(options, "the options of editJob"); // Throws unless they are an object.
-  const { expectedRevision, actor, reason, signal, ...changes } = options;
+  const { expectedRevision, actor, reason, signal, reset = [], ...changes } = options;
   checkOptions({ actor, reason, signal }, "editJob", CHANGE_OPTIONS);
   const deadline = now() + (connection.settings?.timeoutMs ?? 0);
   for (;;) {
-    const { tenant, name: own, revision, spec } = await fetchJob(connection, name, signal);
+    const found = await fetchJob(connection, name, signal);
+    const { tenant, name: own, revision } = found;
     if (expectedRevision != null && whole(expectedRevision, "expectedRevision") !== Number(revision)) {
       const message = `job ${JSON.stringify(own)} has revision ${revision}, not ${expectedRevision}: read it again`;
       throw new TenureError(message, { reason: "JOB_REVISION_MISMATCH", facts: { job: own } });
     }
-    const job = { tenant, name: own, spec: editSpec(spec, changes), expectedRevision: revision };
+    const spec = editSpec(found, changes, texts(reset, "reset"));
+    const job = { tenant, name: own, spec, expectedRevision: revision, isEdit: found.featureLevel >= LEVEL_OF_EDITS };
     try {
       const session = await connection.session({ signal });
       const applied = await applyDefinition(session, log, job, audit(options, "changed"), { signal });
-      for (const warning of warnOfBlanks(spec, job.spec, changes)) log.warn(`job ${JSON.stringify(own)}: ${warning}`);
       return Number(applied.revision);
     } catch (error) {
       const isConflict = error instanceof TenureError && error.reason === "JOB_REVISION_MISMATCH";

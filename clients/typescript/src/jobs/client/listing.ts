@@ -161,8 +161,8 @@ export function matches(name: string, pattern: string): boolean {
 
 export async function fetchJob(connection: Connection, name: string, signal?: AbortSignal) {
   const request = { name: jobName(name, connection.tenant) };
-  const { job } = await connection.unary(pb.JobService.method.getJob, request, { signal });
-  return job as pb.Job & { spec: pb.JobSpec };
+  const { job, featureLevel, reminderWaits } = await connection.unary(pb.JobService.method.getJob, request, { signal });
+  return { ...(job as pb.Job & { spec: pb.JobSpec }), featureLevel, reminderWaits };
 }
 
 export async function getJob(connection: Connection, name: string, options: { signal?: AbortSignal } = {}) {

@@ -44,7 +44,7 @@ export function defaultActor(): string {
 export async function applyDefinition(
   session: Session,
   log: Logger,
-  job: { tenant: string; name: string; spec: JobSpec; expectedRevision?: bigint },
+  job: { tenant: string; name: string; spec: JobSpec; expectedRevision?: bigint; isEdit?: boolean },
   origin: { actor: string; reason?: string; fromCode?: boolean },
   options?: CallOptions,
   others: readonly Definition[] = [],

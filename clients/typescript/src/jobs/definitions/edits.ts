@@ -7,12 +7,14 @@ import { decodeValue } from "../../base/codec/values.js";
 import { formatDuration } from "../../base/durations.js";
 import { InvalidArgument } from "../../base/errors.js";
 import { type JobSpec, JobSpecSchema, MisfirePolicy } from "../../base/generated/tenure/v1/job_pb.js";
+import { LEVEL_OF_EDITS } from "../../session/connection/level.js";
+import { fillDefaults, HOUR_MS } from "./defaults.js";
 import type { AppliedOptions } from "./options.js";
 import { buildSpec, nameOf, OPTION_OF_FIELD } from "./spec.js";
 
 type Options = Record<string, unknown>;
+type Stored = { spec: JobSpec; featureLevel: number; reminderWaits: boolean };
 
-const HOUR_MS = 3_600_000;
 const FLATTENED = ["schedule", "interval", "manual", "retry"];
 /** The stored options that no longer apply once another one changes. */
 const FOLLOWERS: Record<string, string[]> = {
@@ -58,32 +60,43 @@ function readValue(field: DescField, value: unknown): unknown {
   return Number(value) / (field.name.endsWith("_micros") ? 1e6 : 1);
 }
 
-/** Returns the changed definition. It keeps the payload's bytes, and the fields that only a newer client knows. */
-export function editSpec(stored: JobSpec, changes: Options): JobSpec {
+/** Returns the changed definition. Rejects a blank that would change it, because a form means "unchanged" by that. */
+export function editSpec(job: Stored, options: Options, reset: readonly string[]): JobSpec {
+  const changes = Object.entries(options).filter(([, value]) => value !== undefined);
+  const given = Object.fromEntries(changes.filter(([, value]) => value !== null && value !== ""));
+  const resets = Object.fromEntries(reset.map((name) => [name, null]));
+  for (const name of reset) {
+    if (name in given) throw invalid("reset", `reset lists "${name}". List only options that get no new value`);
+  }
+  if (job.featureLevel < LEVEL_OF_EDITS) return merge(job, { ...Object.fromEntries(changes), ...resets });
+
+  const isRecurring = ["cron", "interval"].includes(job.spec.schedule?.kind.case ?? "");
+  if (isRecurring && "after" in given && !("schedule" in resets)) {
+    throw invalid("after", `after would end the job's schedule. Omit it, or also pass reset: ["schedule"]`);
+  }
+  const edited = merge(job, { ...given, ...resets });
+  for (const [name, value] of changes.filter(([name]) => !(name in given))) {
+    const blanked = merge(job, { ...given, ...resets, [name]: null });
+    if (isDeepStrictEqual(fillDefaults(readOptions(blanked)), fillDefaults(readOptions(edited)))) continue;
+    const blank = `${name}: ${JSON.stringify(value)}`;
+    throw invalid(name, `${blank} would reset that option. Omit it, or pass reset: ["${name}"]`);
+  }
+  return edited;
+}
+
+/** Applies changes in which null resets an option. Keeps the payload's bytes, and the fields of newer clients. */
+function merge({ spec: stored, reminderWaits }: Stored, given: Options): JobSpec {
   const options: Options = { ...readOptions(stored), payload: stored.payload };
-  const given = Object.fromEntries(Object.entries(changes).filter(([, value]) => value !== undefined));
   const merged = { ...withoutOutdated(options, given), ...given };
   merged.enabled ??= true; // An unset field would keep the job disabled.
   if (!/^\s*every /i.test(String(merged.schedule))) merged.anchor = given.anchor;
   const before = buildSpec(options);
   const after = buildSpec(merged);
-  checkReminder(before, after);
+  checkReminder(before, after, reminderWaits);
 
   const names = JobSpecSchema.fields.map((field) => field.localName as keyof JobSpec);
   const changed = names.filter((name) => !isDeepStrictEqual(before[name], after[name]));
   return { ...stored, ...Object.fromEntries(changed.map((name) => [name, after[name]])) };
-}
-
-/** Reports the values that a form or a model sends for "unchanged", if they have replaced something. */
-export function* warnOfBlanks(stored: JobSpec, edited: JobSpec, changes: Options): Generator<string> {
-  const { zone = "UTC", schedule } = readOptions(stored);
-  if (changes.zone === "" && zone !== "UTC") {
-    yield `an empty zone has replaced ${zone} with UTC. To keep a job's zone, omit the option`;
-  }
-  const kind = edited.schedule?.kind;
-  if (kind?.case === "onceAfterMs" && !kind.value && typeof schedule === "string") {
-    yield `after: 0 has replaced the schedule "${schedule}" with one run, now. To keep a schedule, omit after`;
-  }
 }
 
 /** Leaves out the followers of the changed options, except for a value that somebody has chosen over its default. */
@@ -103,10 +116,11 @@ function withoutOutdated(options: Options, changes: Options): Options {
 }
 
 /** Rejects an edit that moves or enables a job that runs once, if its due time cannot come. */
-function checkReminder(before: JobSpec, after: JobSpec): void {
+function checkReminder(before: JobSpec, after: JobSpec, isWaiting: boolean): void {
   const { schedule } = after;
   if (schedule?.kind.case !== "onceWallMs") return;
   const dueMs = schedule.kind.value;
+  if (isWaiting && dueMs === before.schedule?.kind.value) return;
   let earliestMs = 0;
   if (after.enabled && !before.enabled) {
     earliestMs = Date.now();
@@ -121,5 +135,9 @@ function checkReminder(before: JobSpec, after: JobSpec): void {
   if (dueMs >= earliestMs && isInRange) return;
   const why = `${new Date(Number(dueMs)).toISOString()}, ${isInRange ? "has passed" : "is outside its start and end"}`;
   const message = `the job would never run, because its only due time, ${why}. Pass another schedule`;
-  throw new InvalidArgument(message, { reason: "FIELD_INVALID", facts: { field: "schedule" } });
+  throw invalid("schedule", message);
+}
+
+function invalid(field: string, message: string): InvalidArgument {
+  return new InvalidArgument(message, { reason: "FIELD_INVALID", facts: { field } });
 }

@@ -58,7 +58,7 @@ function choice(schema: DescEnum): Convert {
   };
 }
 
-function texts(value: unknown, option: string): string[] {
+export function texts(value: unknown, option: string): string[] {
   if (!Array.isArray(value)) throw wrongValue(option, "an array of texts", value);
   return Array.from(value, (each, index) => text(each, `${option}[${index}]`));
 }

@@ -8,6 +8,7 @@ import type { Failure } from "./failures.js";
 import type { Address, Settings } from "./options.js";
 
 const LEVEL_MIN = 9;
+export const LEVEL_OF_EDITS = 10;
 const LEVEL_OF_INPUTS = 10;
 export const LEVEL_OF_LONG_DELAYS = 10;
 const TOO_OLD =

@@ -45,6 +45,7 @@ from tenure._base import errors
 from tenure._base.durations import LONGEST, Seconds, milliseconds, seconds
 from tenure._base.names import job_name, normalize_name
 from tenure._session.connection.connection import Connection
+from tenure._session.connection.level_check import LEVEL_OF_EDITS
 from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary
 from tenure._session.serving.serving import DefaultTimeout
@@ -314,41 +315,46 @@ class JobCalls:
         self,
         name: str,
         *,
+        reset: Sequence[str] = (),
         expected_revision: int | None = None,
         reason: str = CHANGE_REASON,
         actor: str | None = None,
         timeout: Seconds | None = None,
         **changes: Unpack[JobOptions],
     ) -> int:
-        """Change some options of a job, keep the others, and return its revision. None resets an option.
+        """Change some options of a job, keep the others, and return its revision.
+
+        ``reset`` lists the options to remove, which then have their defaults. Raises InvalidArgument for a None or ""
+        that would change something, and for ``after`` if the job recurs and ``reset`` lacks "schedule".
 
         Concurrent edits of different options all apply. With ``expected_revision``, raises JobConflict unless the job
         has that revision. Raises NotFound if there is no such job, and InvalidArgument if a job that runs once is moved
-        or enabled too late to run. An occurrence that has asked for the approval of a call keeps its payload.
+        or enabled too late to run. If such a job is due but has not started, its occurrence takes a new payload,
+        is cancelled by a new time, and waits while the job is disabled.
         """
-        from tenure._api.jobs.edits import edit_spec, warn_of_blanks  # Most programs never need it.
+        from tenure._api.jobs.edits import edit_spec  # Most programs never need it.
 
         deadline = time.monotonic() + self._state.timeout(timeout)
         while True:
-            job = await self._fetch_job(name, timeout)
+            found = await self._fetch_job(name, timeout)
+            job = found.job
             if expected_revision not in (None, job.revision):
                 message = f"job {job.name!r} has revision {job.revision}, not {expected_revision}: read it again"
                 raise errors.JobConflict(message, reason="JOB_REVISION_MISMATCH", facts={"job": job.name})
             try:
                 with ShortTraceback():
-                    spec = edit_spec(job.spec, changes)
+                    spec = edit_spec(found, changes, reset)
                     response = await self._apply(
                         job.name,
                         spec,
                         changes,
                         job.revision,
                         source=job.source,
+                        is_edit=found.feature_level >= LEVEL_OF_EDITS,
                         reason=reason,
                         actor=actor,
                         timeout=timeout,
                     )
-                for warning in warn_of_blanks(job.spec, spec, changes):
-                    log.warning("job %r: %s", job.name, warning)
                 return int(response.jobs[0].revision)
             except errors.JobConflict:
                 if time.monotonic() >= deadline:
@@ -379,6 +385,7 @@ class JobCalls:
         *,
         from_code: bool = False,
         source: str = "",
+        is_edit: bool = False,
         reason: str = "",
         actor: str | None = None,
         timeout: Seconds | None = None,
@@ -387,7 +394,7 @@ class JobCalls:
         self._state.need_session()
         tenant = self._connection.options.tenant
         definition = job_pb2.JobDefinition(
-            tenant=tenant, name=name, spec=spec, expected_revision=expected_revision, source=source
+            tenant=tenant, name=name, spec=spec, expected_revision=expected_revision, source=source, is_edit=is_edit
         )
         request = job_pb2.ApplyJobsRequest(
             jobs=[definition], actor=resolve_actor(actor), reason=reason, from_code=from_code
@@ -413,14 +420,13 @@ class JobCalls:
         """Return a job's state and options, with a linearizable read. Raises NotFound if there is no such job."""
         from tenure._api.jobs.edits import job_options
 
-        job = await self._fetch_job(name, timeout)
+        job = (await self._fetch_job(name, timeout)).job
         return job_info(job, job_options(job.spec))
 
     async def _fetch_job(self, name: str, timeout: Seconds | None) -> Any:
         self._state.need_session()
         request = job_pb2.GetJobRequest(name=job_name(name, self._connection.options.tenant))
-        response = await self._connection.call(GET_JOB, lambda: request, timeout=self._state.timeout(timeout))
-        return response.job
+        return await self._connection.call(GET_JOB, lambda: request, timeout=self._state.timeout(timeout))
 
     async def list_jobs(
         self, pattern: str = "*", *, page_size: int = 100, timeout: Seconds | None = None

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import copy
 import time
-from collections.abc import Iterator
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, cast
 
 from tenure._api.jobs.checks import HOUR_MS
+from tenure._api.jobs.defaults import with_defaults
 from tenure._api.jobs.messages import format_duration, option_of
 from tenure._api.jobs.options import JobOptions, job_spec
 from tenure._base import errors
+from tenure._session.connection.level_check import LEVEL_OF_EDITS
 from tenure.v1 import job_pb2
-
-__all__ = ["edit_spec", "job_options", "warn_of_blanks"]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -54,8 +54,29 @@ def _read_value(field: Any, value: Any) -> object:
     return value if isinstance(value, int | str | bytes) else list(value)
 
 
-def edit_spec(stored: job_pb2.JobSpec, changes: JobOptions) -> job_pb2.JobSpec:
-    """Return the changed definition. It keeps the fields that only a newer client knows."""
+def edit_spec(found: job_pb2.GetJobResponse, changes: JobOptions, reset: Sequence[str]) -> job_pb2.JobSpec:
+    """Return the changed definition. Reject a blank that would change it, because a form means "unchanged" by that."""
+    resets = dict.fromkeys([reset] if isinstance(reset, str) else reset)
+    given = {name: value for name, value in changes.items() if value not in (None, "")}
+    for name in resets:
+        if name in given or name not in JobOptions.__annotations__:
+            raise _invalid("reset", f"reset lists {name!r}. List only options of a job that get no new value")
+    if found.feature_level < LEVEL_OF_EDITS:
+        return _merge(found, {**changes, **resets})
+
+    is_recurring = found.job.spec.schedule.WhichOneof("kind") in ("cron", "interval")
+    if is_recurring and "after" in given and "schedule" not in resets:
+        raise _invalid("after", "after would end the job's schedule. Omit it, or also pass reset=['schedule']")
+    edited = _merge(found, given | resets)
+    for name, value in changes.items():
+        if name not in given and with_defaults(_merge(found, given | resets | {name: None})) != with_defaults(edited):
+            raise _invalid(name, f"{name}={value!r} would reset that option. Omit it, or pass reset=[{name!r}]")
+    return edited
+
+
+def _merge(found: job_pb2.GetJobResponse, changes: Any) -> job_pb2.JobSpec:
+    """Apply changes in which None resets an option. Keep the fields that only a newer client knows."""
+    stored = found.job.spec
     options = job_options(stored)
     outdated = _list_outdated(options, changes)
     merged = {name: value for name, value in options.items() if name not in outdated} | changes
@@ -65,7 +86,7 @@ def edit_spec(stored: job_pb2.JobSpec, changes: JobOptions) -> job_pb2.JobSpec:
     after = job_spec(cast(JobOptions, merged))
     if after.schedule.HasField("interval") and "anchor" not in changes:
         after.schedule.interval.anchor_wall_ms = stored.schedule.interval.anchor_wall_ms
-    _check_reminder(before, after)
+    _check_reminder(before, after, is_waiting=found.reminder_waits)
 
     edited: Any = copy.deepcopy(stored)
     old, new = ({field.name: value for field, value in each.ListFields()} for each in (before, after))
@@ -74,17 +95,6 @@ def edit_spec(stored: job_pb2.JobSpec, changes: JobOptions) -> job_pb2.JobSpec:
             edited.ClearField(name)
             edited.MergeFrom(type(edited)(**{name: new.get(name)}))
     return cast(job_pb2.JobSpec, edited)
-
-
-def warn_of_blanks(stored: job_pb2.JobSpec, edited: job_pb2.JobSpec, changes: JobOptions) -> Iterator[str]:
-    """Report the values that a form or a model sends for "unchanged", if they have replaced something."""
-    old = stored.schedule
-    if changes.get("zone") == "" and old.zone not in ("", "UTC"):
-        yield f"an empty zone has replaced {old.zone} with UTC. To keep a job's zone, omit the option"
-    is_due_now = edited.schedule.HasField("once_after_ms") and not edited.schedule.once_after_ms
-    if is_due_now and old.WhichOneof("kind") in ("cron", "interval"):
-        schedule = job_options(stored)["schedule"]
-        yield f"after=0 has replaced the schedule {schedule!r} with one run, now. To keep a schedule, omit after"
 
 
 def _list_outdated(options: Any, changes: JobOptions) -> set[str]:
@@ -107,12 +117,14 @@ def _list_outdated(options: Any, changes: JobOptions) -> set[str]:
     return {name for name in found if name not in defaults or options.get(name) == defaults[name]}
 
 
-def _check_reminder(before: job_pb2.JobSpec, after: job_pb2.JobSpec) -> None:
+def _check_reminder(before: job_pb2.JobSpec, after: job_pb2.JobSpec, *, is_waiting: bool) -> None:
     """Reject an edit that moves or enables a job that runs once, if its due time cannot come."""
     schedule = after.schedule
     if not schedule.HasField("once_wall_ms"):
         return
     due_ms = schedule.once_wall_ms
+    if is_waiting and due_ms == before.schedule.once_wall_ms:
+        return
     now_ms = time.time() * 1000
     earliest_ms = 0.0
     if after.enabled and not before.enabled:
@@ -127,4 +139,8 @@ def _check_reminder(before: job_pb2.JobSpec, after: job_pb2.JobSpec) -> None:
         why = "has passed" if due_ms < earliest_ms else "is outside its start and end"
         due = (_EPOCH + timedelta(milliseconds=due_ms)).isoformat(timespec="seconds")
         message = f"the job would never run, because its only due time, {due}, {why}. Pass another schedule"
-        raise errors.InvalidArgument(message, reason="FIELD_INVALID", facts={"field": "schedule"})
+        raise _invalid("schedule", message)
+
+
+def _invalid(option: str, message: str) -> errors.InvalidArgument:
+    return errors.InvalidArgument(message, reason="FIELD_INVALID", facts={"field": option})

@@ -22,6 +22,7 @@ from tenure.v1 import cluster_pb2, cluster_pb2_grpc, job_pb2, session_pb2, sessi
 
 __all__ = [
     "LEVEL_NEEDED",
+    "LEVEL_OF_EDITS",
     "LEVEL_OF_LONG_DELAYS",
     "ChannelCheck",
     "check_attached",
@@ -32,6 +33,7 @@ __all__ = [
 ]
 
 LEVEL_NEEDED = 9
+LEVEL_OF_EDITS = 10
 LEVEL_OF_INPUTS = 10
 LEVEL_OF_LONG_DELAYS = 10
 REASON = "NOT_ENABLED_YET"

@@ -11,9 +11,10 @@ from datetime import datetime
 from hashlib import blake2b
 from typing import Any
 
+from tenure._api.jobs.checks import HOUR_MS
 from tenure.testing._fake.lifecycle import RETRYING, SUCCEEDED, Attempt, Outcome, Report, decide_outcome
 from tenure.testing._fake.run_caps import RunCap
-from tenure.testing._fake.specs import HOUR_MS, time_zone
+from tenure.testing._fake.specs import time_zone
 from tenure.testing._fake.store import Store
 from tenure.v1 import dedup_pb2, job_pb2
 

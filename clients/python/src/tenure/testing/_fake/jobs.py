@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tenure._api.jobs.defaults import with_defaults
 from tenure._session.connection import causes
 from tenure.testing._fake.checks import (
     check_job_name,
@@ -31,7 +32,8 @@ from tenure.testing._fake.lifecycle import CANCELLED, FAILED, OVER_CAP, RETRYING
 from tenure.testing._fake.options import check_can_trigger
 from tenure.testing._fake.runs import FakeRuns
 from tenure.testing._fake.sessions import Session, until
-from tenure.testing._fake.specs import check_spec, shortest_gap_ms, with_defaults
+from tenure.testing._fake.specs import check_spec, shortest_gap_ms
+from tenure.testing._fake.store import FEATURE_LEVEL
 from tenure.testing._fake.switches import KILL
 from tenure.v1 import dedup_pb2, job_pb2
 
@@ -110,6 +112,9 @@ class FakeJobs(FakeRuns):
 
     def _resolve_spec(self, spec: job_pb2.JobSpec, known: job_pb2.JobSpec | None) -> None:
         """Give a definition its stored form, which has an absolute time, and ``enabled`` only if that is false."""
+        for name in ("budget", "max_cost_micros", "max_tokens", "on_failure", "on_missed", "on_recovery"):
+            if not getattr(spec, name):
+                spec.ClearField(name)
         if spec.enabled:
             spec.ClearField("enabled")
         elif known is not None and _is_disabled(known):
@@ -127,7 +132,7 @@ class FakeJobs(FakeRuns):
             self._from_code.discard(name)
 
     def _get_job(self, session: Session, number: int, request: job_pb2.GetJobRequest) -> Any:
-        return job_pb2.GetJobResponse(job=self._describe_job(session.tenant, request.name))
+        return job_pb2.GetJobResponse(job=self._describe_job(session.tenant, request.name), feature_level=FEATURE_LEVEL)
 
     def _describe_job(self, tenant: str, name: str) -> job_pb2.Job:
         spec = self._spec(name)
