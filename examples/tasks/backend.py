@@ -44,7 +44,7 @@ Flag = Annotated[bool, Body(embed=True)]
 class Task(BaseModel, extra="forbid"):
     prompt: str = Field(min_length=1, max_length=2_000)
     time: str = Field(pattern=r"^([0-9]{4}-[0-9]{2}-[0-9]{2}[ T])?[0-9]{2}:[0-9]{2}$")  # With a date, it runs once.
-    zone: str = Field(min_length=1)  # An empty zone would mean UTC.
+    zone: str = Field(min_length=1)  # A new task with an empty zone would run in UTC.
     email: bool
 
     def options(self, customer: str) -> tenure.JobOptions:
@@ -123,14 +123,10 @@ async def edit(customer: Customer, job: Job, changes: dict[str, Any]) -> dict[st
     except tenure.JobConflict:
         raise HTTPException(409, "The task has just changed. Try again.") from None
 
-    # A reminder that was already due would also run at its old time. A trigger has a sequence number, and stays.
     new: Any = (await backend.get_job(job)).options
-    if isinstance(old["schedule"], datetime) and new["schedule"] != old["schedule"]:
-        for each in await backend.occurrences(job, state=UNFINISHED):
-            if not each.sequence and each.due_wall_ms == old["schedule"].timestamp() * 1000:
-                await backend.cancel_occurrence(each)
     reply = await warnings_of(job)
-    if new["payload"] != old["payload"] and await backend.occurrences(job, state=UNFINISHED):
+    has_started = any(each.attempt for each in await backend.occurrences(job, state=UNFINISHED))
+    if new["payload"] != old["payload"] and has_started:
         reply["warnings"].append("An unfinished run may not use this change. To apply it, cancel and run again.")
     return reply
 

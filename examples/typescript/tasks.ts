@@ -22,7 +22,7 @@ const Task = z.strictObject({
 });
 const Changes = Task.extend({ payload: Payload.partial() }).partial();
 
-// Models and forms fill the fields that they leave alone with blanks, which would reset an option.
+// Models and forms fill the fields that they leave alone with blanks, which editJob would reject.
 function withoutBlanks(value: unknown, name = ""): unknown {
   if (name === "enabled" && (value === false || value === 0)) return value;
   if (value === "None" || (typeof value === "string" && /^\s*(null|undefined)?\s*$/i.test(value))) return undefined;
@@ -50,12 +50,11 @@ export const signUp = (customer: string) => agent.setBudget(budget(customer), { 
 export const spending = (customer: string) => agent.getBudget(budget(customer)); // spent.usd, left.usd, resets
 
 const isOnce = (schedule: unknown) => schedule instanceof Date || /^\s*\d{4}-/.test(String(schedule));
+const isInterval = (schedule: unknown) => /^\s*@?every/i.test(String(schedule));
 
-// An interval counts from the task's start.
-function anchor(schedule: unknown, start?: string | Date | null) {
+function checkStart(schedule: unknown, start: unknown) {
   if (start && isOnce(schedule))
     throw new InvalidArgument("start is for repeating tasks. Give one time only as schedule");
-  return start && /^\s*@?every/i.test(String(schedule)) ? start : undefined;
 }
 
 // Tell the caller how its input was understood, in terms of the fields that it can set.
@@ -87,9 +86,9 @@ async function describe(name: string, given: z.infer<typeof Changes>, hasNewPayl
 
 export async function create(customer: string, id: string, input: unknown) {
   const task = parse(Task, input);
+  checkStart(task.schedule, task.start);
   await agent.applyJob(job(customer, id), {
     ...task,
-    anchor: anchor(task.schedule, task.start),
     expectedRevision: 0, // never overwrite another task
     budget: budget(customer),
     protected: true,
@@ -105,23 +104,18 @@ export async function edit(customer: string, id: string, input: unknown): Return
   const changes = parse(Changes, input);
   const { revision, options: old } = await agent.getJob(name);
   const payload = changes.payload && { ...(old.payload as object), ...changes.payload };
-  const start = changes.start ?? (isOnce(changes.schedule) ? null : old.start);
-  const origin = anchor(changes.schedule ?? old.schedule, start);
+  checkStart(changes.schedule ?? old.schedule, changes.start);
+  const reset = isOnce(changes.schedule) ? (["start"] as const) : [];
   try {
-    await agent.editJob(name, { ...changes, payload, start, anchor: origin, expectedRevision: revision });
+    await agent.editJob(name, { ...changes, payload, reset, expectedRevision: revision });
   } catch (error) {
     if (error instanceof TenureError && error.reason === "JOB_REVISION_MISMATCH") return edit(customer, id, input);
     throw error;
   }
-  // A reminder that was already due would also run at its old time. A trigger has a sequence number, and stays.
-  if (changes.schedule && old.schedule instanceof Date) {
-    const { schedule } = (await agent.getJob(name)).options;
-    for await (const { ref, due, sequence, ended } of history(customer, id)) {
-      if (!ended && !sequence && due <= old.schedule && +due !== Number(schedule)) await cancel(customer, ref);
-    }
-  }
   const told = await describe(name, changes, payload && JSON.stringify(payload) !== JSON.stringify(old.payload));
-  if (origin && !old.anchor && !changes.start) told.warnings.push("start: the interval counts from the earlier start");
+  if (isInterval(changes.schedule) && !isInterval(old.schedule) && old.start && !changes.start) {
+    told.warnings.push("start: the interval counts from the earlier start");
+  }
   return told;
 }
 

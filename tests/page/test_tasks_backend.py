@@ -52,5 +52,5 @@ async def test_moved_reminder_cancels_its_old_occurrence(app):
     await eventually(lambda: app["backend"].occurrences(job))
     for changes, state in (({"prompt": "rice"}, "pending"), ({"time": "2041-03-15 09:00"}, "cancelled")):
         reply = await app["edit"]("ann", job, changes)
-        assert ("cancel and run again" in str(reply)) == (state == "pending")
+        assert "cancel and run again" not in str(reply)
         assert [each.state for each in await app["backend"].occurrences(job)] == [state]
