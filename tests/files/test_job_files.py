@@ -438,7 +438,7 @@ def test_file_accepts_python_option_names() -> None:
 @pytest.mark.gate
 @given(text=st.from_regex(r"([0-9]{1,4}(ms|s|m|h|d)){1,3}|[0-9]{1,6}", fullmatch=True))
 def test_python_client_parses_durations_identically(text: str) -> None:
-    assert milliseconds(text, "time", 366 * times.DAY_MS) == min(durations.parse_duration(text), 366 * times.DAY_MS)
+    assert milliseconds(text, "time", 366 * times.DAY_MS) == durations.parse_duration(text)
 
 
 def test_invalid_zone_is_reported_once() -> None:

@@ -129,7 +129,7 @@ TABLE: list[tuple[tuple[str, ...], dict[str, Any], grpc.StatusCode, str, str]] =
     (("CheckpointRun",), {"state": b"x" * 900_001}, INVALID, LARGE, "state"),
     (("CompleteRun",), {"result": b"x" * 900_001}, INVALID, LARGE, "result"),
     (("FailRun",), {"error": "x" * 4_097}, INVALID, LARGE, "error"),
-    (("FailRun",), {"retry_after_ms": 86_400_001}, INVALID, RANGE, "retry_after_ms"),
+    (("FailRun",), {"retry_after_ms": 30 * 86_400_000 + 1}, INVALID, RANGE, "retry_after_ms"),
     (("AcknowledgeInterrupt",), {"detail": "x" * 4_097}, INVALID, LARGE, "detail"),
 ]
 CASES = [(method, *rest) for methods, *rest in TABLE for method in methods]

@@ -13,12 +13,26 @@ from importlib import resources
 from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
+from msgspec.structs import replace
+
 from sidecar.core.jobs.specification import DstPolicy, Schedule, ScheduleKind
 
 _MINUTE_MS = 60_000
 _DAY_MS = 86_400_000
 _MINUTE = timedelta(minutes=1)
 _CHANGE_MAX = timedelta(hours=3)
+
+
+def with_origin(schedule: Schedule, before: Schedule | None, wall_ms: int) -> Schedule:
+    """Return a schedule in UTC with the origin that it gets if it replaces ``before`` at ``wall_ms``."""
+    if schedule.kind is not ScheduleKind.INTERVAL or schedule.anchor_ms:
+        return schedule
+    is_moved = before and schedule.start_ms != before.start_ms and schedule.start_ms > wall_ms + 2_000
+    if before and (before.interval_ms, before.anchor_ms) == (schedule.interval_ms, 0) and not is_moved:
+        return replace(schedule, origin_ms=before.origin_ms, from_midnight=before.from_midnight)
+    if schedule.start_ms or _DAY_MS % schedule.interval_ms == 0:
+        return replace(schedule, origin_ms=schedule.start_ms)
+    return replace(schedule, origin_ms=wall_ms, from_midnight=True)
 
 
 def due_times(schedule: Schedule, after_ms: int, until_ms: int) -> list[int]:

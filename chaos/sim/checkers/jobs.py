@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from chaos.sim.checkers.accepted import AcceptedWorkChecker, is_one_shot
 from chaos.sim.checkers.backoff import is_failing
 from chaos.sim.checkers.budgets import BudgetChecker
-from chaos.sim.checkers.due_times import due_times
+from chaos.sim.checkers.due_times import due_times, with_origin
 from chaos.sim.checkers.limits import LimitChecker
 from chaos.sim.checkers.progress import IN_DOUBT, OccurrenceKey, Progress, ProgressChecker
 from chaos.sim.checkers.rotation import RotationChecker
@@ -354,6 +354,8 @@ class JobChecker:
         key = (event.tenant, event.subject)
         model = self.jobs.get(key)
         spec = self._spec_of(event, command)
+        if self._level >= 10 and event.reason != BY_CODE and not isinstance(_job_part(command), RollbackJob):
+            spec = replace(spec, schedule=with_origin(spec.schedule, model and model.spec.schedule, stamp.wall_ms))
         if event.cause == "created":
             if model is not None:
                 self.violation("created-twice", host, f"job {event.subject}")
@@ -378,8 +380,7 @@ class JobChecker:
         key = (event.tenant, event.subject)
         if self.tables is not None and event.reason == BY_CODE:
             return next(row.spec for row in self.tables.job_revisions(*key) if row.revision == event.sequence)
-        if isinstance(command, ApplyFile):
-            command = command.jobs
+        command = _job_part(command)
         if isinstance(command, RollbackJob):
             return self.jobs[key].specs[command.to_revision or self.jobs[key].revision - 1]
         assert isinstance(command, ApplyJobs), f"{command} has changed a job"
@@ -1011,6 +1012,10 @@ class Effects:
 
 def serves(patterns: Sequence[str], name: str) -> bool:
     return any(name.startswith(each[:-1]) if each.endswith("*") else name == each for each in patterns)
+
+
+def _job_part(command: object) -> object:
+    return command.jobs if isinstance(command, ApplyFile) else command
 
 
 def _shortest_delay_ms(command: FailRun) -> int:

@@ -27,7 +27,11 @@ async def test_calls_accept_extreme_durations(address: str, time: Any) -> None:
         await client.apply_job("j", timeout=time, **options(run_timeout=time, history_age=math.inf))
         switch = await client.set_switch("pause", "test", job="j", expires_after=math.inf, timeout=time)
         assert switch.remaining_ms == 0
-        assert tenure.Retry(after=time).after >= (20 if time else 0)
+        if time in (1e12, timedelta(days=10_000)):  # A delay is no timeout, and must not come early.
+            with pytest.raises(tenure.InvalidArgument, match="at most 30 days"):
+                tenure.Retry(after=time)
+        else:
+            assert tenure.Retry(after=time).after >= (20 if time else 0)
     for wrong in (-1, math.nan, "soon"):
         with pytest.raises(tenure.InvalidArgument, match="timeout"):
             tenure.connect(address, timeout=wrong)
