@@ -62,6 +62,7 @@ async def raise_level(nodes: Cluster, load: Load) -> None:
     assert {(await nodes.status(node)).feature_level.level for node in NODES} == {releases.level_of(releases.LATEST)}
     # Features of the new level, before the raise: each is rejected with NOT_ENABLED_YET, or ignored.
     assert await try_twice(nodes, "before") == dedup_pb2.Placement(arguments="second")
+    assert not await can_give_up(nodes, "failed-before")
 
     status, output = await command(nodes, *FINISH)
     assert status == 0, output
@@ -69,7 +70,18 @@ async def raise_level(nodes: Cluster, load: Load) -> None:
 
     # Features of the new level, after the raise: each works.
     assert await try_twice(nodes, "after") == dedup_pb2.Placement(arguments="first", inputs="first")
+    assert await can_give_up(nodes, "failed-after")
     await load.goes_on()
+
+
+async def can_give_up(nodes: Cluster, job: str) -> bool:
+    async with tenure.connect(nodes.address("n1"), timeout=STOP_S, connect_timeout=STOP_S) as client:
+        await client.apply_job(job, schedule="manual", owner="a", runbook_url="https://a.test")
+        await client.trigger_job(job, payload="order")
+    async with agent(nodes.address("n1")) as one:
+        await one.fail(await one.claim(job), "broken", retryable=False)
+    status, _ = await command(nodes, "job", "resolve", job, "--all", "--as", "failed", "--reason", "test", "--yes")
+    return status == 0
 
 
 async def try_twice(nodes: Cluster, job: str) -> dedup_pb2.Placement:

@@ -19,7 +19,14 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from chaos.sim.checkers.progress import Jobs, OccurrenceKey
-from sidecar.core.commands import CancelOccurrence, RetryOccurrence, SetSwitch, SwitchMode, TriggerJob
+from sidecar.core.commands import (
+    CancelOccurrence,
+    ResolveOccurrence,
+    RetryOccurrence,
+    SetSwitch,
+    SwitchMode,
+    TriggerJob,
+)
 from sidecar.core.jobs.specification import JobSpec, Mode, ScheduleKind
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
@@ -167,7 +174,9 @@ class AcceptedWorkChecker:
         is_applied = any(kind is Kind.JOB_APPLIED and key[:2] == job for kind, key in self._seen)
         return is_applied and model.spec.schedule.at_ms == event.due_ms <= min(model.settled_ms, event.wall_ms)
 
-    def is_named_by(self, kind: type[RetryOccurrence | CancelOccurrence], key: OccurrenceKey) -> bool:
+    def is_named_by(
+        self, kind: type[RetryOccurrence | CancelOccurrence | ResolveOccurrence], key: OccurrenceKey
+    ) -> bool:
         """Return whether the current request is a command of this kind for this occurrence."""
         command = self._command
         named = isinstance(command, kind) and (command.tenant, command.job, command.due_ms, command.sequence)

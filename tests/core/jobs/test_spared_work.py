@@ -185,6 +185,18 @@ def test_caller_gets_a_row_that_is_evicted_from_a_full_table():
     assert first not in store.rows and store.machine._occurrences.trimmed.find(first, store.now_ms).result == bytes(5)
 
 
+def test_surplus_row_outlasts_older_history_for_an_hour():
+    store = Orders(occurrences_max=104)
+    store.define("old")
+    old = store.orders(3, "old")
+    store.wait(2 * HOUR_MS)
+    keys = store.orders(102)
+    assert store.kept(old + keys) == old[1:] + keys
+    store.wait(HOUR_MS)
+    store.order()
+    assert store.kept(old + keys) == old[1:] + keys[1:]
+
+
 @pytest.mark.gate
 def test_burst_in_a_full_table_displaces_older_history_up_to_half():
     store = Orders(occurrences_max=600)

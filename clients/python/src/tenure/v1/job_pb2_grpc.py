@@ -229,7 +229,8 @@ class JobServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ResolveOccurrence(self, request, context):
-        """Lets an operator resolve an occurrence whose outcome is unknown. Audited.
+        """Lets an operator resolve an occurrence whose outcome is unknown. From feature level 10, the resolution FAILED also
+        gives up a failed or missed one, which then no longer needs attention. Audited.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -5840,7 +5840,8 @@ export const JobService: GenService<{
     output: typeof ExplainOccurrenceResponseSchema;
   },
   /**
-   * Lets an operator resolve an occurrence whose outcome is unknown. Audited.
+   * Lets an operator resolve an occurrence whose outcome is unknown. From feature level 10, the resolution FAILED also
+   * gives up a failed or missed one, which then no longer needs attention. Audited.
    *
    * @generated from rpc tenure.v1.JobService.ResolveOccurrence
    */
