@@ -74,7 +74,6 @@ def explain_error(request: Request, error: tenure.TenureError) -> Response:
     for kind, status, text in (
         (tenure.NotFound, 404, "That no longer exists."),
         (tenure.InvalidArgument, 422, "Check the time and the time zone."),
-        (tenure.Skipped, 409, "This task is already running."),
     ):
         if isinstance(error, kind):
             return JSONResponse({"detail": text}, status)
@@ -138,9 +137,12 @@ async def pause_or_resume(job: Job, enabled: Flag) -> None:
 
 @app.post("/tasks/{task}/runs")
 async def run_now(job: Job) -> None:
-    if any(each.waits_for_budget for each in await backend.occurrences(job, state=UNFINISHED)):
+    unfinished = await backend.occurrences(job, state=UNFINISHED)
+    if any(each.waits_for_budget for each in unfinished):
         raise HTTPException(409, "Your budget for this month is spent. The task continues when there is more.")
-    await backend.trigger_job(job, must_run=True)
+    if any(not each.approval_id for each in unfinished):  # A second click would queue another run.
+        raise HTTPException(409, "This task is already running.")
+    await backend.trigger_job(job)
 
 
 @app.delete("/tasks/{task}/runs/{run}")

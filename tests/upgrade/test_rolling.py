@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from chaos.sim import releases
 from chaos.sim.releases import Release
 from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import agent
+from tests.support.waiting import eventually
 from tests.upgrade.cluster import NODES, NOW, STOP_S, Cluster, Load, cluster, results
 from tests.upgrade.test_finish import FINISH, command
 
@@ -63,6 +65,7 @@ async def raise_level(nodes: Cluster, load: Load) -> None:
     # Features of the new level, before the raise: each is rejected with NOT_ENABLED_YET, or ignored.
     assert await try_twice(nodes, "before") == dedup_pb2.Placement(arguments="second")
     assert not await can_give_up(nodes, "failed-before")
+    assert await edit_with_blank(nodes, "edited-before") == ("UTC", "pending")
 
     status, output = await command(nodes, *FINISH)
     assert status == 0, output
@@ -71,7 +74,24 @@ async def raise_level(nodes: Cluster, load: Load) -> None:
     # Features of the new level, after the raise: each works.
     assert await try_twice(nodes, "after") == dedup_pb2.Placement(arguments="first", inputs="first")
     assert await can_give_up(nodes, "failed-after")
+    assert await edit_with_blank(nodes, "edited-after") == ("Asia/Tokyo", "cancelled")
     await load.goes_on()
+
+
+async def edit_with_blank(nodes: Cluster, job: str) -> tuple[str, str]:
+    """Give a due reminder a blank zone, and then move it. Return its zone, and the state of its occurrence."""
+    async with tenure.connect(nodes.address("n1"), timeout=STOP_S, connect_timeout=STOP_S) as client:
+        await client.apply_job(
+            job, after=0, zone="Asia/Tokyo", max_tokens=0, limits=[], owner="a", runbook_url="https://a.test"
+        )
+        await eventually(lambda: client.occurrences(job))
+        with suppress(tenure.InvalidArgument):
+            await client.edit_job(job, zone="")
+        await client.edit_job(job, after="1d", reset=["budget"])
+        options: Any = (await client.get_job(job)).options
+        found = options["zone"], (await client.occurrences(job))[0].state
+        await client.delete_job(job)
+    return found
 
 
 async def can_give_up(nodes: Cluster, job: str) -> bool:

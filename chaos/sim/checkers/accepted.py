@@ -5,6 +5,7 @@ It may end without a run only in these ways:
   * A kill switch covers it, its job is deleted, its approval is rejected, or its job is in shadow mode.
   * It is a trigger without a payload, and the overlap policy skips it when it is created.
   * It is a one-shot that becomes due while a backfill of its due time is unfinished or has succeeded.
+  * It is a one-shot that becomes due while one with the same payload has yet to start (feature level 10).
   * Its idempotency record already has an outcome.
   * An operator cancels it.
   * It is a one-shot whose time had long passed when it was applied.
@@ -27,11 +28,12 @@ from sidecar.core.commands import (
     SwitchMode,
     TriggerJob,
 )
-from sidecar.core.jobs.specification import JobSpec, Mode, ScheduleKind
+from sidecar.core.jobs.specification import JobSpec, Mode, Overlap, ScheduleKind
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
 
 LEVEL = 3
+LEVEL_OF_EDITS = 10
 
 
 class OpenJobs(Jobs, Protocol):
@@ -50,6 +52,7 @@ class AcceptedWorkChecker:
     def __init__(self, jobs: OpenJobs) -> None:
         self._jobs = jobs
         self._enforced = False
+        self._follows_edits = False
         self._command: object = None
         # The latest event of each kind for each occurrence, within the current request.
         self._seen: dict[tuple[Kind, OccurrenceKey], Event] = {}
@@ -66,6 +69,7 @@ class AcceptedWorkChecker:
         self._command = command
         self._seen = {}
         self._enforced = level >= LEVEL
+        self._follows_edits = level >= LEVEL_OF_EDITS
 
     def event(self, host: str, event: Event) -> None:
         """Check an event. Call this before the job checker processes it."""
@@ -139,7 +143,18 @@ class AcceptedWorkChecker:
             return "overlap"
         if is_newly_due and self._is_backfilled(key):
             return "backfill"
+        if is_newly_due and self._has_twin(key):
+            jobs.occurrences[key].payload = None  # A retry would get the job's.
+            return "twin"
         return "record" if event.cause in ("succeeded", "failed") and key[0] in self._recorded else ""
+
+    def _has_twin(self, key: OccurrenceKey) -> bool:
+        """Return whether an unstarted one-shot does the same work, under a policy that queues no second one."""
+        spec = self._jobs.jobs[key[:2]].spec
+        if not self._follows_edits or spec.overlap not in (Overlap.SKIP, Overlap.BUFFER_ONE):
+            return False
+        others = (self._jobs.occurrences[other] for other in self._others_of(key))
+        return any(row.one_shot and not row.attempts and row.payload == spec.payload for row in others)
 
     def _is_backfilled(self, key: OccurrenceKey) -> bool:
         """Return whether a backfill does or did this work. It is accepted work too, so it cannot be dropped."""
