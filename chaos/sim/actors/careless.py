@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 import tenure
+from tenure._api.run import state_of
 from tenure.v1.session_pb2 import ConnectRequest, ConnectResponse
 
 from chaos.sim.actors.clients import LEASES, Client
@@ -128,7 +129,7 @@ class CarelessClient(Client):
             return
         if why := self._why_lost(run):
             with running(program.user.loop):
-                if run.valid:
+                if state_of(run).valid:  # `run.valid` would count as the handler's own look.
                     self._world.checkers.violation("valid-too-long", self.name, f"{run.run_id} of {run.job}, {why}")
             self._world.reach("lost run observed at a client")
         elif not self._job_checker.runs[run.run_id].ended or self._job_checker.runs[run.run_id].cause == "timeout":

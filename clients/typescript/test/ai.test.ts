@@ -16,6 +16,7 @@ import { z } from "zod";
 import { effect, meteredFetch, NotDone, NotNow, RecordUnknown, type Run, step } from "../src/index.js";
 import { type DurableOptions, durable } from "../src/integrations/ai/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
+import { currentRun } from "../src/jobs/current.js";
 import { SETTLED } from "../src/models/loops/tools.js";
 import { settle, start } from "./support/occurrences.js";
 import { runAgain, runScript, using } from "./support/scripts.js";
@@ -156,7 +157,7 @@ for (const [name, form] of Object.entries(FORMS)) {
       const { shop, settings } = await setUp(t, [["act"], ["email"]]);
       const started: Run[] = [];
       const job = await start(t, sidecar, (run) => {
-        const wait = () => eventually(() => started.push(run) && run.signal.aborted);
+        const wait = () => eventually(() => started.push(run) && currentRun.getStore()?.context.signal.aborted);
         return form({ ...settings, tools: { ...settings.tools, ...only(wait) } });
       });
       await eventually(() => started.length);

@@ -16,6 +16,7 @@ import {
   step,
 } from "../src/index.js";
 import { fakeJobs } from "../src/integrations/testing/index.js";
+import { currentRun } from "../src/jobs/current.js";
 import { connect, PATIENT } from "./support/connections.js";
 import { JOB, serveJob, settle } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
@@ -175,7 +176,7 @@ for (const where of ["sidecar", "memory"]) {
     const seen: unknown[] = [];
     const send = effect("send", async (run: Run, item: number) => {
       seen.push(item);
-      await eventually(() => !run.valid);
+      await eventually(() => !currentRun.getStore()?.context.valid);
       run.signal.throwIfAborted();
     });
     async function handler(run: Run) {

@@ -20,6 +20,7 @@ import {
   Unavailable,
 } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
+import { currentRun } from "../src/jobs/current.js";
 
 interface Row {
   script: string;
@@ -78,7 +79,8 @@ function createActions(sent: string[]): Record<string, (argument: string, run: R
   const email = effect("email", timeOut);
   return {
     return: () => {},
-    hang: (_, run) => once(run.signal, "abort"),
+    hang: () => once(currentRun.getStore()?.context.signal ?? assert.fail(), "abort"),
+    look: (_, run) => run.valid,
     crash: () => crash(),
     doubt: () => email().catch(() => {}),
     send: (to) => send(to),

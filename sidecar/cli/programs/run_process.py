@@ -11,7 +11,7 @@ name files in a temporary directory, which is removed after the run:
 
 Exit statuses:
 
-* 0: success.
+* 0: success, unless the program was told to stop. It may have left work out, so that counts as death by SIGTERM.
 * 64, 65, 78, 126, 127: permanent failure (EX_USAGE, EX_DATAERR, EX_CONFIG, not executable, not found).
 * 79: deferred. The run starts again later, without using up an attempt. The first line of ``TENURE_NOT_NOW_FILE`` may
   give the delay and a shared limit to hold ("30", "2m limit=openai"), and the remaining lines may give the reason. An
@@ -45,6 +45,7 @@ CHECKPOINT_BYTES_MAX = 900_000
 ERROR_BYTES_MAX = 4_096
 PERMANENT = frozenset({64, 65, 78, 126, 127})
 NOT_NOW = 79
+SIGTERM_STATUS = 143
 NOT_NOW_BYTES_MAX = 1_024
 STILL_AT_WORK = "may still be at work"
 PIPE_BYTES = 65_536
@@ -318,6 +319,8 @@ class RunProcess:
     def _build_outcome(self, code: int) -> Outcome:
         """Collect the outcome from the exit code (-n for signal n) and the files that the program wrote."""
         status = code if code >= 0 else 128 - code
+        if status == 0 and self.child.was_signalled:
+            status = SIGTERM_STATUS
         result = b""
         checkpoint = None
         remarks = []
@@ -358,6 +361,8 @@ class RunProcess:
     def _error(self, code: int) -> str:
         """Return the error message: how the program ended, and as much of the end of its standard error as fits."""
         how = f"exit status {code}" if code >= 0 else f"ended by {signal_name(-code)}"
+        if code == 0:
+            how += " after a stop signal"
         if self.child.stuck:
             how += f" ({STILL_AT_WORK}: {'; '.join(self.child.stuck)})"
         output = self._stderr.kept.decode(errors="replace").strip()

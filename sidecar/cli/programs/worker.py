@@ -20,7 +20,7 @@ from tenure._jobs.commands.run_deadline import OWN_GRACE_S, RunDeadline
 from sidecar.cli.programs.cluster_wait import wait_for_cluster
 from sidecar.cli.programs.cost_follower import CostFollower
 from sidecar.cli.programs.lock import CONNECT_S, find
-from sidecar.cli.programs.run_process import Outcome, RunDetails, RunProcess
+from sidecar.cli.programs.run_process import SIGTERM_STATUS, Outcome, RunDetails, RunProcess
 from sidecar.cli.programs.signals import CLEANUP_S, STOP_SIGNALS, Signals
 from sidecar.cli.terminal import job_helpers
 from sidecar.cli.terminal.calls import calling
@@ -44,7 +44,6 @@ ACKNOWLEDGE_SHARE = 0.25
 CHECKPOINT_S = 2.0
 # When a machine or service shuts down, the command may get SIGTERM slightly before the worker does. So if the command
 # ends with SIGTERM_STATUS, the worker waits up to STOPPING_TOO_S for its own signal before it reports a failure.
-SIGTERM_STATUS = 143
 STOPPING_TOO_S = 1.0
 
 HELP = """Run any command as the worker for scheduled jobs. Each run starts the command once.
@@ -58,7 +57,8 @@ values and the payload arrive as JSON on standard input. The command writes its 
 TENURE_CHECKPOINT_FILE holds the previous attempt's state, and its content is passed on if this attempt fails. \
 Each file may hold 900,000 bytes. TENURE_DEADLINE_MS is the time of the timeout on this machine's wall clock.
 
-Exit status 0 means success. 64, 65, 78, 126 and 127 are permanent failures (usage, data, configuration, cannot be \
+Exit status 0 means success, unless the command got SIGTERM first. \
+64, 65, 78, 126 and 127 are permanent failures (usage, data, configuration, cannot be \
 run, not found). 75 and all other failures are retried according to the job's policy. The last lines of standard \
 error become the error message.
 
@@ -77,8 +77,7 @@ outlive the command by half a second get SIGTERM, and SIGKILL 3 s later. 'tenure
 
 An interrupted run (kill, timeout, operator) gets SIGTERM, and SIGKILL before the job's grace period ends. \
 On SIGTERM, SIGHUP or Ctrl-C, the worker takes no new runs. Active runs have --stop-wait to finish, then get \
-SIGTERM, and SIGKILL 4 s later. A second signal, over half a second later, skips the wait. \
-A command that stops early must not exit with 0.
+SIGTERM, and SIGKILL 4 s later. A second signal, over half a second later, skips the wait.
 """
 
 
@@ -177,7 +176,7 @@ class CommandWorker:
                     ended, cancelled = await self._until_ended(run, process, deadline)
                 state_of(run).calls.show_leftovers(process.child.left)
                 self._print_outcome(details, ended, process.costs.problem)
-                if cancelled and ended.still_running and run.interrupted_by_sidecar and not ended.succeeded:
+                if cancelled and ended.still_running and not ended.succeeded and run.interrupted_by_sidecar:
                     # Do not report the run as stopped while its processes are still running.
                     await process.child.wait_until_gone()
         except NotStarted as error:
@@ -189,6 +188,8 @@ class CommandWorker:
             raise tenure.Retry(f"the command was not started: {error}") from error
 
         if ended.succeeded:
+            while (task := asyncio.current_task()) and task.cancelling():  # The command had exited before the stop.
+                task.uncancel()
             return EncodedResult(not_kept=ended.not_kept) if ended.not_kept else ended.result
         if ended.state is not None and not run.interrupted_by_sidecar:
             # If the checkpoint cannot be saved, the next attempt starts from the previous one.

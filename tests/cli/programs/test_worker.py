@@ -279,7 +279,7 @@ def test_stopping_worker_lets_runs_finish(run: Callable[..., Done], address: str
 
 STEPS = """
 if [ -s "$TENURE_CHECKPOINT_FILE" ]; then cp "$TENURE_CHECKPOINT_FILE" "$TENURE_RESULT_FILE"; exit 0; fi
-trap 'printf "page 2" > "$TENURE_CHECKPOINT_FILE"; exit 1' TERM
+trap 'printf "page 2" > "$TENURE_CHECKPOINT_FILE"; exit 0' TERM
 echo > {begun}; while :; do sleep 0.05; done
 """
 
@@ -313,7 +313,14 @@ def test_deployments_do_not_use_up_the_attempts(run: Callable[..., Done], addres
         wait_until(lambda: explained(run, "nightly")["occurrences"][0]["state"] == "OCCURRENCE_STATE_SUCCEEDED", 30)
 
 
-@pytest.mark.parametrize(("trap", "how"), [("", "ended by SIGTERM"), ("trap 'exit 1' TERM;", "exit status 1")])
+@pytest.mark.parametrize(
+    ("trap", "how"),
+    [
+        ("", "ended by SIGTERM"),
+        ("trap 'exit 1' TERM;", "exit status 1"),
+        ("trap exit\\ 0 TERM;", "exit status 0 after a stop signal"),
+    ],
+)
 def test_service_wide_sigterm_does_not_fail_the_run(
     run: Callable[..., Done], address: str, tmp_path: Path, trap: str, how: str
 ) -> None:
@@ -321,11 +328,12 @@ def test_service_wide_sigterm_does_not_fail_the_run(
     name = f"service{len(trap)}"
     applied(run, name)
     pid = tmp_path / "pid"
-    with worker(address, f"acme/{name}", f"{trap} echo $$ > {pid}; while :; do sleep 0.05; done") as process:
+    with worker(address, f"acme/{name}", f"{trap} echo $PPID $$ > {pid}; while :; do sleep 0.05; done") as process:
         run("job", "trigger", f"acme/{name}", "--reason", "test")
         wait_until(lambda: pid.exists() and pid.read_text().strip(), 30)
         process.send_signal(signal.SIGTERM)
-        os.kill(int(pid.read_text()), signal.SIGTERM)
+        for each in pid.read_text().split():  # the guard and the command
+            os.kill(int(each), signal.SIGTERM)
         process.wait(30)
     assert ends(run, name) == [f"RunEnded: cancelled: stopped; {how}"]
 
@@ -354,14 +362,14 @@ def test_leftover_processes_do_not_overlap_next_attempt(
     assert attempts == sorted(attempts)
 
 
-def test_exit_zero_succeeds_despite_cancellation(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+def test_exit_zero_after_a_kill_is_no_success(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     applied(run, "done")
     begun = tmp_path / "begun"
     with worker(address, "acme/done", f"trap 'exit 0' TERM; echo > {begun}; while :; do sleep 0.05; done"):
         run("job", "trigger", "acme/done", "--reason", "test")
         wait_until(begun.exists, 30)
         assert run("kill", "acme/done", "--reason", "stop it").returncode == 0
-    assert explained(run, "done")["occurrences"][0]["state"] == "OCCURRENCE_STATE_SUCCEEDED"
+    assert explained(run, "done")["occurrences"][0]["state"] == "OCCURRENCE_STATE_CANCELLED"
     assert run("resume", "acme/done", "--reason", "x").returncode == 0
 
 

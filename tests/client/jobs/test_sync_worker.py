@@ -69,7 +69,7 @@ async def test_close_ends_handlers_and_work(server: Double) -> None:
     await asyncio.to_thread(worker.client.close)
     await asyncio.to_thread(worker.thread.join)
     assert worker.causes == ["client_closed"]
-    assert server.reported(run) == ["complete"]
+    assert server.reported(run) == ["fail"]
     assert server.closed_sessions == ["s1"]
 
 
@@ -166,12 +166,12 @@ async def test_first_interrupt_is_graceful_and_second_immediate(server: Double, 
             assert not server.reported(run)
             server.interrupt(run, "operator")
             what, request = await server.until_reported(run)
-            assert (what, request.result) == ("complete", b"operator")
+            assert what == "acknowledge" and "saw a stop (operator)" in request.detail
         else:
             await outlast_stop_window()
             process.send_signal(signal.SIGINT)
             what, request = await server.until_reported(run)
-            assert (what, request.result) in {("complete", b"stopped"), ("complete", b"client_closed")}
+            assert (what, request.worker_stopped) == ("fail", True) and "saw a stop" in request.error
         out, _ = await asyncio.wait_for(process.communicate(), 30)
         assert out == b"interrupted\n"
         assert process.returncode == 0

@@ -495,7 +495,7 @@ async def test_run_succeeds_even_if_result_cannot_be_stored(
 FAILURES: list[tuple[BaseException, str, bool, int]] = [
     (tenure.Retry("busy", after=30), "busy", True, 30_000),
     (tenure.Retry(), "the handler asked for another attempt", True, 0),
-    (tenure.Retry("next week", after=7 * 86_400), "next week", True, 86_400_000),
+    (tenure.Retry("next week", after=7 * 86_400), "next week", True, 7 * 86_400_000),
     (tenure.Retry("some day", after=float("inf")), "some day", True, 86_400_000),
     (tenure.Permanent("bad input"), "bad input", False, 0),
     (tenure.Permanent(), "the handler failed for good", False, 0),
@@ -662,7 +662,7 @@ async def test_run_interrupted_before_start_is_acknowledged(server: Double, kind
         assert not started
 
 
-async def test_handler_returning_after_interrupt_succeeds(server: Double) -> None:
+async def test_handler_that_takes_back_its_cancellation_succeeds(server: Double) -> None:
     async with connected(server) as client:
 
         @client.job("digest")
@@ -670,6 +670,7 @@ async def test_handler_returning_after_interrupt_succeeds(server: Double) -> Non
             try:
                 await asyncio.Event().wait()
             except asyncio.CancelledError:
+                assert (task := asyncio.current_task()) and not task.uncancel()
                 return "was done"
             return ""
 
@@ -1253,6 +1254,7 @@ async def test_close_stops_runs_and_reports_outcomes(server: Double) -> None:
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
+            assert (own := asyncio.current_task()) and not own.uncancel()
             return "was done"
         return ""
 

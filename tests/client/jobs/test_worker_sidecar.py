@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import tenure
+from tenure._api.run import state_of
 from tenure.v1 import job_pb2, job_pb2_grpc
 
 from tests.client.program import EACH_SECOND
@@ -203,9 +204,10 @@ async def test_hung_sidecar_stops_run_and_accepts_report_later(sidecar: Process,
                 try:
                     await asyncio.Event().wait()
                 except asyncio.CancelledError:
-                    causes.append(run.interrupt_cause)
+                    causes.append(state_of(run).interrupt_cause)
                     if not finishes:
                         raise
+                    assert (task := asyncio.current_task()) and not task.uncancel()
             return f"attempt {run.attempt}"
 
         async def guarded() -> None:

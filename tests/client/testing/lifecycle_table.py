@@ -87,6 +87,8 @@ async def perform(run: tenure.Run, action: str, receiver: Receiver) -> None:
     match name:
         case "return":
             pass
+        case "look":
+            _ = run.valid
         case "doubt":
             with suppress(TimeoutError):
                 await time_out()
@@ -134,5 +136,7 @@ def scripted(row: Row, inject: Callable[[tenure.Run], Awaitable[object]], receiv
                 elif cluster := present():
                     cluster.advance(60)
                 await asyncio.Event().wait()
+            if task := asyncio.current_task():
+                task.uncancel()
 
     return handler

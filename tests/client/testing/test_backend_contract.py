@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import tenure
 from tenure import Cost, testing
+from tenure._api.run import state_of
 
 from tests.client.sidecar_helpers import working
 from tests.client.testing.backends import JOB, address, client, name, real, rejected
@@ -239,7 +240,7 @@ async def test_cancel_in_the_last_effect_lets_it_succeed(client, name):
     @tenure.effect
     async def send(run):
         runs.append(run)
-        await eventually(lambda: run.cancelled)
+        await eventually(lambda: state_of(run).cancelled)
 
     @client.job(name)
     async def handler(run):

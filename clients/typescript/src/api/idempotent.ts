@@ -92,7 +92,8 @@ export function idempotent<A extends unknown[], T>(
     const payload = options.payload ? options.payload(...args) : defaultPayload(args);
     const payloadHash = identify(payload, "pass { payload } to select the arguments to compare");
     const fingerprint = options.payload ? payloadHash : callee.fingerprint(payloadHash, this);
-    const work = () => fn.apply(this, args);
+    const invoke = () => fn.apply(this, args);
+    const work = () => currentContext()?.seenStops.call(invoke) ?? invoke();
     const call = (whyStopped?: () => unknown): Promise<T> => {
       const begin = (place?: Place) => callOnce({ key, fingerprint }, work, whyStopped, place);
       const run = jobs.loaded?.findRunOfKey(connection, key);

@@ -35,6 +35,9 @@ export class Run<Payload = unknown> {
   /**
    * Aborts with `RunEnded` after a kill, a timeout, `cancelOccurrence`, a shutdown or a lost session. Pass it to every
    * slow call. In the last three cases, it first lets a running effect finish.
+   *
+   * Once the handler has seen a stop, its return is no success. It sees one by reading the aborted signal, through a
+   * listener that is still attached, from `valid`, or as `RunEnded`.
    */
   readonly signal: AbortSignal;
   readonly #attempt: Attempt;
@@ -56,7 +59,7 @@ export class Run<Payload = unknown> {
     this.attempt = message.attempt;
     this.token = message.token;
     this.mayOverlap = message.mayOverlap;
-    this.signal = attempt.cancellation;
+    this.signal = attempt.seenStops.signal;
     this.#attempt = attempt;
     this.#checkpoint = message.checkpoint;
   }
@@ -78,12 +81,12 @@ export class Run<Payload = unknown> {
 
   /** True if the handler may act now. Unlike `signal`, this reads the clock, so it sees a deadline that has just passed. */
   get valid(): boolean {
-    return this.#attempt.valid;
+    return !this.#attempt.seenStops.note(!this.#attempt.valid);
   }
 
   /** Throws `RunEnded` unless the run is `valid`, or if a shutdown has ended its wait for a limit or a budget. */
   throwIfEnded(): void {
-    this.#attempt.throwIfEnded();
+    if (!this.valid) this.#attempt.throwIfEnded();
     if (this.#attempt.waits.cutShort) throw this.#attempt.waits.cutShort;
   }
 
@@ -114,6 +117,7 @@ export class Run<Payload = unknown> {
       try {
         await session.call("checkpointRun", { runId: this.id, token: this.token, state: data });
       } catch (cause) {
+        if (cause instanceof RunEnded || cause instanceof SessionLost) this.#attempt.seenStops.noteError();
         if (!(cause instanceof SessionLost)) throw cause;
         throw new RunEnded(`${label} must stop: ${cause.message}`, { reason: cause.reason, cause });
       }
@@ -134,13 +138,12 @@ export class Run<Payload = unknown> {
    */
   command(argv: readonly string[], options: CommandOptions = {}): Promise<CommandResult> {
     // Stopping a command inside an effect would leave that effect in doubt, so it gets the signal that aborts later.
-    const signal = this.#attempt.durable?.isInsideEffect ? this.signal : this.#attempt.signal;
+    const signal = this.#attempt.durable?.isInsideEffect ? this.#attempt.cancellation : this.#attempt.signal;
     const work = () =>
       runCommand(this.#attempt, signal, argv, options).catch((error) => {
         if (!(error instanceof RunEnded)) throw error;
-        // The attempt must fail after a stopped command, even if the handler catches this error.
-        if (this.#attempt.durable) this.#attempt.durable.reject(error);
-        else this.#attempt.commandError ??= error;
+        this.#attempt.seenStops.noteError();
+        this.#attempt.reject(error); // The handler may already have returned.
         throw error;
       });
     return this.#attempt.calls.start("run.command", work, "command");

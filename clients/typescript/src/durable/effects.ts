@@ -379,14 +379,15 @@ class Effect<T> {
     if (!lookup) return undefined;
     // Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
     const look = () => this.journaled.invoke(() => state.enter(`${key}/lookup/${number}`, lookup));
-    return await this.runUserCode(() => new RequestLog().observe(look));
+    return await state.context.seenStops.call(() => this.runUserCode(() => new RequestLog().observe(look)));
   }
 
   /** Calls the effect's function, records its outcome, and notes a doubt that it leaves. */
   async #perform(attempt: Attempt): Promise<T> {
     const { state, call, key, journaled } = this;
     const invoke = async () => {
-      const value = await state.approvals.enclose(this.#effect, attempt.requests, () => journaled.invoke(call.work));
+      const act = () => state.approvals.enclose(this.#effect, attempt.requests, () => journaled.invoke(call.work));
+      const value = await state.context.seenStops.call(act);
       state.unfinished.throwIfAny(key, { countsDoubts: true }); // A stored result would hide how those have ended.
       return value;
     };

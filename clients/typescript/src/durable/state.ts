@@ -216,12 +216,8 @@ export class RunState {
     const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
     const mayBeCaught = ownErrors.has(error) || isStoredAnswer;
     // If the run has ended, any error may be due to the abort, so the end itself is recorded as the rejection.
-    try {
-      this.context.throwIfEnded();
-      if (!mayBeCaught) this.reject(key, error);
-    } catch (ended) {
-      this.reject(key, ended);
-    }
+    const ended = this.context.findStop();
+    if (ended || !mayBeCaught) this.reject(key, ended ?? error);
   }
 
   /** Records that Tenure has rejected a call, so that the attempt fails even if the handler catches the error. */

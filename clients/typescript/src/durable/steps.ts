@@ -12,6 +12,7 @@ import { RecordUnknown, RunEnded } from "../base/errors.js";
 import { CallKind, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { persistInRun, type RunContext } from "../jobs/context.js";
 import { awaitUserFunction } from "../jobs/races.js";
+import type { Invocation } from "../jobs/seen-stops.js";
 import { isUnanswered } from "../session/connection/resending.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import { type Call, type RunUserCode, TakenNumbers } from "./calls.js";
@@ -185,7 +186,9 @@ class Step<T> {
     const invoke = () => (journaled ? journaled.invoke(call.work) : state.enter(key, call.work));
     const requests = new RequestLog();
     if (call.shown) context.waits.requestsOf.set(context.callLog.current, requests.all);
-    const value = await this.runUserCode(() => requests.observe(() => awaitUserFunction(invoke)));
+    const invocation: Invocation = { isStep: true };
+    const work = () => this.runUserCode(() => requests.observe(() => awaitUserFunction(invoke)));
+    const value = await context.seenStops.call(work, invocation);
 
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
@@ -194,7 +197,9 @@ class Step<T> {
     context.calls.noteStepResult(quoted(call.name), value);
     if (call.keeps?.(value) === false) return value;
     if (state.facts.covered.has(callId(key))) await state.replay.saveBypassed(callId(key));
-    return this.#store(value, performance.now() - started, isNew);
+    const result = await this.#store(value, performance.now() - started, isNew);
+    invocation.isSettled = state.storedSteps.has(this.#storedAs);
+    return result;
   }
 
   #stopForCaughtDoubt(): void {

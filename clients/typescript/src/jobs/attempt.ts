@@ -20,6 +20,7 @@ import type { Durable, ProviderErrors } from "./extensions.js";
 import { isDeferred } from "./failures.js";
 import { OpenEffects } from "./open-effects.js";
 import { CallLog } from "./reporting/call-log.js";
+import { SeenStops } from "./seen-stops.js";
 import { Calls } from "./unawaited.js";
 import { Waits } from "./waits.js";
 
@@ -47,13 +48,14 @@ export class Attempt implements RunContext {
   readonly calls: Calls = new Calls(this);
   readonly costs: Account;
   readonly waits: Waits = new Waits(this, currentRun);
+  readonly seenStops: SeenStops = new SeenStops(this);
   durable: Durable | undefined;
   readonly unfinished = new Set<object>();
   handler: unknown;
   hasReadCheckpoint = false;
   hasNewCheckpoint = false;
-  /** Fails a run that had no durable calls when one of its commands was stopped. */
-  commandError: RunEnded | undefined;
+  /** Fails a run that had no durable calls when `reject` was called. */
+  rejection: RunEnded | undefined;
   readonly effects = new OpenEffects(() => this.#onEffectEnd());
   shouldHandOver = false;
   isOverdue = false;
@@ -70,7 +72,7 @@ export class Attempt implements RunContext {
   readonly #stopCalls = new AbortController();
   readonly signal: AbortSignal = this.#stopCalls.signal;
   readonly #stopHandler = new AbortController();
-  /** The handler's signal. After a lost session or a cancelled occurrence, it lets the open effects finish first. */
+  /** Aborts with the handler's signal. After a lost session or a cancelled occurrence, it lets the open effects finish first. */
   readonly cancellation: AbortSignal = this.#stopHandler.signal;
   #deadline: number;
   #timer: NodeJS.Timeout | undefined;
@@ -86,7 +88,7 @@ export class Attempt implements RunContext {
   ) {
     this.label = `run ${message.runId} of ${JSON.stringify(message.job)}`;
     this.callLog = new CallLog(this, currentRun);
-    setMaxListeners(0, this.signal, this.cancellation); // A handler may pass it to any number of calls at once.
+    setMaxListeners(0, this.signal, this.cancellation); // Any number of calls may wait at once.
     const latest = this.receivedAt + Number(message.remainingMs);
     this.#deadline = Math.min(latest, session.localTime(message.deadlineMs));
     this.#setTimer(latest + DEADLINE_SLACK_MS, () => this.abort("timeout"));
@@ -117,11 +119,25 @@ export class Attempt implements RunContext {
     return this.remainingMs() > 0 ? Math.max(this.#deadline - now(), 0) : 0;
   }
 
-  throwIfEnded(): void {
-    this.signal.throwIfAborted();
+  findStop(): RunEnded | undefined {
+    if (this.signal.aborted) return this.signal.reason;
     if (this.#hasHandlerEnded)
-      throw this.#endedError("its handler has returned. Await every step and effect in the handler");
-    if (!this.valid) throw this.#endedError(this.expired ? "its deadline has passed" : "its session may have expired");
+      return this.#endedError("its handler has returned. Await every step and effect in the handler");
+    if (this.valid) return undefined;
+    return this.#endedError(this.expired ? "its deadline has passed" : "its session may have expired");
+  }
+
+  throwIfEnded(): void {
+    const stop = this.findStop();
+    if (!stop) return;
+    this.seenStops.noteError();
+    throw stop;
+  }
+
+  /** Makes the attempt fail, even if the handler catches this error. */
+  reject(error: RunEnded): void {
+    if (this.durable) this.durable.reject(error);
+    else this.rejection ??= error;
   }
 
   isDeferredBy(error: unknown): boolean {
@@ -184,7 +200,9 @@ export class Attempt implements RunContext {
     if (!this.#hasHandlerEnded && this.cause === undefined) this.#invalidate(cause, reason);
     const waitsForEffects =
       cause === CANCELLED ? this.effects.size > 0 : cause === SESSION_ENDED && this.effects.mayOutliveSession;
-    if (this.signal.aborted && !waitsForEffects) this.#stopHandler.abort(this.signal.reason);
+    if (!this.signal.aborted || waitsForEffects) return;
+    this.#stopHandler.abort(this.signal.reason);
+    this.seenStops.abort(this.signal.reason);
   }
 
   handOver(): void {

@@ -9,6 +9,7 @@ import type { Connection, Session } from "../session/connection/types.js";
 import type { Costs, Durable, ProviderErrors } from "./extensions.js";
 import type { OpenEffects } from "./open-effects.js";
 import type { CallLog } from "./reporting/call-log.js";
+import type { SeenStops } from "./seen-stops.js";
 import type { Calls } from "./unawaited.js";
 import type { Waits } from "./waits.js";
 
@@ -21,6 +22,7 @@ export interface RunContext {
   readonly calls: Calls;
   readonly costs: Costs;
   readonly waits: Waits;
+  readonly seenStops: SeenStops;
   readonly providers: ProviderErrors;
   /** Set by the run's first step or effect, or before its handler if the occurrence has a recorded path. */
   durable: Durable | undefined;
@@ -51,7 +53,9 @@ export interface RunContext {
   remainingMs(): number;
   /** Returns how long the run has if its session is renewed. Waits use this, because `remainingMs` is at most a TTL. */
   untilDeadlineMs(): number;
-  /** Throws `RunEnded` unless the handler may act now. This reads the clock, so it is right after a blocked loop. */
+  /** Returns the error unless the handler may act now. This reads the clock, so it is right after a blocked loop. */
+  findStop(): RunEnded | undefined;
+  /** Throws that error, and notes that the calling code has seen the stop. */
   throwIfEnded(): void;
   /** Asks the run to stop before its next new call. */
   handOver(): void;

@@ -143,11 +143,12 @@ function wrapHandler(attempt: Attempt, handler: () => unknown): () => Promise<un
       warnIfPollingInStep(attempt, error);
       throw error;
     }
+    if (attempt.seenStops.hasAny) attempt.reject(attempt.seenStops.explainReturn("the handler"));
     calls.noteReturn();
     await waitAfterSuccess(attempt);
     checkUnawaited(attempt);
     checkFinished(attempt, value);
-    if (attempt.commandError) throw attempt.commandError;
+    if (attempt.rejection) throw attempt.rejection;
     if (attempt.waits.cutShort) throw attempt.waits.cutShort;
     await attempt.durable?.checkSuccess();
     return value;

@@ -1,8 +1,8 @@
 /**
  * Reports the outcome and the cost of a run, until the cluster answers or the session ends.
  *
- * A success stays one after an interrupt, and with a result that cannot be stored. An attempt does not count if this
- * process has stopped it, or if it has failed only because the cluster did not answer.
+ * A success stays one after an interrupt that the handler has not seen, and with a result that cannot be stored. An
+ * attempt does not count if this process has stopped it, or if it has failed only because the cluster did not answer.
  */
 
 import { setTimeout as sleep } from "node:timers/promises";

@@ -23,6 +23,7 @@ interface WaitingRun {
   readonly callLog: CallLog;
   readonly label: string;
   readonly valid: boolean;
+  readonly seenStops: { noteError(): void };
   readonly durable: { reject(error: unknown): void } | undefined;
   untilDeadlineMs(): number;
 }
@@ -170,6 +171,9 @@ export class Waits {
     addToCounts(counts, enclosing, 1);
     try {
       return await wait();
+    } catch (error) {
+      if (!this.run.valid) this.run.seenStops.noteError(); // The stop may have cut the wait short.
+      throw error;
     } finally {
       addToCounts(counts, enclosing, -1);
     }

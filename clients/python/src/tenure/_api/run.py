@@ -3,7 +3,7 @@
 * A handler may act only while ``valid`` is true. ``valid`` becomes false at the run's deadline (_jobs/deadlines.py
   has the rules) or at the session's ``safe_until``. It also becomes false when the cluster interrupts, kills or ends
   the run, or when the switch state is unknown. It never becomes true again. The handler is then cancelled once, and has
-  ``remaining()`` seconds to clean up.
+  ``remaining()`` seconds to clean up. A handler that has seen this does not succeed (_jobs/seen_stops.py).
 * A handler should pass ``token`` to receivers that can reject an older fencing token (requirement 6 of
   docs/reference/protocol.md), and ``idempotency_key`` to receivers that can recognize a repeated request.
 """
@@ -218,7 +218,7 @@ class Run:
     def __repr__(self) -> str:
         return (
             f"<Run {self.run_id} of {self.tenant}/{self.job} due {self.due.isoformat()} attempt={self.attempt} "
-            f"token={self.token}{' cancelled' if self.cancelled else ''}>"
+            f"token={self.token}{' cancelled' if self._state.cancelled else ''}>"
         )
 
     # ---- deadlines and cancellation ----------------------------------------------------------------------------
@@ -248,7 +248,7 @@ class Run:
     @property
     def valid(self) -> bool:
         """True if the handler may act now. This reads the clock, so it is correct even after a blocked event loop."""
-        return self._state.valid
+        return not self._state.seen_stops.note(not self._state.valid)
 
     def remaining(self) -> float:
         """Return the seconds left until the deadline or, after an interrupt, for cleaning up. Never negative."""
@@ -256,17 +256,22 @@ class Run:
 
     @property
     def cancelled(self) -> bool:
-        """True if the handler must stop. Handlers in threads must check this; asynchronous handlers are cancelled."""
-        return self._state.cancelled
+        """True if the handler must stop. Handlers in threads must check this; asynchronous handlers are cancelled.
+
+        Once the handler has seen a stop, here or in any other way, its return is no success.
+        """
+        return self._state.seen_stops.note(self._state.cancelled)
 
     def raise_if_cancelled(self) -> None:
         """Raise RunEnded if the handler must stop, for example because the run timed out or was interrupted."""
-        self._state.raise_if_cancelled()
+        if not self.valid:
+            self._state.raise_if_cancelled()
 
     @property
     def interrupt_cause(self) -> str | None:
         """The cause of the interrupt that cancelled the handler, or None if there was none."""
-        return self._state.interrupt_cause
+        cause = self._state.interrupt_cause
+        return cause if self._state.seen_stops.note(cause is not None) else None
 
     @interrupt_cause.setter
     def interrupt_cause(self, value: str | None) -> None:
@@ -284,7 +289,7 @@ class Run:
     @property
     def interrupted_by_sidecar(self) -> bool:
         """True once the sidecar has asked for the run to stop."""
-        return self._state.interrupted_by_sidecar
+        return self._state.seen_stops.note(self._state.interrupted_by_sidecar)
 
     @interrupted_by_sidecar.setter
     def interrupted_by_sidecar(self, value: bool) -> None:
@@ -340,7 +345,10 @@ class Run:
         )
         try:
             await driver.io(connection.io_thread, save)
-        except (errors.SessionLost, errors.ClientClosed) as error:
+        except (errors.RunEnded, errors.SessionLost, errors.ClientClosed) as error:
+            self._state.seen_stops.note_error()
+            if isinstance(error, errors.RunEnded):
+                raise
             raise errors.RunEnded(f"run {self.run_id}: {error.message}", reason=error.reason) from error
         self._state.checkpoint = data
         self._account.checkpointed()
@@ -463,7 +471,7 @@ class SyncRun(Run):
 
     def wait_cancelled(self, seconds: Seconds | None) -> bool:
         """Sleep for ``seconds``, or until the run is cancelled. Return True if the handler must stop."""
-        return self._state.cancel_event.wait(durations.seconds(seconds, "seconds"))
+        return self._state.seen_stops.note(self._state.cancel_event.wait(durations.seconds(seconds, "seconds")))
 
 
 # The run whose handler is executing in this context.

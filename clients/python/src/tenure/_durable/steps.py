@@ -4,6 +4,7 @@ Tenure's own steps have no ``kind``, and need no `JournaledCall`. A result is *d
 
 Rules
   * A result is committed before the call returns, with one commit. An exception goes into the journal.
+  * A function that returns after it has seen a stop may have left work out. Its result is neither stored nor returned.
   * A result that cannot be stored still reaches the caller, with a warning. A later attempt repeats that step.
   * A stored result is final. So a step that runs again for its lost changes (changes/) stores under a further key.
   * Concurrent calls with one key wait for the first call.
@@ -214,9 +215,12 @@ class Step:
         if self.journaled is not None:
             self.journaled.changes.arguments = CallArguments(self._state, self._call, self._function)
             function = self.journaled.changes.watch(function)
-        value, self._call.own_error, cancelled = await driver.call(function)
+        run = self._state.active
+        (value, self._call.own_error, cancelled), saw_stop = await run.seen_stops.call(driver, function, is_step=True)
         # If Tenure has rejected an inner call, the step fails even if it caught that. Its replay would skip that call.
         failure = first_error(self._call.own_error, self._call.rejection)
+        if failure is None and saw_stop:
+            failure = run.explain_return(f"step {self._call}")
         if failure is None and self._state.facts.doubts:
             failure = self._stop_for_caught_doubt()
         if failure is not None:

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 from weakref import ref
 
+from tenure._base import errors
 from tenure._base.names import file_name
 from tenure._base.runtime.drivers import Driver
 from tenure._jobs.account import Account
@@ -19,6 +20,7 @@ from tenure._jobs.deferrals.wrapped_errors import unwrap
 from tenure._jobs.handler_errors import is_deferred
 from tenure._jobs.origins import Origin, current_location
 from tenure._jobs.run_right import RunRight
+from tenure._jobs.seen_stops import SeenStops
 from tenure._jobs.stopping import Stopping
 from tenure._jobs.unawaited import Unawaited
 from tenure._session.connection.connection import Connection
@@ -123,6 +125,7 @@ class ActiveRun(RunRight):
         self.checkpoint = message.checkpoint
         self.has_loaded_checkpoint = False
         self.stopping = Stopping()
+        self.seen_stops = SeenStops(self.cancel_event)
         self.unawaited = Unawaited()
         self.handler_thread: threading.Thread | None = None
         self.threads: set[int] = set()  # those that have run the handler or a call outside an event loop
@@ -143,6 +146,23 @@ class ActiveRun(RunRight):
     @property
     def rejection(self) -> BaseException | None:
         return next(iter(list(self.rejections.values())), None)
+
+    def raise_if_cancelled(self) -> None:
+        """Raise RunEnded unless the run is valid. Use `find_stop` for an error that does not reach the handler."""
+        if (stop := self.find_stop()) is not None:
+            self.seen_stops.note_error()
+            raise stop
+
+    def check_return(self) -> None:
+        """Raise RunEnded if the handler, which has just returned, has seen a stop. Call this in its task."""
+        self.seen_stops.note_cancellations()
+        if self.seen_stops.has_any and self.rejection is None:  # A rejection says more, and also prevents a success.
+            raise self.explain_return("the handler")
+
+    def explain_return(self, who: str) -> errors.RunEnded:
+        cause = self.interrupt_cause or "the run was no longer valid"
+        message = f"{who} returned after it saw a stop ({cause}), so its work counts as unfinished"
+        return errors.RunEnded(message, reason="RUN_INTERRUPTED")
 
     def find_enclosing_call(self) -> object:
         return next(iter(self.durable.list_enclosing_calls()), None)

@@ -72,14 +72,15 @@ class RunRight:
     def remaining(self) -> float:
         return 0.0 if self.ended else max(self.own_until - self.session.clock(), 0.0)
 
-    def raise_if_cancelled(self) -> None:
+    def find_stop(self) -> errors.RunEnded | None:
+        """Return the error that says why the run is no longer valid, or None if it is."""
         if self.valid:
-            return
+            return None
         # A handler's thread can find the run invalid before the I/O thread has set `interrupt_cause`.
         is_switch_state_unknown = self.session.clock() < self.deadline and self.connection.switches.stops()
         fallback_cause = causes.SWITCH_STATE_UNKNOWN if is_switch_state_unknown else "its deadline has passed"
         cause = self.interrupt_cause or self.session.ended or fallback_cause
-        raise errors.RunEnded(f"run {self.run_id} of {self.job} must stop: {cause}", reason="RUN_INTERRUPTED")
+        return errors.RunEnded(f"run {self.run_id} of {self.job} must stop: {cause}", reason="RUN_INTERRUPTED")
 
     def handle_interrupt(self, message: session_pb2.RunInterrupted, until: float = float("inf")) -> None:
         """Handle an interrupt from the sidecar. The handler gets a grace period, which ends by ``until``."""

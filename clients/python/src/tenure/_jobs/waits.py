@@ -15,6 +15,7 @@ from tenure._base import errors
 from tenure._base.marks import Mark
 from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._jobs.active_run import ActiveRun
+from tenure._jobs.views import find_run
 
 __all__ = ["Wait", "before_request", "check_not_closing"]
 
@@ -119,4 +120,6 @@ def before_request() -> Iterator[None]:
         yield
     except (errors.TenureError, asyncio.CancelledError) as error:
         Mark.ENDED_A_WAIT.put_on(error)
+        if isinstance(error, errors.TenureError) and (run := find_run()) is not None and not run.valid:
+            run.seen_stops.note_error()  # The stop may have cut the wait short.
         raise

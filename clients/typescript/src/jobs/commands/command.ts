@@ -5,6 +5,7 @@ import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { invalid } from "../../base/arguments.js";
 import { now } from "../../base/clock.js";
+import { RunEnded } from "../../base/errors.js";
 import type { Attempt } from "../attempt.js";
 import { showLeftovers } from "./leftover-processes.js";
 
@@ -54,13 +55,12 @@ export async function runCommand(
   const script = 'read group && { read _; kill -s KILL -- "-$group"; }';
   const watcher = spawn("/bin/sh", ["-c", script], { detached: true, stdio: ["pipe", "ignore", "ignore"] });
   await once(watcher, "spawn");
-  try {
-    return await supervise(attempt, signal, [program, ...rest], options, (group) =>
-      watcher.stdin.on("error", () => {}).write(`${group}\n`),
-    );
-  } finally {
+  const watch = (group: number) => watcher.stdin.on("error", () => {}).write(`${group}\n`);
+  return supervise(attempt, signal, [program, ...rest], options, watch).finally(() => {
     watcher.kill("SIGKILL");
-  }
+    // A service manager signals every process of a unit, and so the watcher too.
+    if (watcher.signalCode) throw new RunEnded("the command got a stop signal", { reason: "RUN_INTERRUPTED" });
+  });
 }
 
 /** Spawns the command in a process group of its own, and stops that group when the command exits or the run ends. */

@@ -90,6 +90,7 @@ class GuardedChild:
         self._ending: asyncio.Task[None] | None = None
         # True if the guard killed the program because this process did not stop it before the deadline.
         self.overdue = False
+        self.was_signalled = False  # True if it was told to stop before it exited, so that its status proves nothing.
         # Processes, as "PID COMMAND", that outlived the program (``left``) or survived SIGKILL (``stuck``).
         self.left: list[str] = []
         self.stuck: list[str] = []
@@ -230,6 +231,8 @@ class GuardedChild:
             self._status.set_result(int(argument))
         elif report == "overdue":
             self.overdue = True
+        elif report == "signalled":
+            self.was_signalled = True
         elif report == "gone":
             self._all_ended = True
         elif report == "left":

@@ -129,6 +129,7 @@ class Command:
             if has_run_stopped and not self.run.reporting:
                 # Keep the run from succeeding, even if the handler catches the error.
                 stop = self._make_stop_error()
+                self.run.seen_stops.note_error()
                 self.run.rejections.setdefault("", stop)
                 self.run.durable.reject(stop)
             raise
@@ -166,17 +167,10 @@ class Command:
 
     def _make_stop_error(self) -> errors.RunEnded:
         """Return the error that explains why the command was stopped, or was not allowed to start."""
-        try:
-            self.run.raise_if_cancelled()
-        except errors.RunEnded as error:
-            return error
-        why = (
-            "its handler has ended"
-            if self.run.reporting or self.run.activity.is_closing
-            else "the run might have been lost"
-        )
+        has_handler_ended = self.run.reporting or self.run.activity.is_closing
+        why = "its handler has ended" if has_handler_ended else "it got a stop signal, or the run might have been lost"
         message = f"run {self.run.run_id} of {self.run.job} stopped its command, because {why}"
-        return errors.RunEnded(message, reason="RUN_INTERRUPTED")
+        return self.run.find_stop() or errors.RunEnded(message, reason="RUN_INTERRUPTED")
 
     def _work(self) -> Completed:
         """Run the command to its end. This is the body of the command's own thread."""
@@ -220,7 +214,7 @@ class Command:
                 if child.errno:
                     raise NotStarted from OSError(child.errno, os.strerror(child.errno), os.fspath(self.args[0]))
                 status = await child.wait()
-                has_ended_by_itself = not streams.cancelled() and not child.overdue
+                has_ended_by_itself = not (streams.cancelled() or child.overdue or child.was_signalled)
                 if has_ended_by_itself:
                     return subprocess.CompletedProcess(self.args, status, *streams.result())
         except NotStarted as error:

@@ -19,6 +19,7 @@ The guard writes one report per line:
 * ``started PID`` or ``failed REASON``.
 * ``errno NUMBER``: the fork or the exec failed. After a failed exec, the status is 126 or 127, as in a shell.
 * ``overdue``: the program reached its deadline and was killed.
+* ``signalled``: the program was told to stop before it exited.
 * ``ended STATUS``: the program exited.
 * ``left PID COMMAND``: this process outlived the program, and is being killed.
 * ``stuck PID COMMAND``: this process survived SIGKILL.
@@ -62,7 +63,7 @@ STUCK_S = 3.0
 REPORTED_MAX = 10
 COMMAND_CHARS_MAX = 100
 REAPED_MAX = 1_000
-# Signals blocked while the guard starts, so that it survives a Ctrl-C or stop signal meant for its owner.
+# Signals that stay blocked in the guard, so that it survives a Ctrl-C or stop signal meant for its owner.
 BLOCKED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP)
 NOT_EXECUTABLE = 126
 NOT_FOUND = 127
@@ -202,6 +203,9 @@ class Guard:
                     return
                 if pid == self._program_pid:
                     self._status = os.waitstatus_to_exitcode(status)
+                    # A service manager signals every process of a unit, and so the guard too.
+                    if self._stopping or signal.sigpending() & {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}:
+                        self._report("signalled")
                     self._report(f"ended {self._status}")
                     if not self._stopping:
                         self._settling_until = now() + SETTLE_S

@@ -374,7 +374,7 @@ class Occurrence:
         except asyncio.CancelledError:
             outcome.cancel()
         except SystemExit as end:
-            if exits.is_success(end):
+            if exits.is_success(end) and not run.seen_stops.has_any:
                 outcome.set_result(None)
             else:
                 outcome.set_exception(end)
@@ -394,9 +394,16 @@ class Occurrence:
             attach(run).long_lived.find()
         value = self._job.handler(view)
         if not inspect.isawaitable(value):
+            run.check_return()
             return value
+
+        async def finish() -> Any:
+            result = await value
+            run.check_return()
+            return result
+
         make_asynchronous(view)
-        return self._run_in_loop(run, value)
+        return self._run_in_loop(run, finish())
 
     def _run_in_loop(self, run: ActiveRun, work: Awaitable[Any]) -> Any:
         self._task = run.stopping.handler_task = asyncio.ensure_future(work, loop=self._loop)
