@@ -79,7 +79,7 @@ class Views:
             spec=job_specs.spec_message(row.spec, with_payload=not listed),
             schedule_text=job_specs.text_of(row.spec),
             implied_anchor_wall_ms=implied_anchor_ms(row.spec.schedule) if has_true_times else 0,
-            default_catch_up_window_ms=job_specs.default_window_ms(row.spec) if has_true_times else 0,
+            default_catch_up_window_ms=self._default_window_ms(row) if has_true_times else 0,
             next_due_wall_ms=max(0, row.next_due_ms),  # negative until the leader has computed it
             settled_wall_ms=row.settled_ms,
             created_wall_ms=row.created_wall_ms,
@@ -168,6 +168,12 @@ class Views:
             ],
             schedule_text=job_specs.text_of(definition.spec),
         )
+
+    def _default_window_ms(self, row: Job) -> int:
+        """Return the job's default catch-up window. A revision from before TRUE_TIMES still has the old one."""
+        if row.spec.has_old_window and not self._machine.job_revisions(row.tenant, row.name)[0].chose_old_window:
+            return row.spec.catch_up_window_ms
+        return job_specs.default_window_ms(row.spec)
 
     def _spec_before(self, done: AppliedJob) -> JobSpec | None:
         """Return the job's specification before an apply, or None if it is new or that revision is no longer kept."""

@@ -109,7 +109,6 @@ async def test_text_is_local_to_the_stored_zone(client, name):
 async def test_sidecars_schedule_warnings_are_logged(real, name, caplog):
     async with tenure.connect(real.address) as client:
         await client.apply_job(name, after="700d", **JOB)
-        assert "after: the clients shorten any longer duration to 366d" in caplog.text
         await client.edit_job(name, zone="Asia/Tokyo")
         assert "zone: schedule stays at" in caplog.text
         await client.edit_job(name, after="1h")

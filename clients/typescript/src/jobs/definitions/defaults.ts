@@ -14,5 +14,6 @@ export const DEFAULTS: AppliedOptions = {
 export function fillDefaults(given: AppliedOptions): AppliedOptions {
   const startingDeadline = Math.max(HOUR_MS, Number(given.catchUpWindow ?? 0));
   const once = given.delivery === "at_most_once" && ({ attemptsMax: 1, onHolderLoss: "hold_for_person" } as const);
-  return { ...DEFAULTS, startingDeadline, ...once, ...given };
+  const retryMax = Math.max(60_000, Number(given.retryInitial ?? 0));
+  return { ...DEFAULTS, startingDeadline, retryMax, ...once, ...given };
 }

@@ -7,11 +7,11 @@ from tenure.v1 import job_pb2
 
 
 def with_defaults(spec: job_pb2.JobSpec) -> job_pb2.JobSpec:
-    """Return a definition as a real sidecar reports it."""
+    """Return a definition as a real sidecar reports it, except that the window ignores ``catch_up_max``."""
     once = spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE
     retry = job_pb2.RetryPolicy(
-        attempts_max=1 if once else 3, initial_ms=1_000, multiplier_percent=200, max_ms=60_000, jitter_percent=20,
-        on_failure=True, on_timeout=True,
+        attempts_max=1 if once else 3, initial_ms=1_000, multiplier_percent=200, jitter_percent=20,
+        max_ms=max(60_000, spec.retry.initial_ms), on_failure=True, on_timeout=True,
     )  # fmt: skip
     filled = job_pb2.JobSpec(
         schedule=job_pb2.Schedule(zone="UTC", dst_policy=job_pb2.DST_POLICY_VIXIE), retry=retry,

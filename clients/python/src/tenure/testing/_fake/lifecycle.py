@@ -228,7 +228,7 @@ def _is_at_most_once(spec: job_pb2.JobSpec) -> bool:
 
 
 def _longest_backoff_ms(retry: job_pb2.RetryPolicy) -> int:
-    return retry.max_ms if retry.HasField("max_ms") else BACKOFF_MAX_MS
+    return retry.max_ms if retry.HasField("max_ms") else max(BACKOFF_MAX_MS, retry.initial_ms)
 
 
 def _backoff_ms(retry: job_pb2.RetryPolicy, step: int) -> float:

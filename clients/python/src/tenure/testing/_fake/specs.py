@@ -21,6 +21,9 @@ def check_spec(spec: job_pb2.JobSpec, at: str) -> None:
     for problem in find_problems(spec):
         field = f"{at}.{problem.field}"
         raise Rejected(refusal(Code.INVALID_ARGUMENT, problem.reason, message=problem.message, field=field))
+    retry = spec.retry
+    if retry.HasField("max_ms") and retry.max_ms < retry.initial_ms != 1_000:
+        raise invalid_error(f"{at}.retry.max_ms", retry.max_ms, "at least the first backoff")
     time_zone(spec.schedule.zone, f"{at}.schedule.zone")
 
 
