@@ -8,24 +8,12 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 
 from tenure._base import errors
-from tenure._base.amounts import AMOUNT_MAX, NOTHING, Cost, Dollars
+from tenure._base.amounts import AMOUNT_MAX, Cost, Dollars
 from tenure._base.notices import warn_once
 from tenure._models.metering import prices
 from tenure._models.metering.formats import CallUsage, UnreadableUsage, read_calls
 
-__all__ = [
-    "AMOUNT_MAX",
-    "NOTHING",
-    "Cost",
-    "Dollars",
-    "Price",
-    "highest_cost",
-    "max_cost",
-    "micros",
-    "read_tokens",
-    "read_usage",
-    "validate_tokens",
-]
+__all__ = ["Cost"]  # It is stored under the name of this module (stored_modules.py).
 
 _PLAIN_FIELDS = frozenset(("prompt_tokens", "completion_tokens", "total_tokens"))
 

@@ -10,18 +10,7 @@ from tenure._base.durations import Seconds
 from tenure._base.serialization import JsonSerializer, Serializer
 from tenure._session.records.attempts import AttemptState
 
-__all__ = [
-    "Attempt",
-    "BeginResult",
-    "Completed",
-    "Failed",
-    "InProgress",
-    "JsonSerializer",
-    "OwnerLoss",
-    "Serializer",
-    "SyncAttempt",
-    "UnknownOutcome",
-]
+__all__ = ["JsonSerializer", "Serializer"]  # The package and the client import them from here.
 
 InDoubt = Literal["raise", "repeat"] | Callable[..., Any]
 OwnerLoss = Literal["retry", "unknown"]
