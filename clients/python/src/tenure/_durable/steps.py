@@ -44,8 +44,6 @@ from tenure._session.connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure._session.records.attempts import RESULT_BYTES_MAX
 from tenure.v1 import job_pb2
 
-__all__ = ["MISSING", "Step"]
-
 log = logging.getLogger("tenure")
 
 T = TypeVar("T", bound=Message)

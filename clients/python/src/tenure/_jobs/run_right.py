@@ -15,8 +15,6 @@ from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import Kind, Session
 from tenure.v1 import job_pb2, session_pb2
 
-__all__ = ["RunRight"]
-
 
 class RunRight:
     """The identity and the validity of one run. ``on_cancel`` is called before the handler notices a cancellation."""

@@ -17,8 +17,6 @@ from tenure._base.runtime.drivers import IN_LOOP, Driver
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.views import find_run
 
-__all__ = ["Wait", "before_request", "check_not_closing"]
-
 # The longest that a healthy call takes: ten minutes, and a moment to store its result.
 SLOW_CALL_S = 605.0
 POLL_S = 0.5

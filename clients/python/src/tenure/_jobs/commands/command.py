@@ -36,8 +36,6 @@ from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.commands.run_deadline import RunDeadline
 from tenure._jobs.waits import Wait, check_not_closing
 
-__all__ = ["Command", "StrPath", "stop_commands"]
-
 StrPath = str | os.PathLike[str]
 Completed = subprocess.CompletedProcess[Any]
 
