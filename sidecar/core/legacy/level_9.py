@@ -1,6 +1,8 @@
 """Feature level 9, of release 0.9.0.
 
 Features that level 9 lacks
+  * ERASED_KEYS: an erasure leaves keys in events, in the audit log and in cached results, and blanks the events' errors
+    in one apply. A retry from an unnamed step records that step's key in the timeline and the audit log.
   * FIRST_TRIES: an effect's placement has no ``inputs``. Each attempt stores its own ``arguments``, even if an earlier
     try may have happened, and no record names that try.
   * FOLLOW_UPS: the overlap policy skips any trigger that has no payload.

@@ -30,7 +30,7 @@ NOT_DRAWN = {
         *.windows.HOUR_MS *.windows.DAY_MS *.shared_limits.MINUTE_MS *.shared_limits.WHOLE *.costs.MICROS
         *.workers._LOAD_SCALE *.webhooks._ABANDONED *.jobs.NOT_COMPUTED *.levels.LEVEL *.snapshot.FORMAT
         *.snapshot._DIGEST_BYTES *.requests._FINGERPRINT_BYTES *.occurrence_rows.KEY_NAME_MAX *.restored._STEP
-        *.levels.OLDEST_SERVED *.assignment._STILL_WORKS *.actions._CALL_KIND_EFFECT
+        *.levels.OLDEST_SERVED *.assignment._STILL_WORKS *.actions._CALL_KIND_EFFECT *.record_space._HOUR_MS
     """,
     "a documented count, which small states reach": "*.replica_health.FAILURES_MIN *.deaths.DEATHS_MIN *.LOSSES_SHOWN",
     "a guard against overflow": "*.costs.SUM_MAX *.restored._NUMBER_MAX *DOUBLINGS_MAX",
@@ -38,7 +38,7 @@ NOT_DRAWN = {
         *_OVERHEAD_BYTES *.ROW_BYTES *.records.OUTCOME_RESERVE_BYTES *.step_space.HEADROOM_PART *.tenants.RESERVE_PART
         *.estimates.DEFAULT_PART *.spending.SPARE_PART *.call_log.STEP_BYTES_PART *.event_history._EVICTED_PART
         *.WARNING_PERCENT *.RECOVERY_PERCENT *.long_histories.FULL_PERCENT *.occurrences.REPORT_WAIT_DIVISOR
-        *.erasure.EVENTS_PER_ROW
+        *.erasure.EVENTS_PER_ROW *.record_space.EFFECTS_PART
     """,
     "the length of a delay or of a window": """
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import tenure
-from tenure._session.connection.level_check import LEVEL_NEEDED, LEVEL_OF_INPUTS
+from tenure._session.connection.level_check import LEVEL_NEEDED
 from tenure._session.records.attempts import RESULT_BYTES_MAX
 
 from tests.client.durable.support import fail_first, wait_for_doubts, wait_for_successes
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.process
 CUSTOMERS = pytest.mark.parametrize("second", ["ann", "bob"])
 
 
-@pytest.fixture(scope="module", params=[LEVEL_NEEDED, LEVEL_OF_INPUTS], ids="level {}".format)
+@pytest.fixture(scope="module", params=[LEVEL_NEEDED, 10], ids="level {}".format)
 def level(request):
     return request.param
 
@@ -67,7 +67,7 @@ async def test_result_answers_only_its_customer(start, style, how, second):
 @pytest.mark.parametrize("is_caught", [False, True])
 @pytest.mark.parametrize("how", ["self", "key", "closure"])
 async def test_timeout_is_repeated_only_for_its_customer(start, style, level, how, is_caught, second):
-    if level < LEVEL_OF_INPUTS and (how, second) in (("self", "bob"), ("closure", "bob")):
+    if level < 10 and (how, second) in (("self", "bob"), ("closure", "bob")):
         pytest.skip("the record of a try has only the digests of its arguments")
     charged = []
 
@@ -106,7 +106,7 @@ async def test_later_occurrence_gets_only_its_customers_result(start, style, how
 
 
 async def test_lookup_finds_the_try_that_it_has_taken_over(start, style, level):
-    if level < LEVEL_OF_INPUTS:
+    if level < 10:
         pytest.skip("the cluster does not report the first try")
     runs = []
     bank = {}

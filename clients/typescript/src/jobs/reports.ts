@@ -24,7 +24,7 @@ import { DelaySource, ResultType } from "../base/generated/tenure/v1/job_pb.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
 import { STORE_ELSEWHERE } from "../base/remedies.js";
 import { withStack } from "../base/stacks.js";
-import { LEVEL_OF_LONG_DELAYS } from "../session/connection/level.js";
+import { hasLevel10 } from "../session/connection/level.js";
 import type { Attempt } from "./attempt.js";
 import type { Action, CostReport } from "./extensions.js";
 import { isDeferral, unwrap } from "./failures.js";
@@ -111,7 +111,7 @@ export class Report {
     const delays = errors.filter((each) => each instanceof Retry || each instanceof NotNow);
     const longest = delays.toSorted((a, b) => b.afterMs - a.afterMs)[0];
     const afterMs = longest?.afterMs ?? 0;
-    const takesLongDelays = attempt.message.featureLevel >= LEVEL_OF_LONG_DELAYS;
+    const takesLongDelays = hasLevel10(attempt.message);
     const retryAfterMs = BigInt(takesLongDelays ? afterMs : Math.min(afterMs, DAY_MS));
 
     if (permanent) return this.#fail(permanent.message || "the handler failed for good", { retryable: false });

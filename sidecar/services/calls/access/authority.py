@@ -181,8 +181,8 @@ UNRESTRICTED: Mapping[str, str] = {
         ElectionSpec: owner runbook_url
     """,
     "Queues work, which then passes switches, approvals, limits and budgets.": """
-        TriggerJob: name traceparent
-        TriggerJobOnce: name traceparent key
+        TriggerJob: name traceparent follow_up
+        TriggerJobOnce: name traceparent key retention_ms
         RetryOccurrence: attempt wake
     """,
     "Changes only the session's running attempt. A record that an operator resolved has none.": """

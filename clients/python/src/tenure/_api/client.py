@@ -136,7 +136,8 @@ class IdempotentOptions(TypedDict, total=False):
     retention_ms: int | timedelta | None
     """How long the result is kept after the call, in milliseconds, at most 90 days.
 
-    Defaults to 30 days, or to one day while the cluster has very many records, so set it explicitly for payments.
+    Defaults to 30 days. With the default, a full store can drop a result of over 256 bytes after a day. A repeat then
+    raises ResultNotKept, and still does not call the function.
     """
     on_owner_loss: OwnerLoss | None
     """The outcome of a crash, a timeout or a broken connection. "unknown", the default, leaves the key in doubt.
@@ -546,8 +547,7 @@ class Client(JobCalls):
         * ``payload``: the request that the key stands for, without the fields named in ``exclude``. Pass
           ``fingerprint`` instead if you compute the hash yourself. Reusing a key for another payload raises
           RecordMismatch.
-        * ``retention_ms``: how long the outcome is kept, at most 90 days. Defaults to 30 days, or to one day while the
-          cluster has very many records.
+        * ``retention_ms``: how long the outcome is kept, at most 90 days. Defaults to 30 days.
         * ``on_owner_loss``: the outcome if the session ends during the attempt. "unknown" leaves the effect in doubt
           until `settle_effect` or an operator records whether it happened. Pass "retry" if the work may repeat.
         * ``wait``: seconds to wait for the outcome of an attempt that is already running.

@@ -26,7 +26,7 @@ export interface Workers {
 
 type Stored = { spec: pb.JobSpec; revision: bigint };
 
-const { PENDING, RUNNING, SUCCEEDED, SKIPPED, CANCELLED } = pb.OccurrenceState;
+const { PENDING, RUNNING, SUCCEEDED, CANCELLED } = pb.OccurrenceState;
 const NO_SCHEDULES = "schedules never fire in fakeJobs, so nextDue and scheduleText are empty. Use triggerJob";
 /** An occurrence in memory keeps these from its trigger, whereas a sidecar would apply an edit. */
 const FIXED = ["retry", "timeoutMs", "interruptGraceMs", "maxCostMicros", "maxTokens"] as const;
@@ -169,6 +169,10 @@ export class JobSidecar {
     this.#triggered = this.#triggered.filter((each) => !own.includes(each));
   }
 
+  getStatus() {
+    return { featureLevel: { level: FEATURE_LEVEL } };
+  }
+
   triggerJobOnce({ name, key, payload }: pb.TriggerJobOnceRequest) {
     if (!key.trim() || Buffer.byteLength(key) > 512) {
       throw new InvalidArgument("key must have 1 to 512 bytes, not only white space", { reason: "KEY_INVALID" });
@@ -198,13 +202,12 @@ export class JobSidecar {
     if (applied && earlier.length === spec.historyCount) throw unsupported("more occurrences than historyCount");
 
     const fields = { job, dueWallMs: BigInt(Date.now()), sequence: ++this.#sequence, payload: payload ?? spec.payload };
-    const added = new Triggered(new History(this.#store, spec, fields), { key, payload }, Boolean(applied), this);
+    const isFollowUp = !!applied && key === undefined && !payload && earlier.some((each) => each.isActive);
+    const waiting = earlier.find((each) => each.trigger.isFollowUp && each.occurrence.state === PENDING);
+    if (isFollowUp && waiting) return { occurrence: waiting.occurrence };
+    const added = new Triggered(new History(this.#store, spec, fields), { key, payload, isFollowUp }, !!applied, this);
     this.#triggered.push(added);
-    if (applied && !added.hasOwnPayload && earlier.some((each) => each.isActive)) {
-      added.update({ state: SKIPPED, reason: "overlap" });
-    } else {
-      added.ended = Promise.race([added.ended, run(added).then((outcome) => added.update(outcome))]);
-    }
+    added.ended = Promise.race([added.ended, run(added).then((outcome) => added.update(outcome))]);
     return { occurrence: added.occurrence };
   }
 

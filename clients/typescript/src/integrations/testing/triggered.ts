@@ -31,7 +31,7 @@ export class Triggered {
 
   constructor(
     readonly history: History,
-    readonly trigger: { key?: string; payload?: Uint8Array },
+    readonly trigger: { key?: string; payload?: Uint8Array; isFollowUp: boolean },
     /** True if `applyJob` or `editJob` has defined the job. The occurrences of other jobs do not queue. */
     readonly isApplied: boolean,
     private readonly cluster: { hasApprover: boolean; dispatch(): void },

@@ -3,10 +3,11 @@
 import { checkOptions, entries, jobName, text, time, whole } from "../../base/arguments.js";
 import { now } from "../../base/clock.js";
 import { encodeJobValue } from "../../base/codec/values.js";
+import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument, NotFound, Skipped, TenureError } from "../../base/errors.js";
 import { JobService, type Occurrence as OccurrenceMessage } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, standardError } from "../../base/log.js";
-import { LEVEL_OF_EDITS } from "../../session/connection/level.js";
+import { fetchHasLevel10 } from "../../session/connection/level.js";
 import type { Connection } from "../../session/connection/types.js";
 import { applyDefinition, defaultActor } from "../definitions/definitions.js";
 import { editSpec } from "../definitions/edits.js";
@@ -46,14 +47,18 @@ export interface DeleteOptions extends ChangeOptions {
 }
 
 export interface TriggerOptions extends ChangeOptions {
-  /** With a payload, the occurrence queues behind running ones. Without, the job's overlap policy applies. */
+  /**
+   * With a payload, the occurrence queues behind running ones. Without one, a busy job gets one follow-up, which further
+   * calls return until it starts. Until the upgrade to release 0.10.0 is finished, the overlap policy can skip it.
+   */
   payload?: unknown;
   /**
    * An idempotency key, such as the ID of an order. The occurrence is always queued. A repeat starts nothing: it returns
-   * the first occurrence with `repeated` set, or rejects with `RecordMismatch` if the payload differs. A job's keys are
-   * kept for 30 days, or one day while `tenure status` warns of that.
+   * the first occurrence with `repeated` set, or rejects with `RecordMismatch` if the payload differs.
    */
   key?: string;
+  /** How long to keep `key`, at most 90 days. Defaults to 30 days. */
+  retention?: Duration;
   /** Throws an error with the reason SKIPPED if the occurrence will not run. By default, that logs a warning. */
   mustRun?: boolean;
   /** Allows one attempt even if the job is paused. */
@@ -126,7 +131,7 @@ export async function editJob(
       throw new TenureError(message, { reason: "JOB_REVISION_MISMATCH", facts: { job: own } });
     }
     const spec = editSpec(found, changes, texts(reset, "reset"));
-    const job = { tenant, name: own, spec, expectedRevision: revision, isEdit: found.featureLevel >= LEVEL_OF_EDITS };
+    const job = { tenant, name: own, spec, expectedRevision: revision, isEdit: found.hasLevel10 };
     try {
       const session = await connection.session({ signal });
       const applied = await applyDefinition(session, log, job, audit(options, "changed"), { signal });
@@ -138,7 +143,7 @@ export async function editJob(
   }
 }
 
-/** Triggers a job, and returns the new occurrence without waiting for it. Its idempotency keys are new. */
+/** Triggers a job, and returns the occurrence that will do the work, without waiting for it. Its keys are new. */
 export async function triggerJob(
   connection: Connection,
   log: Logger,
@@ -149,11 +154,16 @@ export async function triggerJob(
   checkOptions(options, "triggerJob", {
     payload: "any",
     key: "string",
+    retention: "any",
     mustRun: "boolean",
     despitePause: "boolean",
     ...CHANGE_OPTIONS,
   });
-  const { payload, key, mustRun, signal } = options;
+  const { payload, key, retention, mustRun, signal } = options;
+  if (retention != null && key === undefined) {
+    throw new InvalidArgument("retention is how long a key is kept: pass a key, or omit it");
+  }
+  const retentionMs = retention == null ? undefined : BigInt(toMs(retention, "retention"));
   const request = {
     name: jobName(name, connection.tenant),
     payload: payload == null ? undefined : encodeJobValue(payload, "payload"),
@@ -161,9 +171,10 @@ export async function triggerJob(
     traceparent,
     ...audit(options, "triggered"),
   };
+  const followUp = key === undefined && !request.payload && (await fetchHasLevel10(connection, signal));
   const response = await (key === undefined
-    ? connection.unary(JobService.method.triggerJob, request, { signal })
-    : connection.unary(JobService.method.triggerJobOnce, { ...request, key }, { signal }));
+    ? connection.unary(JobService.method.triggerJob, { ...request, followUp }, { signal })
+    : connection.unary(JobService.method.triggerJobOnce, { ...request, key, retentionMs }, { signal }));
   const repeated = "repeated" in response && response.repeated;
   const found = { ...toOccurrence(response.occurrence as OccurrenceMessage), repeated };
   if (found.state === "skipped" || found.state === "missed") {

@@ -7,13 +7,12 @@ import { decodeValue } from "../../base/codec/values.js";
 import { formatDuration } from "../../base/durations.js";
 import { InvalidArgument } from "../../base/errors.js";
 import { type JobSpec, JobSpecSchema, MisfirePolicy } from "../../base/generated/tenure/v1/job_pb.js";
-import { LEVEL_OF_EDITS } from "../../session/connection/level.js";
 import { fillDefaults, HOUR_MS } from "./defaults.js";
 import type { AppliedOptions } from "./options.js";
 import { buildSpec, nameOf, OPTION_OF_FIELD } from "./spec.js";
 
 type Options = Record<string, unknown>;
-type Stored = { spec: JobSpec; featureLevel: number; reminderWaits: boolean };
+type Stored = { spec: JobSpec; hasLevel10: boolean; reminderWaits: boolean };
 
 const FLATTENED = ["schedule", "interval", "manual", "retry"];
 /** The stored options that no longer apply once another one changes. */
@@ -68,7 +67,7 @@ export function editSpec(job: Stored, options: Options, reset: readonly string[]
   for (const name of reset) {
     if (name in given) throw invalid("reset", `reset lists "${name}". List only options that get no new value`);
   }
-  if (job.featureLevel < LEVEL_OF_EDITS) return merge(job, { ...Object.fromEntries(changes), ...resets });
+  if (!job.hasLevel10) return merge(job, { ...Object.fromEntries(changes), ...resets });
 
   const isRecurring = ["cron", "interval"].includes(job.spec.schedule?.kind.case ?? "");
   if (isRecurring && "after" in given && !("schedule" in resets)) {

@@ -6,11 +6,9 @@ import { ClusterService } from "../../base/generated/tenure/v1/cluster_pb.js";
 import { type Limits, sendUnary, unreachable } from "./channel.js";
 import type { Failure } from "./failures.js";
 import type { Address, Settings } from "./options.js";
+import type { Connection } from "./types.js";
 
 const LEVEL_MIN = 9;
-export const LEVEL_OF_EDITS = 10;
-const LEVEL_OF_INPUTS = 10;
-export const LEVEL_OF_LONG_DELAYS = 10;
 const TOO_OLD =
   `the cluster is below feature level ${LEVEL_MIN}, which this client needs. ` +
   "Upgrade it as docs/operate/upgrade.md describes";
@@ -41,5 +39,15 @@ function findProblem(status: Buffer): Failure | undefined {
   return { kind: "Unavailable", message: TOO_OLD, reason: "NOT_ENABLED_YET" };
 }
 
-/** Returns whether a run's cluster stores `Placement.inputs`. A sidecar before 0.10.0 rejects that field. */
-export const keepsInputs = (run: { featureLevel: number }): boolean => run.featureLevel >= LEVEL_OF_INPUTS;
+/** Returns whether the message's cluster accepts the fields of level 10, which a sidecar before 0.10.0 rejects. */
+export const hasLevel10 = (message: { featureLevel: number }): boolean => message.featureLevel >= 10;
+
+const atLevel10 = new WeakSet<Connection>();
+
+/** Like `hasLevel10`, for a call that needs no session. It asks each time until the level has risen. */
+export async function fetchHasLevel10(connection: Connection, signal?: AbortSignal): Promise<boolean> {
+  if (atLevel10.has(connection)) return true;
+  const { featureLevel } = await connection.unary(ClusterService.method.getStatus, {}, { signal });
+  if (hasLevel10({ featureLevel: featureLevel?.level ?? 0 })) atLevel10.add(connection);
+  return atLevel10.has(connection);
+}

@@ -42,12 +42,13 @@ from tenure._api.jobs.options import (
 from tenure._api.jobs.payloads import encode_payload
 from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
 from tenure._base import errors
-from tenure._base.durations import LONGEST, Seconds, milliseconds, seconds
+from tenure._base.durations import LONGEST, Seconds, milliseconds, parse_milliseconds, seconds
 from tenure._base.names import job_name, normalize_name
 from tenure._session.connection.connection import Connection
-from tenure._session.connection.level_check import LEVEL_OF_EDITS
+from tenure._session.connection.level_check import has_level_10
 from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary
+from tenure._session.records.records import RETENTION_MAX_MS
 from tenure._session.serving.serving import DefaultTimeout
 from tenure._session.switches import Guard, SwitchInfo, SwitchMode, SwitchState, switch_info
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2, job_pb2_grpc, switch_pb2, switch_pb2_grpc
@@ -350,7 +351,7 @@ class JobCalls:
                         changes,
                         job.revision,
                         source=job.source,
-                        is_edit=found.feature_level >= LEVEL_OF_EDITS,
+                        is_edit=has_level_10(found),
                         reason=reason,
                         actor=actor,
                         timeout=timeout,
@@ -445,26 +446,28 @@ class JobCalls:
         *,
         payload: object = None,
         key: str | None = None,
+        retention_ms: int | timedelta | None = None,
         must_run: bool = False,
         despite_pause: bool = False,
         reason: str = TRIGGER_REASON,
         actor: str | None = None,
         timeout: Seconds | None = None,
     ) -> OccurrenceInfo:
-        """Trigger a job now, and return the new occurrence without waiting for it to finish.
+        """Trigger a job now, and return the occurrence that will do the work, without waiting for it to finish.
 
         A ``payload`` is bytes, text or a JSON-serializable value. Pydantic models (by alias), dataclasses, enums, times
         and durations (ISO 8601), UUIDs and decimals (as text) become plain JSON, as they do in a handler's result. A
         set in a model or dataclass becomes a sorted list. A secret, such as a ``SecretStr``, raises UnsupportedType
         unless its field is excluded.
 
-        With a payload, the occurrence queues behind running ones.
-        Without a payload, the job's overlap policy applies. A skipped occurrence logs a warning, or raises Skipped if
-        ``must_run`` is true. ``despite_pause`` allows one attempt even if the job is paused.
+        With a payload, the occurrence queues behind running ones. Without one, a busy job gets one follow-up, which
+        further calls return until it starts. Until the upgrade to release 0.10.0 is finished, the overlap policy can
+        skip it instead, which logs a warning, or raises Skipped if ``must_run`` is true. ``despite_pause`` allows one
+        attempt even if the job is paused.
 
         With a ``key``, such as the ID of an order, the occurrence is always queued, and the call needs no session. A
         repeat starts nothing: it returns the first occurrence with ``repeated`` set, or raises RecordMismatch if the
-        payload differs. A job's keys are kept for 30 days, or one day while ``tenure status`` warns of that.
+        payload differs. The key is kept for 30 days, or for ``retention_ms``, which can be up to 90 days.
 
         The new occurrence has new idempotency keys, so it repeats any effects that a failed occurrence had already
         completed. To avoid that, use `retry_job`.
@@ -479,12 +482,18 @@ class JobCalls:
             "despite_pause": despite_pause,
             "traceparent": current_traceparent(),
         }
+        if retention_ms is not None:
+            if key is None:
+                raise errors.InvalidArgument("retention_ms is how long a key is kept: pass a key, or omit it")
+            fields["retention_ms"] = parse_milliseconds(retention_ms, "retention_ms", RETENTION_MAX_MS)
+
+        def build_request() -> job_pb2.TriggerJobRequest:
+            return job_pb2.TriggerJobRequest(**fields, follow_up=self._connection.switches.has_level_10)
 
         async def send() -> Any:
             if key is None:
                 self._state.need_session()
-                request = job_pb2.TriggerJobRequest(**fields)
-                return await self._connection.call(TRIGGER, lambda: request, timeout=self._state.timeout(timeout))
+                return await self._connection.call(TRIGGER, build_request, timeout=self._state.timeout(timeout))
             once = job_pb2.TriggerJobOnceRequest(
                 **fields, tenant=tenant, key=check_key(key), request_id=uuid.uuid4().hex
             )
@@ -631,8 +640,8 @@ class JobCalls:
         Pending occurrences are cancelled and runs are interrupted. The history is kept until it expires.
 
         ``erase`` needs the operator role, and also accepts a deleted job. It removes the history, steps, effect records
-        and trigger keys, and blanks audited arguments. Spending stays, and so may names, keys, actors and reasons. It
-        raises Definite while a run is active or an effect is in doubt.
+        and keys, and blanks audited arguments. Spending stays, and so may names, actors and reasons. It raises
+        Definite while a run is active or an effect is in doubt.
         """
         own = job_name(name, self._connection.options.tenant)
         request = job_pb2.DeleteJobRequest(name=own, erase=erase, **self._attribute(actor, reason))

@@ -13,7 +13,7 @@ from tenure._api.jobs.defaults import with_defaults
 from tenure._api.jobs.messages import format_duration, option_of
 from tenure._api.jobs.options import JobOptions, job_spec
 from tenure._base import errors
-from tenure._session.connection.level_check import LEVEL_OF_EDITS
+from tenure._session.connection.level_check import has_level_10
 from tenure.v1 import job_pb2
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -61,7 +61,7 @@ def edit_spec(found: job_pb2.GetJobResponse, changes: JobOptions, reset: Sequenc
     for name in resets:
         if name in given or name not in JobOptions.__annotations__:
             raise _invalid("reset", f"reset lists {name!r}. List only options of a job that get no new value")
-    if found.feature_level < LEVEL_OF_EDITS:
+    if not has_level_10(found):
         return _merge(found, {**changes, **resets})
 
     is_recurring = found.job.spec.schedule.WhichOneof("kind") in ("cron", "interval")

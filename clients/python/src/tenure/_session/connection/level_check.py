@@ -20,22 +20,7 @@ import grpc.aio
 from tenure._base import errors
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc, job_pb2, session_pb2, session_pb2_grpc
 
-__all__ = [
-    "LEVEL_NEEDED",
-    "LEVEL_OF_EDITS",
-    "LEVEL_OF_LONG_DELAYS",
-    "ChannelCheck",
-    "check_attached",
-    "check_status",
-    "is_too_old",
-    "keeps_inputs",
-    "too_old_error",
-]
-
 LEVEL_NEEDED = 9
-LEVEL_OF_EDITS = 10
-LEVEL_OF_INPUTS = 10
-LEVEL_OF_LONG_DELAYS = 10
 REASON = "NOT_ENABLED_YET"
 CALL_TIMEOUT_S = 10.0
 # A call that is not retried has no time of its own to wait for the check.
@@ -96,6 +81,6 @@ class ChannelCheck:
             raise errors.Unavailable("the sidecar did not report its status in time", reason="NO_ANSWER") from None
 
 
-def keeps_inputs(run: job_pb2.Run) -> bool:
-    """Return whether a run's cluster stores `Placement.inputs`. A sidecar before 0.10.0 rejects that field."""
-    return run.feature_level >= LEVEL_OF_INPUTS
+def has_level_10(message: job_pb2.Run | job_pb2.GetJobResponse | session_pb2.SwitchesChanged) -> bool:
+    """Return whether the message's cluster accepts the fields of level 10, which a sidecar before 0.10.0 rejects."""
+    return message.feature_level >= 10

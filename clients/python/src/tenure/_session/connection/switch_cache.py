@@ -19,6 +19,7 @@ from collections.abc import Callable
 
 from tenure._base import errors
 from tenure._base.clock import Clock
+from tenure._session.connection.level_check import has_level_10
 from tenure._session.connection.session import Session
 from tenure._session.switches import SwitchInfo, SwitchState, switch_info
 from tenure.v1 import session_pb2
@@ -43,6 +44,7 @@ class Switches:
         self.staleness = STALENESS_DEFAULT if staleness is None else staleness
         self.fail_open = fail_open
         self._lasts_with_session = staleness is None
+        self.has_level_10 = False
         self.on_change: Callable[[], None] = lambda: None
         self._clock = clock
         self._known: list[SwitchInfo] = []
@@ -55,6 +57,7 @@ class Switches:
         """Replace the cached switches."""
         self._session = session
         self._known = [switch_info(each) for each in message.switches]
+        self.has_level_10 = has_level_10(message)
         self.on_change()
 
     def stale_at(self) -> float:

@@ -53,6 +53,7 @@ class _Triggered:
     history: History
     has_own_payload: bool
     backoff: object = None  # identifies the delay that the next attempt waits for
+    is_follow_up: bool = False
     is_woken: bool = False  # a wake has come during the latest run
 
 
@@ -368,7 +369,7 @@ class FakeJobs(FakeRuns):
         return job_pb2.GetOccurrenceResponse(occurrence=found, explanation=explanation, checkpoint=checkpoint)
 
     def _trigger(self, tenant: str, request: Any) -> job_pb2.Occurrence:
-        """Create an occurrence and return it. Without a payload, it is skipped if another one is unfinished."""
+        """Create an occurrence and return it. Without a payload, one that overlaps is a follow-up, or is skipped."""
         name = request.name
         spec = self._spec(request.name)
         check_sizes(request, payload=65_536)
@@ -390,7 +391,12 @@ class FakeJobs(FakeRuns):
         elif any(not self._history_of(each).open_requests for each in active):
             if spec.overlap_policy > job_pb2.OVERLAP_POLICY_SKIP:
                 raise unsupported_error("overlap policies other than skip")
-            self._apply_outcome(triggered, Outcome(job_pb2.OCCURRENCE_STATE_SKIPPED, "overlap"))
+            waiting = (each.occurrence for each in self._triggered if each.is_follow_up)
+            if not request.follow_up:
+                self._apply_outcome(triggered, Outcome(job_pb2.OCCURRENCE_STATE_SKIPPED, "overlap"))
+            elif found := next((each for each in waiting if each.job == name and each.state == PENDING), None):
+                return self._describe_occurrence(found)
+            triggered.is_follow_up = True
         self._triggered.append(triggered)
         self._dispatch()
         return self._describe_occurrence(occurrence)
