@@ -47,10 +47,11 @@ from sidecar.server.expired_start import require_single
 from sidecar.server.grpc_servers import GrpcServers
 from sidecar.server.listener_names import look_up_listeners
 from sidecar.server.listeners import ListenError, TcpCertificates
+from sidecar.server.memory_guard import MemoryGuard
 from sidecar.server.occurrence_spans import OccurrenceSpans, start_export
 from sidecar.server.sampler import Sampler
 from sidecar.server.scheduled_backups import ScheduledBackups
-from sidecar.server.sizing import shortages_here
+from sidecar.server.sizing import describe_small_disk
 from sidecar.server.systemd import notify_started
 from sidecar.services.calls.access.roles import ROUTES
 from sidecar.tls.contexts import CertificateError, CertificateExpired, PeerContexts, peer_contexts
@@ -151,7 +152,7 @@ class Sidecar:
         self._start_sampler()
         if self._describe_closed():
             self._run_in_background(self._open_after_renewal())
-        for shortage in shortages_here(self.settings.limits, self.settings.data_dir):
+        if shortage := describe_small_disk(self.settings.limits, self.settings.data_dir):
             log.warning("the configured state limits exceed this machine's resources", why=shortage)
         if self.settings.backup_dir is not None:
             self._run_in_background(ScheduledBackups(self.runtime, self.settings.backup_dir).run())
@@ -209,6 +210,9 @@ class Sidecar:
         self.runtime = assembly.runtime
         self.runtime.observe_request = self._observe_request
         self.runtime.readiness_checks.append(self._why_failed)
+        guard = MemoryGuard(self.runtime)
+        self.runtime.proposer.fit_limits = guard.fit
+        self.runtime.warnings.append(guard.warnings)
 
     def _mark_two_sockets(self) -> None:
         """Write the marker that keeps agent and operator sockets apart after a rollback."""

@@ -1,27 +1,26 @@
-"""Estimates the memory and disk that a node needs when the state reaches all its limits.
+"""Estimates the memory and disk that a node needs for a state.
 
-The factors are measured at a node's peak, during a snapshot or a restart. Every node holds the whole state, so if the
-state outgrows memory, all nodes crash and none can restart.
+The factors are measured at a node's peak (``python -m bench capacity``): during a snapshot or a restart, or while a
+follower builds the leader's state beside its own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 from sidecar.consensus.compaction import LOG_FRACTION, extra_log_bytes
 from sidecar.consensus.files import disk_space
 from sidecar.core.commands import Limits
-from sidecar.duties.vitals import memory_bytes
 
-SMALL_MACHINE = "docs/operate/one-machine.md#a-machine-with-1-gb"
 MB = 1_000_000
 EMPTY_BYTES = 80 * MB
 # User data is held three times while a follower catches up: in its old state, the snapshot, and its new state.
 MEMORY_FACTOR = 3
-# Memory per row, including the row's copy in the snapshot being written.
+# Memory per row in one state, including the row's share of a snapshot.
 JOB_BYTES = 4_000
-OCCURRENCE_BYTES = 2_000
+OCCURRENCE_BYTES = 2_800
+RECORD_BYTES = 800  # A record's overhead also counts as user data.
+EFFECT_BYTES = 1_100  # for a record's link to its occurrence
 OTHER_ROW_BYTES = 1_000
 
 
@@ -31,17 +30,20 @@ def user_data_bytes(limits: Limits) -> int:
 
 
 def rows(limits: Limits) -> int:
-    """Return the bytes of memory that the maximum number of rows takes, without their user data."""
-    others = limits.records_max + limits.leases_max + limits.sessions_max
+    """Return the bytes of memory that all rows but records take, without their user data."""
+    others = limits.leases_max + limits.sessions_max
     return limits.jobs_max * JOB_BYTES + limits.occurrences_max * OCCURRENCE_BYTES + others * OTHER_ROW_BYTES
 
 
-def memory_needed(limits: Limits) -> int:
-    return EMPTY_BYTES + MEMORY_FACTOR * user_data_bytes(limits) + rows(limits)
+def memory_needed(limits: Limits, effects: int, *, has_peers: bool) -> int:
+    """Return the peak for a state that fills ``limits``, and of whose records ``effects`` are effects."""
+    states = 2 if has_peers else 1
+    records = limits.records_max * RECORD_BYTES + effects * EFFECT_BYTES
+    return EMPTY_BYTES + MEMORY_FACTOR * user_data_bytes(limits) + states * (rows(limits) + records)
 
 
 def snapshot_bytes(limits: Limits) -> int:
-    return user_data_bytes(limits) + rows(limits) // 3
+    return user_data_bytes(limits) + rows(limits) // 4
 
 
 def disk_needed(limits: Limits) -> int:
@@ -52,24 +54,13 @@ def disk_needed(limits: Limits) -> int:
     return 2 * snapshot + max(usual_log, snapshot)
 
 
-def shortages_here(limits: Limits, data_dir: Path) -> Iterator[str]:
-    """Yield a warning for each resource that this machine or container has too little of."""
+def describe_small_disk(limits: Limits, data_dir: Path) -> str:
+    """Return a warning if the data directory's disk is too small for the limits, or else ""."""
     directory = data_dir.absolute()
-    existing = next(each for each in (directory, *directory.parents) if each.is_dir())
-    _, memory_limit_bytes = memory_bytes()
-    return shortages(limits, memory_limit_bytes, disk_space(existing).total_bytes)
-
-
-def shortages(limits: Limits, memory_bytes: int, disk_bytes: int) -> Iterator[str]:
-    """Yield a warning for each resource that is too small for the limits. A size of 0 means unknown."""
-    for what, needed, available, more in (
-        ("memory", memory_needed(limits), memory_bytes, f". Tested limits for a small machine: {SMALL_MACHINE}"),
-        ("disk", disk_needed(limits), disk_bytes, ""),
-    ):
-        is_known = available > 0
-        if is_known and available < needed:
-            yield (
-                f"a state that fills all limits needs {needed // MB:,} MB of {what}, and this node has "
-                f"{available // MB:,} MB. Add more, or lower limits_* on all nodes: "
-                f"docs/operate/runbook-sidecars.md#memory-and-disk{more}"
-            )
+    size = disk_space(next(each for each in (directory, *directory.parents) if each.is_dir())).total_bytes
+    if not 0 < size < disk_needed(limits):  # 0 means unknown
+        return ""
+    return (
+        f"a state that fills all limits needs {disk_needed(limits) // MB:,} MB of disk, and this node has "
+        f"{size // MB:,} MB. Add more, or lower limits_* on all nodes: docs/operate/runbook-sidecars.md#memory-and-disk"
+    )

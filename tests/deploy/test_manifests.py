@@ -116,9 +116,9 @@ def test_voter_resources_fit_default_limits():
     replicated = one(VOTERS, "StatefulSet")
     memory = replicated["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
     disk = replicated["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"]
-    assert not list(
-        sizing.shortages(Settings().limits, *(int(size.removesuffix("Gi")) << 30 for size in (memory, disk)))
-    )
+    limits = Settings().limits
+    assert int(memory.removesuffix("Gi")) << 30 > sizing.memory_needed(limits, limits.records_max, has_peers=True)
+    assert int(disk.removesuffix("Gi")) << 30 > sizing.disk_needed(limits)
 
 
 def test_agent_manifest_matches_relay_settings():

@@ -1,4 +1,4 @@
-"""The manual's limits for a machine with 1 GB, filled on a real sidecar under a memory cap. ``-s`` shows the peaks."""
+"""A real sidecar whose stores are all full stays within the estimate of its memory. ``-s`` shows the peaks."""
 
 from __future__ import annotations
 
@@ -16,15 +16,24 @@ from tenure.v1 import session_pb2, session_pb2_grpc
 
 from sidecar.cli.app import run
 from sidecar.config.settings import Settings
+from sidecar.core.coordination.record_space import EFFECTS_PART
 from sidecar.core.coordination.records import RECORD_OVERHEAD_BYTES
 from sidecar.server.sizing import MB, memory_needed
-from tests.support.sidecars import ROOT, START_S, one
+from tests.support.sidecars import START_S, one
 from tests.support.waiting import wait_until
 
-SECTION = (ROOT / "docs/operate/one-machine.md").read_text().split("## A machine with 1 GB")[1].split("\n## ")[0]
-SETTINGS = {name.lower(): int(value) for name, value in re.findall(r"^TENURE_(\w+)=(\d+)$", SECTION, re.MULTILINE)}
+SETTINGS = {
+    "limits_step_bytes_max": 48_000_000,
+    "limits_occurrences_max": 20_000,
+    "limits_job_bytes_max": 16_000_000,
+    "limits_records_max": 20_000,
+    "limits_record_bytes_max": 16_000_000,
+    "limits_leases_max": 2_000,
+    "limits_sessions_max": 200,
+    "limits_requests_max": 10_000,
+}
 LIMITS = Settings(**SETTINGS).limits
-PROMISED_BYTES = int(re.search(r"below (\d+) MB", SECTION)[1]) * MB
+ESTIMATE_BYTES = memory_needed(LIMITS, effects=0, has_peers=False)
 CAP_BYTES = 700 * MB  # of writable memory, which includes the unused parts of thread stacks
 HOUR_MS = 3_600_000
 STEP_BYTES = 4_000
@@ -128,7 +137,7 @@ def fill_records(agent):
         agent.call("complete_record", [each | {"attempt": 1, "result": result} for each in begun])
 
     count = agent.fill("begin_record", lambda n: {"key": f"order-{n}"}, "RECORDS_FULL", then=complete)
-    assert count == LIMITS.records_max
+    assert count == LIMITS.records_max - LIMITS.records_max // EFFECTS_PART
 
 
 def fill_leases(agent, others):
@@ -147,10 +156,6 @@ def fill_leases(agent, others):
     pytest.fail(f"the cache of results did not fill: {set(reasons.values())}")
 
 
-def test_limits_cause_no_warning_within_the_promised_memory():
-    assert memory_needed(LIMITS) < PROMISED_BYTES
-
-
 @pytest.mark.process
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit and /proc")
 def test_full_stores_fit_through_snapshot_backup_and_restart(tmp_path):
@@ -165,7 +170,7 @@ def test_full_stores_fit_through_snapshot_backup_and_restart(tmp_path):
     def check_peak(stage):
         peak = int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.process.pid}/status").read_text())[1]) * 1024
         print(f"peak after {stage}: {peak // MB} MB")
-        assert peak < PROMISED_BYTES
+        assert peak < ESTIMATE_BYTES
 
     def save(name):
         for command in (["cluster", "snapshot"], ["backup", "save", str(tmp_path / name)]):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,7 +12,9 @@ from sidecar.consensus.snapshots import SIZE_BYTES_MAX
 from sidecar.core.commands import Limits
 from sidecar.core.kernel.levels import latest_defaults
 from sidecar.duties.vitals import cgroup_bounds
-from sidecar.server.sizing import disk_needed, memory_needed, shortages, snapshot_bytes
+from sidecar.server import sizing
+from sidecar.server.sizing import disk_needed, memory_needed, snapshot_bytes
+from tests.support.sidecars import ROOT
 
 LIMITS = latest_defaults(Limits)
 
@@ -20,15 +23,20 @@ def test_full_default_limits_fit_a_snapshot() -> None:
     assert snapshot_bytes(LIMITS) < SIZE_BYTES_MAX
 
 
-def test_memory_and_disk_shortages_are_reported() -> None:
-    enough = (memory_needed(LIMITS), disk_needed(LIMITS))
-    assert not list(shortages(LIMITS, *enough))
-    assert not list(shortages(LIMITS, 0, 0))  # unknown
-    (memory,) = shortages(LIMITS, 512 << 20, enough[1])
-    assert "MB of memory, and this node has 536 MB" in memory
-    assert memory.endswith("one-machine.md#a-machine-with-1-gb")
-    (disk,) = shortages(LIMITS, enough[0], 1 << 30)
-    assert "MB of disk, and this node has 1,073 MB" in disk
+def test_manual_states_what_full_default_limits_need() -> None:
+    manual = (ROOT / "docs/operate/runbook-sidecars.md").read_text()
+    memory = [memory_needed(LIMITS, LIMITS.records_max, has_peers=each) for each in (True, False)]
+    for size in (*memory, disk_needed(LIMITS)):
+        assert f"{size / 1e9:.1f} GB" in manual
+
+
+def test_small_disk_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def describe(total_bytes: int) -> str:
+        monkeypatch.setattr(sizing, "disk_space", lambda _: SimpleNamespace(total_bytes=total_bytes))
+        return sizing.describe_small_disk(LIMITS, tmp_path / "new")
+
+    assert not describe(disk_needed(LIMITS)) and not describe(0)  # 0 means unknown
+    assert "MB of disk, and this node has 1,073 MB" in describe(1 << 30)
 
 
 @pytest.mark.parametrize(
@@ -51,13 +59,14 @@ def test_cgroup_memory_limits_are_read(tmp_path: Path, groups: str, files: dict[
     assert list(cgroup_bounds(of_process, root)) == bounds
 
 
-def test_config_check_warns_about_insufficient_memory(
+def test_config_check_warns_about_insufficient_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TENURE_INSECURE", "true")
+    monkeypatch.setattr(sizing, "disk_space", lambda _: SimpleNamespace(total_bytes=1 << 40))
     folders = ["--data-dir", str(tmp_path / "new"), "--agent-socket", str(tmp_path / "agent.sock")]
     arguments = ["config", "check", "--node-id", "n1", "--cluster-id", "c", "--peers", "n1=127.0.0.1:7070", *folders]
     assert run([*arguments, "--limits-job-bytes-max", str(1 << 40)]) == 0
     said = capsys.readouterr().out
-    assert "WARNING: a state that fills all limits needs 3," in said and "of memory" in said
+    assert "WARNING: a state that fills all limits needs 3," in said and "of disk" in said
     assert said.endswith("no errors found\n")

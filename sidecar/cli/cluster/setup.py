@@ -164,12 +164,11 @@ def check(context: click.Context) -> None:
         _note_unprepared(loaded.unprepared)
         return
     output.print_table(("setting", "value", "from"), ((s.setting, s.value, s.source) for s in settings))
-    from sidecar.server.sizing import shortages_here
+    from sidecar.server.sizing import describe_small_disk
 
     is_relay = bool(loaded.settings.join)  # A relay does not store the cluster's state.
-    if not is_relay:
-        for shortage in shortages_here(loaded.settings.limits, loaded.settings.data_dir):
-            output.line(f"\nWARNING: {shortage}")
+    if not is_relay and (shortage := describe_small_disk(loaded.settings.limits, loaded.settings.data_dir)):
+        output.line(f"\nWARNING: {shortage}")
     _note_unprepared(loaded.unprepared)
     for warning in warnings:
         output.line(f"\nWARNING: {warning}")

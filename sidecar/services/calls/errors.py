@@ -231,7 +231,8 @@ def _explain_limit(message: str, facts: Mapping[str, str]) -> str:
         return f"{message}. An operator can raise that quota: see `tenure tenant share --help`"
     message = message.replace(f"the limit {name} of", "the limit of")
     if name in Limits.__struct_fields__:
-        return f"{message}. To allow more, raise the setting limits_{name} on every node"
+        remedy = f"raise the setting limits_{name} on every node, or add memory if `tenure status` asks for it"
+        return f"{message}. To allow more, {remedy}"
     return f"{message}. This limit is fixed, so remove those that are unused"
 
 

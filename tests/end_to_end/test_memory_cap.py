@@ -1,0 +1,150 @@
+"""Sidecars with default settings and too little memory reject new keys, restart, and keep every key."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tempfile
+from pathlib import Path
+
+import grpc
+import pytest
+from tenure.v1 import cluster_pb2, cluster_pb2_grpc, dedup_pb2, dedup_pb2_grpc
+
+from sidecar.cli.app import run
+from sidecar.core.kernel.levels import LEVEL
+from sidecar.server.sizing import MB
+from tests.end_to_end.test_small_machine import Agent
+from tests.support.sidecars import DEFAULT_TIMING, START_S, one, three
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.process
+CAP_BYTES = 200 * MB
+
+
+@pytest.fixture
+def limit_file():
+    """Yield the file with the memory limit of a new cgroup below this process's own."""
+    for line in Path("/proc/self/cgroup").read_text().splitlines() if Path("/proc").exists() else ():
+        _, controllers, path = line.split(":", 2)
+        if controllers not in ("memory", ""):
+            continue
+        try:
+            group = Path(tempfile.mkdtemp(prefix="tenure-", dir=Path("/sys/fs/cgroup", controllers, path.lstrip("/"))))
+        except OSError:
+            continue
+        try:
+            if (file := group / ("memory.limit_in_bytes" if controllers else "memory.max")).exists():
+                yield file
+                return
+        finally:
+            group.rmdir()
+    pytest.skip("needs a writable cgroup with the memory controller")
+
+
+def get_status(node):
+    with grpc.insecure_channel(node.address) as channel:
+        return cluster_pb2_grpc.ClusterServiceStub(channel).GetStatus(cluster_pb2.GetStatusRequest(), timeout=START_S)
+
+
+def start(*nodes):
+    for node in nodes:
+        node.start()
+    for node in nodes:
+        wait_until(lambda node=node: node.process.poll() is not None or node.get("readyz")[0] == 200, START_S)
+        assert node.process.poll() is None, node.lines()[-5:]
+        wait_until(lambda node=node: get_status(node).feature_level.level == LEVEL, START_S)
+
+
+@contextlib.contextmanager
+def connect(node):
+    with grpc.insecure_channel(node.address) as channel, contextlib.closing(Agent(channel)) as agent:
+        yield agent
+
+
+def fill(node, result):
+    """Write keys until they are rejected, and return them. Each key that has begun can also complete."""
+    keys = set()
+
+    def complete(begun):
+        keys.update(each["key"] for each in begun)
+        agent.call("complete_record", [each | {"attempt": 1, "result": result} for each in begun])
+
+    with connect(node) as agent:
+        agent.fill("begin_record", lambda n: {"key": f"order-{n}"}, "RECORDS_FULL", batch=50, then=complete)
+    return keys
+
+
+def list_keys(node):
+    keys = set()
+    request = dedup_pb2.ListRecordsRequest(tenant="default", page_size=1_000, state=dedup_pb2.RECORD_STATE_COMPLETED)
+    with grpc.insecure_channel(node.address, [("grpc.max_receive_message_length", -1)]) as channel:
+        while True:
+            page = dedup_pb2_grpc.DedupServiceStub(channel).ListRecords(request, timeout=START_S)
+            keys.update(each.key for each in page.records)
+            if not page.next_page_token:
+                return keys
+            request.page_token = page.next_page_token
+
+
+def accepts_new_key(node):
+    with connect(node) as agent:
+        return bool(agent.call("begin_record", [{"key": os.urandom(8).hex()}], "RECORDS_FULL"))
+
+
+def list_memory_warnings(node):
+    return [each for each in get_status(node).warnings if "MB of memory" in each]
+
+
+@pytest.mark.parametrize("result_bytes", [40, 4_000])
+def test_capped_node_rejects_keys_and_restarts(tmp_path, limit_file, result_bytes):
+    limit_file.write_text(str(CAP_BYTES))
+    node = one(tmp_path, **DEFAULT_TIMING)
+    node.use_prelude(f"open({str(limit_file.with_name('cgroup.procs'))!r}, 'wb', 0).write(b'0')")
+    try:
+        start(node)
+        assert not list_memory_warnings(node)
+        keys = fill(node, os.urandom(result_bytes))
+        assert len(keys) > 20 * MB // (result_bytes + 1_000)
+        for command in (["cluster", "snapshot"], ["backup", "save", str(tmp_path / "full.backup")]):
+            assert run([*command, "--address", node.address, "--timeout", "60s"]) == 0
+
+        node.kill()
+        start(node)
+        assert list_keys(node) == keys
+        assert list_memory_warnings(node) and not accepts_new_key(node)
+
+        limit_file.write_text(str(2 * CAP_BYTES))
+        wait_until(lambda: accepts_new_key(node), START_S)
+        assert not list_memory_warnings(node)
+    finally:
+        node.kill()
+
+
+def test_smallest_voter_limits_the_cluster(tmp_path):
+    nodes = three(tmp_path, **DEFAULT_TIMING)
+    small = nodes["n3"]
+    small.use_prelude(f"from sidecar.duties import vitals; vitals.cgroup_bounds = lambda: [{CAP_BYTES}]")
+
+    def lead(node):
+        command = ["cluster", "transfer-leader", node.node, "--address", node.address]
+        wait_until(lambda: get_status(node).leader_id == node.node or run(command) == 0, START_S)
+
+    try:
+        start(*nodes.values())
+        lead(nodes["n1"])
+        keys = fill(nodes["n1"], os.urandom(4_000))
+        assert len(keys) < CAP_BYTES // (3 * 4_000)
+        assert "200 MB of memory of n3" in list_memory_warnings(nodes["n1"])[0]
+
+        lead(nodes["n2"])
+        small.kill()
+        assert not accepts_new_key(nodes["n2"])
+
+        small.use_prelude("")
+        start(small)
+        wait_until(lambda: accepts_new_key(small), START_S)
+        assert list_keys(small) == keys
+    finally:
+        for node in nodes.values():
+            node.kill()
