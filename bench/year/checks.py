@@ -9,7 +9,6 @@ import msgspec
 from tenure.v1 import overview_pb2
 
 from bench.year.driver import DAY_MS, MONTH_MS, ROUND_MS, TENANT, Customer, Key
-from sidecar.core import commands as c
 from sidecar.core.kernel.snapshot import Table
 from sidecar.services.diagnoses.remembered_keys import describe_key
 
@@ -28,9 +27,6 @@ class Checker:
         self._node = customer.node
         self.faults = Counter[str]()
         self.keys_checked = 0
-        self.keys_shortened = 0
-        self.warned_days: list[int] = []
-        self.quarter_day = 0  # the first on which records use a quarter of their bytes
         self.table_bytes: dict[str, list[int]] = defaultdict(list)  # for each day, without the rows of holds
         self.held_bytes = 0
         self.first_loss_day = 0
@@ -44,7 +40,7 @@ class Checker:
             key = keys.popleft()
             self.keys_checked += 1
             if not self._customer.lasts_month(key.record):
-                self.keys_shortened += 1
+                self.faults["a key was forgotten early"] += 1
             if key.ticket:
                 await self._check_end(key)
 
@@ -65,23 +61,10 @@ class Checker:
             warnings = overview.verdict.warnings
         else:
             warnings = (await self._node.call("GetStatus")).warnings
-        about_keys = [each for each in warnings if "1 day instead of 30" in each]
         about_history = [each for each in warnings if each.startswith("history is shorter")]
         # Any rejection ends the benchmark, and no customer has another cause for a warning.
-        self.faults.update(f"false warning: {each}" for each in warnings if each not in about_keys + about_history)
+        self.faults.update(f"false warning: {each}" for each in warnings if each not in about_history)
         self._check_results(day, is_warned=bool(about_history))
-
-        since_shortened_ms = self._node.clock.now_ms - self._customer.last_shortened_ms
-        is_shortening = not await self._probe()
-        if any(each.startswith("new keys") for each in about_keys) != is_shortening:
-            self.faults["the status is wrong about the retention of new keys"] += 1
-        elif bool(about_keys) != (is_shortening or since_shortened_ms < DAY_MS):
-            self.faults["the status is wrong about the keys of the last day"] += 1
-        if about_keys and day not in self.warned_days:
-            self.warned_days.append(day)
-        machine = self._node.machine
-        if not self.quarter_day and 4 * machine.counts()["record_bytes"] >= machine.limits.record_bytes_max:
-            self.quarter_day = day
 
     def _check_results(self, day: int, *, is_warned: bool) -> None:
         """Find the results that were lost before their month had ended, and compare that with the status."""
@@ -104,20 +87,10 @@ class Checker:
         counts.pop(overview_pb2.ATTENTION_KIND_NODES, None)  # This node runs without Raft, so it is never ready.
         if counts.pop(overview_pb2.ATTENTION_KIND_HELD, 0) != len(customer.held):
             self.faults["the status miscounts the holds"] += 1
-        has_failed = self._node.clock.now_ms - customer.last_failed_ms < DAY_MS
+        has_failed = self._node.clock.now_ms - customer.last_failed_ms < MONTH_MS
         if bool(counts.pop(overview_pb2.ATTENTION_KIND_FAILED, 0)) != has_failed:
-            self.faults["the status is wrong about the failures of the last day"] += 1
+            self.faults["the status is wrong about the failures of the last month"] += 1
         self.faults.update(f"false problem: {each.text}" for each in overview.attention if each.kind in counts)
-
-    async def _probe(self) -> bool:
-        """Return whether a key that is written now lasts a month."""
-        await self._customer.write("probe", self._customer.sessions[0], "probe", b"")
-        lasts_month = self._customer.lasts_month("probe")
-        forget = c.Resolution.FORGET
-        self._node.apply(
-            c.ResolveRecord(tenant=TENANT, key="probe", attempt=1, resolution=forget, actor="a", reason="b")
-        )
-        return lasts_month
 
     def measure_tables(self) -> None:
         self.held_bytes = 0
@@ -135,11 +108,6 @@ class Checker:
 
     async def finish(self) -> None:
         await self.check_keys(everything=True)
-        if self._customer.OUTGROWS_RECORDS:
-            if not self.warned_days:
-                self.faults["the customer was never warned"] += 1
-        elif self.keys_shortened:
-            self.faults["a key was forgotten early"] = self.keys_shortened
         for name, sizes in self.table_bytes.items():
             middle = max(SETTLED_DAY, len(sizes) // 2)
             before = max(sizes[:middle])

@@ -1,8 +1,8 @@
 """Drive ordinary customers through one node's real core for months of virtual time.
 
 The exit status is 1 after any rejection, if a table keeps growing apart from unsettled holds, if a key is forgotten
-early or lacks the end of its work, or if a warning is false or missing. Only the customer "digests" may lose keys, and
-it must be warned. Limits have their defaults, except that "tasks" has the settings that its guide names.
+early or lacks the end of its work, or if a warning is false or missing. Limits have their defaults, except that "tasks"
+has the settings that its guide names.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from sidecar.core import commands as c
 from sidecar.core.extensions.access import audit
 from sidecar.core.extensions.budgets import run_costs
 from sidecar.core.jobs import repeats
+from sidecar.core.kernel.levels import latest_defaults
 from sidecar.server.process import GARBAGE_AFTER
 
 SCALED_LIMITS = ("records_max", "record_bytes_max", "jobs_max", "job_bytes_max", "occurrences_max", "events_max")
@@ -39,7 +40,7 @@ ROUNDS_PER_STATUS = 12
 
 async def simulate(name: str, days: int = 0, scale: int = 1) -> tuple[int, Checker]:
     """Return a customer's number of runs, and its checks. Both load and limits are divided by ``scale``."""
-    chosen = {each: getattr(c.Limits(), each) for each in SCALED_LIMITS} | CUSTOMERS[name].SETTINGS
+    chosen = {each: getattr(latest_defaults(c.Limits), each) for each in SCALED_LIMITS} | CUSTOMERS[name].SETTINGS
     limits = {f"limits_{each}": most // scale if each in SCALED_LIMITS else most for each, most in chosen.items()}
     with tempfile.TemporaryDirectory() as folder, ExitStack() as patches:
         for module, constant in SCALED_CONSTANTS:
@@ -65,11 +66,9 @@ def report(name: str, runs: int, checker: Checker) -> None:
     print(f"{name}: {len(totals_mb)} days, {runs:,} runs")
     print(f"  state: {totals_mb[SETTLED_DAY - 1]:.2f} MB on day {SETTLED_DAY}, {totals_mb[-1]:.2f} MB at the end")
     print(f"  unsettled holds: another {checker.held_bytes / 1e6:.2f} MB")
-    print(f"  records first use a quarter of their bytes on day: {checker.quarter_day or 'none'}")
-    print(f"  shortened keys: {checker.keys_shortened:,} of {checker.keys_checked:,}")
     for size, days in checker.kept_days.items():
         print(f"  {size} results: kept for at least {days:.1f} days; evictions begin on day {checker.first_loss_day}")
-    print(f"  warned on days: {', '.join(map(str, checker.warned_days)) or 'none'}", flush=True)
+    print(f"  keys checked: {checker.keys_checked:,}", flush=True)
     for fault, times in checker.faults.items():
         print(f"  FAILED ({times:,} times): {fault}", flush=True)
 

@@ -111,7 +111,6 @@ class Digests(Customer):
 
     DAYS = 45
     SERVES = ("digest-*", "reminder-*")
-    OUTGROWS_RECORDS = True
 
     async def submit(self, number: int) -> None:
         users = 5_000 // self.scale
@@ -132,11 +131,7 @@ class Tasks(Customer):
 
     DAYS = 90
     SERVES = ("task:*",)
-    SETTINGS: ClassVar[dict[str, int]] = {
-        "job_revisions_max": 3,
-        "records_max": 1_500_000,
-        "record_bytes_max": 600_000_000,
-    }
+    SETTINGS: ClassVar[dict[str, int]] = {"job_revisions_max": 3}
     REMINDER_DAYS = 3  # after which the backend erases a past reminder
 
     def __init__(self, node: Node, scale: int) -> None:
@@ -208,11 +203,9 @@ class Tasks(Customer):
         node.apply(c.CompleteRun(**holder, calls=calls, result=bytes(size)))
         row = node.machine.occurrence(*row_key(run))
         assert row is not None and len(row.result) == size, f"the result of {run.job} was rejected"
-        if run.job.endswith(":daily"):  # A reminder's result and key are erased with it.
+        if run.job.endswith(":daily"):  # A reminder's result is erased with it.
             results = self.results.setdefault("small" if size < 4_096 else "large", deque())
             results.append(Result(node.clock.now_ms, row_key(run)))
-            for call in calls:
-                self.rely_on(call.key)
 
 
 def _draw(occurrence: tuple[str, str, int, int]) -> tuple[int, bool]:

@@ -48,7 +48,6 @@ class Result(NamedTuple):
 class Customer(ABC):
     DAYS: int
     SERVES: tuple[str, ...]
-    OUTGROWS_RECORDS = False
     SETTINGS: ClassVar[dict[str, int]] = {}  # the limits that differ from their defaults
 
     def __init__(self, node: Node, scale: int) -> None:
@@ -61,7 +60,6 @@ class Customer(ABC):
         # The ledger. Its times are those of the node's clock.
         self.runs = 0
         self.keys: deque[Key] = deque()
-        self.last_shortened_ms = -MONTH_MS
         self.ends: dict[str, tuple[int, int]] = {}  # each ticket's state and wall time
         self.held: set[tuple[str, str, int, int]] = set()
         self.last_failed_ms = -MONTH_MS
@@ -73,7 +71,6 @@ class Customer(ABC):
 
     async def handle(self, run: Run) -> None:
         sent = await self.effect(run, "send", b"null")
-        self.rely_on(sent.key)
         self.node.apply(c.CompleteRun(**holder_of(run), calls=(sent,)))
 
     async def live(self, number: int) -> None:
@@ -152,8 +149,6 @@ class Customer(ABC):
     def rely_on(self, record: str, ticket: str = "") -> None:
         """Note a record that has just been written."""
         self.keys.append(Key(self.node.clock.now_ms, record, ticket))
-        if not self.lasts_month(record):
-            self.last_shortened_ms = self.node.clock.now_ms
 
     def lasts_month(self, key: str) -> bool:
         record = self.node.machine.record(TENANT, key)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import tempfile
@@ -9,11 +10,13 @@ from pathlib import Path
 
 import grpc
 import pytest
+import tenure
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc, dedup_pb2, dedup_pb2_grpc
 
 from sidecar.cli.app import run
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.server.sizing import MB
+from tests.client.sidecar_helpers import MANUAL, working
 from tests.end_to_end.test_small_machine import Agent
 from tests.support.sidecars import DEFAULT_TIMING, START_S, one, three
 from tests.support.waiting import wait_until
@@ -92,6 +95,26 @@ def accepts_new_key(node):
         return bool(agent.call("begin_record", [{"key": os.urandom(8).hex()}], "RECORDS_FULL"))
 
 
+async def run_job_with_effect(node):
+    @tenure.step
+    async def draft():
+        return "x" * 10_000
+
+    @tenure.effect
+    async def send(text):
+        return len(text)
+
+    async with tenure.connect(node.address, timeout=START_S) as client:
+
+        @client.job("mail")
+        async def mail(run):
+            return await send(await draft())
+
+        await client.apply_job("mail", **MANUAL)
+        async with working(client):
+            return await client.wait_for_result(await client.trigger_job("mail"))
+
+
 def list_memory_warnings(node):
     return [each for each in get_status(node).warnings if "MB of memory" in each]
 
@@ -113,6 +136,7 @@ def test_capped_node_rejects_keys_and_restarts(tmp_path, limit_file, result_byte
         start(node)
         assert list_keys(node) == keys
         assert list_memory_warnings(node) and not accepts_new_key(node)
+        assert asyncio.run(run_job_with_effect(node)) == 10_000
 
         limit_file.write_text(str(2 * CAP_BYTES))
         wait_until(lambda: accepts_new_key(node), START_S)
