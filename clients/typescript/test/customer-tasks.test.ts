@@ -68,18 +68,22 @@ test("options are read as they were applied", async () => {
 test("an edit equals the definition with its changes", async () => {
   const interval = { schedule: "every 8h", anchor: new Date(7_000) };
   const cases: [ApplyOptions, EditOptions, ApplyOptions][] = [
-    [{ schedule: "@daily", maxCost: 1 }, { schedule: undefined, after: null, maxCost: null }, { schedule: "@daily" }],
+    [
+      { schedule: "@daily", maxCost: 1 },
+      { schedule: undefined, after: null, reset: ["maxCost"] },
+      { schedule: "@daily" },
+    ],
     [interval, { schedule: "every 9h" }, { ...interval, schedule: "every 9h" }],
-    [interval, { schedule: null }, {}],
-    [{ payload: { a: 1 }, labels: { a: "b" } }, { payload: { b: 2 }, labels: null }, { payload: { b: 2 } }],
-    [{ overlapPolicy: "allow", concurrentMax: 3 }, { overlapPolicy: null }, {}],
+    [interval, { reset: ["schedule"] }, {}],
+    [{ payload: { a: 1 }, labels: { a: "b" } }, { payload: { b: 2 }, reset: ["labels"] }, { payload: { b: 2 } }],
+    [{ overlapPolicy: "allow", concurrentMax: 3 }, { reset: ["overlapPolicy"] }, {}],
     [{ misfirePolicy: "all", catchUpMax: 3 }, { misfirePolicy: "latest" }, {}],
     [{}, { delivery: "at_most_once" }, { delivery: "at_most_once" }],
-    [{ delivery: "at_most_once" }, { delivery: null }, {}],
+    [{ delivery: "at_most_once" }, { reset: ["delivery"] }, {}],
     [{}, { catchUpWindow: "3h" }, { catchUpWindow: "3h" }],
     [{ startingDeadline: "5h" }, { catchUpWindow: "3h" }, { catchUpWindow: "3h", startingDeadline: "5h" }],
     [{ enabled: false }, { priority: 1 }, { enabled: false, priority: 1 }],
-    [{ enabled: false }, { enabled: null }, {}],
+    [{ enabled: false }, { reset: ["enabled"] }, {}],
   ];
   for (const [first, changes, expected] of cases) {
     const name = await define(first);
@@ -109,6 +113,27 @@ test("a reminder cannot be moved or enabled too late", async () => {
   await assert.rejects(backend.editJob(name, { schedule: inHours(-2) }), /has passed/);
   await assert.rejects(backend.editJob(name, { end: inHours(1) }), { name: "InvalidArgument" });
   await backend.editJob(name, { schedule: inHours(-0.2) });
+});
+
+test("a due reminder takes edits while it waits", async () => {
+  const name = await define({ schedule: inHours(-0.1), payload: "old" });
+  await eventually(async () => (await backend.getJob(name)).pending === 1);
+  await backend.editJob(name, { enabled: false });
+  await backend.editJob(name, { enabled: true });
+  assert.equal((await backend.getJob(name)).pending, 1);
+  await backend.editJob(name, { schedule: inHours(1) });
+  assert.equal((await backend.occurrences(name).next()).value?.reason, "rescheduled");
+});
+
+test("an agent keeps the caps that it omits", async (t) => {
+  const name = await define({ protected: false, budget: "team", maxCost: 2, maxTokens: 3, limits: ["api"] });
+  const agent = new Agent("bot", { address: sidecar.address, logger: silent });
+  t.after(() => agent.close());
+  const { owner, runbookUrl } = await read(name);
+  await agent.applyJob(name, { owner, runbookUrl, maxCost: 0, limits: [] });
+  await agent.editJob(name, { reset: ["budget"] });
+  const { budget, maxCost, maxTokens, limits } = await read(name);
+  assert.deepEqual([budget, maxCost, maxTokens, limits], [undefined, undefined, 3, undefined]);
 });
 
 test("a new cap keeps spending and other settings", async (t) => {

@@ -114,7 +114,7 @@ async def test_replica_backoff_is_true_until_it_is_turned_off(client, name):
     await client.edit_job(name, payload="new")
     await client.trigger_job(name)
     assert (await options_of(client, name))["replica_backoff"] is False
-    await client.edit_job(name, replica_backoff=None)
+    await client.edit_job(name, reset=["replica_backoff"])
     assert (await options_of(client, name))["replica_backoff"] is True
 
 
@@ -142,9 +142,41 @@ async def test_concurrent_edits_change_only_their_options(client, name):
 )
 async def test_dependent_values_follow_an_edit(client, name, given, changes):
     await client.apply_job(name, **given)
-    await client.edit_job(name, **changes)
+    await client.edit_job(name, reset=[each for each in changes if changes[each] is None], **changes)
     await client.apply_job(f"{name}-2", **JOB, **changes)
     assert await options_of(client, name) == await options_of(client, f"{name}-2")
+
+
+@pytest.mark.parametrize("blank", [None, ""])
+async def test_blank_that_would_change_an_option_is_rejected(client, name, blank):
+    given = FULL | {"enabled": False, "budget": "team", "max_tokens": 5, "run_timeout": 7}
+    await client.apply_job(name, **given)
+    for option in given.keys() - {"schedule"}:
+        with pytest.raises(tenure.InvalidArgument, match=rf"reset=\['{option}'\]"):
+            await client.edit_job(name, priority=1, **{option: blank})
+    for changes in ({"schedule": blank}, {"after": 0}, {"after": "1h", "schedule": blank}):
+        with pytest.raises(tenure.InvalidArgument, match=r"reset=\['schedule'\]"):
+            await client.edit_job(name, **changes)
+    for changes in ({"reset": ["zome"]}, {"reset": ["zone"], "zone": "UTC"}):
+        with pytest.raises(tenure.InvalidArgument, match="reset lists"):
+            await client.edit_job(name, **changes)
+    assert await client.edit_job(name, after=blank) == 1
+
+
+@pytest.mark.parametrize("blank", [None, ""])
+async def test_blank_that_changes_nothing_is_accepted(client, name, blank):
+    await client.apply_job(name, **JOB, max_tokens=0, budget="", limits=[])
+    options = await options_of(client, name)
+    assert await client.edit_job(name, **options) == await client.edit_job(name, max_tokens=0) == 1
+    assert await client.edit_job(name, **dict.fromkeys(tenure.JobOptions.__annotations__ - JOB.keys(), blank)) == 1
+    assert "max_tokens" not in options and "budget" not in options
+
+
+async def test_after_replaces_a_schedule_that_is_reset(client, name):
+    await client.apply_job(name, schedule="every 2h", **JOB)
+    await client.edit_job(name, after="1h", reset=["schedule"])
+    await client.edit_job(name, after="2h", schedule=None)
+    assert isinstance((await options_of(client, name))["schedule"], datetime)
 
 
 async def test_reminder_must_be_able_to_fire(client, name):
@@ -167,7 +199,7 @@ async def test_disabled_job_stays_so_and_can_be_triggered(client, name):
     assert (await client.trigger_job(name)).state == "pending"
     with pytest.raises(tenure.InvalidArgument, match="would never run"):
         await client.edit_job(name, enabled=True)
-    await client.edit_job(name, enabled=None, schedule=LATER)
+    await client.edit_job(name, reset=["enabled"], schedule=LATER)
     assert (await options_of(client, name))["enabled"] is True
 
 

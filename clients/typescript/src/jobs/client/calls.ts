@@ -105,6 +105,7 @@ export async function applyJob(
     name: jobName(name, connection.tenant),
     spec,
     expectedRevision: expectedRevision == null ? undefined : BigInt(whole(expectedRevision, "expectedRevision")),
+    clearsLimits: define.limits?.length === 0 && (await fetchHasLevel10(connection, signal)),
   };
   const origin = { actor: actor ?? defaultActor() };
   const session = await connection.session({ signal });

@@ -5,6 +5,7 @@ import { entries, flag, jobName } from "../../base/arguments.js";
 import { InvalidArgument, LimitReached, PermissionDenied, TenureError } from "../../base/errors.js";
 import type { AppliedJob, JobSpec } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, warnOnce } from "../../base/log.js";
+import { fetchHasLevel10 } from "../../session/connection/level.js";
 import type { CallOptions, Connection, Session } from "../../session/connection/types.js";
 import type { AppliedOptions, JobOptions } from "./options.js";
 import { LOOKS_LIKE_CRON, unreadable } from "./schedule-text.js";
@@ -44,7 +45,14 @@ export function defaultActor(): string {
 export async function applyDefinition(
   session: Session,
   log: Logger,
-  job: { tenant: string; name: string; spec: JobSpec; expectedRevision?: bigint; isEdit?: boolean },
+  job: {
+    tenant: string;
+    name: string;
+    spec: JobSpec;
+    expectedRevision?: bigint;
+    isEdit?: boolean;
+    clearsLimits?: boolean;
+  },
   origin: { actor: string; reason?: string; fromCode?: boolean },
   options?: CallOptions,
   others: readonly Definition[] = [],
@@ -96,6 +104,7 @@ export async function deployJobs(
       spec: toJobSpec(name, options),
       // Without an expected revision, the definition also overwrites what others have changed.
       expectedRevision: options.replace ? undefined : 0n,
+      clearsLimits: options.limits?.length === 0 && (await fetchHasLevel10(connection)),
     };
     try {
       const origin = { actor: defaultActor(), fromCode: true };

@@ -295,7 +295,7 @@ class JobCalls:
         """Create or update a job, and return its revision. `JobOptions` describes the options.
 
         With ``expected_revision``, raises JobConflict unless the job has that revision. Pass 0 to require that the job
-        does not exist yet.
+        does not exist yet. In the agent role, omitting a budget, cap, limit or webhook keeps an operator's value.
 
         A job runs only once if it has an option such as ``after=90``, or a time as its schedule. If that time
         has just passed, the job is due immediately. Such a job is removed automatically after it has finished and its
@@ -397,11 +397,15 @@ class JobCalls:
         definition = job_pb2.JobDefinition(
             tenant=tenant, name=name, spec=spec, expected_revision=expected_revision, source=source, is_edit=is_edit
         )
-        request = job_pb2.ApplyJobsRequest(
-            jobs=[definition], actor=resolve_actor(actor), reason=reason, from_code=from_code
-        )
+        actor = resolve_actor(actor)
+        clears_limits = options.get("limits") is not None and not spec.limits
+
+        def build_request() -> job_pb2.ApplyJobsRequest:
+            definition.clears_limits = clears_limits and self._connection.switches.has_level_10
+            return job_pb2.ApplyJobsRequest(jobs=[definition], actor=actor, reason=reason, from_code=from_code)
+
         try:
-            response = await self._connection.call(APPLY_JOBS, lambda: request, timeout=self._state.timeout(timeout))
+            response = await self._connection.call(APPLY_JOBS, build_request, timeout=self._state.timeout(timeout))
         except errors.InvalidArgument as error:
             from tenure._api.jobs.checks import reword_rejection  # Most programs never need it.
 
