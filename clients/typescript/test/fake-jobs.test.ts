@@ -138,10 +138,12 @@ for (const where of ["fake", "real"]) {
     const first = await agent.triggerJob(job);
     await eventually(() => isHanging);
     await agent.editJob(job, { payload: "tea" });
-    const [skipped, queued] = [await agent.triggerJob(job), await agent.triggerJob(job, { key: "a" })];
+    const [followUp, queued] = [await agent.triggerJob(job), await agent.triggerJob(job, { key: "a" })];
+    assert.equal((await agent.triggerJob(job)).ref, followUp.ref);
     await agent.editJob(job, { payload: "rice" });
     await assert.rejects(agent.deleteJob(job, { erase: true }), { reason: "RUN_ACTIVE" });
-    assert.deepEqual([skipped.state, await state(queued)], ["skipped", "pending"]);
+    assert.deepEqual([followUp.state, await state(queued)], ["pending", "pending"]);
+    await agent.cancelOccurrence(followUp);
     await agent.cancelOccurrence(first);
     assert.equal(await agent.waitForResult(queued), "tea");
     assert.deepEqual([(await agent.getOccurrence(first)).cost.usd, (await agent.getJob(job)).cost.usd], [1, 2]);

@@ -121,7 +121,6 @@ test("a failed occurrence is found and continued with its payload", async (t) =>
   await assert.rejects(retryJob(connection, "flaky"), { name: "NotFound" });
   const triggered = await triggerJob(connection, log, "flaky", { payload: { customer: "ann" } });
   const first = await claim();
-  await assert.rejects(triggerJob(connection, log, "flaky", { mustRun: true }), { reason: "SKIPPED" });
   await session.call("failRun", { runId: first.runId, token: first.token, error: "no luck" });
   const [failed] = await all(occurrences(connection, "flaky", { state: "failed", since: "1h" }));
   assert.ok(failed);

@@ -105,11 +105,31 @@ test("a parent keeps its slot while it waits", async (t) => {
   assert.equal(await worker.waitForResult("family-child", { key: "a" }), "done");
 });
 
-test("a wait reports a skip, a cancellation and a forgotten occurrence", async (t) => {
+test("level 9 skips an overlapping trigger, and rejects a retention", async (t) => {
+  const old = await startSidecar({ feature_level_max: 9 });
+  const web = new Agent("tests", { address: old.address, logger, ...PATIENT });
+  t.after(() => web.close().finally(() => old.stop()));
+  await web.applyJob("idle", JOB);
+  await web.triggerJob("idle");
+  await assert.rejects(web.waitForResult(await web.triggerJob("idle")), { name: "Skipped" });
+  await assert.rejects(web.triggerJob("idle", { mustRun: true }), { reason: "SKIPPED" });
+  await assert.rejects(web.triggerJob("idle", { key: "a", retention: "1h" }), { reason: "NOT_ENABLED_YET" });
+});
+
+test("a retention needs a key and a valid time", async (t) => {
+  const web = agent(t);
+  await web.applyJob("kept", JOB);
+  for (const wrong of [{ retention: "1h" }, { key: "a", retention: "91d" }] as const) {
+    await assert.rejects(web.triggerJob("kept", wrong), { name: "InvalidArgument", message: /retention/ });
+  }
+  assert.equal((await web.triggerJob("kept", { key: "a", retention: "1h" })).repeated, false);
+});
+
+test("a wait reports a cancellation and a forgotten occurrence", async (t) => {
   const web = agent(t);
   await web.applyJob("idle", JOB);
   const waiting = assert.rejects(web.waitForResult(await web.triggerJob("idle")), { name: "OccurrenceCancelled" });
-  await assert.rejects(web.waitForResult(await web.triggerJob("idle")), { name: "Skipped" });
+  await web.triggerJob("idle");
   await web.deleteJob("idle");
   await waiting;
   await assert.rejects(web.waitForResult("idle@1.1"), { name: "ResultNotKept", reason: "FORGOTTEN" });

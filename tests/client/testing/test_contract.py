@@ -127,8 +127,7 @@ async def test_each_outcome_has_its_own_error(client: tenure.Client, name: str) 
         with rejected(tenure.OccurrenceUnknown, "HELD"):
             await result("doubt")
     waiting = asyncio.create_task(client.wait_for_result(await client.trigger_job(name)))
-    with rejected(tenure.Skipped, "SKIPPED"):
-        await client.wait_for_result(await client.trigger_job(name))
+    await client.trigger_job(name)
     await client.delete_job(name)
     with rejected(tenure.OccurrenceCancelled, "CANCELLED"):
         await waiting
@@ -372,11 +371,11 @@ async def test_jobs_get_revisions_and_can_be_deleted(client: tenure.Client, name
         await client.apply_job(name, **JOB, expected_revision=1)
     assert await client.apply_job(name, **JOB, expected_revision=2) == (await client.get_job(name)).revision == 3
     assert await client.apply_job(name, **JOB, expected_revision=2) == 3, "a repeat changes nothing"
-    states = [(await client.trigger_job(name, payload=payload)).state for payload in (None, None, "order")]
-    assert states == ["pending", "skipped", "pending"]
-    assert (await client.get_job(name)).pending == 2
+    states = [(await client.trigger_job(name, payload=payload)).state for payload in (None, None, None, "order")]
+    assert states == ["pending"] * 4
+    assert (await client.get_job(name)).pending == 3, "two triggers share a follow-up"
     await client.delete_job(name)
-    assert sorted(each.state for each in await client.occurrences(name)) == ["cancelled", "cancelled", "skipped"]
+    assert sorted(each.state for each in await client.occurrences(name)) == ["cancelled"] * 3
 
 
 VALID_CRON = [
@@ -588,14 +587,15 @@ async def test_jobs_and_occurrences_are_listed_by_pattern(client: tenure.Client,
 
     for job in ("b1", "a2", "a1"):
         await client.apply_job(name + job, **JOB)
-    for job in ("a1", "b1", "a1"):
+    for job in ("a1", "b1"):
         await client.trigger_job(name + job)
+    await client.cancel_occurrence(await client.trigger_job(name + "a1"))
     assert await list_jobs("*") == [("a1", 1), ("a2", 0), ("b1", 1)]
     assert await list_jobs("?1") == [("a1", 1), ("b1", 1)]
-    assert await list_occurrences("*", limit=None) == ["a1 skipped", "a1 pending", "b1 pending"]
+    assert await list_occurrences("*", limit=None) == ["a1 cancelled", "a1 pending", "b1 pending"]
     assert await list_occurrences("*", limit=2, state="pending") == ["a1 pending", "b1 pending"]
     assert await list_occurrences("[b]*", state=["pending", "skipped"]) == ["b1 pending"]
-    assert await list_occurrences("*", since="1h") == ["a1 skipped"]
+    assert await list_occurrences("*", since="1h") == ["a1 cancelled"]
     assert await list_occurrences("*", since=SOON) == []
     with pytest.raises(tenure.InvalidArgument, match="state must be one of pending"):
         await list_occurrences("*", state="broken")

@@ -12,6 +12,7 @@ import pytest
 import tenure
 
 from tests.client.sidecar_helpers import MANUAL, options, until_ended, until_served, working
+from tests.support import sidecars
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
@@ -37,28 +38,44 @@ async def test_calls_accept_extreme_durations(address: str, time: Any) -> None:
             tenure.connect(address, timeout=wrong)
 
 
-async def test_triggered_job_runs_and_overlap_is_skipped(
-    client: tenure.Client, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_triggers_queue_and_share_a_follow_up(client: tenure.Client) -> None:
     done: list[Any] = []
     go = asyncio.Event()
 
     @client.job("invoice", **MANUAL)
     async def handler(run: tenure.Run) -> None:
         await go.wait()
-        done.append(run.json())
+        done.append(run.payload and run.json())
 
     async with working(client):
         await until_served(client, "invoice")
         for customer in range(20):
             await client.trigger_job("invoice", payload={"customer": customer})
-        assert (await client.trigger_job("invoice")).state == "skipped"
+        follow_up = await client.trigger_job("invoice")
+        assert (await client.trigger_job("invoice", must_run=True)).ref == follow_up.ref
+        go.set()
+        await client.wait_for_result(follow_up)
+    assert done == [*({"customer": customer} for customer in range(20)), b""]
+
+
+def test_level_9_skips_a_trigger_and_rejects_a_retention(caplog: pytest.LogCaptureFixture) -> None:
+    with sidecars.running_sync(feature_level_max=9) as sidecar, tenure.connect_sync(sidecar.address) as client:
+        client.apply_job("invoice", **MANUAL)
+        assert [client.trigger_job("invoice").state for _ in range(2)] == ["pending", "skipped"]
         assert "job 'invoice' was triggered, but will not run: skipped (overlap)" in caplog.text
         with pytest.raises(tenure.Skipped, match="overlap"):
-            await client.trigger_job("invoice", must_run=True)
-        go.set()
-        await eventually(lambda: len(done) == 20, timeout_s=30.0, what="20 invoices")
-    assert done == [{"customer": customer} for customer in range(20)]
+            client.trigger_job("invoice", must_run=True)
+        with pytest.raises(tenure.TenureError, match="NOT_ENABLED_YET"):
+            client.trigger_job("invoice", key="a", retention_ms=60_000, timeout=2)
+        assert not client.trigger_job("invoice", key="a").repeated
+
+
+async def test_retention_needs_a_key_and_a_valid_time(client: tenure.Client) -> None:
+    await client.apply_job("kept", **MANUAL)
+    for wrong in ({"retention_ms": 60_000}, *({"key": "a", "retention_ms": each} for each in (0, timedelta(days=91)))):
+        with pytest.raises(tenure.InvalidArgument, match="retention_ms"):
+            await client.trigger_job("kept", **wrong)
+    assert not (await client.trigger_job("kept", key="a", retention_ms=timedelta(hours=1))).repeated
 
 
 async def test_one_off_reminder_runs_once_and_is_removed(client: tenure.Client) -> None:

@@ -83,4 +83,4 @@ class ChannelCheck:
 
 def has_level_10(message: job_pb2.Run | job_pb2.GetJobResponse | session_pb2.SwitchesChanged) -> bool:
     """Return whether the message's cluster accepts the fields of level 10, which a sidecar before 0.10.0 rejects."""
-    return message.feature_level >= 10
+    return message.feature_level > LEVEL_NEEDED
