@@ -145,7 +145,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.JOB_IN_DOUBT: _row(Code.FAILED_PRECONDITION, "The job has a held occurrence or an effect in doubt, which an erasure would hide. Nothing was deleted. Resolve it as `tenure status` advises, and erase the job again."),
     Reason.JOB_BEHIND: _row(Code.UNAVAILABLE, "The scheduler has not yet processed all due times of the job's current schedule, and a change would lose them. Or an earlier job of that name is still being erased. The sidecar retries until the deadline, and you can retry after that.", retry_ms=100),
     Reason.OCCURRENCE_NOT_FOUND: _row(Code.NOT_FOUND, "There is no such occurrence: the job was not due then, or the occurrence is no longer in its history. `tenure explain JOB TIME` shows which."),
-    Reason.OCCURRENCE_NOT_HELD: _row(Code.FAILED_PRECONDITION, "Only an occurrence that is held for review, or that ended without a known outcome, can be resolved, and only at the specified attempt."),
+    Reason.OCCURRENCE_NOT_HELD: _row(Code.FAILED_PRECONDITION, "Only an occurrence with an unknown outcome can be resolved. From feature level 10, a failed or missed one can be given up, once."),
     Reason.OCCURRENCES_FULL: _row(Code.RESOURCE_EXHAUSTED, "Unfinished and held occurrences fill `limits_occurrences_max`, or their data and the jobs' revisions fill `limits_job_bytes_max`. Finish, cancel or resolve some, or raise the limit.", retry_ms=5_000),
     Reason.RUN_NOT_FOUND: _row(Code.NOT_FOUND, "The run never existed, or was ended by a timeout, a switch, the loss of its session or an earlier report. Discard the work."),
     Reason.RUN_STALE: _row(Code.FAILED_PRECONDITION, "The fencing token does not match the run, or the run belongs to another session. Discard the work."),

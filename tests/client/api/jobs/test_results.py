@@ -66,6 +66,15 @@ async def test_busy_job_loses_no_awaited_result(client: tenure.Client) -> None:
     assert len(await client.occurrences("busy")) == 1
 
 
+async def restart_from_snapshot(sidecar: sidecars.Process) -> None:
+    """Make the node lose its cache of the occurrences that have just left the history."""
+    async with sidecar.channel() as channel:
+        await cluster_pb2_grpc.ClusterServiceStub(channel).TakeSnapshot(cluster_pb2.TakeSnapshotRequest(), timeout=60)
+    sidecar.terminate()
+    assert await sidecar.ended() == 0
+    sidecar.start()
+
+
 async def test_forgotten_occurrence_is_not_started_again(sidecar: sidecars.Process) -> None:
     runs: list[str] = []
     await sidecar.ready()
@@ -77,17 +86,11 @@ async def test_forgotten_occurrence_is_not_started_again(sidecar: sidecars.Proce
                 await client.wait_for_result(await client.trigger_job("brief", key=key))
     async with tenure.connect(sidecar.address, session=False, **PATIENT) as web:
         waiting = asyncio.create_task(web.wait_for_result(await web.trigger_job("brief", key="unserved")))
-        # A node that starts from a snapshot has lost the results that it had just trimmed.
         async with sidecar.channel() as channel:
             request = dedup_pb2.ListRecordsRequest(tenant="default", prefix="trigger/brief/")
             records = (await dedup_pb2_grpc.DedupServiceStub(channel).ListRecords(request, timeout=60)).records
             assert len(records) == 3 and "example.org" not in str(records), "viewers can list records"
-            await cluster_pb2_grpc.ClusterServiceStub(channel).TakeSnapshot(
-                cluster_pb2.TakeSnapshotRequest(), timeout=60
-            )
-        sidecar.terminate()
-        assert await sidecar.ended() == 0
-        sidecar.start()
+        await restart_from_snapshot(sidecar)
         repeat = await web.trigger_job("brief", key="ann@example.org")
         assert (repeat.state, repeat.reason) == ("forgotten", "succeeded") and repeat.ended_wall_ms
         with pytest.raises(tenure.ResultNotKept, match=r"ended at .*: succeeded.*no longer kept"):
@@ -121,6 +124,7 @@ async def test_evicted_failure_is_still_a_failure(folder: Path, repeats: int) ->
                 for key in ("first", "second"):
                     with pytest.raises(tenure.OccurrenceFailed, match=r"余额不足[^q]*no such customer"):
                         await client.wait_for_result(await client.trigger_job("ticket", key=key))
+            await restart_from_snapshot(sidecar)
             repeat = await client.trigger_job("ticket", key="first")
             assert (repeat.state, repeat.reason) == ("forgotten", "failed (the error is not retryable)")
             with pytest.raises(tenure.OccurrenceFailed, match="left the history"):

@@ -199,7 +199,9 @@ export class JobSidecar {
       earlier.map((each) => each.history),
     );
     if (applied && payload) checkSize("payload", payload, 65_536);
-    if (applied && earlier.length === spec.historyCount) throw unsupported("more occurrences than historyCount");
+    // A count of 100 or more keeps every trigger for a day.
+    const wouldTrim = earlier.length === spec.historyCount && spec.historyCount < 100;
+    if (applied && wouldTrim) throw unsupported("more occurrences than historyCount");
 
     const fields = { job, dueWallMs: BigInt(Date.now()), sequence: ++this.#sequence, payload: payload ?? spec.payload };
     const isFollowUp = !!applied && key === undefined && !payload && earlier.some((each) => each.isActive);
