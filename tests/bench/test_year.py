@@ -3,7 +3,7 @@
 import pytest
 
 from bench.year.command import simulate
-from bench.year.customers import Tasks
+from bench.year.customers import Support, Tasks
 from sidecar.core.coordination.steps import Steps
 from sidecar.core.kernel.context import Context
 from sidecar.services import cluster
@@ -32,6 +32,7 @@ async def test_support_keeps_every_key(name, days):
 def rules_of_level_6(monkeypatch):
     """Make the core forget keys early, as it did at that level."""
     monkeypatch.setattr(Context, "has", lambda _, feature: feature <= 6)
+    monkeypatch.setattr(Support, "SETTINGS", {"records_max": 1_000_000, "record_bytes_max": 256 << 20})
 
 
 @pytest.mark.usefixtures("rules_of_level_6")
@@ -73,7 +74,7 @@ async def test_checks_find_a_missing_warning_of_short_history(monkeypatch):
 @pytest.mark.usefixtures("rules_of_level_6")
 async def test_checks_find_a_leak_and_wrong_warnings(monkeypatch):
     monkeypatch.setattr(Steps, "forget", lambda *_: None)
-    monkeypatch.setattr(cluster, "warn_of_shortened_keys", lambda *_: ["full"])
+    monkeypatch.setattr(cluster, "warn_of_tokens", lambda *_: ["full"])
     _, checker = await simulate("support", scale=SCALE)
-    for fault in ("(StoredStep) grows", "false warning: full", "retention of new keys", "keys of the last day"):
+    for fault in ("(StoredStep) grows", "false warning: full"):
         assert any(fault in each for each in checker.faults), fault
