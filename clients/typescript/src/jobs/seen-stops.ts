@@ -38,7 +38,7 @@ export class SeenStops {
   readonly #listeners = new WeakMap<object, readonly Invocation[]>();
   readonly #running = new Set<Invocation>();
   /** The handler's signal. Tenure itself uses the attempt's, whose reads do not count. */
-  readonly signal = this.#controller.signal;
+  readonly signal: AbortSignal = this.#controller.signal;
 
   constructor(private readonly run: { readonly cause: string | undefined }) {
     setMaxListeners(0, this.signal); // A handler may pass it to any number of calls at once.
