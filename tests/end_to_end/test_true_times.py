@@ -119,8 +119,10 @@ async def test_intervals_count_from_their_start(nodes, folder, caplog):
         await client.delete_job("booted")
         await cli(node, "job", "apply", "-f", file)
         assert await list_due(client) == due
-        await client.edit_job("applied", start="2041-01-08 10:00")
-        assert await client.preview_job("applied", count=1) == [MONDAY + timedelta(hours=25)]
+        await client.apply_job("anchored", anchor=MONDAY, **FORTNIGHTLY)
+        for name in ("applied", "anchored"):
+            await client.edit_job(name, start="2041-01-08 10:00")
+            assert await client.preview_job(name, count=1) == [MONDAY + timedelta(hours=25)]
 
 
 async def test_limits_follow_the_options_that_they_bound(nodes):
@@ -212,5 +214,8 @@ async def test_jobs_of_the_last_release_stay_unchanged(folder, caplog):
             assert [job.revision async for job in client.list_jobs()] == [1] * 4
             await client.edit_job("capped", owner="b")
             assert await list_due(client) == due
+            await client.edit_job("week", retry_initial="20m", catch_up_max=3)
+            options = (await client.get_job("week")).options
+            assert (options["retry_max"], options["catch_up_window"]) == (1_200, 3 * DAY_S)
     finally:
         node.kill()

@@ -12,15 +12,19 @@ import type { AppliedOptions } from "./options.js";
 import { buildSpec, nameOf, OPTION_OF_FIELD } from "./spec.js";
 
 type Options = Record<string, unknown>;
-type Stored = { spec: JobSpec; hasLevel10: boolean; reminderWaits: boolean };
+type Stored = { spec: JobSpec; hasLevel10: boolean; reminderWaits: boolean; defaultCatchUpWindowMs: bigint };
 
 const FLATTENED = ["schedule", "interval", "manual", "retry"];
-/** The stored options that no longer apply once another one changes. */
+/** The stored options that no longer apply once another one changes. A follower comes before its own followers. */
 const FOLLOWERS: Record<string, string[]> = {
   after: ["schedule"],
+  schedule: ["catchUpWindow"],
+  zone: ["catchUpWindow"],
+  retryInitial: ["retryMax"],
   overlapPolicy: ["concurrentMax"],
   misfirePolicy: ["catchUpMax"],
   delivery: ["attemptsMax", "onHolderLoss"],
+  catchUpMax: ["catchUpWindow"],
   catchUpWindow: ["startingDeadline"],
 };
 
@@ -84,11 +88,13 @@ export function editSpec(job: Stored, options: Options, reset: readonly string[]
 }
 
 /** Applies changes in which null resets an option. Keeps the payload's bytes, and the fields of newer clients. */
-function merge({ spec: stored, reminderWaits }: Stored, given: Options): JobSpec {
+function merge(job: Stored, given: Options): JobSpec {
+  const { spec: stored, reminderWaits } = job;
   const options: Options = { ...readOptions(stored), payload: stored.payload };
-  const merged = { ...withoutOutdated(options, given), ...given };
+  const merged = { ...withoutOutdated(job, options, given), ...given };
   merged.enabled ??= true; // An unset field would keep the job disabled.
-  if (!/^\s*every /i.test(String(merged.schedule))) merged.anchor = given.anchor;
+  const movesWithStart = job.hasLevel10 && given.start && isDeepStrictEqual(options.anchor, options.start);
+  if (movesWithStart || !/^\s*every /i.test(String(merged.schedule))) merged.anchor = given.anchor;
   const before = buildSpec(options);
   const after = buildSpec(merged);
   checkReminder(before, after, reminderWaits);
@@ -99,16 +105,20 @@ function merge({ spec: stored, reminderWaits }: Stored, given: Options): JobSpec
 }
 
 /** Leaves out the followers of the changed options, except for a value that somebody has chosen over its default. */
-function withoutOutdated(options: Options, changes: Options): Options {
+function withoutOutdated(job: Stored, options: Options, changes: Options): Options {
   const isAtMostOnce = options.delivery === "at_most_once";
+  const followsInitial = job.hasLevel10 && options.retryMax !== 60_000; // An older job still has the fixed default.
   const defaults: Options = {
+    retryMax: Math.max(60_000, followsInitial ? Number(options.retryInitial) : 0),
+    catchUpWindow: Number(job.defaultCatchUpWindowMs) || HOUR_MS,
     attemptsMax: isAtMostOnce ? 1 : 3,
     onHolderLoss: isAtMostOnce ? "hold_for_person" : "retry",
     startingDeadline: Math.max(HOUR_MS, Number(options.catchUpWindow)),
   };
   const kept = { ...options };
   for (const [name, followers] of Object.entries(FOLLOWERS)) {
-    if (!(name in changes) || changes[name] === (options[name] ?? null)) continue;
+    const isChanged = name in changes && changes[name] !== (options[name] ?? null);
+    if (!isChanged && kept[name] === options[name]) continue;
     for (const each of followers) if (!(each in defaults) || options[each] === defaults[each]) delete kept[each];
   }
   return kept;

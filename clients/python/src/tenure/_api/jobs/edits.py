@@ -78,14 +78,17 @@ def _merge(found: job_pb2.GetJobResponse, changes: Any) -> job_pb2.JobSpec:
     """Apply changes in which None resets an option. Keep the fields that only a newer client knows."""
     stored = found.job.spec
     options = job_options(stored)
-    outdated = _list_outdated(options, changes)
+    outdated = _list_outdated(found, options, changes)
     merged = {name: value for name, value in options.items() if name not in outdated} | changes
     if merged["enabled"] is None:  # An unset field would keep the job disabled.
         merged["enabled"] = True
     before = job_spec(options)
     after = job_spec(cast(JobOptions, merged))
     if after.schedule.HasField("interval") and "anchor" not in changes:
-        after.schedule.interval.anchor_wall_ms = stored.schedule.interval.anchor_wall_ms
+        anchor_ms = stored.schedule.interval.anchor_wall_ms
+        follows_start = has_level_10(found) and anchor_ms == stored.schedule.start_wall_ms
+        is_moved = follows_start and after.schedule.start_wall_ms not in (0, anchor_ms)
+        after.schedule.interval.anchor_wall_ms = 0 if is_moved else anchor_ms
     _check_reminder(before, after, is_waiting=found.reminder_waits)
 
     edited: Any = copy.deepcopy(stored)
@@ -97,24 +100,36 @@ def _merge(found: job_pb2.GetJobResponse, changes: Any) -> job_pb2.JobSpec:
     return cast(job_pb2.JobSpec, edited)
 
 
-def _list_outdated(options: Any, changes: JobOptions) -> set[str]:
+def _list_outdated(found: job_pb2.GetJobResponse, options: Any, changes: JobOptions) -> set[str]:
     """Return the stored options that only followed from one that changes."""
     is_at_most_once = options.get("delivery") == "at_most_once"
     defaults = {
         "attempts_max": 1 if is_at_most_once else 3,
         "on_holder_loss": "hold_for_person" if is_at_most_once else "retry",
         "starting_deadline": max(HOUR_MS / 1000, options.get("catch_up_window", 0)),
+        "catch_up_window": (found.job.default_catch_up_window_ms or HOUR_MS) / 1000,
+        "retry_max": 60,
     }
+    if has_level_10(found) and options.get("retry_max") != 60:  # An older job still has the fixed default.
+        defaults["retry_max"] = max(60, options.get("retry_initial", 0))
+    # A follower comes before its own followers.
     followers = {
         "after": ("schedule", "anchor"),
-        "schedule": ("after", "anchor"),
+        "schedule": ("after", "anchor", "catch_up_window"),
+        "zone": ("catch_up_window",),
+        "retry_initial": ("retry_max",),
         "overlap_policy": ("concurrent_max",),
         "misfire_policy": ("catch_up_max",),
         "delivery": ("attempts_max", "on_holder_loss"),
+        "catch_up_max": ("catch_up_window",),
         "catch_up_window": ("starting_deadline",),
     }
-    found = (each for name, value in changes.items() if value != options.get(name) for each in followers.get(name, ()))
-    return {name for name in found if name not in defaults or options.get(name) == defaults[name]}
+    changed = {name for name, value in changes.items() if value != options.get(name)}
+    outdated: set[str] = set()
+    for name, dependents in followers.items():
+        if name in changed | outdated:
+            outdated |= {each for each in dependents if each not in defaults or options.get(each) == defaults[each]}
+    return outdated
 
 
 def _check_reminder(before: job_pb2.JobSpec, after: job_pb2.JobSpec, *, is_waiting: bool) -> None:
