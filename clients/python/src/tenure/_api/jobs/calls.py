@@ -42,7 +42,7 @@ from tenure._api.jobs.options import (
 from tenure._api.jobs.payloads import encode_payload
 from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
 from tenure._base import errors
-from tenure._base.durations import LONGEST, Seconds, milliseconds, parse_milliseconds, seconds
+from tenure._base.durations import Seconds, milliseconds, parse_milliseconds, seconds
 from tenure._base.names import job_name, normalize_name
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.level_check import has_level_10
@@ -237,9 +237,9 @@ class JobCalls:
             raise ValueError(f"mode must be pause, drain or kill, not {mode!r}")
         scope = switch_pb2.SWITCH_SCOPE_JOB if job is not None else switch_pb2.SWITCH_SCOPE_TENANT
         tenant = self._connection.options.tenant
-        expires_ms = None  # A duration of LONGEST or more, such as infinity, means that the switch never expires.
-        if expires_after is not None and seconds(expires_after, "expires_after") < LONGEST:
-            expires_ms = milliseconds(expires_after, "expires_after", most=0)  # ``most`` is unused below LONGEST.
+        expires_ms = None
+        if expires_after is not None and expires_after != float("inf"):
+            expires_ms = milliseconds(expires_after, "expires_after", most=0)  # ``most`` is only for infinity.
         job = "" if job is None else job_name(job, tenant)
         if fleet:
             scope = switch_pb2.SWITCH_SCOPE_FLEET
