@@ -1,7 +1,8 @@
 """Reads ``TENURE_COST_FILE`` while a program writes it.
 
 The file holds terms such as ``usd=0.012`` and ``tokens=4000``, and their sum is the run's cost. Programs usually append
-to it. A program may also rewrite it with a running total, in which case the highest sum counts.
+to it. A program may also rewrite it with a running total, in which case the highest sum counts. A term with a
+malformed amount counts as much as the largest one of its unit, and is unconfirmed.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import math
 import os
 import re
+from collections import Counter
 from decimal import Decimal
 from pathlib import Path
 from typing import BinaryIO
@@ -45,6 +47,8 @@ class CostFile:
         self._tail = b""
         self._sums: dict[str, Decimal] = {}
         self._taken: dict[str, int] = {}
+        self._largest: dict[str, Decimal] = {}
+        self._malformed = Counter[str]()
 
     def read(self, *, final: bool = False) -> bool:
         """Read the next part of the file, and return whether more follows.
@@ -83,6 +87,11 @@ class CostFile:
                 self._taken[unit] = total
         return new.get("usd"), new.get("tokens")
 
+    def estimate_malformed(self) -> tuple[int | None, int | None]:
+        """Return the likely amounts of the malformed terms, like ``take``. Without a valid term, a unit is None."""
+        usd, tokens = (self._malformed[unit] * self._largest.get(unit, 0) * scale for unit, scale in _SCALES.items())
+        return math.ceil(min(usd, AMOUNT_MAX)) or None, math.ceil(min(tokens, AMOUNT_MAX)) or None
+
     def _read_new(self, file: BinaryIO) -> bytes:
         """Return the next unread bytes. If the file was rewritten, reset the sums and read from its start."""
         file.seek(self._position - len(self._tail))
@@ -90,6 +99,7 @@ class CostFile:
             self._position = 0
             self._tail = b""
             self._sums = {}
+            self._malformed.clear()
             file.seek(0)
         return file.read(READ_BYTES_MAX) or b""
 
@@ -97,13 +107,15 @@ class CostFile:
         """Add a term such as ``usd=0.012`` to the sums. A byte order mark before it is ignored."""
         term = _TERM.fullmatch(word.removeprefix(b"\xef\xbb\xbf"))
         if term is None:
+            self._malformed.update(unit for unit in _SCALES if unit.encode() in word.lower())
             self.warn(f"{word[:40].decode(errors='replace')!r} is not a cost; write usd=0.012 or tokens=4000")
             return
         name, number, suffix = term.groups()
         unit = name.decode().lower()
         amount = Decimal(number.decode()) * _FACTORS[suffix]
         self._sums[unit] = self._sums.get(unit, Decimal(0)) + amount
+        self._largest[unit] = max(amount, self._largest.get(unit, amount))
 
     def warn(self, problem: str) -> None:
         """Record a problem, unless one is recorded already."""
-        self.problem = self.problem or f"part of TENURE_COST_FILE is not counted: {problem}"
+        self.problem = self.problem or f"part of TENURE_COST_FILE is unknown: {problem}"

@@ -38,6 +38,9 @@ class CostFollower:
         self._task.cancel()
         self._read_remaining()
         self._charge()
+        if any(estimate := self._file.estimate_malformed()):
+            self._account.count_cause("no_usage")
+            self._account.charge(*estimate, in_doubt=True)
 
     def _read_remaining(self) -> None:
         for _ in range(FINAL_READS_MAX):

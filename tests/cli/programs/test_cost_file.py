@@ -77,3 +77,17 @@ def test_non_regular_file_does_not_block_reader(costs, make):
     make(costs.path)
     assert drain(costs, final=True) == (None, None)
     assert "cannot be read" in costs.problem
+
+
+@pytest.mark.parametrize(
+    ("text", "estimate"),
+    [
+        (b"usd=null usd=1 usd=2 USD=0,5 tokens=7", (4_000_000, None)),
+        (b"usd=1 tokens=7 usd=1,tokens=9", (1_000_000, 7)),
+        (b"usd=1 model=large tokens=1,000", (None, None)),
+    ],
+)
+def test_malformed_amount_is_estimated_from_the_largest_valid_one(costs, text, estimate):
+    append(costs, text)
+    drain(costs, final=True)
+    assert costs.estimate_malformed() == estimate

@@ -64,3 +64,11 @@ def test_costs_are_counted_live_and_command_stops_at_cap(run, address, tmp_path)
         ok(run("budget", "raise", "lab", "--usd", "0.5", "--for", "1h", "--reason", "test"))
         wait_until(lambda: "succeeded" in ok(run("job", "occurrences", "lab")), 60)
         assert "resumed" in run("explain", "lab").stdout
+
+
+def test_malformed_cost_counts_as_unconfirmed(run, address, tmp_path):
+    with spender(run, address, tmp_path, "typo") as calls:
+        calls.write(b"usd=null\nusd=0.25\n")
+        wait_until(lambda: spent(run, "typo") == 250_000, 60)
+    wait_until(lambda: spent(run, "typo") == 500_000, 60)
+    assert "reported no usage" in ok(run("budget", "show", "typo"))
