@@ -12,6 +12,7 @@ import tenure
 
 OWNER = "team-a"
 RUNBOOK_URL = "https://wiki.example/jobs"
+LATEST_S = 31 * 86_400  # the longest starting deadline
 
 Jobs = Iterable[tuple[str, dict[str, Any]]]
 
@@ -65,8 +66,7 @@ def from_celery(app: Any) -> Jobs:
 def from_apscheduler(scheduler: Any) -> Jobs:
     """Convert the jobs of APScheduler 3. Call ``scheduler.start(paused=True)`` first, to load its job stores.
 
-    Weekdays are renumbered, because APScheduler's day 0 is Monday. ``executor``, ``max_instances``, ``coalesce`` and
-    ``misfire_grace_time`` are not converted, so review the jobs' policies.
+    Weekdays are renumbered, because APScheduler's day 0 is Monday. The payload names any special executor.
     """
     for job in scheduler.get_jobs():
         if getattr(job, "next_run_time", True) is None:  # paused
@@ -82,9 +82,28 @@ def from_apscheduler(scheduler: Any) -> Jobs:
         window["anchor"] = window["start"] if hasattr(job.trigger, "interval") else None
         jitter = getattr(job.trigger, "jitter", None)
         payload = {"function": job.func_ref, "args": job.args, "kwargs": job.kwargs}
+        if job.executor != "default":
+            payload["executor"] = job.executor
         check_json(job.id, payload)
         zone = str(getattr(job.trigger, "timezone", "UTC"))
-        yield job.id, {"schedule": when, "zone": zone, "jitter": jitter, "payload": payload, **window}
+        options = {"schedule": when, "zone": zone, "jitter": jitter, "payload": payload, **window}
+        yield job.id, options | policies_of(job, scheduler, jitter or 0)
+
+
+def policies_of(job: Any, scheduler: Any, jitter: float) -> dict[str, Any]:
+    """Convert the overlap and misfire options that differ from APScheduler's defaults."""
+    # A job gets the scheduler's defaults only when the scheduler starts.
+    old = {name: getattr(job, name, default) for name, default in scheduler._job_defaults.items()}
+    policies: dict[str, Any] = {}
+    if old["max_instances"] > 1:
+        policies |= {"overlap_policy": "allow", "concurrent_max": old["max_instances"]}
+    if not old["coalesce"]:
+        policies |= {"misfire_policy": "all", "catch_up_max": 1000}
+    grace = old["misfire_grace_time"]
+    if grace != 1:  # The default of a second is too short for a failover.
+        late = LATEST_S if grace is None else min(grace + jitter, LATEST_S)
+        policies |= {"catch_up_window": late, "starting_deadline": late}
+    return policies
 
 
 def from_langgraph(langgraph: Any) -> Jobs:

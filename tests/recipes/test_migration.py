@@ -111,6 +111,33 @@ def test_apscheduler_interval_keeps_anchor_and_jitter(client):
     assert jobs["jittered"]["jitter"] == 3
 
 
+@pytest.mark.parametrize("started", [False, True])
+def test_apscheduler_options_become_policies(client, started):
+    from apscheduler.executors.debug import DebugExecutor
+    from apscheduler.schedulers.background import BackgroundScheduler
+
+    scheduler = BackgroundScheduler(
+        timezone="UTC", job_defaults={"max_instances": 3}, executors={"debug": DebugExecutor()}
+    )
+    if started:
+        scheduler.start(paused=True)
+    daily = {"trigger": "cron", "args": [1], "hour": 8}
+    scheduler.add_job(json.dumps, id="plain", max_instances=1, **daily)
+    scheduler.add_job(json.dumps, id="every", coalesce=False, misfire_grace_time=None, executor="debug", **daily)
+    scheduler.add_job(json.dumps, id="prompt", misfire_grace_time=60, jitter=120, **daily)
+    jobs = dict(from_apscheduler(scheduler))
+    if started:
+        scheduler.shutdown()
+    import_jobs(client, jobs.items(), f"started-{started}-")
+    names = ("concurrent_max", "misfire_policy", "catch_up_window", "starting_deadline")
+    assert {job: [options.get(name) for name in names] for job, options in jobs.items()} == {
+        "plain": [None] * 4,
+        "every": [3, "all", 31 * 86_400, 31 * 86_400],
+        "prompt": [3, None, 180, 180],
+    }
+    assert jobs["every"]["payload"]["executor"] == "debug"
+
+
 def test_apscheduler_schedules_are_imported(client):
     from apscheduler.schedulers.background import BackgroundScheduler
 
