@@ -7,19 +7,18 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from sidecar.files import formats, job_yaml, times, yaml_nodes
+from sidecar.files import formats, job_yaml, yaml_nodes
 from sidecar.files.errors import FileError
 from sidecar.files.yaml_nodes import YamlError
 from sidecar.migrate import duplicate_keys
-from sidecar.migrate.imported import Imported, Report, set_schedule, valid_name
+from sidecar.migrate.imported import TIMEOUT_MAX_S, Imported, Report, allow_overlaps, set_schedule, valid_name
 from sidecar.migrate.worker_line import SHELL_NAME, ContainerVariables
 
 if TYPE_CHECKING:
     from tenure.v1 import job_pb2
 
-TIMEOUT_MS = times.DAY_MS
 UNLIKE_KUBERNETES = (
-    "a run is a process that a worker starts, not a pod: the worker must provide the image's files, user and limits",
+    "a run is a process that a worker starts, not a pod. Without activeDeadlineSeconds, it is stopped after 7 days",
     "the exit statuses 64, 65, 78, 126 and 127 are not retried, and 79 defers the run",
 )
 # The defaults of Kubernetes.
@@ -32,11 +31,10 @@ LABELS_MAX = 16
 LABEL_BYTES_MAX = 128
 DEADLINE_MAX_S = 31 * 86_400
 GRACE_MAX_S = 600
-TIMEOUT_MAX_S = 7 * 86_400
 ATTEMPTS_MAX = 100
 _ZONE = re.compile(r"(?:CRON_)?TZ=(\S+)\s+(.*)", re.DOTALL)
 
-# The keys of each object that are either imported or irrelevant here. Any other key is reported as not carried over.
+# The keys of each object that are either imported or irrelevant here.
 OF_SPEC = {
     "schedule", "timeZone", "concurrencyPolicy", "suspend", "startingDeadlineSeconds", "jobTemplate",
     "successfulJobsHistoryLimit", "failedJobsHistoryLimit",
@@ -50,9 +48,15 @@ OF_CONTAINER = {
     "name", "image", "command", "args", "env", "workingDir", "imagePullPolicy", "terminationMessagePath",
     "terminationMessagePolicy",
 }  # fmt: skip
-OF_TEMPLATE = {"name", "namespace", "creationTimestamp"}
-OF_METADATA = OF_TEMPLATE | {"labels", "annotations", "uid", "resourceVersion", "generation", "managedFields"}
-LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
+# The keys of a pod or a container that the worker's surroundings must provide. Any other key is not carried over.
+SURROUNDINGS = re.compile(
+    r"envFrom|volume(s|Mounts|Devices)|resources|resourceClaims|resizePolicy|overhead|securityContext|ports|tty|os"
+    r"|serviceAccount(Name)?|automountServiceAccountToken|imagePullSecrets|node(Selector|Name)|affinity|tolerations"
+    r"|topologySpreadConstraints|priority(ClassName)?|preemptionPolicy|runtimeClassName|shareProcessNamespace|subdomain"
+    r"|host(Network|PID|IPC|Users|Aliases|name)|setHostnameAsFQDN|dnsConfig|enableServiceLinks|readiness(Probe|Gates)"
+)
+# The settings of a Job that describe one pod at a time, like a run.
+SINGLE = {"parallelism": 1, "completions": 1, "completionMode": "NonIndexed"}
 # The spellings of false in YAML 1.1, which is the version that Kubernetes reads.
 FALSE = {"false", "no", "off", "n"}
 # The first and last value of day-of-month and day-of-week.
@@ -107,7 +111,10 @@ def objects_of(value: Any, report: Report, place: str) -> Iterator[Mapping[str, 
                 item = item | {"kind": "CronJob"}
             yield from objects_of(item, report, place)
     else:
-        report.lose(place, f"a {kind or 'document without a kind'}: only CronJob and lists of them are read")
+        # Other objects, such as a ConfigMap or a Deployment, stay in Kubernetes and lose nothing.
+        may_be_job = not kind or re.search("(?i)job|cron", str(kind)) or "schedule" in as_mapping(value.get("spec"))
+        tell = report.lose if may_be_job else report.note
+        tell(place, f"a {kind or 'document without a kind'}: only CronJob and lists of them are read")
 
 
 def as_mapping(value: Any) -> dict[str, Any]:
@@ -132,14 +139,17 @@ def convert_cronjob(value: Mapping[str, Any], place: str, tenant: str, zone: str
     pod = as_mapping(pod_template.get("spec"))
 
     report_unknown_keys(value, {"apiVersion", "kind", "metadata", "spec", "status"}, "the CronJob", place, report)
-    report_unknown_keys(metadata, OF_METADATA, "metadata", place, report)
-    report_unknown_keys(as_mapping(metadata.get("annotations")), {LAST_APPLIED}, "metadata.annotations", place, report)
     report_unknown_keys(spec, OF_SPEC, "spec", place, report)
     for where, holder in (("spec.jobTemplate", job_template), ("spec.jobTemplate.spec.template", pod_template)):
         report_unknown_keys(holder, {"metadata", "spec"}, where, place, report)
-        report_unknown_keys(as_mapping(holder.get("metadata")), OF_TEMPLATE, f"{where}.metadata", place, report)
-    single = {key for key in ("parallelism", "completions") if job_spec.get(key) == 1}
+    single = {key for key, usual in SINGLE.items() if job_spec.get(key) == usual}
     report_unknown_keys(job_spec, OF_JOB | single, "spec.jobTemplate.spec", place, report)
+    # A pod's labels and annotations may select its network policy, its cloud role or a proxy.
+    needs = [key for key in ("labels", "annotations") if as_mapping(pod_template.get("metadata")).get(key)]
+    for holder in (pod, *as_sequence(pod.get("containers"))[:1]):
+        needs += [key for key, setting in as_mapping(holder).items() if setting and SURROUNDINGS.fullmatch(str(key))]
+    if needs:
+        report.note(place, f"the worker must have the pod's {', '.join(dict.fromkeys(needs))}")
     report_unknown_keys(pod, OF_POD, "spec.jobTemplate.spec.template.spec", place, report)
 
     import_labels(definition.spec, metadata, place, report)
@@ -154,7 +164,8 @@ def convert_cronjob(value: Mapping[str, Any], place: str, tenant: str, zone: str
 
 def report_unknown_keys(value: Mapping[str, Any], known: set[str], where: str, place: str, report: Report) -> None:
     for key in value:
-        if key not in known and value[key] not in (None, {}, []):
+        is_for_worker = known in (OF_POD, OF_CONTAINER) and SURROUNDINGS.fullmatch(str(key))
+        if key not in known and not is_for_worker and value[key] not in (None, {}, []):
             report.lose(place, f"{where}.{key}")
 
 
@@ -168,7 +179,7 @@ def import_labels(spec: job_pb2.JobSpec, metadata: Mapping[str, Any], place: str
             or len(key.encode()) > LABEL_BYTES_MAX
             or len(text.encode()) > LABEL_BYTES_MAX
         ):
-            report.lose(place, f"label {key}: there are at most {LABELS_MAX}, of {LABEL_BYTES_MAX} bytes")
+            report.note(place, f"label {key} is omitted: there are at most {LABELS_MAX}, of {LABEL_BYTES_MAX} bytes")
         else:
             spec.labels[key] = text
 
@@ -251,9 +262,7 @@ def _import_overlap_policy(job: Imported, spec: Mapping[str, Any], report: Repor
     target = job.definition.spec
     concurrency = str(spec.get("concurrencyPolicy") or "Allow")
     if concurrency == "Allow":
-        target.overlap_policy = job_pb2.OVERLAP_POLICY_ALLOW
-        target.concurrent_max = CONCURRENT_MAX
-        job.worker_options = f" --slots {CONCURRENT_MAX}"
+        allow_overlaps(job, CONCURRENT_MAX)
         report.note(job.place, f"concurrencyPolicy Allow: up to {CONCURRENT_MAX} at once")
     elif concurrency == "Replace":
         target.overlap_policy = job_pb2.OVERLAP_POLICY_CANCEL_RUNNING
@@ -305,11 +314,8 @@ def import_attempts(
     seconds = pod_deadline if pod_deadline is not None else job_deadline
     if job_deadline is not None and (wanted > 1 or seconds != job_deadline):
         report.lose(place, "activeDeadlineSeconds for all attempts together: timeout is for each. Set it on the pod")
-    if seconds is None:
-        report.note(place, "it had no activeDeadlineSeconds; timeout is a day: set it to the time that the job needs")
-        target.timeout_ms = TIMEOUT_MS
-    else:
-        target.timeout_ms = clamp(seconds, 1, TIMEOUT_MAX_S, "activeDeadlineSeconds", place, report) * 1_000
+    seconds = TIMEOUT_MAX_S if seconds is None else seconds
+    target.timeout_ms = clamp(seconds, 1, TIMEOUT_MAX_S, "activeDeadlineSeconds", place, report) * 1_000
 
     grace = read_integer(pod, "terminationGracePeriodSeconds", place, report)
     grace = GRACE_S if grace is None else grace
@@ -355,7 +361,7 @@ def import_payload(job: Imported, pod: Mapping[str, Any], report: Report) -> Non
     if variables.literals:
         payload["env"] = variables.literals
     job.definition.spec.payload = compact_json(payload)
-    report.note(place, f"image {first.get('image')}: the worker that serves the job must provide its contents")
+    report.note(place, f"the worker must have the contents of the image {first.get('image')}")
 
     command = [text_of(word) for word in as_sequence(first.get("command"))]
     if not command:
@@ -380,7 +386,7 @@ def _read_environment(container: Mapping[str, Any], place: str, report: Report) 
         sources = as_mapping(each.get("valueFrom")).values()
         if sources and SHELL_NAME.fullmatch(name):
             variables.inherit(name, optional=any(as_mapping(source).get("optional") is True for source in sources))
-            report.note(place, f"env {name} comes from a secret, a config map or the pod: give it to the worker")
+            report.note(place, f"the worker must have the variable {name}, from a secret, a config map or the pod")
         elif sources or not name:
             report.lose(place, f"env {name!r}: a shell cannot pass on a variable of that name")
         else:

@@ -1,4 +1,4 @@
-"""Converts a crontab to jobs that behave like cron: one attempt, no catch-up, and only a one-day timeout."""
+"""Converts a crontab to jobs that behave like cron: one attempt, no catch-up, and runs that may overlap."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
 
-from sidecar.files import times
 from sidecar.files.errors import FileError
 from sidecar.migrate import accounts
-from sidecar.migrate.imported import Imported, Report, set_schedule, valid_name
+from sidecar.migrate.imported import TIMEOUT_MAX_S, Imported, Report, allow_overlaps, set_schedule, valid_name
 from sidecar.migrate.worker_line import build_cron_command
 from sidecar.text import decoding, display
 
@@ -53,20 +52,23 @@ TAKES_VALUE = {
     "logger": {"-t", "-p"}, "systemd-cat": {"-t", "-p"}, "su": {"-s", "-g"}, "runuser": {"-u", "-s", "-g"},
     "doas": {"-u"},
 }  # fmt: skip
-TIMEOUT_MS = times.DAY_MS
-STARTING_DEADLINE_MS = 3_600_000  # the default starting deadline of a job
-MAIL_HEADERS = {"CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"}
+# What keeps a line's runs apart on one machine: a program that takes a lock, or BSD's flag -s.
+_LOCK = re.compile(r"(?<![\w.-])(flock|lockf|lockrun|lckdo|setlock|solo|cronlock|run-one)[ \t]|\A-[nq]*s")
+_AT_MOST_DAILY = re.compile(r"\d+ \d+ .*|@(?!hourly|every).*", re.IGNORECASE)
+# The variables that would also configure the worker.
+_OF_WORKER = re.compile(r"TENURE_.*|.*_proxy", re.IGNORECASE)
+CONCURRENT_MAX = 100
 # Variables that configure cron itself. The command gets them too, but the payload omits them.
-CRON_OWN = {"CRON_TZ", "RANDOM_DELAY", "MAILTO", "MAILFROM", *MAIL_HEADERS}
+CRON_OWN = {"CRON_TZ", "RANDOM_DELAY", "MAILTO", "MAILFROM", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"}
 UNLIKE_CRON = (
-    "cron starts a command while the last one is still running; these jobs skip that occurrence (overlap_policy: skip)",
-    "cron has no time limit; these jobs are stopped after a day (timeout: 1d)",
+    f"cron has no limits; these jobs are stopped after 7 days, and up to {CONCURRENT_MAX} runs of each overlap",
+    "a lock file covers one machine; if a script takes its own, run one worker, or set overlap_policy: skip",
     "cron runs a command on each machine that has the line; these jobs run on one worker each time",
     "cron emails a command's output; a worker prints it to its own output",
     "a command gets its worker's user, umask, limits and environment, including PATH unless the crontab sets it; "
     "HOME must exist",
     "cron ignores the exit status; here any but 0 fails the run, or holds it for review (79), without a retry",
-    "cron skips what is due while it is down; these jobs wait up to an hour for a worker (starting_deadline)",
+    "cron skips what is due while it is down; these jobs wait a minute for a worker, or an hour if at most daily",
     "a command outlives cron, but is killed and held for review if its worker stops (--stop-wait) or loses the cluster",
     "background work is not part of the run, and ends if systemd or a container stops all of the worker's processes",
 )
@@ -135,8 +137,9 @@ def _report_worker_needs(found: list[Imported], settings: CrontabSettings, file:
     for user in filter(None, users):
         known = "" if accounts.is_user(user) else ", which this machine does not know"
         lines = display.pluralize(users[user], "line")
-        report.note(file, f"{lines} ran as {user}{known} (label cron-user): run each worker as that user")
-    if names := ", ".join(sorted(settings.environment.keys() - CRON_OWN - {"SHELL", "HOME", "PATH", "LOGNAME"})):
+        report.note(file, f"{lines} ran as {user}{known} (label cron-user): their workers must run as that user")
+    shown = settings.environment.keys() - CRON_OWN - {"SHELL", "HOME", "PATH", "LOGNAME"}
+    if names := ", ".join(sorted(shown.difference(*(each.secrets for each in found)))):
         report.note(file, f"the worker commands set {names}. 'ps' shows that, so move secrets to their environment")
 
 
@@ -171,11 +174,15 @@ def apply_setting(settings: CrontabSettings, name: str, value: str, place: str, 
             )
         else:
             report.lose(place, f"RANDOM_DELAY={value}, which is not a number of minutes")
-    elif name in ("MAILTO", "MAILFROM"):
-        if value:
-            report.lose(place, f"{name}={value}: no email is sent. Alert on failed runs, or let the command send it")
-    elif name in MAIL_HEADERS:
-        report.lose(place, f"{name}, which configures email")
+    elif name == "MAILTO" and value:
+        report.lose(place, f"MAILTO={value}: no email is sent. Alert on failed runs, or let the command send it")
+
+
+def _is_secret(name: str, value: str) -> bool:
+    from tenure._base.credentials import is_credential, mask_text
+
+    is_movable = value.isprintable() and name.isidentifier() and not _OF_WORKER.fullmatch(name)
+    return is_movable and (is_credential(name) or mask_text(value) != value)
 
 
 def import_entry(
@@ -200,6 +207,9 @@ def import_entry(
     command = _import_command_prefix(job, after_time, report, user_field=user_field)
     if command is None:
         return False
+    is_exclusive = _LOCK.search(command) is not None
+    if flags := _BSD_FLAGS.fullmatch(command):
+        command = flags[2]
 
     if when == "@reboot":
         report.lose(place, f"@reboot has no due time: start {command!r} with the machine by other means")
@@ -219,11 +229,13 @@ def import_entry(
     set_schedule(spec.schedule, re.sub(r"[ \t]+", " ", when), zone, place, report)
     _report_dialects(spec.schedule.cron, command, place, report)
     spec.jitter_ms = settings.jitter_ms
-    set_cron_policies(spec)
+    set_cron_policies(job, is_exclusive=is_exclusive)
     fill_payload(spec, command, stdin, settings)
     job.definition.name = valid_name(name)
     job.comments.append(f"{place}: {line}")
-    job.command = build_cron_command(command, stdin, settings.environment)
+    job.secrets = {name: value for name, value in settings.environment.items() if _is_secret(name, value)}
+    public = {name: value for name, value in settings.environment.items() if name not in job.secrets}
+    job.command = build_cron_command(command, stdin, public, spec.labels.get("cron-user", ""))
     return True
 
 
@@ -238,7 +250,7 @@ def _report_dialects(schedule: str, command: str, place: str, report: Report) ->
 
 
 def _import_command_prefix(job: Imported, command: str, report: Report, *, user_field: bool | None) -> str | None:
-    """Import the user name and BSD flags before a command. Return the rest, or None if the user name is invalid."""
+    """Import the user name before a command. Return the rest, or None if the user name is invalid."""
     place = job.place
     if user_field:
         user, command = split_word(command)
@@ -251,8 +263,7 @@ def _import_command_prefix(job: Imported, command: str, report: Report, *, user_
         job.definition.spec.labels["cron-user"] = user
     elif user_field is None:
         _reject_possible_user(command, place)
-    flags = _BSD_FLAGS.fullmatch(command)
-    return flags[2] if flags else command
+    return command
 
 
 def _reject_possible_user(command: str, place: str) -> None:
@@ -298,17 +309,20 @@ def check_foreign_format(line: str, command: str) -> str:
     return f"not understood: {line!r}: {problem}" if problem else ""
 
 
-def set_cron_policies(spec: job_pb2.JobSpec) -> None:
+def set_cron_policies(job: Imported, *, is_exclusive: bool) -> None:
     """Set the job's policies to match the behaviour of cron."""
     from tenure.v1 import job_pb2
 
+    spec = job.definition.spec
     spec.misfire_policy = job_pb2.MISFIRE_POLICY_SKIP
-    spec.overlap_policy = job_pb2.OVERLAP_POLICY_SKIP
     spec.delivery = job_pb2.DELIVERY_AT_MOST_ONCE
-    spec.timeout_ms = TIMEOUT_MS
-    # Otherwise the jitter alone could delay an occurrence beyond its starting deadline.
-    if spec.jitter_ms >= STARTING_DEADLINE_MS:
-        spec.starting_deadline_ms = spec.jitter_ms + STARTING_DEADLINE_MS
+    spec.timeout_ms = TIMEOUT_MAX_S * 1_000
+    # With a longer wait, a worker that returns would start runs together that never overlapped under cron.
+    spec.starting_deadline_ms = spec.jitter_ms + (3_600_000 if _AT_MOST_DAILY.fullmatch(spec.schedule.cron) else 60_000)
+    if is_exclusive:  # The line's own lock would not reach the workers on other machines.
+        spec.overlap_policy = job_pb2.OVERLAP_POLICY_SKIP
+    else:
+        allow_overlaps(job, CONCURRENT_MAX)
 
 
 def fill_payload(spec: job_pb2.JobSpec, command: str, text: str | None, settings: CrontabSettings) -> None:

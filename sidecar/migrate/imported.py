@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 NAME_BYTES_MAX = 128
 COMMENT_CHARS_MAX = 400
 NAMES_SHOWN_MAX = 5
+# The longest timeout of a job, for work that had no time limit.
+TIMEOUT_MAX_S = 7 * 86_400
 ONLY_NEW = (
     "expected_revision: 0 means that 'apply' creates these jobs and never replaces one of the same name.",
     "To change them afterwards, edit and apply the output of 'tenure job export'.",
@@ -33,6 +36,8 @@ class Imported:
     # The shell command that the job's worker should run, as one printable line.
     command: str = ""
     worker_options: str = ""
+    # The variables that the worker passes on to the command, because 'ps' would show them among its arguments.
+    secrets: dict[str, str] = field(default_factory=dict)
     # The job's YAML, which is set during validation.
     text: str = ""
 
@@ -47,7 +52,7 @@ class Report:
     differences: list[str] = field(default_factory=list)
 
     def lose(self, place: str, text: str) -> None:
-        """Report something that is not carried over."""
+        """Report dropped work, or a change of when, how often or what runs, or of who is notified."""
         self.lost += 1
         self.lines.append(f"{place}: NOT carried over: {text}")
 
@@ -71,6 +76,14 @@ def set_schedule(schedule: job_pb2.Schedule, text: str, zone: str, place: str, r
             if every_ms := durations.parse_duration(every[1]):  # The job file would omit a zero.
                 schedule.interval.every_ms = every_ms
                 report.note(place, "@every is due at round times, not from the old start; set anchor to shift them")
+
+
+def allow_overlaps(job: Imported, most: int) -> None:
+    from tenure.v1 import job_pb2
+
+    job.definition.spec.overlap_policy = job_pb2.OVERLAP_POLICY_ALLOW
+    job.definition.spec.concurrent_max = most
+    job.worker_options += f" --slots {most}"
 
 
 def assign_names(found: list[Imported], prefix: str, report: Report) -> list[Imported]:
@@ -132,7 +145,8 @@ def file_of(found: list[Imported]) -> str:
         lines += [f"  # {format_comment(text)}" for text in each.comments]
         if each.command:
             name = f"{each.definition.tenant}/{each.definition.name}"
-            lines.append(f"  # its worker: tenure worker --job {name}{each.worker_options} -- {each.command}")
+            env = shlex.join(["env", *map("=".join, each.secrets.items()), "tenure"]) if each.secrets else "tenure"
+            lines.append(f"  # its worker: {env} worker --job {name}{each.worker_options} -- {each.command}")
         lines += [f"  {line}" if line else "" for line in each.text.splitlines()]
     return "\n".join(lines) + "\n"
 

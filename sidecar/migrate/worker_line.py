@@ -19,7 +19,7 @@ SHELL_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _AMBIENT = re.compile(r"HOME|HOSTNAME|PATH|(OLD)?PWD|IFS|PS[124]|PPID|OPTIND|LINENO|RANDOM|SECONDS|E?UID|SHLVL|_")
 
 
-def build_cron_command(command: str, text: str | None, environment: Mapping[str, str]) -> str:
+def build_cron_command(command: str, text: str | None, environment: Mapping[str, str], user: str) -> str:
     """Return a shell command that runs ``command`` as cron would: with the crontab's variables and SHELL, in HOME.
 
     The command's standard input contains only ``text``, which is the part of the crontab line after a '%'. Without this
@@ -41,7 +41,12 @@ def build_cron_command(command: str, text: str | None, environment: Mapping[str,
         outer = "/bin/sh"
         script = f"exec {_in_shell(shell, command)} </dev/null"
     # Like cronie, run nothing if HOME is missing. Relative paths would otherwise reach the worker's files.
-    line = f"{env} {_in_shell(outer, f'cd || exit; {script}')}"
+    script = f"cd || exit; {script}"
+    if user:
+        name = shlex.quote(user.partition(":")[0])  # BSD allows user:group.
+        rejection = f"echo start this worker as {name} >&2; exit 78"
+        script = f'[ "$(PATH=/usr/bin:/bin:$PATH id -un)" = {name} ] || {{ {rejection}; }}; {script}'
+    line = f"{env} {_in_shell(outer, script)}"
     return line if line.isprintable() else _on_one_line(f"exec {line}")
 
 

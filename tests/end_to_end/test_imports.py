@@ -37,7 +37,7 @@ async def test_printed_worker_resolves_secrets_after_a_restart(tmp_path):
     jobs = tmp_path / "jobs.yaml"
     spec = {"schedule": "@yearly", "jobTemplate": {"spec": {"template": {"spec": {"containers": [CONTAINER]}}}}}
     manifest.write_text(json.dumps({"kind": "CronJob", "metadata": {"name": "sync"}, "spec": spec}))
-    report = await command("job", "import", "cronjob", manifest, *OWN, "--zone", "UTC", "--out", jobs, status=1)
+    report = await command("job", "import", "cronjob", manifest, *OWN, "--zone", "UTC", "--out", jobs)
     assert all(each in report for each in ("envFrom", "$(DB_PASSWORD)", "$(API_TOKEN)", "$(MISSING)"))
     (printed,) = re.findall("its worker: tenure (.*)", jobs.read_text())
 
@@ -68,3 +68,30 @@ async def test_printed_worker_resolves_secrets_after_a_restart(tmp_path):
             await worker.wait()
         for node in nodes:
             node.kill()
+
+
+async def test_crontab_runs_overlap_and_get_their_secret(tmp_path):
+    """Each run waits for a second one, so none succeeds unless they overlap."""
+    tab = tmp_path / "tab"
+    jobs = tmp_path / "jobs.yaml"
+    (tmp_path / "meet").write_text(
+        'touch run.$$; until [ $(ls run.* | wc -l) -gt 1 ]; do sleep 0.05; done; [ "$DB_PASSWORD" = "p w" ]'
+    )
+    tab.write_text(f"HOME={tmp_path}\nDB_PASSWORD=p w\n@yearly sh meet\n")
+    await command("job", "import", "crontab", tab, *OWN, "--zone", "UTC", "--out", jobs)
+    (printed,) = re.findall("its worker: (env .*)", jobs.read_text())
+    line = "exec " + printed.replace(" tenure ", ' "$0" -m sidecar ', 1)
+
+    with sidecars.running_sync() as node:
+        await command("job", "apply", "-f", jobs, address=node.address)
+        environment = sidecars.base_environment() | {"TENURE_ADDRESS": node.address}
+        worker = await asyncio.create_subprocess_exec(
+            "sh", "-c", line, sys.executable, env=environment, cwd=sidecars.ROOT
+        )
+        try:
+            async with connect(node) as client:
+                for each in [await client.trigger_job("meet", key=key) for key in "ab"]:
+                    await asyncio.wait_for(client.wait_for_result(each), DEADLINE_S)
+        finally:
+            worker.terminate()
+            await worker.wait()

@@ -101,14 +101,27 @@ def test_suspended_cronjob_is_imported_as_manual() -> None:
         assert not any("tenure pause" in line for line in [*lines, file_of(found)])
 
 
-def test_unsupported_template_fields_are_reported() -> None:
-    given_ = cronjob_of()
+def test_surroundings_are_named_for_the_worker() -> None:
+    needs = {"envFrom": [{"secretRef": {"name": "s"}}], "volumeMounts": [{"name": "v"}], "resources": {"limits": {}}}
+    placed = {"volumes": [{"name": "v"}], "serviceAccountName": "a", "nodeSelector": {"a": "b"}, "hostNetwork": True}
+    given_ = cronjob_of({"image": "i", "command": ["x"]} | needs)
+    given_["metadata"] = {"annotations": {"a": "b"}, "labels": {"long": "x" * 200}, "finalizers": ["f"]}
     template = given_["spec"]["jobTemplate"]  # type: ignore[index]
     template["metadata"] = {"annotations": {"a": "b"}, "creationTimestamp": None}
     template["spec"]["template"]["metadata"] = {"labels": {"app": "x"}}
-    _, lines = imported(given_)
-    for said in ("spec.jobTemplate.metadata.annotations", "spec.jobTemplate.spec.template.metadata.labels"):
-        assert any(f"NOT carried over: {said}" in line for line in lines), lines
+    template["spec"]["template"]["spec"] |= placed
+    (job,), lines = imported(given_, {"kind": "ConfigMap"}, {"kind": "Deployment"})
+    assert f"the worker must have the pod's {', '.join(['labels', *placed, *needs])}" in "".join(lines)
+    assert not any("NOT carried over" in line for line in lines), lines
+    assert job.definition.spec.timeout_ms == 7 * 86_400_000
+
+
+@pytest.mark.parametrize(
+    "other", [{}, {"kind": "Cronjob"}, {"kind": "Job"}, {"kind": "Backup", "spec": {"schedule": "@daily"}}]
+)
+def test_object_that_may_be_a_job_counts_as_lost(other: dict[str, object]) -> None:
+    _, (line,) = imported(other)
+    assert "NOT carried over" in line
 
 
 @pytest.mark.process
@@ -146,13 +159,16 @@ def test_printed_worker_command_matches_container() -> None:
         ({"activeDeadlineSeconds": 60, "backoffLimit": 0}, {"activeDeadlineSeconds": 600}, 1),
         ({}, {"containers": [{"command": ["x"], "args": "--dry-run"}]}, 1),
         ({}, {"containers": [{"command": ["x"], "env": [{"name": "a.b", "valueFrom": {"fieldRef": {}}}]}]}, 1),
-        ({}, {"containers": [{"command": ["x", "$(a.b)"], "envFrom": [{"secretRef": {"name": "s"}}]}]}, 2),
+        ({}, {"containers": [{"command": ["x", "$(a.b)"], "envFrom": [{"secretRef": {"name": "s"}}]}]}, 1),
+        ({"completionMode": "NonIndexed"}, {"securityContext": {"runAsUser": 1}, "tolerations": [{}]}, 0),
+        ({"podFailurePolicy": {"rules": [{}]}, "volumes": [{}]}, {}, 2),
+        ({}, {"initContainers": [{"command": ["y"]}], "activeDeadlineSecond": 5}, 2),
+        ({}, {"containers": [{"command": ["x"], "lifecycle": {"preStop": {}}, "livenessProbe": {"exec": {}}}]}, 2),
     ],
 )
 def test_only_a_change_of_meaning_counts_as_lost(job: dict[str, object], pod: dict[str, object], lost: int) -> None:
     template = {"spec": job | {"template": {"spec": {"containers": [{"command": ["x"]}]} | pod}}}
-    metadata = {"annotations": {cronjob.LAST_APPLIED: "{}"}}
-    _, lines = imported(cronjob_of(jobTemplate=template) | {"metadata": metadata})
+    _, lines = imported(cronjob_of(jobTemplate=template))
     assert sum("NOT carried over" in line for line in lines) == lost, lines
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pwd
 import shlex
 import subprocess
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tenure.v1 import job_pb2
 
 from sidecar.files.errors import FileError
 from sidecar.migrate import accounts, crontab
@@ -223,3 +225,43 @@ def test_only_a_difference_gets_a_remark(line: str, remarks: int) -> None:
 def test_line_with_two_meanings_counts_as_lost(line: str) -> None:
     _, (remark,) = imported(line)
     assert "NOT carried over" in remark
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("settings", ["", "PATH=/nowhere", "SHELL=/bin/bash"])
+def test_line_runs_only_as_its_user(settings: str, tmp_path: Path) -> None:
+    me = pwd.getpwuid(os.geteuid()).pw_name
+    (mine, other), _ = imported(f"{settings}\n@daily {me}:staff echo ran\n@daily other echo ran", user_field=True)
+    assert run(mine, tmp_path).stdout == "ran\n"
+    done = run(other, tmp_path)
+    assert (done.returncode, done.stdout, done.stderr) == (78, "", "start this worker as other\n")
+
+
+@pytest.mark.parametrize(
+    ("line", "overlaps", "wait_s"),
+    [
+        ("* * * * * php artisan schedule:run", True, 60), ("@hourly x", True, 60), ("@every 5m x", True, 60),
+        ("0 3,4 * * * x --lock /srv/x.flock y", True, 60), ("0 3 * * 1 x", True, 3_600), ("@weekly -n x", True, 3_600),
+        ("* * * * * /usr/bin/flock -n /l x", False, 60), ("@daily -qs x", False, 3_600),
+        ("RANDOM_DELAY=5\n@hourly cd /srv && run-one x", False, 360),
+    ],
+)  # fmt: skip
+def test_runs_overlap_as_under_cron(line: str, wait_s: int, *, overlaps: bool) -> None:
+    (job,), _ = imported(line)
+    spec = job.definition.spec
+    assert spec.overlap_policy == (job_pb2.OVERLAP_POLICY_ALLOW if overlaps else job_pb2.OVERLAP_POLICY_SKIP)
+    assert (f"--slots {spec.concurrent_max} " in file_of([job])) == overlaps
+    assert (spec.starting_deadline_ms, spec.timeout_ms) == (wait_s * 1_000, 7 * 86_400_000)
+
+
+def test_mail_settings_without_a_recipient_lose_nothing() -> None:
+    assert imported("MAILTO=\nMAILFROM=cron\nCONTENT_TYPE=text/plain\n@daily x")[1] == []
+
+
+def test_credentials_are_not_among_the_workers_arguments() -> None:
+    secrets = ["DB_PASSWORD=p'w 1", "DB_URL=postgres://app:hunter2@db/app"]
+    (job,), (remark,) = imported("\n".join([*secrets, "LEVEL=info", "TENURE_TOKEN=t0k3n", "@daily x"]))
+    (line,) = (each for each in file_of([job]).splitlines() if "its worker" in each)
+    assert shlex.split(line.partition(": ")[2])[:5] == ["env", *secrets, "tenure", "worker"]
+    assert "DB_" not in job.command
+    assert "set LEVEL, TENURE_TOKEN." in remark

@@ -2,8 +2,8 @@
 
 The file goes to standard output. A report of what could not be converted goes to standard error.
 
-The jobs keep their previous behaviour where possible. Cron and Kubernetes have no default time limit, so the timeout is
-one day. Cron never retries a command, so there is one attempt. Each job is validated as 'apply' would validate it.
+The jobs keep their previous behaviour, or the command fails. What only the worker can provide, such as a user or a
+volume, is named and is no failure. Each job is validated as 'apply' would validate it.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def crontab(
     tenant: Tenant = DEFAULT_TENANT,
     json: Json = False,
 ) -> None:
-    """Convert a crontab to YAML for 'tenure job apply', and exit with 1 if anything is not carried over."""
+    """Convert a crontab to YAML for 'tenure job apply'. Exit with 1 if a line is dropped or changes its meaning."""
     from sidecar.migrate.crontab import read
 
     report = Report()
@@ -72,7 +72,10 @@ def cronjob(
     tenant: Tenant = DEFAULT_TENANT,
     json: Json = False,
 ) -> None:
-    """Convert Kubernetes CronJobs to YAML for 'tenure job apply', and exit with 1 if anything is not carried over."""
+    """Convert Kubernetes CronJobs to YAML for 'tenure job apply', and name what their workers must have.
+
+    Exit with 1 if a job or a container is dropped, or if it changes when, how often or what runs.
+    """
     from sidecar.files.job_files import content_of, label_of
     from sidecar.migrate.cronjob import read
 

@@ -50,7 +50,7 @@ def test_crontab_line_keeps_its_cron_meaning() -> None:
     assert spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE
     assert lines == []
     script = "cd || exit; exec </dev/null; /usr/local/bin/backup.sh --all"
-    worker = f"tenure worker --job acme/backup --keep-background -- env SHELL=/bin/sh /bin/sh -c '{script}'"
+    worker = f"tenure worker --job acme/backup --keep-background --slots 100 -- env SHELL=/bin/sh /bin/sh -c '{script}'"
     assert worker in file_of([job])
 
 
@@ -204,10 +204,8 @@ def test_cronjob_fields_are_imported() -> None:
     assert spec.payload == (
         b'{"image":"reports:1.2","command":["python","-m","report"],"args":["--day","yesterday"],"env":{"LEVEL":"info"}}'
     )
-    for said in (
-        "metadata.annotations", "spec.parallelism",
-        "serviceAccountName", "containers[0].resources", "for all attempts together", "container side",
-    ):  # fmt: skip
+    assert "k8s: prod/report: the worker must have the pod's serviceAccountName, resources" in lines
+    for said in ("spec.parallelism", "for all attempts together", "container side"):
         assert any("NOT carried over" in line and said in line for line in lines), (said, lines)
 
 
