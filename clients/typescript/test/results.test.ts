@@ -168,6 +168,9 @@ test("a key shows how its work ended after that has left the history", async (t)
   const ask = async (key: string) => web.waitForResult(await web.triggerJob("ticket", { key }));
   await assert.rejects(ask("bad"), { name: "OccurrenceFailed" });
   for (const key of ["good", "last"]) assert.equal(await ask(key), "answered");
+  // A node that starts from a snapshot has lost its cache of the occurrences that have just left the history.
+  await small.cli("cluster", "snapshot");
+  await small.restart();
   await assert.rejects(ask("bad"), { name: "OccurrenceFailed", message: /left the history/ });
   await assert.rejects(ask("good"), { name: "ResultNotKept", message: /ended at .*: succeeded/ });
 });
