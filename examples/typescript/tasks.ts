@@ -50,7 +50,6 @@ export const signUp = (customer: string) => agent.setBudget(budget(customer), { 
 export const spending = (customer: string) => agent.getBudget(budget(customer)); // spent.usd, left.usd, resets
 
 const isOnce = (schedule: unknown) => schedule instanceof Date || /^\s*\d{4}-/.test(String(schedule));
-const isInterval = (schedule: unknown) => /^\s*@?every/i.test(String(schedule));
 
 function checkStart(schedule: unknown, start: unknown) {
   if (start && isOnce(schedule))
@@ -112,11 +111,7 @@ export async function edit(customer: string, id: string, input: unknown): Return
     if (error instanceof TenureError && error.reason === "JOB_REVISION_MISMATCH") return edit(customer, id, input);
     throw error;
   }
-  const told = await describe(name, changes, payload && JSON.stringify(payload) !== JSON.stringify(old.payload));
-  if (isInterval(changes.schedule) && !isInterval(old.schedule) && old.start && !changes.start) {
-    told.warnings.push("start: the interval counts from the earlier start");
-  }
-  return told;
+  return describe(name, changes, payload && JSON.stringify(payload) !== JSON.stringify(old.payload));
 }
 
 export async function* list(customer: string) {
