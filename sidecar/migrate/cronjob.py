@@ -11,7 +11,7 @@ from sidecar.files import formats, job_yaml, yaml_nodes
 from sidecar.files.errors import FileError
 from sidecar.files.yaml_nodes import YamlError
 from sidecar.migrate import duplicate_keys
-from sidecar.migrate.imported import TIMEOUT_MAX_S, Imported, Report, allow_overlaps, set_schedule, valid_name
+from sidecar.migrate.imported import Imported, Report, set_schedule, valid_name
 from sidecar.migrate.worker_line import SHELL_NAME, ContainerVariables
 
 if TYPE_CHECKING:
@@ -26,6 +26,7 @@ BACKOFF_LIMIT = 6
 BACKOFF_FIRST_MS = 10_000
 BACKOFF_MAX_MS = 360_000
 GRACE_S = 30
+TIMEOUT_MAX_S = 7 * 86_400  # the longest timeout of a job, also for work that had no time limit
 CONCURRENT_MAX = 10
 LABELS_MAX = 16
 LABEL_BYTES_MAX = 128
@@ -262,7 +263,9 @@ def _import_overlap_policy(job: Imported, spec: Mapping[str, Any], report: Repor
     target = job.definition.spec
     concurrency = str(spec.get("concurrencyPolicy") or "Allow")
     if concurrency == "Allow":
-        allow_overlaps(job, CONCURRENT_MAX)
+        target.overlap_policy = job_pb2.OVERLAP_POLICY_ALLOW
+        target.concurrent_max = CONCURRENT_MAX
+        job.worker_options += f" --slots {CONCURRENT_MAX}"
         report.note(job.place, f"concurrencyPolicy Allow: up to {CONCURRENT_MAX} at once")
     elif concurrency == "Replace":
         target.overlap_policy = job_pb2.OVERLAP_POLICY_CANCEL_RUNNING

@@ -1,4 +1,4 @@
-"""Converts a crontab to jobs that behave like cron: one attempt, no catch-up, and runs that may overlap."""
+"""Converts a crontab to jobs that behave like cron: one attempt, no catch-up, and only a one-day timeout."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
 
+from sidecar.files import times
 from sidecar.files.errors import FileError
 from sidecar.migrate import accounts
-from sidecar.migrate.imported import TIMEOUT_MAX_S, Imported, Report, allow_overlaps, set_schedule, valid_name
+from sidecar.migrate.imported import Imported, Report, set_schedule, valid_name
 from sidecar.migrate.worker_line import build_cron_command
 from sidecar.text import decoding, display
 
@@ -52,23 +53,21 @@ TAKES_VALUE = {
     "logger": {"-t", "-p"}, "systemd-cat": {"-t", "-p"}, "su": {"-s", "-g"}, "runuser": {"-u", "-s", "-g"},
     "doas": {"-u"},
 }  # fmt: skip
-# What keeps a line's runs apart on one machine: a program that takes a lock, or BSD's flag -s.
-_LOCK = re.compile(r"(?<![\w.-])(flock|lockf|lockrun|lckdo|setlock|solo|cronlock|run-one)[ \t]|\A-[nq]*s")
-_AT_MOST_DAILY = re.compile(r"\d+ \d+ .*|@(?!hourly|every).*", re.IGNORECASE)
+TIMEOUT_MS = times.DAY_MS
+STARTING_DEADLINE_MS = 3_600_000  # the default starting deadline of a job
 # The variables that would also configure the worker.
 _OF_WORKER = re.compile(r"TENURE_.*|.*_proxy", re.IGNORECASE)
-CONCURRENT_MAX = 100
 # Variables that configure cron itself. The command gets them too, but the payload omits them.
 CRON_OWN = {"CRON_TZ", "RANDOM_DELAY", "MAILTO", "MAILFROM", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"}
 UNLIKE_CRON = (
-    f"cron has no limits; these jobs are stopped after 7 days, and up to {CONCURRENT_MAX} runs of each overlap",
-    "a lock file covers one machine; if a script takes its own, run one worker, or set overlap_policy: skip",
+    "cron starts a command while the last one is still running; these jobs skip that occurrence (overlap_policy: skip)",
+    "cron has no time limit; these jobs are stopped after a day (timeout: 1d)",
     "cron runs a command on each machine that has the line; these jobs run on one worker each time",
     "cron emails a command's output; a worker prints it to its own output",
     "a command gets its worker's user, umask, limits and environment, including PATH unless the crontab sets it; "
     "HOME must exist",
     "cron ignores the exit status; here any but 0 fails the run, or holds it for review (79), without a retry",
-    "cron skips what is due while it is down; these jobs wait a minute for a worker, or an hour if at most daily",
+    "cron skips what is due while it is down; these jobs wait up to an hour for a worker (starting_deadline)",
     "a command outlives cron, but is killed and held for review if its worker stops (--stop-wait) or loses the cluster",
     "background work is not part of the run, and ends if systemd or a container stops all of the worker's processes",
 )
@@ -207,9 +206,6 @@ def import_entry(
     command = _import_command_prefix(job, after_time, report, user_field=user_field)
     if command is None:
         return False
-    is_exclusive = _LOCK.search(command) is not None
-    if flags := _BSD_FLAGS.fullmatch(command):
-        command = flags[2]
 
     if when == "@reboot":
         report.lose(place, f"@reboot has no due time: start {command!r} with the machine by other means")
@@ -229,7 +225,7 @@ def import_entry(
     set_schedule(spec.schedule, re.sub(r"[ \t]+", " ", when), zone, place, report)
     _report_dialects(spec.schedule.cron, command, place, report)
     spec.jitter_ms = settings.jitter_ms
-    set_cron_policies(job, is_exclusive=is_exclusive)
+    set_cron_policies(spec)
     fill_payload(spec, command, stdin, settings)
     job.definition.name = valid_name(name)
     job.comments.append(f"{place}: {line}")
@@ -250,7 +246,7 @@ def _report_dialects(schedule: str, command: str, place: str, report: Report) ->
 
 
 def _import_command_prefix(job: Imported, command: str, report: Report, *, user_field: bool | None) -> str | None:
-    """Import the user name before a command. Return the rest, or None if the user name is invalid."""
+    """Import the user name and BSD flags before a command. Return the rest, or None if the user name is invalid."""
     place = job.place
     if user_field:
         user, command = split_word(command)
@@ -263,7 +259,8 @@ def _import_command_prefix(job: Imported, command: str, report: Report, *, user_
         job.definition.spec.labels["cron-user"] = user
     elif user_field is None:
         _reject_possible_user(command, place)
-    return command
+    flags = _BSD_FLAGS.fullmatch(command)
+    return flags[2] if flags else command
 
 
 def _reject_possible_user(command: str, place: str) -> None:
@@ -309,20 +306,18 @@ def check_foreign_format(line: str, command: str) -> str:
     return f"not understood: {line!r}: {problem}" if problem else ""
 
 
-def set_cron_policies(job: Imported, *, is_exclusive: bool) -> None:
+def set_cron_policies(spec: job_pb2.JobSpec) -> None:
     """Set the job's policies to match the behaviour of cron."""
     from tenure.v1 import job_pb2
 
-    spec = job.definition.spec
     spec.misfire_policy = job_pb2.MISFIRE_POLICY_SKIP
+    # A script's own lock file would not keep runs apart that workers start on different machines.
+    spec.overlap_policy = job_pb2.OVERLAP_POLICY_SKIP
     spec.delivery = job_pb2.DELIVERY_AT_MOST_ONCE
-    spec.timeout_ms = TIMEOUT_MAX_S * 1_000
-    # With a longer wait, a worker that returns would start runs together that never overlapped under cron.
-    spec.starting_deadline_ms = spec.jitter_ms + (3_600_000 if _AT_MOST_DAILY.fullmatch(spec.schedule.cron) else 60_000)
-    if is_exclusive:  # The line's own lock would not reach the workers on other machines.
-        spec.overlap_policy = job_pb2.OVERLAP_POLICY_SKIP
-    else:
-        allow_overlaps(job, CONCURRENT_MAX)
+    spec.timeout_ms = TIMEOUT_MS
+    # Otherwise the jitter alone could delay an occurrence beyond its starting deadline.
+    if spec.jitter_ms >= STARTING_DEADLINE_MS:
+        spec.starting_deadline_ms = spec.jitter_ms + STARTING_DEADLINE_MS
 
 
 def fill_payload(spec: job_pb2.JobSpec, command: str, text: str | None, settings: CrontabSettings) -> None:

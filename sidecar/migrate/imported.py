@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 NAME_BYTES_MAX = 128
 COMMENT_CHARS_MAX = 400
 NAMES_SHOWN_MAX = 5
-# The longest timeout of a job, for work that had no time limit.
-TIMEOUT_MAX_S = 7 * 86_400
 ONLY_NEW = (
     "expected_revision: 0 means that 'apply' creates these jobs and never replaces one of the same name.",
     "To change them afterwards, edit and apply the output of 'tenure job export'.",
@@ -76,14 +74,6 @@ def set_schedule(schedule: job_pb2.Schedule, text: str, zone: str, place: str, r
             if every_ms := durations.parse_duration(every[1]):  # The job file would omit a zero.
                 schedule.interval.every_ms = every_ms
                 report.note(place, "@every is due at round times, not from the old start; set anchor to shift them")
-
-
-def allow_overlaps(job: Imported, most: int) -> None:
-    from tenure.v1 import job_pb2
-
-    job.definition.spec.overlap_policy = job_pb2.OVERLAP_POLICY_ALLOW
-    job.definition.spec.concurrent_max = most
-    job.worker_options += f" --slots {most}"
 
 
 def assign_names(found: list[Imported], prefix: str, report: Report) -> list[Imported]:

@@ -70,14 +70,11 @@ async def test_printed_worker_resolves_secrets_after_a_restart(tmp_path):
             node.kill()
 
 
-async def test_crontab_runs_overlap_and_get_their_secret(tmp_path):
-    """Each run waits for a second one, so none succeeds unless they overlap."""
+async def test_crontab_run_gets_its_secret(tmp_path):
     tab = tmp_path / "tab"
     jobs = tmp_path / "jobs.yaml"
-    (tmp_path / "meet").write_text(
-        'touch run.$$; until [ $(ls run.* | wc -l) -gt 1 ]; do sleep 0.05; done; [ "$DB_PASSWORD" = "p w" ]'
-    )
-    tab.write_text(f"HOME={tmp_path}\nDB_PASSWORD=p w\n@yearly sh meet\n")
+    (tmp_path / "check").write_text('[ "$DB_PASSWORD" = "p w" ]')
+    tab.write_text(f"HOME={tmp_path}\nDB_PASSWORD=p w\n@yearly sh check\n")
     await command("job", "import", "crontab", tab, *OWN, "--zone", "UTC", "--out", jobs)
     (printed,) = re.findall("its worker: (env .*)", jobs.read_text())
     line = "exec " + printed.replace(" tenure ", ' "$0" -m sidecar ', 1)
@@ -90,8 +87,7 @@ async def test_crontab_runs_overlap_and_get_their_secret(tmp_path):
         )
         try:
             async with connect(node) as client:
-                for each in [await client.trigger_job("meet", key=key) for key in "ab"]:
-                    await asyncio.wait_for(client.wait_for_result(each), DEADLINE_S)
+                await client.wait_for_result(await client.trigger_job("check"), timeout=DEADLINE_S)
         finally:
             worker.terminate()
             await worker.wait()

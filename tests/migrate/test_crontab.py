@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tenure.v1 import job_pb2
 
 from sidecar.files.errors import FileError
 from sidecar.migrate import accounts, crontab
@@ -235,23 +234,6 @@ def test_line_runs_only_as_its_user(settings: str, tmp_path: Path) -> None:
     assert run(mine, tmp_path).stdout == "ran\n"
     done = run(other, tmp_path)
     assert (done.returncode, done.stdout, done.stderr) == (78, "", "start this worker as other\n")
-
-
-@pytest.mark.parametrize(
-    ("line", "overlaps", "wait_s"),
-    [
-        ("* * * * * php artisan schedule:run", True, 60), ("@hourly x", True, 60), ("@every 5m x", True, 60),
-        ("0 3,4 * * * x --lock /srv/x.flock y", True, 60), ("0 3 * * 1 x", True, 3_600), ("@weekly -n x", True, 3_600),
-        ("* * * * * /usr/bin/flock -n /l x", False, 60), ("@daily -qs x", False, 3_600),
-        ("RANDOM_DELAY=5\n@hourly cd /srv && run-one x", False, 360),
-    ],
-)  # fmt: skip
-def test_runs_overlap_as_under_cron(line: str, wait_s: int, *, overlaps: bool) -> None:
-    (job,), _ = imported(line)
-    spec = job.definition.spec
-    assert spec.overlap_policy == (job_pb2.OVERLAP_POLICY_ALLOW if overlaps else job_pb2.OVERLAP_POLICY_SKIP)
-    assert (f"--slots {spec.concurrent_max} " in file_of([job])) == overlaps
-    assert (spec.starting_deadline_ms, spec.timeout_ms) == (wait_s * 1_000, 7 * 86_400_000)
 
 
 def test_mail_settings_without_a_recipient_lose_nothing() -> None:

@@ -50,7 +50,7 @@ def test_crontab_line_keeps_its_cron_meaning() -> None:
     assert spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE
     assert lines == []
     script = "cd || exit; exec </dev/null; /usr/local/bin/backup.sh --all"
-    worker = f"tenure worker --job acme/backup --keep-background --slots 100 -- env SHELL=/bin/sh /bin/sh -c '{script}'"
+    worker = f"tenure worker --job acme/backup --keep-background -- env SHELL=/bin/sh /bin/sh -c '{script}'"
     assert worker in file_of([job])
 
 
