@@ -29,6 +29,7 @@ from tests.core.job_world import WHO, World
 from tests.server.test_grpc_servers import PAUSE, apply, clear, switch, ways  # noqa: F401 - ``ways`` is a fixture
 from tests.services.api import DEADLINE_S, AttachRefused, Code, acquire, agent, open_session, refused
 from tests.services.asked import Noting, api_with
+from tests.services.calls.access import classified_fields
 from tests.services.cluster import Stubs
 from tests.services.work import definition
 from tests.support.waiting import eventually
@@ -62,10 +63,10 @@ def request_fields():
 
 
 def test_every_request_field_is_classified_once():
-    texts = (*authority.NEEDS_OPERATOR, *authority.GUARDED.values(), *authority.UNRESTRICTED.values())
+    texts = (*authority.NEEDS_OPERATOR, *classified_fields.GUARDED.values(), *classified_fields.UNRESTRICTED.values())
     listed = Counter(field for text in texts for field in fields_in(text))
-    fields = {field for field in request_fields() if field.partition(".")[2] not in authority.COMMON}
-    assert not fields - set(listed), "classify these fields in sidecar/services/calls/access/authority.py"
+    fields = {field for field in request_fields() if field.partition(".")[2] not in classified_fields.COMMON}
+    assert not fields - set(listed), "classify these fields in classified_fields.py"
     assert not set(listed) - fields, "no request has these fields"
     assert not [field for field, count in listed.items() if count > 1]
 
