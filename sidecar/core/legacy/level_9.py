@@ -1,14 +1,20 @@
 """Feature level 9, of release 0.9.0.
 
 Features that level 9 lacks
+  * EDITED_REMINDERS: a change of a one-shot job leaves its existing occurrences alone, and each new time is queued.
   * ERASED_KEYS: an erasure leaves keys in events, in the audit log and in cached results, and blanks the events' errors
     in one apply. A retry from an unnamed step records that step's key in the timeline and the audit log.
   * FIRST_TRIES: an effect's placement has no ``inputs``. Each attempt stores its own ``arguments``, even if an earlier
     try may have happened, and no record names that try.
   * FOLLOW_UPS: the overlap policy skips any trigger that has no payload.
+  * KEPT_CAPS: an apply or a definition from code removes each cap that it omits, and no job records who set its caps.
   * LASTING_KEYS: the limits on records are lower, new keys can use all of them, and no result is dropped. The default
     retention depends on the free space, as below.
   * LONG_DEFERRALS: no deferral extends the starting deadline.
+  * SPARED_WORK: ``history_count`` removes a trigger at once, so no row is ``surplus``. Eviction spares neither undone
+    payloads nor recent rows. Only an unknown outcome can be resolved, and that ends no alert about a failure.
+  * TRUE_TIMES: an interval without an anchor counts from 1970. An omitted longest backoff is a minute, and an omitted
+    catch-up window an hour. A handler's delay is at most a day.
 
 The default retention
   * A record lasts a month if it begins while all records use less than a quarter of the limits, and otherwise a day.

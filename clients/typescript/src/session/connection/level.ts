@@ -40,7 +40,7 @@ function findProblem(status: Buffer): Failure | undefined {
 }
 
 /** Returns whether the message's cluster accepts the fields of level 10, which a sidecar before 0.10.0 rejects. */
-export const hasLevel10 = (message: { featureLevel: number }): boolean => message.featureLevel >= 10;
+export const hasLevel10 = (message: { featureLevel: number }): boolean => message.featureLevel > LEVEL_MIN;
 
 const atLevel10 = new WeakSet<Connection>();
 
