@@ -273,36 +273,20 @@ class Run:
         cause = self._state.interrupt_cause
         return cause if self._state.seen_stops.note(cause is not None) else None
 
-    @interrupt_cause.setter
-    def interrupt_cause(self, value: str | None) -> None:
-        self._state.interrupt_cause = value
-
     @property
     def interrupt_reason(self) -> str:
         """The reason that the sidecar gave for the interrupt, or ""."""
         return self._state.interrupt_reason
-
-    @interrupt_reason.setter
-    def interrupt_reason(self, value: str) -> None:
-        self._state.interrupt_reason = value
 
     @property
     def interrupted_by_sidecar(self) -> bool:
         """True once the sidecar has asked for the run to stop."""
         return self._state.seen_stops.note(self._state.interrupted_by_sidecar)
 
-    @interrupted_by_sidecar.setter
-    def interrupted_by_sidecar(self, value: bool) -> None:
-        self._state.interrupted_by_sidecar = value
-
     @property
     def switch_id(self) -> str:
         """The ID of the switch that caused the interrupt, or ""."""
         return self._state.switch_id
-
-    @switch_id.setter
-    def switch_id(self, value: str) -> None:
-        self._state.switch_id = value
 
     # ---- operations ----------------------------------------------------------------------------------------------
 
