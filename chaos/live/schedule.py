@@ -249,7 +249,7 @@ class Schedule:
         spec = _spec()
         idle.schedule.manual.SetInParent()
         idle.schedule.end_wall_ms = end_ms
-        spec.schedule.interval.every_ms = self._workload.job_every_ms
+        spec.schedule.interval.every_ms = spec.schedule.interval.anchor_wall_ms = self._workload.job_every_ms
         spec.schedule.start_wall_ms = self._start_ms
         spec.schedule.end_wall_ms = end_ms
         spec.overlap_policy = job_pb2.OVERLAP_POLICY_BUFFER_ALL
@@ -287,7 +287,7 @@ class Schedule:
         return ours + [
             (name, due_ms)
             for name, each in self._user_jobs.items()
-            for due_ms in compile_schedule(schedule_of(each.spec.schedule, "")).due(
+            for due_ms in compile_schedule(schedule_of(each.spec.schedule, "").with_origin(None, self._start_ms)).due(
                 self._start_ms - 1, until_ms - 1, DUE_MAX
             )
         ]

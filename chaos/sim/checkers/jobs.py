@@ -355,7 +355,8 @@ class JobChecker:
         model = self.jobs.get(key)
         spec = self._spec_of(event, command)
         if self._level >= 10 and event.reason != BY_CODE and not isinstance(_job_part(command), RollbackJob):
-            spec = replace(spec, schedule=with_origin(spec.schedule, model and model.spec.schedule, stamp.wall_ms))
+            before = model.spec.schedule if model else None
+            spec = replace(spec, schedule=with_origin(spec.schedule, before, stamp.wall_ms))
         if event.cause == "created":
             if model is not None:
                 self.violation("created-twice", host, f"job {event.subject}")
