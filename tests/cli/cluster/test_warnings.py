@@ -25,7 +25,7 @@ from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.duties import scheduler
 from sidecar.scheduling.zones import tzdata_version
-from sidecar.server import process, sampler, scheduled_backups
+from sidecar.server import memory_guard, process, sampler, scheduled_backups
 from sidecar.services.overview import operations
 from sidecar.tls.issue import write_certificates
 from tests.cli.agent import agent
@@ -433,6 +433,15 @@ async def evicted_history(site):
     await site.restart(limits_job_bytes_max=200_000)
 
 
+@case("so the limits are lower than their settings")
+async def short_memory(site):
+    smallest = [100_000_000, "n1"]
+    site.patch.setattr(memory_guard.MemoryGuard, "_find_smallest", lambda _: smallest)
+    await site.serve()
+    yield
+    smallest[0] *= 1_000
+
+
 @case("Retire unused elections", "ELECTIONS_MAX", "ELECTIONS_PER_TENANT_MAX")
 async def many_elections(site, limit):
     await site.start()
@@ -488,7 +497,7 @@ def test_every_warning_has_a_case():
     files = [file for directory in ("consensus", "duties", "server") for file in (root / directory).rglob("*.py")]
     files += (root / name for name in ("services/cluster.py", "services/members.py", "text/warnings.py"))
     sources = [text for text in map(Path.read_text, files) if "warn" in text]
-    assert len(re.findall(r"runtime\.warnings(?:\.append| \+=)", "".join(sources))) == 9, "add a case for a new check"
+    assert len(re.findall(r"runtime\.warnings(?:\.append| \+=)", "".join(sources))) == 10, "add a case for a new check"
 
     nodes = (node for text in sources if re.search(r"def \w*warn", text) for node in ast.walk(ast.parse(text)))
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef) and "warn" in node.name]

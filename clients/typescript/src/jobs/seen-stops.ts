@@ -20,21 +20,11 @@ export interface Invocation {
 
 /** The invocations around the calling code, outermost first. */
 const invocations = new AsyncLocalStorage<readonly Invocation[]>();
-const owners = new WeakMap<AbortSignal, SeenStops>();
-const combine = AbortSignal.any;
-// A combined signal does not listen to its sources, so nothing else would show who observes it.
-AbortSignal.any = (signals) => {
-  const sources = [...signals];
-  const combined = combine.call(AbortSignal, sources);
-  for (const owner of new Set(sources.map((each) => owners.get(each)))) owner?.watch(combined);
-  return combined;
-};
 
 export class SeenStops {
   hasAny = false;
   #isCallingListeners = false;
   readonly #controller = new AbortController();
-  readonly #signals: WeakRef<AbortSignal>[] = [];
   readonly #listeners = new WeakMap<object, readonly Invocation[]>();
   readonly #running = new Set<Invocation>();
   /** The handler's signal. Tenure itself uses the attempt's, whose reads do not count. */
@@ -42,7 +32,7 @@ export class SeenStops {
 
   constructor(private readonly run: { readonly cause: string | undefined }) {
     setMaxListeners(0, this.signal); // A handler may pass it to any number of calls at once.
-    this.watch(this.signal);
+    this.#watch(this.signal);
   }
 
   /** Records an answer that the calling code gets, and returns it. */
@@ -60,12 +50,15 @@ export class SeenStops {
   }
 
   abort(reason: unknown): void {
-    for (const signal of this.#signals.splice(0).map((each) => each.deref())) {
-      if (!signal || isAborted(signal)) continue;
-      for (const listener of getEventListeners(signal, "abort")) {
-        const enclosing = this.#listeners.get(listener) ?? [];
-        this.note(!enclosing.at(-1)?.isSettled, enclosing);
-      }
+    if (isAborted(this.signal)) return;
+    for (const listener of getEventListeners(this.signal, "abort")) {
+      const enclosing = this.#listeners.get(listener) ?? [];
+      this.note(!enclosing.at(-1)?.isSettled, enclosing);
+    }
+    for (const combined of listCombined(this.signal).filter((each) => !isAborted(each))) {
+      // Nothing shows who has added such a listener, so it counts for every running function.
+      this.note(getEventListeners(combined, "abort").length > 0, [...this.#running]);
+      this.#watch(combined);
     }
     this.#isCallingListeners = true; // They are accounted for, whatever they read.
     this.#controller.abort(reason);
@@ -94,9 +87,7 @@ export class SeenStops {
   }
 
   /** Makes a signal that aborts with the handler's report who observes it. */
-  watch(signal: AbortSignal): void {
-    owners.set(signal, this);
-    this.#signals.push(new WeakRef(signal));
+  #watch(signal: AbortSignal): void {
     const read = (name: "aborted" | "reason") => {
       this.note(isAborted(this.signal) && !this.#isCallingListeners);
       return Reflect.get(AbortSignal.prototype, name, signal);
@@ -120,6 +111,13 @@ export class SeenStops {
 
 function findEnclosing(): readonly Invocation[] {
   return invocations.getStore() ?? [];
+}
+
+/** Returns the signals that `AbortSignal.any` has made of this one. They add no listener, and Node has no API for it. */
+function listCombined(signal: AbortSignal): AbortSignal[] {
+  const key = Object.getOwnPropertySymbols(signal).find((each) => each.description === "kDependantSignals");
+  const references: Iterable<WeakRef<AbortSignal>> = (key && Reflect.get(signal, key)) ?? [];
+  return [...references].flatMap((each) => each.deref() ?? []);
 }
 
 function isAborted(signal: AbortSignal): boolean {
