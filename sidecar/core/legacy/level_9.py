@@ -8,13 +8,13 @@ Features that level 9 lacks
     try may have happened, and no record names that try.
   * FOLLOW_UPS: the overlap policy skips any trigger that has no payload.
   * KEPT_CAPS: an apply or a definition from code removes each cap that it omits, and no job records who set its caps.
-  * LASTING_KEYS: the limits on records are lower, new keys can use all of them, and no result is dropped. The default
-    retention depends on the free space, as below.
+  * LASTING_KEYS: the limits on records are lower, new keys can use all of them, and no result is dropped. They are not
+    lowered when memory is short. The default retention depends on the free space, as below.
   * LONG_DEFERRALS: no deferral extends the starting deadline.
   * SPARED_WORK: ``history_count`` removes a trigger at once, so no row is ``surplus``. Eviction spares neither undone
     payloads nor recent rows. Only an unknown outcome can be resolved, and that ends no alert about a failure.
   * TRUE_TIMES: an interval without an anchor counts from 1970. An omitted longest backoff is a minute, and an omitted
-    catch-up window an hour. A handler's delay is at most a day.
+    catch-up window an hour. Options may contradict each other. A requested delay is at most a day.
 
 The default retention
   * A record lasts a month if it begins while all records use less than a quarter of the limits, and otherwise a day.
