@@ -54,7 +54,7 @@ def _complete_tickets(node: Node, count: int, result: bytes) -> None:
         text = f"ticket-{number}"
         row = replace(first, due_ms=first.due_ms - count + number, key_words=words_to_store(text))
         machine._occurrences.put(replace(row, first_due_ms=row.due_ms))
-        machine._records.add_trigger_key(trigger_record_key(job, hash_trigger_key(text)), b"", row_key(row))
+        machine._records.add_trigger_key(trigger_record_key(job, hash_trigger_key(text)), b"", row_key(row), 0)
         machine.run_costs.put(replace(cost, run=text, occurrence=row_key(row)))
     node.apply(c.CloseSession(tenant=tenant, session=session))
 
