@@ -11,7 +11,7 @@ from sidecar.files import formats, job_yaml, yaml_nodes
 from sidecar.files.errors import FileError
 from sidecar.files.yaml_nodes import YamlError
 from sidecar.migrate import duplicate_keys
-from sidecar.migrate.imported import Imported, Report, set_schedule, valid_name
+from sidecar.migrate.imported import Imported, Report, is_secret, set_schedule, valid_name
 from sidecar.migrate.worker_line import SHELL_NAME, ContainerVariables
 
 if TYPE_CHECKING:
@@ -361,8 +361,12 @@ def import_payload(job: Imported, pod: Mapping[str, Any], report: Report) -> Non
     variables = _read_environment(first, place, report)
 
     payload: dict[str, Any] = {key: first[key] for key in ("image", "command", "args", "workingDir") if first.get(key)}
-    if variables.literals:
-        payload["env"] = variables.literals
+    if public := {name: value for name, value in variables.literals.items() if not is_secret(name, value)}:
+        payload["env"] = public
+    if secrets := ", ".join(sorted(variables.literals.keys() - public.keys())):
+        report.note(
+            place, f"the worker command sets {secrets}. 'ps' shows that, so move it to the worker's environment"
+        )
     job.definition.spec.payload = compact_json(payload)
     report.note(place, f"the worker must have the contents of the image {first.get('image')}")
 

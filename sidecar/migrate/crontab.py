@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from sidecar.files import times
 from sidecar.files.errors import FileError
 from sidecar.migrate import accounts
-from sidecar.migrate.imported import Imported, Report, set_schedule, valid_name
+from sidecar.migrate.imported import Imported, Report, is_secret, set_schedule, valid_name
 from sidecar.migrate.worker_line import build_cron_command
 from sidecar.text import decoding, display
 
@@ -177,11 +177,9 @@ def apply_setting(settings: CrontabSettings, name: str, value: str, place: str, 
         report.lose(place, f"MAILTO={value}: no email is sent. Alert on failed runs, or let the command send it")
 
 
-def _is_secret(name: str, value: str) -> bool:
-    from tenure._base.credentials import is_credential, mask_text
-
-    is_movable = value.isprintable() and name.isidentifier() and not _OF_WORKER.fullmatch(name)
-    return is_movable and (is_credential(name) or mask_text(value) != value)
+def _is_movable(name: str, value: str) -> bool:
+    """Return whether a variable is a secret that can reach the command through its worker's environment."""
+    return value.isprintable() and name.isidentifier() and not _OF_WORKER.fullmatch(name) and is_secret(name, value)
 
 
 def import_entry(
@@ -226,11 +224,11 @@ def import_entry(
     _report_dialects(spec.schedule.cron, command, place, report)
     spec.jitter_ms = settings.jitter_ms
     set_cron_policies(spec)
-    fill_payload(spec, command, stdin, settings)
     job.definition.name = valid_name(name)
     job.comments.append(f"{place}: {line}")
-    job.secrets = {name: value for name, value in settings.environment.items() if _is_secret(name, value)}
+    job.secrets = {name: value for name, value in settings.environment.items() if _is_movable(name, value)}
     public = {name: value for name, value in settings.environment.items() if name not in job.secrets}
+    fill_payload(spec, command, stdin, settings)
     job.command = build_cron_command(command, stdin, public, spec.labels.get("cron-user", ""))
     return True
 
@@ -324,7 +322,8 @@ def fill_payload(spec: job_pb2.JobSpec, command: str, text: str | None, settings
     from sidecar.files.job_files import compact_json
 
     payload: dict[str, object] = {"command": command}
-    if variables := {name: value for name, value in settings.environment.items() if name not in CRON_OWN}:
+    public = (each for each in settings.environment.items() if not is_secret(*each))
+    if variables := {name: value for name, value in public if name not in CRON_OWN}:
         payload["env"] = variables
     if text is not None:
         payload["stdin"] = text

@@ -76,6 +76,13 @@ def set_schedule(schedule: job_pb2.Schedule, text: str, zone: str, place: str, r
                 report.note(place, "@every is due at round times, not from the old start; set anchor to shift them")
 
 
+def is_secret(name: str, value: str) -> bool:
+    """Return whether a variable looks like a credential, which a payload must not store."""
+    from tenure._base.credentials import is_credential, mask_text
+
+    return is_credential(name) or mask_text(value) != value
+
+
 def assign_names(found: list[Imported], prefix: str, report: Report) -> list[Imported]:
     """Add ``prefix`` to each job's name, and number the duplicates."""
     for each in found:

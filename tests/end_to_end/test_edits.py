@@ -122,7 +122,8 @@ async def test_edits_reach_reminders_that_wait_for_a_worker(nodes):
                 ["pending"],
                 ["cancelled"],
             ]
-            assert "disabled" in await command("explain", "task:disabled", "--address", nodes[0].address)
+            explained = await command("explain", "task:disabled", "--address", nodes[0].address)
+            assert "disabled" in explained and "Enable the job" in explained
             await command("status", "--all", "--address", nodes[0].address)
             await bot.edit_job("task:disabled", enabled=True, payload="later")
             await bot.wait_for_result((await bot.occurrences("task:disabled"))[0])

@@ -219,3 +219,17 @@ async def test_jobs_of_the_last_release_stay_unchanged(folder, caplog):
             assert (options["retry_max"], options["catch_up_window"]) == (1_200, 3 * DAY_S)
     finally:
         node.kill()
+
+
+async def test_delay_that_can_never_run_is_rejected(nodes):
+    now = datetime.now(UTC)
+    windows = ({"end": now + timedelta(days=1)}, {"start": now + timedelta(days=3)})
+    excluded = {"exclude": [str((now + timedelta(days=each)).date()) for each in (1, 2, 3)]}
+    async with tenure.connect(nodes[0].address) as client:
+        for options in (*windows, excluded):
+            with pytest.raises(tenure.InvalidArgument, match="never fires"):
+                await client.apply_job("reminder", after="2d", **JOB, **options)
+        await client.apply_job("reminder", after="1h", **JOB, **windows[0])
+        with pytest.raises(tenure.InvalidArgument, match="never fires"):
+            await client.edit_job("reminder", after="2d", reset=None)
+        assert (await client.get_job("reminder")).revision == 1

@@ -189,3 +189,10 @@ def test_missing_command_gets_entrypoint_placeholder() -> None:
 def test_helm_template_is_rejected_as_template(text: str) -> None:
     with pytest.raises(FileError, match="template"):
         cronjob.read(text.encode(), "k8s", "acme", "o", "https://example.org/r", "", Report())
+
+
+def test_literal_credential_is_named_and_not_stored() -> None:
+    env = [{"name": "PASSWORD", "value": "hunter2"}, {"name": "LEVEL", "value": "info"}]
+    (job,), remarks = imported(cronjob_of({"image": "i", "command": ["x"], "env": env}))
+    assert json.loads(job.definition.spec.payload)["env"] == {"LEVEL": "info"}
+    assert any("sets PASSWORD. 'ps' shows" in each for each in remarks)

@@ -245,5 +245,5 @@ def test_credentials_are_not_among_the_workers_arguments() -> None:
     (job,), (remark,) = imported("\n".join([*secrets, "LEVEL=info", "TENURE_TOKEN=t0k3n", "@daily x"]))
     (line,) = (each for each in file_of([job]).splitlines() if "its worker" in each)
     assert shlex.split(line.partition(": ")[2])[:5] == ["env", *secrets, "tenure", "worker"]
-    assert "DB_" not in job.command
+    assert "DB_" not in job.command and b"DB_" not in job.definition.spec.payload
     assert "set LEVEL, TENURE_TOKEN." in remark

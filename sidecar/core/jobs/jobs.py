@@ -441,12 +441,7 @@ class Jobs(Part):
 
     def _with_absolute_time(self, definition: JobDefinition) -> JobDefinition:
         """Convert a relative one-shot time (``after_ms``) to an absolute time, counted from this log entry."""
-        schedule = definition.spec.schedule
-        is_relative = schedule.after_ms >= 0
-        if not is_relative:
-            return definition
-        at_ms = max(1, self._context.stamp.wall_ms + schedule.after_ms)  # 0 would mean that no time is set.
-        dated = replace(schedule, at_ms=at_ms, after_ms=-1)
+        dated = definition.spec.schedule.dated(self._context.stamp.wall_ms)
         return replace(definition, spec=replace(definition.spec, schedule=dated))
 
     def _check_revision(self, definition: JobDefinition) -> Rejected | None:

@@ -3,8 +3,9 @@
 Rules
   * An agent's apply, or a definition from code, that omits one of ``FIELDS`` keeps an operator's value. Any value that
     it states applies, even an empty one, and so does an edit. Only ``protected`` forbids a change (protection.py).
-  * A value belongs to whoever last changed it. An operator's apply also claims the values that it repeats, unless it is
-    an edit, which merely carries them along. Code counts as an agent, whichever role its session has.
+  * A field is an operator's from an operator's change until its removal, even if an agent changes its value meanwhile.
+    An operator's apply also claims the values that it repeats, unless it is an edit, which merely carries them along.
+    Code counts as an agent, whichever role its session has.
   * A value from before KEPT_CAPS has no setter, and counts as an operator's. But code may remove such a value if its
     own previous definition had it.
 """
@@ -41,7 +42,8 @@ def record(setters: Setters, before: JobSpec | None, spec: JobSpec, *, by_operat
     """Return the setters after a change from ``before``. Without ``before``, the author claims every value."""
     found = dict(setters)
     for name in FIELDS:
-        if before is None or getattr(before, name) != getattr(spec, name):
+        old = None if before is None else getattr(before, name)
+        if old != getattr(spec, name) and (by_operator or not old):
             found[name] = by_operator
     return tuple(sorted(each for each in found.items() if getattr(spec, each[0])))
 

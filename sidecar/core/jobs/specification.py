@@ -113,6 +113,13 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     def repeats(self) -> bool:
         return self.kind in (ScheduleKind.CRON, ScheduleKind.INTERVAL)
 
+    def dated(self, wall_ms: int) -> Schedule:
+        """Return this schedule with the time at which its delay ends if it starts at ``wall_ms``."""
+        if self.after_ms < 0:
+            return self
+        at_ms = max(1, wall_ms + self.after_ms)  # 0 would mean that no time is set.
+        return msgspec.structs.replace(self, at_ms=at_ms, after_ms=-1)
+
     def with_origin(self, present: Schedule | None, wall_ms: int) -> Schedule:
         """Return this schedule as a job stores it at ``wall_ms``. ``present`` is the job's schedule, if it exists."""
         if self.kind is not ScheduleKind.INTERVAL or self.anchor_ms:

@@ -38,6 +38,16 @@ def test_omitted_caps_stay_through_many_applies():
     assert world.spec == BARE
 
 
+@pytest.mark.parametrize("level", [9, 10])
+def test_cap_that_an_agent_lowers_stays_the_operators(level):
+    world = Caps(level)
+    world.apply(CAPPED, OPERATOR)
+    world.upgrade(10)
+    world.apply(replace(CAPPED, max_cost_micros=4), AGENT, is_edit=True)
+    world.apply(BARE, AGENT)
+    assert world.spec.max_cost_micros == 4
+
+
 @pytest.mark.parametrize("name", FIELDS)
 def test_empty_value_and_edit_remove_a_cap(name):
     for options in ({"emptied": (name,)}, {"is_edit": True}):

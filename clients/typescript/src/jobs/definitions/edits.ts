@@ -82,7 +82,8 @@ export function editSpec(job: Stored, options: Options, reset: readonly string[]
     const blanked = merge(job, { ...given, ...resets, [name]: null });
     if (isDeepStrictEqual(fillDefaults(readOptions(blanked)), fillDefaults(readOptions(edited)))) continue;
     const blank = `${name}: ${JSON.stringify(value)}`;
-    throw invalid(name, `${blank} would reset that option. Omit it, or pass reset: ["${name}"]`);
+    const remedy = name === "owner" || name === "runbookUrl" ? "give a value" : `pass reset: ["${name}"]`;
+    throw invalid(name, `${blank} would reset that option. Omit it, or ${remedy}`);
   }
   return edited;
 }

@@ -56,7 +56,7 @@ def _read_value(field: Any, value: Any) -> object:
 
 def edit_spec(found: job_pb2.GetJobResponse, changes: JobOptions, reset: Sequence[str]) -> job_pb2.JobSpec:
     """Return the changed definition. Reject a blank that would change it, because a form means "unchanged" by that."""
-    resets = dict.fromkeys([reset] if isinstance(reset, str) else reset)
+    resets = dict.fromkeys([reset] if isinstance(reset, str) else reset or ())
     given = {name: value for name, value in changes.items() if value not in (None, "")}
     for name in resets:
         if name in given or name not in JobOptions.__annotations__:
@@ -70,7 +70,8 @@ def edit_spec(found: job_pb2.GetJobResponse, changes: JobOptions, reset: Sequenc
     edited = _merge(found, given | resets)
     for name, value in changes.items():
         if name not in given and with_defaults(_merge(found, given | resets | {name: None})) != with_defaults(edited):
-            raise _invalid(name, f"{name}={value!r} would reset that option. Omit it, or pass reset=[{name!r}]")
+            remedy = "give a value" if name in ("owner", "runbook_url") else f"pass reset=[{name!r}]"
+            raise _invalid(name, f"{name}={value!r} would reset that option. Omit it, or {remedy}")
     return edited
 
 
