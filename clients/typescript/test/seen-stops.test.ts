@@ -31,6 +31,7 @@ const never = new AbortController().signal;
 /** Each starts to observe, calls `stop`, and carries on as if nothing had happened. */
 const LOOKS: Record<string, (run: Run, stop: () => void) => unknown> = {
   valid: (run, stop) => [stop(), run.valid],
+  remainingMs: (run, stop) => [stop(), run.remainingMs()],
   aborted: (run, stop) => [stop(), run.signal.aborted],
   reason: (run, stop) => [stop(), run.signal.reason],
   throwIfEnded: (run, stop) => Promise.resolve(stop()).then(() => run.throwIfEnded()),

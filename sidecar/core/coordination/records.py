@@ -23,6 +23,7 @@ Rules
     expire together, their rows are removed gradually, so that no apply takes long.
   * The record of an occurrence's effect (progress.py) is kept past its retention while the occurrence can continue.
   * The key of a trigger is a completed record, which is kept past its retention while its occurrence is in the table.
+    If its caller chose the retention, that applies only while the occurrence is unfinished or held.
   * An effect can stand for an earlier one (progress.py). If an operator resolves it as completed without a result, it
     gets the result of that effect. If the operator resolves it for a retry and accepts the new path, it is *cleared*.
   * A hold of the *whole path* is no effect and has no result. Resolving it as completed or for a retry clears it.
@@ -93,6 +94,7 @@ OUTCOME_RESERVE_BYTES = ERROR_BYTES_MAX
 FORGOTTEN_PER_REQUEST_MAX = 10
 FORGOTTEN_PER_TICK_MAX = 2_000
 NOT_KEPT = "it is done, and its result was not kept"
+DROPPED = "it is done, but a full store has dropped its result. An explicit retention keeps a result"
 LATE = "late"  # the reason in the event of a late outcome
 # An expired record is kept while the occurrence that began it can still be retried. Its expiry is then postponed by
 # this much at a time.
@@ -120,6 +122,7 @@ class RetentionKind(IntEnum):
     # The default, for a decorated effect. The placement cannot tell, because a lost step marks any effect as decorated.
     DECORATED = 2
     UNTIL_SUCCESS = 3  # like DECORATED, for an effect that began with LASTING_KEYS
+    GIVEN_TO_TRIGGER = 4
 
 
 class PastDoubt(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -228,7 +231,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     def spare_bytes(self) -> int:
         """The bytes that dropping the result frees, or 0 if it must stay. Replays need the result of an effect."""
         is_plain = self.effect is None and self.retention_kind is RetentionKind.DEFAULT and self.is_counted
-        return len(self.result) - len(NOT_KEPT) if is_plain and len(self.result) > RECORD_OVERHEAD_BYTES else 0
+        return len(self.result) - len(DROPPED) if is_plain and len(self.result) > RECORD_OVERHEAD_BYTES else 0
 
     @property
     def has_job_scope(self) -> bool:
@@ -296,7 +299,7 @@ class RecordFollower(Protocol):
 
 
 class TriggerHistory(Protocol):
-    def keeps_key(self, key: ProgressKey) -> bool: ...
+    def keeps_key(self, key: ProgressKey, *, only_open: bool) -> bool: ...
 
 
 class OldDoubts(ABC):
@@ -464,6 +467,7 @@ class Records(Part):
             fingerprint=fingerprint,
             owner_loss=OwnerLoss.RETRY,
             retention_ms=retention_ms or default_ms,
+            retention_kind=RetentionKind.GIVEN_TO_TRIGGER if retention_ms else RetentionKind.GIVEN,
             begun_ms=self._context.now_ms,
             triggered=occurrence,
         )
@@ -749,15 +753,19 @@ class Records(Part):
         return next((self.table[key] for key in self._of_job.get((*job, is_open), ())), None)
 
     def _is_expired(self, record: Record) -> bool:
-        has_expiry = record.expires_ms > 0
-        return has_expiry and record.expires_ms <= self._context.now_ms and not self._is_retained(record)
+        expires_ms = record.expires_ms
+        if record.retention_kind is RetentionKind.GIVEN_TO_TRIGGER:  # Its stored expiry may have been postponed.
+            expires_ms = record.ended_ms + record.retention_ms
+        return 0 < expires_ms <= self._context.now_ms and not self._is_retained(record)
 
     def _is_retained(self, record: Record) -> bool:
         """Return whether an occurrence still needs the record, as an effect or a trigger's key, despite its expiry."""
         if record.effect is None:
             # A trigger's key lasts as long as the occurrence that it created. Other records have no ``triggered``.
-            triggered = record.triggered
-            return triggered is not None and self.occurrences is not None and self.occurrences.keeps_key(triggered)
+            if record.triggered is None or self.occurrences is None:
+                return False
+            only_open = record.retention_kind is RetentionKind.GIVEN_TO_TRIGGER
+            return self.occurrences.keeps_key(record.triggered, only_open=only_open)
         if record.effect.occurrence in self.retained:  # The occurrence may run again.
             return True
         return any(follower.needs(record) for follower in self.followers)
@@ -911,7 +919,7 @@ class Records(Part):
             key = self.space.find_result_to_drop(record.tenant, growth)
             if key is None:
                 return refusal
-            self._put(replace(self.table[key], result=b"", error=NOT_KEPT))
+            self._put(replace(self.table[key], result=b"", error=DROPPED))
 
     # ---- the table -----------------------------------------------------------------------------------------------
 

@@ -684,9 +684,12 @@ class OccurrenceTable(Part, ABC):
     def _is_long(self, rows: int) -> bool:
         return rows > ORDINARY_ROWS and self._context.has(Feature.LONG_HISTORIES)
 
-    def keeps_key(self, key: OccurrenceKey) -> bool:
+    def keeps_key(self, key: OccurrenceKey, *, only_open: bool = False) -> bool:
         """Return whether an occurrence keeps its trigger's key past the key's retention."""
-        return key in self.table and not self.table[key].surplus and not self._is_extra(key)
+        row = self.table.get(key)
+        if row is None or row.surplus:
+            return False
+        return (row.held or row.state in UNFINISHED) if only_open else not self._is_extra(key)
 
     def _is_extra(self, key: OccurrenceKey) -> bool:
         row = self.table[key]

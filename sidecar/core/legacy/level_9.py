@@ -52,7 +52,7 @@ class Level9Retention(OldRetention):
         return not self._context.has(Feature.LASTING_KEYS) and self._is_past_quarter(dict.fromkeys(self._offsets, 0))
 
     def extend(self, record: Record, stored: Record | None) -> Record:
-        has_default = record.retention_kind is not RetentionKind.GIVEN
+        has_default = record.retention_kind not in (RetentionKind.GIVEN, RetentionKind.GIVEN_TO_TRIGGER)
         if self._context.has(Feature.LASTING_KEYS):  # The attempt may have begun before the upgrade.
             return replace(record, retention_ms=RETENTION_LONG_MS) if has_default else record
         if not (has_default or record.triggered) or not self._context.has(Feature.EXTENDED_KEYS):

@@ -56,6 +56,8 @@ def in_pool(work: Callable[[], object]) -> None:
 LOOKS: dict[str, Callable[[Any], object]] = {
     "cancelled": lambda run: run.cancelled,
     "valid": lambda run: run.valid,
+    "remaining": lambda run: run.remaining(),
+    "safe_until": lambda run: run.safe_until,
     "wait_cancelled": lambda run: run.wait_cancelled(0),
     "interrupt_cause": lambda run: run.interrupt_cause,
     "raise_if_cancelled": lambda run: swallow(run.raise_if_cancelled),

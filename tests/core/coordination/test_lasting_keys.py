@@ -5,7 +5,7 @@ import random
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.coordination.records import NOT_KEPT
+from sidecar.core.coordination.records import DROPPED
 from sidecar.core.jobs.specification import Schedule, ScheduleKind
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.levels import as_of_level, latest_defaults
@@ -36,7 +36,7 @@ class Keys(World):
         return result if isinstance(result, Rejected) else None
 
     def has_result(self, key, tenant="t"):
-        return self.machine.record(tenant, key).error != NOT_KEPT
+        return self.machine.record(tenant, key).error != DROPPED
 
     @property
     def pinned_bytes(self):
@@ -113,7 +113,7 @@ def test_only_a_confirmed_backfill_repeats_a_spent_effect():
 
 
 def test_trigger_key_has_its_own_retention():
-    world = Tickets(10, history_age_ms=60_000)
+    world = Tickets(10)
     world.complete()
     world.trigger(key="hour", retention_ms=3_600_000)
     world.wait(2 * DAY_MS)
@@ -121,10 +121,17 @@ def test_trigger_key_has_its_own_retention():
     world.session = world.join()
     world.wait(60_000)
     world.complete()
-    world.wait(120_000)
-    world.wait(DAY_MS)
     assert type(world.trigger(key="hour")) is not TriggerRepeated
     assert type(world.trigger(key="ticket")) is TriggerRepeated
+
+
+def test_short_retentions_free_a_full_store():
+    world = World(c.Limits(records_max=8), level=10)
+    for number in range(20):
+        assert not isinstance(world.trigger(key=str(number), retention_ms=1_000), Rejected)
+        world.complete()
+        assert type(world.trigger(key=str(number))) is TriggerRepeated
+        world.wait(1_000)
 
 
 @pytest.mark.gate
@@ -245,5 +252,5 @@ def test_large_daily_results_cause_no_rejection():
     world = Customers()
     world.live(65, results=1)
     assert not world.rejected_on
-    assert world.machine.record("t", "result-37-0").error == NOT_KEPT
+    assert world.machine.record("t", "result-37-0").error == DROPPED
     assert len(world.machine.record("t", "result-60-0").result) == 10_000

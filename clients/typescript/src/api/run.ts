@@ -37,7 +37,7 @@ export class Run<Payload = unknown> {
    * slow call. In the last three cases, it first lets a running effect finish.
    *
    * Once the handler has seen a stop, its return is no success. It sees one by reading the aborted signal, through a
-   * listener that is still attached, from `valid`, or as `RunEnded`.
+   * listener that is still attached, from `valid` or `remainingMs`, or as `RunEnded`.
    */
   readonly signal: AbortSignal;
   readonly #attempt: Attempt;
@@ -92,7 +92,9 @@ export class Run<Payload = unknown> {
 
   /** Returns how long the run is certain to belong to this agent. After an interrupt, this is the time to clean up. */
   remainingMs(): number {
-    return this.#attempt.remainingMs();
+    const leftMs = this.#attempt.remainingMs();
+    this.#attempt.seenStops.note(!this.#attempt.valid);
+    return leftMs;
   }
 
   /** The last state that this or an earlier attempt has stored with `checkpoint`, or undefined. */

@@ -234,6 +234,7 @@ class Run:
 
         Session renewals extend it up to the deadline or, after an interrupt, up to the end of the grace period.
         """
+        self._state.seen_stops.note(not self._state.valid)
         return min(self._state.own_until, self.session_safe_until)
 
     @property
@@ -251,8 +252,13 @@ class Run:
         return not self._state.seen_stops.note(not self._state.valid)
 
     def remaining(self) -> float:
-        """Return the seconds left until the deadline or, after an interrupt, for cleaning up. Never negative."""
-        return self._state.remaining()
+        """Return the seconds left until the deadline or, after an interrupt, for cleaning up. Never negative.
+
+        After a stop, calling this counts as seeing that stop.
+        """
+        left = self._state.remaining()
+        self._state.seen_stops.note(not self._state.valid)
+        return left
 
     @property
     def cancelled(self) -> bool:
@@ -276,7 +282,7 @@ class Run:
     @property
     def interrupt_reason(self) -> str:
         """The reason that the sidecar gave for the interrupt, or ""."""
-        return self._state.interrupt_reason
+        return self._state.interrupt_reason if self.interrupted_by_sidecar else ""
 
     @property
     def interrupted_by_sidecar(self) -> bool:
@@ -286,7 +292,7 @@ class Run:
     @property
     def switch_id(self) -> str:
         """The ID of the switch that caused the interrupt, or ""."""
-        return self._state.switch_id
+        return self._state.switch_id if self.interrupted_by_sidecar else ""
 
     # ---- operations ----------------------------------------------------------------------------------------------
 

@@ -2977,11 +2977,13 @@ class TriggerJobOnceRequest(_message.Message):
     despite_pause: _builtins.bool
     traceparent: _builtins.str
     key: _builtins.str
-    """1 to 512 bytes, unique within the job. A hash of it is kept as an idempotency record: for its retention, and after
+    """1 to 512 bytes, unique within the job. A hash of it is kept as an idempotency record: by default for 30 days, and after
     that until the occurrence leaves the history.
     """
     retention_ms: _builtins.int
-    """From 1 second to 90 days. Defaults to 30 days. A repeat does not change it. It needs feature level 10."""
+    """From 1 second to 90 days. After it, the key stays only while its occurrence is unfinished or held. A repeat does not
+    change it. It needs feature level 10.
+    """
     def __init__(
         self,
         *,

@@ -2933,7 +2933,7 @@ export type TriggerJobOnceRequest = Message<"tenure.v1.TriggerJobOnceRequest"> &
   traceparent: string;
 
   /**
-   * 1 to 512 bytes, unique within the job. A hash of it is kept as an idempotency record: for its retention, and after
+   * 1 to 512 bytes, unique within the job. A hash of it is kept as an idempotency record: by default for 30 days, and after
    * that until the occurrence leaves the history.
    *
    * @generated from field: string key = 9;
@@ -2941,7 +2941,8 @@ export type TriggerJobOnceRequest = Message<"tenure.v1.TriggerJobOnceRequest"> &
   key: string;
 
   /**
-   * From 1 second to 90 days. Defaults to 30 days. A repeat does not change it. It needs feature level 10.
+   * From 1 second to 90 days. After it, the key stays only while its occurrence is unfinished or held. A repeat does not
+   * change it. It needs feature level 10.
    *
    * @generated from field: optional int64 retention_ms = 10;
    */
