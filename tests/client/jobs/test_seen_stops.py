@@ -85,7 +85,6 @@ def test_handler_that_looked_earlier_succeeds(look: Any) -> None:
         look(run)
         deploy(run)
         assert "cancelled" in repr(run)
-        run.remaining()
 
     assert testing.run(handler).state == "succeeded"
 
