@@ -80,7 +80,7 @@ def is_secret(name: str, value: str) -> bool:
     """Return whether a variable looks like a credential, which a payload must not store."""
     from tenure._base.credentials import is_credential, mask_text
 
-    return is_credential(name) or mask_text(value) != value
+    return is_credential(name) or name.upper().endswith(("_KEY", "_PASS", "_PW")) or mask_text(value) != value
 
 
 def assign_names(found: list[Imported], prefix: str, report: Report) -> list[Imported]:

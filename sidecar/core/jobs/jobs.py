@@ -424,6 +424,8 @@ class Jobs(Part):
         key = (definition.tenant, definition.name)
         if present and protection.is_agent(by) and not definition.is_edit and self._context.has(Feature.KEPT_CAPS):
             spec = kept_caps.keep(present, self.table[key].cap_setters, spec, definition.emptied)
+        if definition.is_edit:  # An edit states every value that it keeps.
+            return spec
         return next((old for old in older_forms(definition, spec) if self.keeps_old_form(key, old, spec)), spec)
 
     def keeps_old_form(self, key: Key, old: JobSpec, spec: JobSpec) -> bool:

@@ -31,8 +31,9 @@ _OTHER_FORMS = [
         r"""((?<![\w-])(?:-u|--user)(?: |', ')'?[\w.@-]+:)[^\s"']+""",  # curl
         r"""('--[\w-]{0,40}(?:password|token|secret|key)', ')[^']+""",  # a list of arguments
         r"""((?i:passw(?:or)?d|secret|token|api[_-]?key)\\?["']?(?:: ?| ?= ?)\\?["'])[^"'\\]+""",  # quoted words
-        r"""((?i:[a-z_]key|pass|pwd)["']?(?:=|: (?=["']))["']?)[^\s"';,&]+""",  # AccountKey=, DB_PASS=
-        r"""(\b(?:mysql|mariadb)[^\n]{0,200}?[\s'"]-p)[^\s"']+""",
+        r"""((?i:[a-z_]key|_pw|pass|pwd)["']?(?:=|: (?=["']))["']?|[a-z]Pass: )[^\s"';,&]+""",  # AccountKey=, DB_PASS=
+        r"""(\b(?:mysql|mariadb)[^\n;|&]{0,200}?[\s'"]-p["']?)[^\s"',]+""",
+        r"""(\b(?:sshpass|redis-cli|docker login)\b[^\n;|&]{0,200}?[\s'"]-[ap](?: ["']?|', '))(?!\d+\b)[^\s"']+""",
         r"(\beyJ)[\w-]+\.[\w.-]+",  # a JSON Web Token
     )
 ]

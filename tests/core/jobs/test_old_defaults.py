@@ -1,6 +1,7 @@
 """The longest backoff and the catch-up window follow other options, except in a definition from before that rule."""
 
 import pytest
+from msgspec.structs import replace
 from tenure._api.jobs.options import job_spec
 
 from sidecar.core import commands as c
@@ -87,3 +88,12 @@ def test_retry_across_the_upgrade_is_the_same_request(way):
     before = author.command()
     author.upgrade(10)
     assert fingerprint_of(author.command()) == fingerprint_of(before)
+
+
+def test_edit_that_resets_both_gets_the_new_defaults():
+    author = Author("file")
+    author.write()
+    author.upgrade(10)
+    (definition,) = author.command().jobs
+    author.do(c.ApplyJobs(jobs=(replace(definition, is_edit=True),), actor="ann"))
+    assert author.write() == (2, NEW)

@@ -119,6 +119,8 @@ LEAKS = {
     "dial ann:S3CRET@tcp(db:3306)/app": "dial ann:***@tcp(db:3306)/app",
     "AccountName=shop;AccountKey=S3CRET+a/b==;Suffix=net": "AccountName=shop;AccountKey=***;Suffix=net",
     "STRIPE_KEY=S3CRET DB_PASS=S3CRET pass=S3CRET": "STRIPE_KEY=*** DB_PASS=*** pass=***",
+    "mariadb-dump -p'S3CRET' DB_PW=S3CRET smtpPass: S3CRET": "mariadb-dump -p'***' DB_PW=*** smtpPass: ***",
+    "sshpass -p S3CRET ssh; redis-cli -p 6379 -a S3CRET": "sshpass -p *** ssh; redis-cli -p 6379 -a ***",
     "{'DB_PASS': 'S3CRET'}": "{'DB_PASS': '***'}",
     "['mysqldump', '-uroot', '-pS3CRET', 'shop']": "['mysqldump', '-uroot', '-p***', 'shop']",
     "['curl', '-u', 'ann:S3CRET', '--api-key', 'S3CRET']": "['curl', '-u', 'ann:***', '--api-key', '***']",
