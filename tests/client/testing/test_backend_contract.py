@@ -119,7 +119,7 @@ async def test_replica_backoff_is_true_until_it_is_turned_off(client, name):
 
 
 async def test_concurrent_edits_change_only_their_options(client, name):
-    await client.apply_job(name, **FULL)
+    await client.apply_job(name, **FULL, catch_up_window="9h")  # An omitted window would follow the schedule.
     before = await options_of(client, name)
     changes = {"payload": b"new", "schedule": "every 2h", "labels": {"b": "c"}, "attempts_max": 7}
     await asyncio.gather(*(client.edit_job(name, **{key: value}) for key, value in changes.items()))
@@ -152,7 +152,8 @@ async def test_blank_that_would_change_an_option_is_rejected(client, name, blank
     given = FULL | {"enabled": False, "budget": "team", "max_tokens": 5, "run_timeout": 7}
     await client.apply_job(name, **given)
     for option in given.keys() - {"schedule"}:
-        with pytest.raises(tenure.InvalidArgument, match=rf"reset=\['{option}'\]"):
+        remedy = "give a value" if option in ("owner", "runbook_url") else rf"reset=\['{option}'\]"
+        with pytest.raises(tenure.InvalidArgument, match=remedy):
             await client.edit_job(name, priority=1, **{option: blank})
     for changes in ({"schedule": blank}, {"after": 0}, {"after": "1h", "schedule": blank}):
         with pytest.raises(tenure.InvalidArgument, match=r"reset=\['schedule'\]"):
