@@ -7,6 +7,7 @@ import re
 import sys
 import threading
 from collections import Counter
+from contextvars import ContextVar
 from pathlib import Path
 
 import pytest
@@ -93,12 +94,14 @@ async def test_turn_is_one_request_and_one_log_entry(sidecar, monkeypatch):
 
 @contextlib.contextmanager
 def counting_work():
-    """Count the lines that the client executes in this thread, and the characters that it serializes and masks."""
+    """Count the lines that the client executes for this task, and the characters that it serializes and masks."""
     work = Counter()
+    is_measured = ContextVar("is_measured", default=False)  # The test's own polling shares the thread.
+    is_measured.set(True)
     before = sys.gettrace()
 
     def count_line(frame, event, argument):
-        work["lines"] += event == "line"
+        work["lines"] += event == "line" and is_measured.get()
         return count_line
 
     with pytest.MonkeyPatch.context() as patch:

@@ -43,7 +43,7 @@ function openInboxes(fails: (customer: string, count: number) => boolean) {
 
 async function succeed(t: TestContext, handler: Handler) {
   const { agent, name, ended } = serveJob(t, sidecar, `job-${++jobs}`, handler);
-  await agent.applyJob(name, { ...JOB, attemptsMax: 30, retryMax: "10ms" });
+  await agent.applyJob(name, { ...JOB, attemptsMax: 30, retryInitial: "10ms", retryMax: "10ms" });
   await agent.triggerJob(name);
   assert.equal((await ended()).state, "succeeded");
 }
