@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
@@ -161,8 +162,8 @@ async def test_limits_follow_the_options_that_they_bound(nodes):
         await client.apply_job("new", run_timeout="730d", retry_max=1e9, **JOB)
 
 
-@pytest.mark.parametrize(("level", "delay"), [(9, "1 d"), (10, "3 d")])
-async def test_requested_delay_can_take_days(folder, level, delay):
+@pytest.mark.parametrize(("level", "days"), [(9, 1), (10, 3)])
+async def test_requested_delay_can_take_days(folder, level, days):
     async def defer(run):
         raise tenure.NotNow(after="3d")
 
@@ -179,7 +180,8 @@ async def test_requested_delay_can_take_days(folder, level, delay):
                 occurrence = await client.trigger_job("later")
                 await eventually(is_deferred)
         await restart([node])
-        assert f"in {delay}" in await cli(node, "explain", "later")
+        start = re.search(r"starts again at (\S+ \S+Z)", await cli(node, "explain", "later", "--json"))[1]
+        assert round((datetime.fromisoformat(start).timestamp() - occurrence.due_wall_ms / 1_000) / DAY_S) == days
     finally:
         node.kill()
     with pytest.raises(tenure.InvalidArgument, match="at most 30 days"):
