@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
 
-# Each program works until the file "go" exists, and leaves quietly if it is told to stop before that.
+# Each program works until the file "go" exists, and returns without an error if it is stopped earlier.
 SCRIPT = """
 trap 'echo some > "$TENURE_RESULT_FILE"; exit 0' TERM
 touch begun; while [ ! -e go ]; do sleep 0.05; done; echo all > "$TENURE_RESULT_FILE"

@@ -41,7 +41,7 @@ async def get_job(target: Target, channel: Channel, tenant: str, name: str) -> j
 
 
 def definition_of(job: job_pb2.Job) -> job_pb2.JobDefinition:
-    """Return a definition that gives the job's due times, even if it creates the job anew."""
+    """Return a definition that gives the job's due times, even in a cluster that lacks the job."""
     definition = job_pb2.JobDefinition(tenant=job.tenant, name=job.name, spec=job.spec)
     if job.implied_anchor_wall_ms:
         definition.spec.schedule.interval.anchor_wall_ms = job.implied_anchor_wall_ms

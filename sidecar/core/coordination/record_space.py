@@ -1,4 +1,4 @@
-"""What happens when the idempotency records reach a limit.
+"""The rules for idempotency records that reach a limit.
 
 Rules
   * No key is forgotten early. When the bytes run out, a result is dropped instead, and its key stays. That applies only

@@ -118,17 +118,16 @@ class Erasure(Part):
         if emptied and not self._scan.jobs:
             tenant, _ = next(iter(emptied))
             self._scan = Scan(tenant, tuple(job for owner, job in emptied if owner == tenant))
-        tenant, jobs = self._scan.tenant, self._scan.jobs
+        tenant = self._scan.tenant
+        jobs = self._scan.jobs
         if not jobs:
             return {}
         starts = tuple(f"{key_name(job)}-" for job in jobs)
         old_starts = tuple(f"job/{job}/" for job in jobs)  # of release 0.1.0
 
         def is_erased(key: str) -> bool:
-            return (key.startswith(old_starts) or _is_effect_key(key, starts)) and (
-                tenant,
-                key,
-            ) not in self._records.table
+            is_of_job = key.startswith(old_starts) or _is_effect_key(key, starts)
+            return is_of_job and (tenant, key) not in self._records.table
 
         def blank(event: Event) -> Event:
             if event.kind in RECORD_KINDS and is_erased(event.subject):

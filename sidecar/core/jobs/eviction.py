@@ -82,7 +82,8 @@ class Eviction(Part):
         row, is_large = self._choose(usage, tenant)
         surplus = occurrences.first_ended(tenant, (Standing.SURPLUS,))
         if surplus is not None and not self._outlasts(surplus, row, usage):
-            row, is_large = surplus, False
+            row = surplus
+            is_large = False
         if not row.surplus:
             occurrences.note_shortening((tenant, row.job), row.ended_ms, usage)
         if is_large:

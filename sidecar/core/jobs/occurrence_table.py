@@ -75,7 +75,7 @@ LARGE_BYTES = 4_096
 # An occurrence needs attention once it has lost this many replicas in a row.
 LOSSES_SHOWN = 5
 COLLECTION_MS = 86_400_000
-# It is the default count. Whoever sets a lower one wants few rows.
+# The default ``history_count``. A lower one asks for few rows, so it is enforced at once.
 COLLECTING_COUNT_MIN = 100
 
 # ---- the index of one job ------------------------------------------------------------------------------------------

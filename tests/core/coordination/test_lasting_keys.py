@@ -1,4 +1,4 @@
-"""From level 10, a key lasts as long as its caller was told, however full the store is."""
+"""A key lasts as long as its caller was told, however full the store is. That needs level 10."""
 
 import random
 
