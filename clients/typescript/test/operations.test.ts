@@ -5,8 +5,8 @@ import { type TestContext, test } from "node:test";
 import { create, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import { now } from "../src/base/clock.js";
 import { OperationResultSchema, OperationSchema } from "../src/base/generated/tenure/v1/session_pb.js";
+import { FlowControl } from "../src/session/connection/flow-control.js";
 import { Operations } from "../src/session/connection/operations.js";
-import { Window } from "../src/session/connection/window.js";
 
 type Body = NonNullable<MessageInitShape<typeof OperationSchema>["body"]>;
 
@@ -101,11 +101,11 @@ test("a call that has waited for a slot is not sent at the end of its timeout", 
 });
 
 test("the pause grows with the age of unread messages, up to a limit", () => {
-  const window = new Window();
-  for (let id = 1n; id <= 16n; id++) window.noteMessage(id, 0);
+  const flow = new FlowControl();
+  for (let id = 1n; id <= 16n; id++) flow.noteMessage(id, 0);
   const pauses = [2, 100, 60_000].map((sentAt) => {
-    window.noteMessage(17n, sentAt);
-    return window.opensAt - sentAt;
+    flow.noteMessage(17n, sentAt);
+    return flow.opensAt - sentAt;
   });
   assert.deepEqual(pauses, [1, 50, 250]);
 });

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 import tenure
 from tenure._session.connection import session as kinds
+from tenure._session.connection.flow_control import UNREAD_MAX
 from tenure._session.connection.session import ACQUIRE, CHECK, RELEASE, TRIGGER, Operation
-from tenure._session.connection.window import UNREAD_MAX
 from tenure.v1 import session_pb2
 
 from tests.client.session_helpers import Clock, attached_session

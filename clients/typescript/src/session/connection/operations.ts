@@ -16,8 +16,8 @@ import {
 } from "../../base/generated/tenure/v1/session_pb.js";
 import { Backlog, endsWork } from "./backlog.js";
 import { type Failure, fromDetail, isOverload, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
+import { FlowControl } from "./flow-control.js";
 import type { Answer, ToThread } from "./messages.js";
-import { Window } from "./window.js";
 
 const BATCH_BYTES = 1024 * 1024;
 const BATCH_OPERATIONS = 512;
@@ -70,9 +70,9 @@ export class Operations {
   /** The calls to send again with the same id, because an earlier try may have happened. */
   private repeats = new Set<Call>();
   private readonly cancelled = new Set<bigint>();
-  private window = new Window();
-  /** Checkpoints that overtake are counted apart, or they could starve a step that needs the whole window. */
-  private overtaking = new Window();
+  private flow = new FlowControl();
+  /** Checkpoints that overtake are counted apart, or they could starve a step that needs all the bytes. */
+  private overtaking = new FlowControl();
 
   constructor(
     private readonly post: (answer: Answer) => void,
@@ -127,13 +127,13 @@ export class Operations {
     for (const call of this.pending.values())
       if (call.abandoned && !needsUndo(call)) this.pending.delete(call.operationId);
     this.repeats = new Set(this.pending.values());
-    this.window = new Window();
-    this.overtaking = new Window();
+    this.flow = new FlowControl();
+    this.overtaking = new FlowControl();
   }
 
   /** The earliest time for the next message. */
   get opensAt(): number {
-    return this.window.opensAt;
+    return this.flow.opensAt;
   }
 
   /** Returns the next message. Call it until one has neither operations nor cancellations. */
@@ -159,13 +159,13 @@ export class Operations {
       call.timesSent += 1;
       size += call.size;
     }
-    if (message.operations[0]) this.window.noteMessage(message.operations[0].id, now());
+    if (message.operations[0]) this.flow.noteMessage(message.operations[0].id, now());
     return message;
   }
 
   /** Handles a result. Returns false if it shows that the session has ended. */
   receive({ id, outcome }: OperationResult): boolean {
-    this.window.noteAnswer(id);
+    this.flow.noteAnswer(id);
     this.overtaking.release(id);
     const call = this.pending.get(id);
     if (!call) return true;
@@ -275,7 +275,7 @@ export class Operations {
   private admit({ body, size }: Call, operationId: bigint): boolean {
     // These may be queued in the cluster for hours, which must not hold up other operations.
     const mayWait = body.case === "acquireLease" || body.case === "beginRecord";
-    return mayWait || this.window.admit(operationId, size);
+    return mayWait || this.flow.admit(operationId, size);
   }
 
   /** Returns the numbers of the calls that cannot have taken effect. */

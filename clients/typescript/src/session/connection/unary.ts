@@ -16,12 +16,12 @@ import {
 import { Client, connectivityState } from "@grpc/grpc-js";
 import { now } from "../../base/clock.js";
 import { AgentClosed, Indefinite, SessionLost, Unavailable } from "../../base/errors.js";
+import { CallQueue, isQueued } from "./call-queue.js";
 import { type Limits, metadataOf, openChannel, sendUnary, unreachable } from "./channel.js";
 import { type Failure, isOverload, isReadOnly, LatestFailures, retryDelayMs, timedOut, toError } from "./failures.js";
 import { checkLevel } from "./level.js";
 import type { Address, Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
-import { Turns, takesTurns } from "./turns.js";
 import type { CallOptions, Session } from "./types.js";
 
 /** Keeps a caller from spinning while the sidecar rejects its streams. */
@@ -40,7 +40,7 @@ export class UnaryCalls {
   private client: Client | undefined;
   private dialing: Promise<Client | Failure> | undefined;
   private readonly running = new Set<AbortController>();
-  private readonly turns = new Map<string, Turns>();
+  private readonly queues = new Map<string, CallQueue>();
 
   constructor(
     private readonly settings: Settings,
@@ -75,14 +75,14 @@ export class UnaryCalls {
     options.signal?.addEventListener("abort", abort);
     this.running.add(stop);
     const isOnStream = fitsStream(method, request) && !!this.findSession();
-    const turns = this.turnsOf(method.localName, isOnStream);
-    const leftMs = turns ? await turns.enter(timeoutMs, stop.signal) : timeoutMs;
+    const queue = this.queueOf(method.localName, isOnStream);
+    const leftMs = queue ? await queue.enter(timeoutMs, stop.signal) : timeoutMs;
     const expiresAt = now() + leftMs;
     const timer = setTimeout(abort, leftMs);
 
     const failures = new LatestFailures();
     let inDoubt = false;
-    let cause = leftMs ? undefined : turns?.problem;
+    let cause = leftMs ? undefined : queue?.problem;
     try {
       for (let tries = 0; leftMs && !stop.signal.aborted; tries++) {
         const { index } = this;
@@ -90,8 +90,8 @@ export class UnaryCalls {
         const answer = await (session
           ? this.tryOnStream(session, method, bytes, { timeoutMs: leftMs, signal: stop.signal })
           : this.tryOnce(method, bytes, { signal: stop.signal, expiresAt }, tries));
-        if (Buffer.isBuffer(answer) || !isTransient(answer)) turns?.noteAnswer();
-        else if (turns && answer.kind === "Unavailable") turns.problem = answer;
+        if (Buffer.isBuffer(answer) || !isTransient(answer)) queue?.noteAnswer();
+        else if (queue && answer.kind === "Unavailable") queue.problem = answer;
         if (Buffer.isBuffer(answer)) return fromBinary(method.output, answer);
         inDoubt ||= answer.kind === "Indefinite";
         if (stop.signal.aborted) break;
@@ -106,7 +106,7 @@ export class UnaryCalls {
       clearTimeout(timer);
       options.signal?.removeEventListener("abort", abort);
       this.running.delete(stop);
-      if (leftMs) turns?.leave();
+      if (leftMs) queue?.leave();
     }
 
     // No try has succeeded. If any may have taken effect, the client's own error must say so.
@@ -151,10 +151,10 @@ export class UnaryCalls {
     stream.cancel();
   }
 
-  private turnsOf(method: string, isOnStream: boolean): Turns | undefined {
+  private queueOf(method: string, isOnStream: boolean): CallQueue | undefined {
     const key = isOnStream ? `${method} on the stream` : method;
-    if (takesTurns(method) && !this.turns.has(key)) this.turns.set(key, new Turns(isOnStream));
-    return this.turns.get(key);
+    if (isQueued(method) && !this.queues.has(key)) this.queues.set(key, new CallQueue(isOnStream));
+    return this.queues.get(key);
   }
 
   /** Encodes a request, and fills in an empty tenant and request id. */
@@ -178,7 +178,7 @@ export class UnaryCalls {
         const kind = isUnanswered && !isReadOnly(name) ? "Indefinite" : "Unavailable";
         return { kind, message, reason, facts, retryDelayMs } as Failure;
       }
-      this.turnsOf(name, true)?.noteAnswer();
+      this.queueOf(name, true)?.noteAnswer();
       throw error;
     }
   }

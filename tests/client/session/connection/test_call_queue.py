@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 import tenure
-from tenure._session.connection.turns import Turns, takes_turns
+from tenure._session.connection.call_queue import CallQueue, is_queued
 from tenure._session.connection.unary import call_unary
 from tenure.v1 import job_pb2, switch_pb2
 
@@ -19,7 +19,7 @@ class Calls:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.turns = Turns()
+        self.queue = CallQueue()
         self.answers = []
         self.arguments = []
 
@@ -29,7 +29,7 @@ class Calls:
         return self.answers[-1]
 
     async def start(self, count):
-        tasks = [asyncio.create_task(self.turns.run(self.send, 10)) for _ in range(count)]
+        tasks = [asyncio.create_task(self.queue.run(self.send, 10)) for _ in range(count)]
         await self.advance(0)
         return tasks
 
@@ -95,8 +95,8 @@ async def test_cancelled_calls_lose_no_turn(calls):
 
 
 @pytest.mark.parametrize("method", ["SetSwitch", "InterruptRun", "DeleteJob", "CloseSession", "GetOccurrence"])
-def test_stops_and_long_polls_take_no_turns(method):
-    assert not takes_turns(method)
+def test_stops_and_long_polls_are_not_queued(method):
+    assert not is_queued(method)
 
 
 async def test_kill_switch_and_listing_pass_waiting_triggers(connection):

@@ -13,7 +13,7 @@ UNREAD_MAX = 16
 PAUSE_MAX_S = 0.25
 
 
-class Window:
+class FlowControl:
     def __init__(self) -> None:
         self._sizes: dict[int, int] = {}
         self._total = 0

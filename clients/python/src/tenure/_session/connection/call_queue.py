@@ -19,20 +19,20 @@ from tenure._session.connection.resending import UNANSWERED
 
 T = TypeVar("T")
 
-TURNS_MAX = 16
+CALLS_MAX = 16
 # Calls on the stream share log entries, so more are sent at once. Their responses must still fit its send buffer.
-STREAM_TURNS_MAX = 64
+STREAM_CALLS_MAX = 64
 
 
-def takes_turns(method: str) -> bool:
+def is_queued(method: str) -> bool:
     """Return whether the method brings new work or lists state. A call that stops or ends work must never wait."""
     return method in ("TriggerJobOnce", "RetryOccurrence", "SetBudget") or method.startswith("List")
 
 
-class Turns:
+class CallQueue:
     """The calls of one method, in order of arrival. Used on the I/O thread only."""
 
-    def __init__(self, size: int = TURNS_MAX) -> None:
+    def __init__(self, size: int = CALLS_MAX) -> None:
         self._free = size
         self._waiting: OrderedDict[asyncio.Future[bool], None] = OrderedDict()
         self._answered_at = -math.inf

@@ -8,42 +8,42 @@ import { promisify } from "node:util";
 import { ServerCredentials, type sendUnaryData } from "@grpc/grpc-js";
 import * as clock from "../src/base/clock.js";
 import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
+import { CallQueue } from "../src/session/connection/call-queue.js";
 import { retryDelayMs } from "../src/session/connection/failures.js";
-import { Turns } from "../src/session/connection/turns.js";
 import { connect } from "./support/connections.js";
 import { createServer } from "./support/scripted-server.js";
 import { eventually } from "./support/sidecar.js";
 
-/** Returns turns that are all taken, and a function that lets time pass. */
+/** Returns a queue whose turns are all taken, and a function that lets time pass. */
 async function busy(t: TestContext) {
   let nowMs = 0;
   t.mock.method(clock, "now", () => nowMs);
   t.mock.timers.enable({ apis: ["setTimeout"] });
-  const turns = new Turns();
-  const enter = (signal = new AbortController().signal) => turns.enter(10_000, signal);
+  const queue = new CallQueue();
+  const enter = (signal = new AbortController().signal) => queue.enter(10_000, signal);
   for (let n = 0; n < 16; n++) assert.equal(await enter(), 10_000);
   const advance = (ms: number): void => {
     nowMs += ms;
     t.mock.timers.tick(ms);
   };
-  return { turns, enter, advance };
+  return { queue, enter, advance };
 }
 
 test("a moving queue outlasts the timeout", async (t) => {
-  const { turns, enter, advance } = await busy(t);
+  const { queue, enter, advance } = await busy(t);
   for (const waiting of [enter(), enter(), enter(), enter()]) {
     advance(6_000);
-    turns.noteAnswer();
-    turns.leave();
+    queue.noteAnswer();
+    queue.leave();
     assert.equal(await waiting, 10_000);
   }
 });
 
 test("a call gets no turn when nothing is answered in time", async (t) => {
-  const { turns, enter, advance } = await busy(t);
+  const { queue, enter, advance } = await busy(t);
   const late = enter();
   advance(9_500);
-  turns.leave();
+  queue.leave();
   assert.equal(await late, 0);
   assert.equal(await enter(), 10_000);
   const never = enter();
@@ -52,11 +52,11 @@ test("a call gets no turn when nothing is answered in time", async (t) => {
 });
 
 test("an aborted call gives up its place", async (t) => {
-  const { turns, enter } = await busy(t);
+  const { queue, enter } = await busy(t);
   const stop = new AbortController();
   const waiting = [enter(stop.signal), enter()];
   stop.abort();
-  turns.leave();
+  queue.leave();
   assert.deepEqual(await Promise.all(waiting), [0, 10_000]);
 });
 

@@ -9,15 +9,15 @@
 import { now } from "../../base/clock.js";
 import type { Failure } from "./failures.js";
 
-const TURNS_MAX = 16;
+const CALLS_MAX = 16;
 /** Calls on the stream share log entries, so more are sent at once. Their responses must still fit its send buffer. */
-const STREAM_TURNS_MAX = 64;
+const STREAM_CALLS_MAX = 64;
 
 /** Returns whether the method brings new work or lists state. A call that stops or ends work must never wait. */
-export const takesTurns = (method: string): boolean => /^(triggerJob|retryOccurrence|setBudget|list[A-Z])/.test(method);
+export const isQueued = (method: string): boolean => /^(triggerJob|retryOccurrence|setBudget|list[A-Z])/.test(method);
 
 /** The calls of one method, in order of arrival. */
-export class Turns {
+export class CallQueue {
   /** The failure of the latest try, if it got no answer. */
   problem: Failure | undefined;
   #free: number;
@@ -25,7 +25,7 @@ export class Turns {
   readonly #waiting = new Set<() => void>();
 
   constructor(isOnStream = false) {
-    this.#free = isOnStream ? STREAM_TURNS_MAX : TURNS_MAX;
+    this.#free = isOnStream ? STREAM_CALLS_MAX : CALLS_MAX;
   }
 
   /** Waits for a turn, and returns the call's remaining time. It must then `leave`, unless that time is 0. */

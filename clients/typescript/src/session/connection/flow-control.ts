@@ -12,7 +12,7 @@ const UNANSWERED_BYTES_MAX = 1024 * 1024;
 const UNREAD_MAX = 16;
 const PAUSE_MAX_MS = 250;
 
-export class Window {
+export class FlowControl {
   private readonly sizes = new Map<bigint, number>();
   private total = 0;
   /** The messages that the sidecar may not have read. */
