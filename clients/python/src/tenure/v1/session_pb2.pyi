@@ -517,9 +517,9 @@ class ConnectRequest(_message.Message):
     ACKNOWLEDGED_ID_FIELD_NUMBER: _builtins.int
     CANCELLED_IDS_FIELD_NUMBER: _builtins.int
     acknowledged_id: _builtins.int
-    """Confirms that the client has processed the results of all operations up to this id, so the server can discard them.
-    The value must never decrease. Clients must send it: once the server holds 10,000 unacknowledged results, it
-    rejects further operations (requirement 15).
+    """Confirms that the client has processed the result or the `queued_id` of each operation up to this id, so the server
+    can discard their results. The value must never decrease (requirement 15). The server keeps at most 10,000 results
+    of a session, and then forgets the oldest. Such an operation never runs again, and its outcome is unknown.
     """
     @_builtins.property
     def attach(self) -> Global___Attach:
@@ -1067,6 +1067,13 @@ class Push(_message.Message):
     SWITCHES_FIELD_NUMBER: _builtins.int
     SHARE_CHANGED_FIELD_NUMBER: _builtins.int
     STEP_DOWN_FIELD_NUMBER: _builtins.int
+    QUEUED_ID_FIELD_NUMBER: _builtins.int
+    queued_id: _builtins.int
+    """This acquire or begin now waits in the cluster. Until its result, it no longer counts against the limit of pending
+    operations, and `acknowledged_id` may pass it (requirement 15). Resend it after an attach all the same: an acquire
+    keeps its place in the queue, or gets its grant. If its wait has ended without the lease, it fails with LEASE_HELD
+    and the fact `wait_forgotten`. Sent from feature level 10, and possibly more than once.
+    """
     @_builtins.property
     def granted(self) -> Global___LeaseGranted: ...
     @_builtins.property
@@ -1106,12 +1113,13 @@ class Push(_message.Message):
         switches: Global___SwitchesChanged | None = ...,
         share_changed: Global___ShareChanged | None = ...,
         step_down: Global___StepDown | None = ...,
+        queued_id: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "share_changed", b"share_changed", "step_down", b"step_down", "switches", b"switches"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "queued_id", b"queued_id", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "share_changed", b"share_changed", "step_down", b"step_down", "switches", b"switches"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "share_changed", b"share_changed", "step_down", b"step_down", "switches", b"switches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "queued_id", b"queued_id", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "share_changed", b"share_changed", "step_down", b"step_down", "switches", b"switches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["granted", "jeopardy", "safe", "lease_lost", "session_lost", "draining", "run_assigned", "run_interrupted", "run_lost", "switches", "share_changed", "step_down"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["granted", "jeopardy", "safe", "lease_lost", "session_lost", "draining", "run_assigned", "run_interrupted", "run_lost", "switches", "share_changed", "step_down", "queued_id"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
