@@ -331,6 +331,10 @@ class Machine(Reads):
 
     def _answer_retry(self, command: Command, key: RequestKey, answered: Result) -> Result:
         """Return the answer to a retry, given the cached result of the original request."""
+        if isinstance(command, AcquireLease) and command.wait_ms and self._context.has(Feature.QUEUED_OPERATIONS):
+            is_forgotten = isinstance(answered, Rejected) and answered.reason is Reason.REQUEST_FORGOTTEN
+            if is_forgotten:  # Acknowledgements pass an acquire that waits.
+                answered = self._leases.find_outcome(command, _identity(key)) or answered
         if isinstance(command, AcquireLease) and isinstance(answered, LeaseQueued | LeaseGranted):
             renamed = self._leases.rename(command, _identity(key), answered)
             if renamed is not answered:

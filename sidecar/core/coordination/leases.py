@@ -476,6 +476,18 @@ class Leases(Part):
 
     # ---- retried requests ----------------------------------------------------------------------------------------
 
+    def find_outcome(self, command: AcquireLease, request: RequestKey) -> LeaseQueued | LeaseGranted | None:
+        """Return the queue position or the grant of a request whose cached result is gone, if it still has one."""
+        key = (command.tenant, command.name)
+        for _, _, session, name in self._queues.get(key, ()):
+            if session == request.origin and (waiter := self.waiters[(*key, session, name)]).request == request:
+                return self._queued_result(waiter)
+        token = self.held.get(request.origin, {}).get(key)
+        # A grant that several requests share names none of them, so it may be this one's.
+        if token is None or (owner := _known_holder(self.table[key], token).request) not in (request, None):
+            return None
+        return self._granted_result(self._sessions.table[request.origin], token, already_held=owner is None)
+
     def rename(
         self, command: AcquireLease, request: RequestKey, remembered: LeaseQueued | LeaseGranted
     ) -> LeaseQueued | LeaseGranted:

@@ -3,6 +3,9 @@
 Rules
   * The result of a unary request is kept for the request retention. The result of a stream operation is kept until the
     client acknowledges it or the session ends.
+  * A client may be unable to acknowledge, because an early operation still waits. So a session at its limit forgets the
+    older half of its results instead. So does the session with the most results, if those of streams take over half of
+    a full cache. A forgotten operation never runs again.
   * A unary request is remembered for as long as it has a position in a queue, and its retention starts when that wait
     ends. Until then it counts only against the queue's limits, so waiters cannot block the release that they wait for.
   * When the cache is full, the oldest unary result is evicted if it has reached a minimum age. Otherwise the new
@@ -110,7 +113,7 @@ class Requests(Part):
         # Both tables are in insertion order. For unary results, that is also the order of expiry.
         self.unary = dict(context.stored.rows(UNARY))
         self.stream = dict(context.stored.rows(STREAM))
-        # For each session, the highest acknowledged operation id. Operations up to that id can no longer be retried.
+        # For each session, the highest acknowledged or forgotten id. Operations up to that id can no longer run.
         self.acknowledged = dict(context.stored.rows(ACKNOWLEDGED))
         self.index_expiries()
         self._rounds = SortedKeys(key for key in self.unary if "\n" in key[1])
@@ -144,7 +147,7 @@ class Requests(Part):
     def recall(self, key: RequestKey, fingerprint: bytes) -> Result | None:
         """Return the request's cached result, or None if the request is new.
 
-        Return a rejection if the key was used for another command, or if the client has acknowledged the result.
+        Return a rejection if the key was used for another command, or if its result was acknowledged or forgotten.
         """
         if key.origin:
             # Each operation also states up to which number the client has received its results.
@@ -183,11 +186,16 @@ class Requests(Part):
         Call this before running the command, because a command whose result cannot be cached must not run.
         """
         limits = self._context.limits
-        if key.origin and len(self._operations.get(key.origin, ())) >= limits.stream_requests_max:
-            limit = limits.stream_requests_max
-            return reject_at_capacity(Reason.REQUESTS_FULL, "unacknowledged operations", "stream_requests_max", limit)
+        if key.origin and len(self._operations.get(key.origin, ())) >= (limit := limits.stream_requests_max):
+            if not self._context.has(Feature.QUEUED_OPERATIONS):
+                what = "unacknowledged operations"
+                return reject_at_capacity(Reason.REQUESTS_FULL, what, "stream_requests_max", limit)
+            self._forget_older_half(key.origin)
 
         while (count := len(self._queue) + len(self.stream)) >= limits.requests_max:
+            if len(self.stream) > len(self._queue) and self._context.has(Feature.QUEUED_OPERATIONS):
+                self._forget_older_half(max(self._operations, key=lambda each: (len(self._operations[each]), each)))
+                continue
             if self._drop_oldest(limits.request_retention_min_ms):
                 continue
             is_small_tenant = fits_reserve(limits.requests_max, count + 1, self.used[key.tenant] + 1)
@@ -283,6 +291,12 @@ class Requests(Part):
         for sequence in done:
             del self.stream[(session, sequence)]
             self._drop_operation(session, sequence)
+
+    def _forget_older_half(self, session: str) -> None:
+        operations = sorted(self._operations[session])
+        for sequence in operations[: (len(operations) + 1) // 2]:
+            self.forget(RequestKey("", session, "", sequence))
+        self.acknowledged[session] = max(self.acknowledged.get(session, 0), sequence)
 
     def _drop_operation(self, session: str, sequence: int) -> None:
         """Update the indexes for a result that the caller has removed from ``stream``."""

@@ -17,6 +17,8 @@ Rules:
    would get the remembered rejection even after the cause has ended. In that case the command is proposed again under a
    new key, derived from the request's key. The same cause cannot return (a new switch has a new id), so every later
    retry also moves on to that derived key and gets the same result.
+6. A stream operation that waits can outlive its remembered result, because acknowledgements pass it. When it is resent,
+   an acquire is answered from its lease, and a begin continues under its latest derived key.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ from sidecar.core.commands import (
     RequestKey,
 )
 from sidecar.core.kernel.identity import Author
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.core.machine import Machine
 from sidecar.proposer import AsyncProposer, Failed, Failure, Outcome
@@ -80,6 +83,8 @@ class FirstResponse:
 
 class WaitingCall(ABC, Generic[C]):
     """A call that proposes a command, may wait for an event, and may then propose the command again."""
+
+    on_queued: Callable[[], None] | None = None  # A stream sets this, to learn that the call waits (rule 6).
 
     def __init__(
         self, proposer: AsyncProposer, command: C, key: RequestKey, wait_ms: int, timeout_ms: int, answer: Answer
@@ -122,6 +127,10 @@ class WaitingCall(ABC, Generic[C]):
         self._round += 1
         self._key = derive_key(self._first_key, self._round)
         self._propose()
+
+    def _is_forgotten(self, outcome: Outcome) -> bool:
+        is_forgotten = isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_FORGOTTEN
+        return is_forgotten and self._proposer.machine.level >= Feature.QUEUED_OPERATIONS
 
     def _start_waiting(self, remove_callback: Callable[[], None], on_timeout: Callable[[], None]) -> None:
         self._wait_cleanups = [remove_callback, self._loop.call_at(self._wait_until_s, on_timeout).cancel]

@@ -12,7 +12,7 @@ from tenure.v1 import session_pb2
 # MESSAGE_BYTES_MAX is the approximate size limit of one message. A client whose backlog exceeds ITEMS_MAX or BYTES_MAX
 # is disconnected.
 MESSAGE_BYTES_MAX = 512 * 1024
-ITEMS_MAX = 4_096
+ITEMS_MAX = 32_768  # One commit can end all the waits of a stream.
 BYTES_MAX = 4 << 20
 # Once the backlog reaches either of these sizes, pushes that can wait, such as run assignments, are held back.
 SOFT_ITEMS_MAX = 1_024

@@ -9,6 +9,8 @@ Rules:
 3. An operation that may be a repeat is not reported as not applied when it leaves the queue unstarted. That covers
    every id that this stream may have started before. After a resume, it also covers the first operations, as many as
    an earlier stream can have left unanswered, because an agent resends those first.
+4. An acquire or begin that waits in the cluster does not count against OPERATIONS_MAX, nor does its resend. The agent
+   is told of the wait as soon as the feature level lets acknowledgements pass it.
 """
 
 from __future__ import annotations
@@ -24,11 +26,12 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 from tenure.v1 import session_pb2
 
+from sidecar.core.kernel.levels import Feature
 from sidecar.observability.overload import Source
 from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Admission, Answer, Operation, Peer
-from sidecar.services.calls.errors import ApiError, Problem, problem
+from sidecar.services.calls.errors import ApiError, Problem, outcome_unknown, problem
 from sidecar.services.calls.queued_calls import QueuedCall
 from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.unknown_fields import reject_unknown_fields
@@ -39,6 +42,7 @@ log = logging.getLogger("tenure.services")
 OPERATIONS_MAX = 1_024
 # Operations that end work may exceed that limit by this many.
 ENDINGS_MAX = 1_024
+WAITS_MAX = 30_000  # Further waits count like other operations.
 REJECTED_MAX = 4_096
 
 
@@ -70,6 +74,8 @@ class PendingOperations:
         self._loop = asyncio.get_running_loop()
         self._source = Source("")
         self._pending: dict[int, tuple[session_pb2.Operation, QueuedCall]] = {}
+        self._waits: set[int] = set()
+        self._unannounced: set[int] = set()
         self._reads: set[asyncio.Task[None]] = set()
         self._acknowledged = 0
         # Rule 3: the highest id that may have been started, and how many more operations may be resent ones.
@@ -95,6 +101,13 @@ class PendingOperations:
             if number in self._pending:
                 self._pending[number][1].give_up()
 
+    def announce_waits(self) -> None:
+        if self._services.runtime.proposer.machine.level >= Feature.QUEUED_OPERATIONS:
+            for number in sorted(self._unannounced):
+                push = session_pb2.Push(queued_id=number)
+                self._outbox.reserve(push).pushes.append(push)
+            self._unannounced.clear()
+
     def includes(self, body: str) -> bool:
         return any(operation.WhichOneof("body") == body for operation, _ in self._pending.values())
 
@@ -118,7 +131,8 @@ class PendingOperations:
             return  # The operation in progress sends the response.
         body = operation.WhichOneof("body") or "none"
         answer = partial(self._answer, operation, body, arrived_s)
-        may_be_repeat = number <= self._started_id or self._resends_left > 0
+        is_resent = number <= self._started_id
+        may_be_repeat = is_resent or self._resends_left > 0
         self._resends_left -= 1
         if may_be_repeat:
             self._started_id = max(self._started_id, number)
@@ -127,6 +141,8 @@ class PendingOperations:
         except ApiError as error:
             answer(error)
             return
+        if is_resent and wanted.undoable and len(self._waits) < WAITS_MAX:
+            self._waits.add(number)
         is_retry = number in self._retry_allowed_at_s and arrived_s >= self._retry_allowed_at_s[number]
         begin = partial(self._begin, operation, body, answer, self._acknowledged, is_retry)
         call = QueuedCall(self._services.turns, wanted, begin, answer, may_be_repeat, given_up)
@@ -136,7 +152,8 @@ class PendingOperations:
     def _check(self, operation: session_pb2.Operation, body: str) -> Operation:
         """Return what serves the operation. Raise ApiError if it is malformed or the stream is full."""
         wanted = self._services.by_body.get(body)
-        if len(self._pending) >= OPERATIONS_MAX + (ENDINGS_MAX if wanted and wanted.ends_work else 0):
+        limit = OPERATIONS_MAX + (ENDINGS_MAX if wanted and wanted.ends_work else 0)
+        if len(self._pending) - len(self._waits) >= limit:
             message = f"{OPERATIONS_MAX} operations are already pending on this stream (a fixed limit)"
             raise problem(Problem.STREAM_OPERATIONS_FULL, message, limit=OPERATIONS_MAX)
         reject_unknown_fields(operation, deep=False)
@@ -170,6 +187,10 @@ class PendingOperations:
         if given_up or is_retry:
             caller = replace(caller, given_up=given_up, anew=is_retry)
         self._on_start(body, request)
+        if wanted.undoable:
+            running = wanted.serve(request, caller, answer)
+            running.on_queued = partial(self._on_queued, number)
+            return running
         if not wanted.is_coroutine:
             return wanted.serve(request, caller, answer)
         task = self._loop.create_task(_answer_read(wanted.serve(request, caller), answer))
@@ -177,14 +198,25 @@ class PendingOperations:
         task.add_done_callback(self._reads.discard)
         return None
 
+    def _on_queued(self, number: int) -> None:
+        if number in self._pending and (number in self._waits or len(self._waits) < WAITS_MAX):
+            self._waits.add(number)
+            self._unannounced.add(number)
+            self.announce_waits()
+
     def _answer(
         self, operation: session_pb2.Operation, body: str, arrived_s: float, result: Message | ApiError
     ) -> None:
         """Queue an operation's response or error, and record its metrics."""
         number = operation.id
         self._pending.pop(number, None)
+        if number in self._waits:
+            self._waits.remove(number)
+            self._unannounced.discard(number)
         code = "OK"
         if isinstance(result, ApiError):
+            if result.reason == "REQUEST_FORGOTTEN" and number > self._acknowledged:
+                result = outcome_unknown(f"the result of operation {number} was dropped for newer ones", result.reason)
             code = result.code.name
             error = result.on_stream()
             self._note_rejected(number, result)
