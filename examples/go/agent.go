@@ -22,7 +22,8 @@ import (
 
 var ttl, ttlMs, always, session, running = 6 * time.Second, int64(6000), context.Background(), "", sync.Map{}
 var final = map[codes.Code]bool{codes.OK: true, codes.InvalidArgument: true, codes.NotFound: true, codes.FailedPrecondition: true,
-	codes.PermissionDenied: true, codes.Unauthenticated: true, codes.Aborted: true, codes.OutOfRange: true, codes.Unimplemented: true}
+	codes.PermissionDenied: true, codes.Unauthenticated: true, codes.Aborted: true, codes.OutOfRange: true, codes.Unimplemented: true,
+	codes.AlreadyExists: true}
 
 func call(ctx context.Context, method string, ask, answer any, c *grpc.ClientConn, try grpc.UnaryInvoker, o ...grpc.CallOption) error {
 	for name, value := range map[string]string{"Tenant": "default", "SessionId": session, "RequestId": uuid.NewString()} { // 5
@@ -103,7 +104,12 @@ func main() {
 	info := &pb.AgentInfo{Labels: map[string]string{"pid": fmt.Sprint(os.Getpid())}}
 	session = must(sessions.OpenSession(always, &pb.OpenSessionRequest{TtlMs: &ttlMs, Info: info})).Session.SessionId
 	go renew(sessions, leases, end)
-	must(leases.AcquireLease(always, &pb.AcquireLeaseRequest{Name: "serves/" + os.Args[1], WaitMs: &ttlMs}))
+	for held := true; held; { // 5: a rejection is final, so each wait is a new request
+		lease, err := leases.AcquireLease(always, &pb.AcquireLeaseRequest{Name: "serves/" + os.Args[1], WaitMs: &ttlMs})
+		if held = status.Code(err) == codes.AlreadyExists; !held {
+			must(lease, err)
+		}
+	}
 	for {
 		run := must(jobs.ClaimRun(always, &pb.ClaimRunRequest{Jobs: os.Args[1:], WaitMs: &ttlMs})).Run
 		ctx, stop := context.WithCancel(always)

@@ -50,7 +50,8 @@ def render_settings() -> str:
 def render_errors() -> str:
     rows = []
     for reason, row in sorted(errors.table()):
-        status = row.code.name if row.definite else f"{row.code.name}, **indefinite**"
+        outcome = "**not final**" if row.definite else "**indefinite**"
+        status = row.code.name if errors.is_final(reason) else f"{row.code.name}, {outcome}"
         retry = f"{row.retry_delay_ms} ms" if row.retry_delay_ms else "-"
         rows.append([f"`{reason}`", status, retry, escape(row.meaning)])
     return replace_tables("errors.md", table(["reason", "status", "retry after", "meaning"], rows))

@@ -27,7 +27,7 @@ from tenure.v1 import overview_pb2
 from sidecar.core.kernel.identity import Role
 from sidecar.services.calls.access.authentication import TOKEN_PREFIX
 from sidecar.services.calls.caller import Access, Operation, Peer
-from sidecar.services.calls.errors import ApiError, Problem, problem
+from sidecar.services.calls.errors import ApiError, Problem, is_final, problem
 from sidecar.services.calls.handlers import serve_unary
 from sidecar.services.calls.pages import ITEM_BYTES_MAX
 from sidecar.services.registration import Api
@@ -147,7 +147,9 @@ class DashboardServer(HttpServer):
         try:
             return Response(200, JSON, await self._call(operation, body, peer, local=LOCAL_READ in headers))
         except ApiError as error:
-            return _json_response(STATUSES.get(error.code, 503), {"message": error.message, "code": error.code.name})
+            fields = {"message": error.message, "code": error.code.name}
+            outcome = {"definite": error.row.definite, "final": is_final(error.reason)}
+            return _json_response(STATUSES.get(error.code, 503), fields | outcome)
         except Exception:
             log.exception("%s failed", operation.method.full_name)
             return _json_response(500, {"message": "internal error; see the sidecar's log for details"})

@@ -156,10 +156,11 @@ async def _send_with_backoff(target: Target, channel: Channel, request: job_pb2.
             return await calls.send(target, request, channel)
         except grpc.RpcError as error:
             failure = failures.explain_call(error)
-            delay_s = failure.retry_delay_ms / 1_000 if failure else 0
+            delay_s = failure.retry_delay_ms / 1_000 if failure and failure.status != UNKNOWN else 0
             if not delay_s or time.monotonic() + delay_s > until:
                 raise
         await asyncio.sleep(delay_s)
+        request.request_id = calls.new_request_id()  # No try was applied, and the old id may keep its rejection.
 
 
 def confirm(target: Target, count: int) -> None:

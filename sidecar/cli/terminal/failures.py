@@ -238,7 +238,7 @@ def suggest_next_step(error: TenureError) -> str:
     if isinstance(error, errors.Unavailable):
         return "'tenure status' shows the node's state and its leader; --address selects another node"
     if isinstance(error, errors.Indefinite):
-        return "a get or list command shows the current state; a retry with the same request id returns the outcome"
+        return "a get or list command shows the current state; check it first, because a rerun is a new request"
     step = NEXT_STEPS.get(error.reason, "")
     switch = error.facts.get("switch_id", "")
     if switch and error.reason in ("SWITCHED_OFF", "SWITCH_STRONGER"):

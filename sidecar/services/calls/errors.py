@@ -8,7 +8,8 @@ Rules:
 * An outcome is *indefinite* if the write may have been applied. Every such failure has the status DEADLINE_EXCEEDED and
   the reason OUTCOME_UNKNOWN, whatever its cause. The client should retry with the same request id. INTERNAL and any
   status without an ErrorDetail are also indefinite.
-* Every other error is *definite*: the write was not applied and never will be.
+* Every other error is *definite*: this try was not applied and never will be. It covers the other tries of its request
+  id only if it is *final* (``is_final``).
 """
 
 # ruff: noqa: E501 - the meanings are lines of a table
@@ -73,7 +74,7 @@ def _row(code: grpc.StatusCode, meaning: str, *, retry_ms: int = 0, definite: bo
 # fmt: off
 PROBLEMS: Mapping[Problem, ErrorRow] = {
     Problem.MALFORMED_MESSAGE: _row(Code.INVALID_ARGUMENT, "The request cannot be parsed as the method's message type, or a string field is not valid UTF-8. Fix the encoder."),
-    Problem.UNKNOWN_FIELD: _row(Code.INVALID_ARGUMENT, "The client is newer than this sidecar and sent a field that the sidecar does not know. Nothing was done. The facts give the field's path and number, and the sidecar's version. Upgrade the sidecar, or leave the field out."),
+    Problem.UNKNOWN_FIELD: _row(Code.INVALID_ARGUMENT, "The client is newer than this sidecar and sent a field that the sidecar does not know. The facts give the field's path and number, and the sidecar's version. Upgrade the sidecar, or leave the field out."),
     Problem.DEADLINE_REQUIRED: _row(Code.INVALID_ARGUMENT, "The call has no deadline, or a stream operation has no `timeout_ms`. Set one, or run the sidecar with `require_deadline` off."),
     Problem.TENANT_INVALID: _row(Code.INVALID_ARGUMENT, "The tenant is empty, too long or has characters that are not allowed."),
     Problem.TENANT_NOT_FOUND: _row(Code.NOT_FOUND, "The tenant is well formed but not configured on this sidecar. Check `TENURE_TENANT` and the sidecar's `tenants`."),
@@ -95,7 +96,7 @@ PROBLEMS: Mapping[Problem, ErrorRow] = {
     Problem.WATCHERS_FULL: _row(Code.RESOURCE_EXHAUSTED, "This sidecar's limit (`watchers_max`, or `rpcs_max` for observers) or the tenant's quota of watches or lease observers is reached. Close some, or use another node.", retry_ms=5_000),
     Problem.DRAINING: _row(Code.UNAVAILABLE, "The sidecar is shutting down. It serves existing sessions but opens no new ones. Use another sidecar.", retry_ms=1_000),
     Problem.READ_NOT_CONFIRMED: _row(Code.UNAVAILABLE, "A linearizable read could not be confirmed: no leader, or no quorum. Try again, or read with `CONSISTENCY_LOCAL`.", retry_ms=500),
-    Problem.WAIT_CANCELLED: _row(Code.ABORTED, "The caller cancelled the call while it waited. It has left the queue, and had no effect."),
+    Problem.WAIT_CANCELLED: _row(Code.ABORTED, "The caller cancelled the operation while it waited. It has left the queue, and had no effect."),
     Problem.NODE_NOT_FOUND: _row(Code.NOT_FOUND, "No node of the cluster has this id; the fact `nodes` lists them."),
     Problem.LEADERSHIP_NOT_TRANSFERRED: _row(Code.FAILED_PRECONDITION, "Leadership did not move: no leader is known, or the target is already the leader, is unreachable or has not caught up. The fact `leader` names the current leader.", retry_ms=1_000),
     Problem.MEMBERS_BUSY: _row(Code.UNAVAILABLE, "Membership cannot change yet: the node has not caught up, the leader is changing, or another change is in progress. Try again.", retry_ms=200),
@@ -105,14 +106,14 @@ PROBLEMS: Mapping[Problem, ErrorRow] = {
 }
 
 REASONS: Mapping[Reason, ErrorRow] = {
-    Reason.EXPIRED_REQUEST: _row(Code.UNAVAILABLE, "The caller's deadline passed before the cluster processed the request, so it was not applied.", retry_ms=100),
+    Reason.EXPIRED_REQUEST: _row(Code.UNAVAILABLE, "The caller's deadline passed before the cluster processed this try, so the try was not applied.", retry_ms=100),
     Reason.REQUEST_ID_REUSED: _row(Code.INVALID_ARGUMENT, "This request id was already used for a different request. Every distinct request needs its own id."),
     Reason.REQUEST_FORGOTTEN: _row(Code.FAILED_PRECONDITION, "The client has acknowledged this operation id, so its outcome was discarded. Operation ids must increase."),
     Reason.REQUESTS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The cluster has reached its limit of remembered requests (`limits_requests_max`, `limits_stream_requests_max`). Acknowledge operations, or slow down.", retry_ms=1_000),
     Reason.INVALID_COMMAND: _row(Code.INVALID_ARGUMENT, "A value in the request is out of bounds. The sidecar usually detects this earlier and returns a more specific error."),
     Reason.SESSION_NOT_FOUND: _row(Code.NOT_FOUND, "The session never existed, has expired or was closed. Its leases and runs are lost; open a new session."),
     Reason.SESSION_FOREIGN: _row(Code.PERMISSION_DENIED, "The session belongs to another tenant."),
-    Reason.SESSIONS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The cluster's session limit (`limits_sessions_max`, `limits_sessions_per_tenant_max`) or the tenant's session quota is reached.", retry_ms=5_000),
+    Reason.SESSIONS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The cluster's session limit (`limits_sessions_max`, `limits_sessions_per_tenant_max`) or the tenant's session quota is reached. It is not final for an `Attach`, which may be repeated with the same request id.", retry_ms=5_000),
     Reason.SESSION_TAKEN_OVER: _row(Code.ABORTED, "A newer stream has attached to this session, so this stream ends or cannot attach. Do not reconnect unless you intend to take the session back."),
     Reason.LEASE_HELD: _row(Code.ALREADY_EXISTS, "Other sessions hold all of the lease's slots, and any requested wait has timed out. The facts name the holder.", retry_ms=500),
     Reason.LEASE_CAPACITY_MISMATCH: _row(Code.FAILED_PRECONDITION, "The lease is in use with a different capacity. All its holders and waiters must specify the same capacity."),
@@ -179,10 +180,10 @@ REASONS: Mapping[Reason, ErrorRow] = {
 FAILURES: Mapping[Failure, ErrorRow] = {
     Failure.NO_LEADER: _row(Code.UNAVAILABLE, "No leader is known, or it cannot be reached. Elections take about a second.", retry_ms=500),
     Failure.OVERLOADED: _row(Code.RESOURCE_EXHAUSTED, "The call waited too long for its turn, or the sidecar has too many requests in flight (`inflight_max`, `queue_max`, `rpcs_max`). Try again after the retry delay.", retry_ms=100),
-    Failure.DEADLINE: _row(Code.UNAVAILABLE, "The deadline passed before the request was sent to the cluster.", retry_ms=100),
+    Failure.DEADLINE: _row(Code.UNAVAILABLE, "The deadline passed before this try was sent to the cluster.", retry_ms=100),
     Failure.TOO_LARGE: _row(Code.INVALID_ARGUMENT, "The request does not fit into one Raft log entry (`entry_bytes_max`)."),
     Failure.OUTCOME_UNKNOWN: _row(Code.DEADLINE_EXCEEDED, "The deadline passed or the leader changed before the outcome was known, so the request may have been applied. Retry with the same request id to get the outcome.", definite=False),
-    Failure.NOT_ENABLED: _row(Code.FAILED_PRECONDITION, "The cluster is being upgraded, and some nodes do not support this request yet; the message names them. Nothing was done. Upgrade those nodes, then try again. The clients and the command line also report this for a cluster below feature level 9."),
+    Failure.NOT_ENABLED: _row(Code.FAILED_PRECONDITION, "The cluster is being upgraded, and some nodes do not support this request yet; the message names them. Upgrade those nodes, then try again. The clients and the command line also report this for a cluster below feature level 9."),
     Failure.STOPPING: _row(Code.UNAVAILABLE, "The sidecar is shutting down. Use another sidecar.", retry_ms=1_000),
 }
 
@@ -195,6 +196,12 @@ MESSAGES: Mapping[Reason, str] = {
     Reason.OCCURRENCE_NOT_FOUND: "job {job} has no such occurrence: it never existed, or is no longer in the history",
     Reason.SWITCH_STRONGER: "a stronger switch is active ({mode} {switch_id}): clear it first",
 }
+
+# Like UNAVAILABLE, these depend on the node, the moment or the credentials of one try.
+_ABOUT_ONE_TRY = (
+    "DEADLINE_REQUIRED", "NOT_ALLOWED", "NOT_ENABLED_YET", "OVERLOADED", "REQUESTS_FULL", "REQUEST_FORGOTTEN", "REQUEST_ID_REUSED",
+    "STREAM_OPERATIONS_FULL", "TENANT_NOT_FOUND", "TOKEN_INVALID", "TOO_LARGE", "UNKNOWN_FIELD",
+)
 # fmt: on
 
 
@@ -268,6 +275,12 @@ def session_gone(session: str) -> ApiError:
     """Build the error for a session that does not exist or has ended."""
     message = f"session {session} was not found: it has expired, was closed, or never existed"
     return rejection(Reason.SESSION_NOT_FOUND, message, session_id=session)
+
+
+def is_final(reason: str) -> bool:
+    """Return whether an error covers every try of its request id, because it is cached or all are invalid alike."""
+    row = dict(table())[reason]
+    return row.definite and row.code is not Code.UNAVAILABLE and reason not in _ABOUT_ONE_TRY
 
 
 def table() -> Iterator[tuple[str, ErrorRow]]:

@@ -24,7 +24,6 @@ from sidecar.services.calls.errors import error_from_outcome
 from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.repeats import find_original_result
-from sidecar.services.calls.waiting import propose_change
 
 # Builds the response from a command's result. May raise ApiError.
 BuildResponse = Callable[[Any], Message]
@@ -63,8 +62,6 @@ class Resource:
     ) -> None:
         """Propose a command under ``key``, write its audit line, and respond with its result or error."""
         by = self._author(command, caller)
-        # A stream operation states whether it is a retry. Any unary call could be one.
-        retrying = caller.anew or not caller.session
 
         def on_outcome(outcome: Outcome) -> None:
             if isinstance(outcome, Rejected):
@@ -73,7 +70,7 @@ class Resource:
             _answer_with(answer, build_response, outcome)
 
         done = with_audit_log(by, command, on_outcome)
-        propose_change(self._proposer, command, done, key=key, timeout_ms=caller.timeout_ms, retrying=retrying, by=by)
+        self._proposer.submit(command, done, timeout_ms=max(1, caller.timeout_ms), key=key, by=by)
 
     def dry_run(
         self,

@@ -28,7 +28,25 @@ export const canAct = () => !stale && accessToken() !== null;
 
 export class ApiError extends Error {}
 
+// The request ids of which a try may have taken effect, and the new id for each that was rejected for good.
+const inDoubt = new Set();
+const replacements = new Map();
+
+// Make a call. Calling again with the same `requestId` is a retry, or a new request after a final rejection.
+// An `ApiError` for a change means that no try has taken effect.
 export async function call(method, request = {}, timeoutMs = 15_000) {
+  if (!request.requestId) return send(method, request, timeoutMs);
+  const requestId = replacements.get(request.requestId) ?? request.requestId;
+  try {
+    return await send(method, { ...request, requestId }, timeoutMs);
+  } catch (error) {
+    if (!error.definite) inDoubt.add(requestId);
+    if (error.final) replacements.set(request.requestId, freshId());
+    throw inDoubt.has(requestId) && !error.final ? new Error(error.message, { cause: error }) : error;
+  }
+}
+
+async function send(method, request, timeoutMs) {
   const headers = { "Content-Type": "application/json" };
   const token = accessToken();
   if (token !== null) headers.Authorization = `Bearer ${token}`;
@@ -45,8 +63,9 @@ export async function call(method, request = {}, timeoutMs = 15_000) {
     throw new Error("the sidecar is not responding", { cause: error });
   }
   const answer = await response.json();
-  if (!response.ok) throw Object.assign(new ApiError(escapeInvisible(answer.message)), { status: response.status });
-  return answer;
+  if (response.ok) return answer;
+  const { definite, final } = answer;
+  throw Object.assign(new ApiError(escapeInvisible(answer.message)), { status: response.status, definite, final });
 }
 
 // Return the items of all pages. A page can be empty although others follow.

@@ -1,6 +1,6 @@
 // The page behind an approval link. Opening it changes nothing, because email scanners and chat previews also open links.
 
-import { ApiError, call } from "./api.js";
+import { call } from "./api.js";
 import { describeActionOutcome, describeDefault, describeSubject, renderFacts } from "./approvals.js";
 import { button, field } from "./dialog.js";
 import { $, h, link } from "./dom.js";
@@ -38,10 +38,9 @@ function show(approval) {
         ),
       );
     } catch (error) {
-      errorText.textContent =
-        error instanceof ApiError
-          ? error.message
-          : `${error.message}. Your decision may have been recorded. It is safe to try again.`;
+      errorText.textContent = error.definite
+        ? error.message
+        : `${error.message}. Your decision may have been recorded. It is safe to try again.`;
       form.inert = false;
     }
   }

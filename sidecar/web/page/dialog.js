@@ -52,7 +52,7 @@ export function confirmAction({
   const values = () => Object.fromEntries(new FormData(form));
   let latestPreview = 0;
   // Retries reuse the request id, so an action whose response was lost is not performed twice.
-  let requestId = freshId();
+  const requestId = freshId();
   async function updatePreview() {
     const number = ++latestPreview;
     submit.disabled = true;
@@ -92,17 +92,7 @@ export function confirmAction({
       submit.disabled = false;
     }
   }
-  const fieldGroup = h(
-    "div",
-    {
-      class: "fields",
-      onchange: () => {
-        requestId = freshId();
-        updatePreview();
-      },
-    },
-    fields,
-  );
+  const fieldGroup = h("div", { class: "fields", onchange: updatePreview }, fields);
   const form = h(
     "form",
     { method: "dialog", onsubmit: onSubmit },
