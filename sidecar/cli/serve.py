@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from sidecar.cli.terminal.settings_flags import build_parser, load_settings
+from sidecar.host.open_files import raise_limit
 
 # prometheus_client loads these for its own HTTP server and client, which Tenure does not use.
 UNUSED_HTTP = ("http.server", "socketserver", "urllib.error", "urllib.request", "wsgiref.simple_server")
@@ -41,6 +42,7 @@ def serve(flags: Sequence[str]) -> int:
         with _replace_modules({"cryptography": None}):
             from sidecar.server.process import run
 
+    raise_limit()
     return run(loaded)
 
 

@@ -30,6 +30,7 @@ from sidecar.dev.jobs import LOCAL, Jobs, JobsSnapshot, definitions_of, list_all
 from sidecar.dev.sidecars import CHANNEL_OPTIONS
 from sidecar.text import display
 
+UNREADABLE_PAUSE_S = 5.0
 POLL_S = 0.25
 CALL_TIMEOUT_S = 1.0
 EVENTS_MAX = 200
@@ -195,7 +196,11 @@ class Observer:
 
     async def _poll(self) -> None:
         while True:
-            await self.refresh()
+            try:
+                await self.refresh()
+            except OSError as error:  # A crowd on a link's port can use up the open files for a moment.
+                self.seen.note(f"cannot read the effects, so their count is outdated: {error}")
+                await asyncio.sleep(UNREADABLE_PAUSE_S)
             await asyncio.sleep(POLL_S)
 
     async def _status(self, name: str) -> Status | None:

@@ -15,6 +15,7 @@ from typing import Any
 import grpc
 from tenure.v1 import job_pb2, lease_pb2
 
+from sidecar.host.open_files import FilesShortError, OpenFiles
 from sidecar.relay import lag, rejections
 from sidecar.relay.pacing import Pacing
 from sidecar.relay.rejections import Code, Context
@@ -52,6 +53,7 @@ class Calls(grpc.GenericRpcHandler):
         self._pacing = Pacing()
         self._now = asyncio.get_running_loop().time
         self.streams: set[RelayedStream] = set()
+        self.open_files = OpenFiles()
         self.draining = False
         self._drain_ends_s: float | None = None
         self.had_agents = False
@@ -89,14 +91,18 @@ class Calls(grpc.GenericRpcHandler):
                 raise rejections.draining()
             stream = RelayedStream(self._voters, context, first, self.stopping, self.socket_id)
             stream.announce_drain(self._drain_ends_s)
+            release = self.open_files.admit(self.socket_id, is_new_session=not first.attach.session_id)
             self.streams.add(stream)
             try:
                 await stream.run()
             finally:
+                release()
                 self.streams.remove(stream)
                 self.had_agents |= bool(stream.session)
                 # Keep the socket a little longer. A client that finds it gone would rely on its full TTL.
                 self._mark_busy(STREAM_QUIET_S)
+        except FilesShortError as error:
+            await rejections.abort(context, rejections.rejection("OVERLOADED", str(error)))
         except (ApiError, grpc.aio.AioRpcError) as error:
             await rejections.abort(context, error)
 

@@ -20,8 +20,10 @@ from sidecar.config.loading import Loaded
 from sidecar.config.settings import Settings
 from sidecar.config.values import split_address
 from sidecar.host.event_loop import EventLoop
+from sidecar.host.open_files import limit_connections
 from sidecar.host.stop_signals import StopSignals, list_sidecar_signals
 from sidecar.observability import logs
+from sidecar.observability.checks import Checks
 from sidecar.relay.calls import Calls
 from sidecar.relay.identity import Identity
 from sidecar.relay.metrics import RelayMetrics
@@ -82,6 +84,7 @@ class Relay:
         """Run the periodic checks until the drain is over."""
         settings = self._settings
         calls = self._calls
+        checks = Checks()
         # ``stop`` starts the drain and sets this deadline. The drain ends sooner if no agent is left.
         while self._now() < self._stop_at_s:
             if calls.draining and calls.idle_for(0):
@@ -93,7 +96,10 @@ class Relay:
                 # Re-raise the exception that ended the monitor task. That task finds voters, so the relay cannot
                 # work without it.
                 monitor.result()
-            self._identity.renewal.check()
+            with checks.guard("the certificates"):
+                self._identity.renewal.check()
+            with checks.guard("the open files"):
+                calls.open_files.check()
             after_s = settings.exit_after_clients_ms / 1000
             if after_s and calls.had_agents and calls.idle_for(after_s):
                 self.stop("the last agent has left")
@@ -112,9 +118,8 @@ class Relay:
     async def _open_socket(self, cleanup: contextlib.AsyncExitStack) -> None:
         settings = self._settings
         socket = UnixSocket(settings.agent_socket, settings.socket_mode, settings.socket_group)
-        server = grpc.aio.server(
-            handlers=[self._calls], options=SERVER_OPTIONS, maximum_concurrent_rpcs=settings.rpcs_max
-        )
+        options = (*SERVER_OPTIONS, *limit_connections(self._calls.open_files.clients_max))
+        server = grpc.aio.server(handlers=[self._calls], options=options, maximum_concurrent_rpcs=settings.rpcs_max)
 
         async def close() -> None:
             self._calls.stopping.set()

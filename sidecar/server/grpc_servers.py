@@ -13,6 +13,7 @@ import grpc
 
 from sidecar.config.settings import Settings
 from sidecar.core.kernel.identity import Role
+from sidecar.host.open_files import limit_connections
 from sidecar.runtime import Runtime
 from sidecar.server.listeners import ListenError, TcpCertificates, UnixSocket, add_tcp_port
 from sidecar.services.calls.access.authentication import (
@@ -37,6 +38,7 @@ class GrpcServers:
         self._certificates = certificates
         self.api = Api(runtime)
         self._node = runtime.node
+        self._open_files = runtime.open_files
         self._servers: list[grpc.aio.Server] = []
         self._sockets = contextlib.ExitStack()
         self._tcp: grpc.aio.Server | None = None
@@ -65,7 +67,9 @@ class GrpcServers:
         if settings.operator_socket:
             operators = Authenticator(Access("the operator socket", Role.ADMIN), settings.node_id)
             mode = GROUP_TOO if settings.operator_group else OWNER_ONLY
-            self._open(operators, settings.operator_socket, mode, settings.operator_group)
+            self._open(
+                operators, settings.operator_socket, mode, settings.operator_group, self._open_files.operators_max
+            )
         for server in self._servers:
             if server is not self._tcp or self.port:
                 await server.start()
@@ -91,17 +95,18 @@ class GrpcServers:
         await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
         self._sockets.close()
 
-    def _server(self, authenticator: Authenticator) -> grpc.aio.Server:
-        server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=with_reserve(self._settings.rpcs_max))
+    def _server(self, authenticator: Authenticator, connections_max: int = 0) -> grpc.aio.Server:
+        options = (*SERVER_OPTIONS, *limit_connections(connections_max or self._open_files.clients_max))
+        server = grpc.aio.server(options=options, maximum_concurrent_rpcs=with_reserve(self._settings.rpcs_max))
         # Record the server now, so that ``stop`` stops it even if binding fails. gRPC warns about a server that is
         # never stopped.
         self._servers.append(server)
         self.api.add_to(server, authenticator)
         return server
 
-    def _open(self, authenticator: Authenticator, path: str, mode: int, group: str) -> None:
+    def _open(self, authenticator: Authenticator, path: str, mode: int, group: str, connections_max: int = 0) -> None:
         """Create a server that listens on the Unix socket ``path``."""
         unix_socket = UnixSocket(path, mode, group)
         self._sockets.callback(unix_socket.close)
-        unix_socket.bind(self._server(authenticator))
+        unix_socket.bind(self._server(authenticator, connections_max))
         authenticator.socket_id = unix_socket.id

@@ -17,6 +17,14 @@ WAIT_S = 2.0
 log = logs.Log("tenure.server")
 
 
+def count_agent_listeners(settings: Settings, lookups: HostLookups) -> int:
+    """Return the number of addresses on which agents can connect. Call this after ``look_up_listeners``."""
+    addresses = [settings.socket, settings.agent_socket]
+    if settings.grpc_listen:
+        addresses += lookups.last_known(split_address(settings.grpc_listen)[0]) or [settings.grpc_listen]
+    return sum(map(bool, addresses))
+
+
 async def look_up_listeners(settings: Settings, lookups: HostLookups, stopping: asyncio.Event) -> bool:
     """Wait until each lookup has ended, and log the slow ones. Return False if ``stopping`` interrupts one."""
     addresses = {

@@ -1,7 +1,8 @@
 """The life cycle of a voter process: start, run, drain, stop.
 
 The process is fail-stop. It exits with a non-zero status if the node raises an exception (from the store, the state
-machine or a broken invariant), or if an exception from the replicated core goes unhandled.
+machine or a broken invariant), or if an exception from the replicated core goes unhandled. A failed
+periodic check never ends it (see observability/checks.py).
 
 SIGTERM or SIGINT starts a graceful shutdown. The node reports not ready, rejects new sessions and transfers Raft
 leadership. It keeps serving agents until their streams end or ``drain_timeout_ms`` passes. A second signal ends the
@@ -36,6 +37,7 @@ from sidecar.consensus.files import ForeignStore, LockedStore, disk_space
 from sidecar.consensus.ports import StoreError
 from sidecar.consensus.transport import TransportError
 from sidecar.host.event_loop import EventLoop
+from sidecar.host.open_files import OpenFiles
 from sidecar.host.stop_signals import StopSignals, list_sidecar_signals
 from sidecar.observability import logs
 from sidecar.observability.metrics import Metrics
@@ -45,7 +47,7 @@ from sidecar.server.cert_reload import CertReload
 from sidecar.server.exit_when_idle import ExitWhenIdle
 from sidecar.server.expired_start import require_single
 from sidecar.server.grpc_servers import GrpcServers
-from sidecar.server.listener_names import look_up_listeners
+from sidecar.server.listener_names import count_agent_listeners, look_up_listeners
 from sidecar.server.listeners import ListenError, TcpCertificates
 from sidecar.server.memory_guard import MemoryGuard
 from sidecar.server.occurrence_spans import OccurrenceSpans, start_export
@@ -208,6 +210,7 @@ class Sidecar:
         assembly.transport.on_displaced = self._on_displaced
         self._node = assembly.node
         self.runtime = assembly.runtime
+        self.runtime.open_files = OpenFiles(count_agent_listeners(settings, assembly.lookups))
         self.runtime.observe_request = self._observe_request
         self.runtime.readiness_checks.append(self._why_failed)
         guard = MemoryGuard(self.runtime)
@@ -240,6 +243,7 @@ class Sidecar:
 
     async def _open_after_renewal(self) -> None:
         """Open each listener that an expired certificate has kept closed, as soon as its files are valid."""
+        checks = self._sampler.checks
         logged: list[str] = []
         while closed := self._describe_closed():
             if closed != logged:
@@ -247,14 +251,15 @@ class Sidecar:
                 logged = closed
             await asyncio.sleep(RENEWAL_CHECK_S)
             # The sampler logs unusable files, and ``why_closed`` reports a busy port.
-            with contextlib.suppress(CertificateError, TransportError):
+            with checks.guard("peer_listen"), contextlib.suppress(CertificateError, TransportError):
                 if self._assembly.why_closed:
                     self._renew_peer_tls()
                     self._assembly.open_peer_port()
-            with contextlib.suppress(CertificateError, ListenError):
+            with checks.guard("grpc_listen"), contextlib.suppress(CertificateError, ListenError):
                 await self._grpc_servers.open_tcp()
                 self.grpc_port = self._grpc_servers.port
-        self._sampler.check_certificates()
+        with checks.guard("the certificates"):
+            self._sampler.check_certificates()
         log.info("the TLS listeners are open", peer_port=self._assembly.peer_port, grpc_port=self.grpc_port)
 
     async def _start_http(self) -> None:
@@ -340,7 +345,7 @@ class Sidecar:
             OccurrenceSpans(self.runtime, spans)  # The constructor subscribes to the events.
 
     def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the background until shutdown. An exception from it stops the process."""
+        """Run a coroutine until shutdown. An exception stops the process, so the coroutine guards its checks."""
         task = asyncio.get_running_loop().create_task(work)
         task.add_done_callback(self._task_ended)
         self._cleanup.callback(task.cancel)

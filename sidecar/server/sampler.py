@@ -12,12 +12,14 @@ from sidecar.consensus.compaction import usual_log_bytes
 from sidecar.consensus.connection import TransportCounters
 from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.log_store import SqliteLogStore
+from sidecar.consensus.ports import StoreError
 from sidecar.consensus.snapshots import stored_bytes
 from sidecar.core.coordination.records import LATE
 from sidecar.core.jobs.reasons import Why, parse
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.duties.host_warnings import warn_of_clocks
 from sidecar.duties.timer import round_to_beat
+from sidecar.observability.checks import Checks
 from sidecar.observability.logs import Log
 from sidecar.observability.overload import read_busy_s
 from sidecar.runtime import Runtime
@@ -64,6 +66,8 @@ class Sampler:
         self._store = store
         self._disk = disk
         self._cert_reloads = cert_reloads
+        self.checks = Checks()
+        runtime.warnings += [self.checks.warnings, lambda: runtime.open_files.warnings]
         self._not_ready_reason: str | None = None  # "" if the node is ready, None before the first check
         runtime.metrics.before_scrape.append(self.refresh)
         # The time of each unacknowledged interrupt, in cluster milliseconds, by run id.
@@ -130,7 +134,8 @@ class Sampler:
 
     async def run(self) -> None:
         """Run the checks until cancelled."""
-        self.check_certificates()
+        with self.checks.guard("the certificates"):
+            self.check_certificates()
         loop = asyncio.get_running_loop()
         clock = self._runtime.clock
         proposer = self._runtime.proposer
@@ -156,23 +161,19 @@ class Sampler:
 
     def _run_due_checks(self, probes: int, step: int) -> None:
         """Run the checks that became due while the time advanced by ``step`` to ``probes``."""
-
-        def is_due(interval: int) -> bool:
-            last_due = probes - probes % interval
-            return last_due > probes - step
-
-        if is_due(DISK_EVERY):
-            self.check_disk()
-        if is_due(OVERLOAD_EVERY):
-            self.check_overload(read_busy_s())
-        if is_due(READY_EVERY):
-            self.check_ready()
-        if is_due(SKEW_EVERY):
-            self.check_skew()
-            self.check_rules()
-            self.check_drops()
-        if is_due(CERTIFICATES_EVERY):
-            self.check_certificates()
+        for subject, interval, check in (
+            ("the disk", DISK_EVERY, self.check_disk),
+            ("the open files", OVERLOAD_EVERY, self._runtime.open_files.check),
+            ("the load", OVERLOAD_EVERY, lambda: self.check_overload(read_busy_s())),
+            ("readiness", READY_EVERY, self.check_ready),
+            ("the clocks", SKEW_EVERY, self.check_skew),
+            ("the time-zone rules", SKEW_EVERY, self.check_rules),
+            ("the notifications", SKEW_EVERY, self.check_drops),
+            ("the certificates", CERTIFICATES_EVERY, self.check_certificates),
+        ):
+            if probes % interval < step:
+                with self.checks.guard(subject):
+                    check()
 
     def _note_lag(self, lag_s: float) -> None:
         self._runtime.proposer.pressure.note_lag(int(lag_s * 1000))
@@ -211,14 +212,13 @@ class Sampler:
         While the free space is below the reserve, the node is not ready and gives up leadership. It keeps serving its
         agents: rejecting their writes would strand their runs, and it must store other nodes' writes anyway.
         """
-        space = self._disk()
+        try:
+            space = self._disk()
+        except StoreError as error:
+            self._low_disk_reason = str(error)  # A disk that cannot be measured may be full, or gone.
+            raise
         runtime = self._runtime
         settings = runtime.settings
-        self._disk_warnings = []
-        if space.free_bytes < self._disk_needed_bytes():
-            self._disk_warnings.append(
-                f"the disk of {settings.node_id} is running out of space for snapshots: free space or enlarge it"
-            )
         if not space.low:
             if self._low_disk_reason:
                 log.info("the disk has enough free space again", free_bytes=space.free_bytes)
@@ -230,6 +230,8 @@ class Sampler:
             )
             if runtime.node.is_leader() and runtime.node.has_other_voters():
                 runtime.node.transfer_leadership(None, self._log_failed_transfer)
+        warning = f"the disk of {settings.node_id} is running out of space for snapshots: free space or enlarge it"
+        self._disk_warnings = [warning] if space.free_bytes < self._disk_needed_bytes() else []
 
     def _disk_needed_bytes(self) -> int:
         """Return the space for the reserve and the next snapshot, if the state grows by a log of the usual length."""

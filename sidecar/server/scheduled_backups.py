@@ -45,18 +45,18 @@ class ScheduledBackups:
     async def run(self) -> None:
         """Write a backup whenever one is due and the node is ready, until cancelled."""
         while True:
-            self._newest = await asyncio.to_thread(self._find_newest)
-            await asyncio.sleep(POLL_S)
-            not_ready_reason = self._runtime.ready()
-            if not_ready_reason:
-                continue
             try:
+                self._newest = await asyncio.to_thread(self._find_newest)
+                await asyncio.sleep(POLL_S)
+                not_ready_reason = self._runtime.ready()
+                if not_ready_reason:
+                    continue
                 if await self._is_due():
                     await self._save()
                 self._problem = ""
-            except (OSError, StoreError) as error:
+            except Exception as error:  # No failure of a backup may end the node.
                 self._problem = f"cannot write a scheduled backup in {self._directory}: {error}"
-                log.error("cannot write a scheduled backup", folder=str(self._directory), error=str(error))
+                log.exception("cannot write a scheduled backup", folder=str(self._directory), error=str(error))
                 await asyncio.sleep(RETRY_S)
 
     def _find_newest(self) -> dict[str, Path]:

@@ -1,4 +1,8 @@
-"""A minimal HTTP server that handles one request per connection and does not stream responses."""
+"""A minimal HTTP server that handles one request per connection and does not stream responses.
+
+Its connections are bounded. A new one displaces the oldest that is not being served, so that silent connections cannot
+make a health probe fail.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +15,14 @@ from urllib.parse import urlsplit
 
 import h11
 
+from sidecar.host.open_files import OpenFiles
+from sidecar.observability.logs import Log
+
+log = Log("tenure.web")
+
 # The time limit from accepting a connection to the end of the response. All valid requests are small and fast.
 CONNECTION_MAX_S = 15.0
 HEAD_BYTES_MAX = 16_384
-CONNECTIONS_MAX = 500
 
 
 class Response(NamedTuple):
@@ -32,6 +40,8 @@ class HttpServer(ABC):
     def __init__(self) -> None:
         self._server: asyncio.Server | None = None
         self._serving: set[asyncio.Task[None]] = set()
+        self._waiting: dict[asyncio.StreamWriter, None] = {}  # the connections not being served, oldest first
+        self._requests_max = OpenFiles().requests_max
         self.host = ""
         self.port = 0
 
@@ -67,12 +77,15 @@ class HttpServer(ABC):
         await asyncio.gather(*self._serving, return_exceptions=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._serving) >= CONNECTIONS_MAX:
-            writer.transport.abort()
-            return
+        if len(self._serving) >= 2 * self._requests_max and self._waiting:
+            oldest = next(iter(self._waiting))
+            del self._waiting[oldest]
+            oldest.transport.abort()
+        self._waiting[writer] = None
         task = asyncio.create_task(self._serve(reader, writer))
         self._serving.add(task)
         task.add_done_callback(self._serving.discard)
+        task.add_done_callback(lambda _: self._waiting.pop(writer, None))
         # A task that is cancelled before its first step never runs a ``finally`` block.
         task.add_done_callback(lambda _: writer.transport.abort())
 
@@ -88,13 +101,23 @@ class HttpServer(ABC):
                     )
                 else:
                     if request is not None:
-                        host, port = writer.get_extra_info("peername")[:2]
-                        response = await self.handle(request, body, f"{host}:{port}")
+                        response = await self._respond(request, body, writer)
                         writer.write(_encode(connection, response, head_only=request.method == b"HEAD"))
                 writer.close()
                 await writer.wait_closed()
         except (OSError, TimeoutError):
             pass  # The client has disconnected or is too slow.
+
+    async def _respond(self, request: h11.Request, body: bytes, writer: asyncio.StreamWriter) -> Response:
+        if len(self._serving) - len(self._waiting) >= self._requests_max:
+            return text_response(503, f"this port already serves {self._requests_max} requests. Try again later")
+        self._waiting.pop(writer, None)
+        try:
+            host, port = writer.get_extra_info("peername")[:2]
+            return await self.handle(request, body, f"{host}:{port}")
+        except Exception:  # An unhandled exception from the core's modules would end the node.
+            log.exception("an HTTP request failed", path=path_of(request))
+            return text_response(500, "internal error; see the sidecar's log for details")
 
     async def _read_request(
         self, connection: h11.Connection, reader: asyncio.StreamReader
