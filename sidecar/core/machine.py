@@ -48,6 +48,7 @@ from sidecar.core.commands import (
     DeleteJob,
     DetachSession,
     Limits,
+    OpenSession,
     Request,
     RequestKey,
     SetLevel,
@@ -74,6 +75,7 @@ from sidecar.core.kernel.identity import CLUSTER_ACTOR
 from sidecar.core.kernel.levels import Feature, FeatureLevel
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import (
+    CAPACITY_REASONS,
     UNCACHED_REASONS,
     ActionDecided,
     BeginOutcome,
@@ -317,7 +319,11 @@ class Machine(Reads):
     def _should_cache(self, command: Command, key: RequestKey, result: Result) -> bool:
         """Return whether to cache this result for retries."""
         if isinstance(result, Rejected):
-            return result.reason not in UNCACHED_REASONS
+            if result.reason not in CAPACITY_REASONS:
+                return result.reason not in UNCACHED_REASONS
+            # Clients redial with one request id until they have a session. One that a late attach opens only expires.
+            is_attach = type(command) is OpenSession and command.connection != ""
+            return self._context.has(Feature.FINAL_ANSWERS) and not is_attach
         if isinstance(result, LeaseQueued) and isinstance(command, AcquireLease):
             # Two requests may use the same waiter name. Cache "queued" only for the request that owns the queue
             # position, because only its cached result is updated when the wait ends.

@@ -15,6 +15,8 @@ class Forwarder:
 
     def __init__(self, target: str) -> None:
         self.address = ""
+        self.passing = asyncio.Event()  # While this is cleared, the agents' bytes are held back.
+        self.passing.set()
         self._target = target
         self._server: asyncio.Server | None = None
         self._agents: list[asyncio.StreamWriter] = []
@@ -38,7 +40,7 @@ class Forwarder:
         else:
             from_sidecar, to_sidecar = await asyncio.open_connection(*self._target.split(":"))
         self._sidecars.append(to_sidecar)
-        self._copies += [asyncio.create_task(_copy(from_agent, to_sidecar))]
+        self._copies += [asyncio.create_task(_copy(from_agent, to_sidecar, self.passing))]
         self._copies += [asyncio.create_task(_copy(from_sidecar, to_agent))]
 
     def freeze(self) -> None:
@@ -68,9 +70,13 @@ class Forwarder:
             writer.transport.abort()
 
 
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _copy(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, passing: asyncio.Event | None = None
+) -> None:
     with suppress(OSError):
         while data := await reader.read(1 << 16):
+            if passing is not None:
+                await passing.wait()
             writer.write(data)
             await writer.drain()
 

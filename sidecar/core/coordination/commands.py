@@ -261,7 +261,7 @@ class AcquireLease(Command, frozen=True, tag=20):
 class CancelWait(Command, frozen=True, tag=21):
     """Remove a waiter from the queue, or release the lease if that waiter has been granted it in the meantime.
 
-    The cached result of the cancelled request is dropped too, so a retry counts as a new request.
+    The cached result of the cancelled request is dropped too, so that a retry runs again, unless it has ``timed_out``.
     """
 
     REPEATABLE = True
@@ -272,6 +272,8 @@ class CancelWait(Command, frozen=True, tag=21):
     waiter: Name
     # Set if an agent has cancelled this stream operation, and so wants the grant of none of its tries.
     request: Annotated[RequestKey | None, Since(Feature.SHARED_GRANTS)] = None
+    # Set if the call's deadline has ended the wait. The caller gets a rejection, which every other try must get too.
+    timed_out: Annotated[bool, Since(Feature.FINAL_ANSWERS)] = False
 
 
 class ReleaseLease(Command, frozen=True, tag=22):
@@ -370,6 +372,8 @@ class BeginRecord(Command, frozen=True, tag=30):
     placement: Annotated[Placement, Since(Feature.RECORDED_PATHS)] = NO_PLACEMENT
     # True if the caller only wants the known outcome of an effect with job scope, and no new attempt.
     peek: Annotated[bool, Since(Feature.JOB_SCOPE)] = False
+    # No round of the request follows this one. Only the fingerprint of its cached result records that (requests.py).
+    is_last: Annotated[bool, Since(Feature.FINAL_ANSWERS)] = False
 
     def normalized(self) -> Self:
         # A request lacks its inputs below their feature level, which may rise before the retry.

@@ -286,10 +286,13 @@ class Leases(Part):
     def cancel(self, command: CancelWait) -> Done | Rejected:
         """Remove a waiter from the queue, or release the slot if the waiter has been granted one.
 
-        Also drop the request's cached result. Otherwise a retry would receive the fencing token that was just released.
+        Also drop the request's cached result, unless it has timed out. A retry would otherwise be told of a lost grant.
         """
         key = (command.tenant, command.name)
         waiter = self.waiters.get((*key, command.session, command.waiter))
+        if waiter is not None and command.timed_out:
+            self._end_wait((*key, command.session, command.waiter))
+            return Done(revision=self._context.revision)
         if waiter is not None:
             self._remove_waiter(key, waiter)
             self._emit_wait_ended(key, waiter, "cancelled")
@@ -302,7 +305,8 @@ class Leases(Part):
         holder = None if token is None else _holder(self.table[key], token)
         if holder is None or not _may_undo(command, holder):
             return reject(Reason.WAIT_NOT_FOUND, "no wait and no grant of that name")
-        self._requests.forget(holder.request)
+        if not command.timed_out:
+            self._requests.forget(holder.request)
         self._end_term(key, holder, TermEnd.RELEASED)
         self._end_hold(key, holder, Kind.LEASE_RELEASED, cause="cancelled")
         return Done(revision=self._context.revision)

@@ -23,6 +23,7 @@ Terms
   * ``key.origin`` is the session of a stream operation, which ``key.sequence`` numbers. It is empty for a unary
     request, whose id is ``key.name``.
   * A service that proposes a call again numbers these *rounds*. The id of each is a digest, a newline and that number.
+    The last round has another fingerprint, so a late try learns that it must not propose a further one.
 """
 
 from __future__ import annotations

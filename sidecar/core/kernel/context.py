@@ -175,7 +175,7 @@ class Context:
 
 
 def reject_at_capacity(reason: Reason, what: str, limit_name: str, limit: int) -> Rejected:
-    """Return the rejection for a capacity limit. The rejection is not cached, so the request can be retried."""
+    """Return the rejection for a capacity limit."""
     return reject(
         reason,
         f"{what}: the limit {limit_name} of {limit} is reached",

@@ -92,16 +92,17 @@ class Reason(IntEnum):
     JOB_IN_DOUBT = 102
 
 
-# Rejections with these reasons are not cached, so a retry with the same request key runs the command again. They mean
-# that the state was full, or that the request was malformed or arrived at the wrong time.
-UNCACHED_REASONS = frozenset(reason for reason in Reason if reason.name.endswith("_FULL")) | {
-    Reason.EXPIRED_REQUEST,
-    Reason.REQUEST_ID_REUSED,
-    Reason.REQUEST_FORGOTTEN,
-    Reason.INVALID_COMMAND,
-    Reason.JOB_BEHIND,
-    Reason.LIMIT_REACHED,
-}
+# Rejections with these reasons are not final, so they are not cached: a retry with the same key runs the command.
+UNCACHED_REASONS = frozenset(
+    (
+        Reason.EXPIRED_REQUEST,
+        Reason.REQUEST_ID_REUSED,
+        Reason.REQUEST_FORGOTTEN,
+        Reason.INVALID_COMMAND,
+        Reason.JOB_BEHIND,
+    )
+)
+CAPACITY_REASONS = frozenset(reason for reason in Reason if reason.name.endswith("_FULL")) | {Reason.LIMIT_REACHED}
 
 
 class _Result(msgspec.Struct, frozen=True, kw_only=True, array_like=True):

@@ -4,6 +4,8 @@ Features that level 9 lacks
   * EDITED_REMINDERS: a change of a one-shot job leaves its existing occurrences alone, and each new time is queued.
   * ERASED_KEYS: an erasure leaves keys in events, in the audit log and in cached results, and blanks the events' errors
     in one apply. A retry from an unnamed step records that step's key in the timeline and the audit log.
+  * FINAL_ANSWERS: no rejection in ``CAPACITY_REASONS`` is cached. A wait that ends with its caller's deadline is
+    forgotten like a cancelled one. No round of a begin or a claim is marked as the last.
   * FIRST_TRIES: an effect's placement has no ``inputs``. Each attempt stores its own ``arguments``, even if an earlier
     try may have happened, and no record names that try.
   * FOLLOW_UPS: the overlap policy skips any trigger that has no payload.

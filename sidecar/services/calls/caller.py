@@ -105,7 +105,6 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     * ``needs`` is the required role. If ``everywhere`` is set, the caller needs that role in all tenants.
     * ``session`` and ``sequence`` are set for stream operations, where they replace the session id and request id.
     * ``given_up`` means that the agent has cancelled the operation, and resends it only to have the sidecar undo it.
-    * ``anew`` means that the agent is retrying the operation after a rejection.
     """
 
     operation: str
@@ -119,7 +118,6 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     sequence: int = 0
     acknowledged: int = 0
     given_up: bool = False
-    anew: bool = False
 
     @property
     def source(self) -> Source:

@@ -271,10 +271,10 @@ def outcome_unknown(message: str, cause: str) -> ApiError:
     return ApiError(kind.name, FAILURES[kind], message, {"cause": cause})
 
 
-def session_gone(session: str) -> ApiError:
+def session_gone(session: str, **facts: object) -> ApiError:
     """Build the error for a session that does not exist or has ended."""
     message = f"session {session} was not found: it has expired, was closed, or never existed"
-    return rejection(Reason.SESSION_NOT_FOUND, message, session_id=session)
+    return rejection(Reason.SESSION_NOT_FOUND, message, session_id=session, **facts)
 
 
 def is_final(reason: str) -> bool:

@@ -13,10 +13,9 @@ Rules:
    leave the queues when the session ends or the wait times out. ``drop`` forgets such a call without undoing it.
 4. A grant is reported only if the caller still holds it. A retry gets the remembered result, but by then the grant may
    have been lost or given to another session.
-5. A temporary rejection is reported only while its cause, such as a switch, still exists. A retry under the same key
-   would get the remembered rejection even after the cause has ended. In that case the command is proposed again under a
-   new key, derived from the request's key. The same cause cannot return (a new switch has a new id), so every later
-   retry also moves on to that derived key and gets the same result.
+5. Every final answer is a remembered result, so that a late try gets it too, and changes nothing. A begin or a claim
+   that waits is proposed in *rounds*, each under its own derived key. Only a round that is marked as the last may
+   answer that there is nothing to do. A try that gets the result of such a round goes no further.
 6. A stream operation that waits can outlive its remembered result, because acknowledgements pass it. When it is resent,
    an acquire is answered from its lease, and a begin continues under its latest derived key.
 """
@@ -30,6 +29,7 @@ from hashlib import blake2b
 from typing import Generic, Protocol, TypeVar
 
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from sidecar.core.commands import (
     BeginRecord,
@@ -42,18 +42,18 @@ from sidecar.core.commands import (
     FailRun,
     RequestKey,
 )
-from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Reason, Rejected
-from sidecar.core.machine import Machine
 from sidecar.proposer import AsyncProposer, Failed, Failure, Outcome
 from sidecar.services.calls.caller import Answer
-from sidecar.services.calls.errors import ApiError
+from sidecar.services.calls.errors import ApiError, error_from_outcome
 
 RETRY_TIMEOUT_MS = 5_000
 RETRY_PAUSE_S = 0.5
+LAST_ROUND_MS = 250  # A wait ends this long before the call's deadline.
 
 C = TypeVar("C", bound=Command)
+P = TypeVar("P", bound=BeginRecord | ClaimRun)
 
 
 class Running(Protocol):
@@ -92,12 +92,11 @@ class WaitingCall(ABC, Generic[C]):
         self._proposer = proposer
         self._command = command
         self._answer = FirstResponse(answer)
-        self._first_key = self._key = key
+        self._key = key
         self._loop = asyncio.get_running_loop()
         now_s = self._loop.time()
         self._deadline_s = now_s + timeout_ms / 1000
         self._wait_until_s = min(now_s + wait_ms / 1000, self._deadline_s)
-        self._round = 0
         self._given_up = False
         self._dropped = False
         self._wait_cleanups: list[Callable[[], None]] = []  # These remove the event callback and the timers.
@@ -116,18 +115,6 @@ class WaitingCall(ABC, Generic[C]):
     def _left_ms(self) -> int:
         return max(1, int((self._deadline_s - self._loop.time()) * 1000))
 
-    def _propose(self) -> None:
-        self._proposer.submit(self._command, self._on_outcome, timeout_ms=self._left_ms(), key=self._key)
-
-    def _retry(self) -> None:
-        """Propose the command again under a new key, because the old key would return the same result again.
-
-        The new key is derived from the request's key, so a client's retry goes through the same sequence of keys.
-        """
-        self._round += 1
-        self._key = derive_key(self._first_key, self._round)
-        self._propose()
-
     def _is_forgotten(self, outcome: Outcome) -> bool:
         is_forgotten = isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_FORGOTTEN
         return is_forgotten and self._proposer.machine.level >= Feature.QUEUED_OPERATIONS
@@ -139,6 +126,82 @@ class WaitingCall(ABC, Generic[C]):
         while self._wait_cleanups:
             cleanup = self._wait_cleanups.pop()
             cleanup()
+
+
+class PollingCall(WaitingCall[P]):
+    """A call that is proposed in rounds, until it gets something or its wait ends (rule 5)."""
+
+    def _start(self, *, repeatable: bool) -> None:
+        """Propose the first round. ``repeatable`` means that the caller can retry an unknown outcome."""
+        self._repeatable = repeatable
+        self._first_key = self._key
+        self._wait_until_s = min(self._wait_until_s, self._deadline_s - min(LAST_ROUND_MS, self._left_ms() / 4) / 1000)
+        # The cluster may have forgotten the first rounds of a long wait.
+        self._propose_round(self._latest_round() if repeatable and not self._key.origin else 0)
+
+    @abstractmethod
+    def _respond_with_nothing(self) -> None: ...
+
+    @abstractmethod
+    def _undo(self, outcome: Outcome) -> None:
+        """Give back the outcome's grant, if it has one."""
+
+    def _latest_round(self) -> int:
+        return self._proposer.machine.latest_round(self._first_key, derive_key(self._first_key, 1))
+
+    def _marks_last_round(self) -> bool:
+        return self._repeatable and self._proposer.machine.level >= Feature.FINAL_ANSWERS
+
+    def _may_wait(self) -> bool:
+        return not (self._command.is_last or self._given_up or self._dropped) and self._loop.time() < self._wait_until_s
+
+    def _propose_round(self, number: int) -> None:
+        self._round = number
+        self._key = derive_key(self._first_key, number) if number else self._first_key
+        is_last = self._loop.time() >= self._wait_until_s and self._marks_last_round()
+        self._propose(self._on_round, is_last=is_last)
+
+    def _propose(self, done: Callable[[Outcome], None], *, is_last: bool) -> None:
+        self._command = replace(self._command, is_last=is_last)
+        self._proposer.submit(self._command, done, timeout_ms=self._left_ms(), key=self._key)
+
+    def _on_round(self, outcome: Outcome) -> None:
+        if isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_ID_REUSED and self._marks_last_round():
+            # Another try may have proposed this round with the other mark.
+            self._propose(self._on_outcome, is_last=not self._command.is_last)
+        else:
+            self._on_outcome(outcome)
+
+    def _next_round(self) -> None:
+        self._stop_waiting()
+        self._propose_round(self._round + 1)
+
+    def _end_wait(self) -> None:
+        """Respond after a last round. A caller that has gone gets none, so that its retry can continue the wait."""
+        self._stop_waiting()
+        self._wait_until_s = 0
+        has_gone = self._dropped or (self._given_up and not self._first_key.origin)
+        if self._command.is_last or has_gone or not self._marks_last_round():
+            self._respond_with_nothing()
+        else:
+            self._next_round()
+
+    def _respond_with_error(self, outcome: Outcome) -> None:
+        self._answer(error_from_outcome(outcome))
+        if isinstance(outcome, Failed) and not outcome.definite and not self._repeatable:
+            self._recall()
+
+    def _recall(self) -> None:
+        """Fetch an unknown outcome and undo it, because the caller cannot find out by retrying."""
+
+        def on_outcome(outcome: Outcome) -> None:
+            if not isinstance(outcome, Failed):
+                self._undo(outcome)
+            elif outcome.failure is not Failure.STOPPING:
+                self._loop.call_later(RETRY_PAUSE_S, self._recall)
+
+        if self._proposer.machine.session(self._command.session) is not None:
+            self._proposer.submit(self._command, on_outcome, timeout_ms=RETRY_TIMEOUT_MS, key=self._key, recall=True)
 
 
 def propose_until_decided(
@@ -172,75 +235,10 @@ def propose_until_decided(
     propose()
 
 
-def recall_outcome(
-    proposer: AsyncProposer, command: BeginRecord | ClaimRun, key: RequestKey, done: Callable[[Outcome], None]
-) -> None:
-    """Find out whether a request with an unknown outcome was applied, and pass its outcome to ``done``.
-
-    Use this when the client cannot find out by retrying the request itself.
-    """
-
-    def recall() -> None:
-        if proposer.machine.session(command.session) is not None:
-            # With ``recall``, the proposal only fetches the request's earlier result.
-            proposer.submit(command, on_outcome, timeout_ms=RETRY_TIMEOUT_MS, key=key, recall=True)
-
-    def on_outcome(outcome: Outcome) -> None:
-        if not isinstance(outcome, Failed):
-            done(outcome)
-        elif outcome.failure is not Failure.STOPPING:
-            asyncio.get_running_loop().call_later(RETRY_PAUSE_S, recall)
-
-    recall()
-
-
-def is_from_ended_switch(machine: Machine, tenant: str, outcome: Outcome) -> bool:
-    """Return whether the outcome is a rejection by a switch that has since ended."""
-    if not isinstance(outcome, Rejected) or outcome.reason is not Reason.SWITCHED_OFF:
-        return False
-    facts = dict(outcome.facts)
-    row = machine.switch("" if facts["scope"] == "fleet" else tenant, facts["switch_id"])
-    return row is None or row.ended_ms > 0
-
-
-def propose_change(
-    proposer: AsyncProposer,
-    command: Command,
-    done: Callable[[Outcome], None],
-    *,
-    key: RequestKey,
-    timeout_ms: int,
-    retrying: bool,
-    by: Author | None = None,
-    tries: int = 0,
-) -> None:
-    """Propose a change.
-
-    Set ``retrying`` if the caller may be retrying after a rejection by a switch. If that switch has ended, the command
-    is proposed again (rule 5 in the module docstring).
-    """
-    if not retrying:
-        proposer.submit(command, done, timeout_ms=max(1, timeout_ms), key=key, by=by)
-        return
-    loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + timeout_ms / 1000
-
-    def on_outcome(outcome: Outcome) -> None:
-        if is_from_ended_switch(proposer.machine, key.tenant, outcome):
-            left_ms = int((deadline_s - loop.time()) * 1000)
-            propose_change(proposer, command, done, key=key, timeout_ms=left_ms, retrying=True, by=by, tries=tries + 1)
-        else:
-            done(outcome)
-
-    # A repeat needs a new key, because the cluster remembers the rejection under the previous key.
-    attempt_key = derive_key(key, tries) if tries else key
-    proposer.submit(command, on_outcome, timeout_ms=max(1, timeout_ms), key=attempt_key, by=by)
-
-
 def derive_key(key: RequestKey, number: int) -> RequestKey:
-    """Return the key under which a request is proposed again, for attempt ``number``.
+    """Return the key under which a request is proposed in round ``number``.
 
-    The result depends only on the arguments, so a client's retry gets the results remembered for the same attempts.
+    The result depends only on the arguments, so a client's retry gets the results remembered for the same rounds.
     """
     # A stream operation is identified by its session (``origin``) and its number, a unary call by its request id.
     request = f"{key.origin}\n{key.sequence}" if key.origin else key.name

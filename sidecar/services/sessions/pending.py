@@ -3,9 +3,7 @@
 Rules:
 1. Operations start in order, each when its turn comes (calls/turns.py), and complete in any order. Each gets exactly
    one response while the stream is open. Those that still wait when it ends never start, so the agent resends them.
-2. An operation that was rejected with a retry delay may be resent with the same id after that delay. Only the stream
-   that sent the rejection treats the resent operation as a new attempt. On another stream, the operation could be a
-   stale duplicate, and no agent would handle its result.
+2. A resent operation gets the remembered result of its id, even a rejection. Only a new id is a new request.
 3. An operation that may be a repeat is not reported as not applied when it leaves the queue unstarted. That covers
    every id that this stream may have started before. After a resume, it also covers the first operations, as many as
    an earlier stream can have left unanswered, because an agent resends those first.
@@ -17,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -43,7 +40,6 @@ OPERATIONS_MAX = 1_024
 # Operations that end work may exceed that limit by this many.
 ENDINGS_MAX = 1_024
 WAITS_MAX = 30_000  # Further waits count like other operations.
-REJECTED_MAX = 4_096
 
 
 class StreamServices(NamedTuple):
@@ -81,8 +77,6 @@ class PendingOperations:
         # Rule 3: the highest id that may have been started, and how many more operations may be resent ones.
         self._started_id = 0
         self._resends_left = 0
-        # For each operation that was rejected with a retry delay, by id: the time at which the delay ends (rule 2).
-        self._retry_allowed_at_s: OrderedDict[int, float] = OrderedDict()
 
     def open(self, source: Source, *, is_first_stream: bool) -> None:
         self._source = source
@@ -143,8 +137,7 @@ class PendingOperations:
             return
         if is_resent and wanted.undoable and len(self._waits) < WAITS_MAX:
             self._waits.add(number)
-        is_retry = number in self._retry_allowed_at_s and arrived_s >= self._retry_allowed_at_s[number]
-        begin = partial(self._begin, operation, body, answer, self._acknowledged, is_retry)
+        begin = partial(self._begin, operation, body, answer, self._acknowledged)
         call = QueuedCall(self._services.turns, wanted, begin, answer, may_be_repeat, given_up)
         self._pending[number] = (operation, call)
         call.enqueue(self._source, operation.timeout_ms)
@@ -170,7 +163,6 @@ class PendingOperations:
         body: str,
         answer: Answer,
         acknowledged: int,
-        is_retry: bool,
         waited_ms: int,
         given_up: bool,
     ) -> Any:
@@ -184,8 +176,8 @@ class PendingOperations:
         caller = self._services.admission.admit(
             wanted, request, self._peer, operation.timeout_ms - waited_ms, tenant, session, number, acknowledged
         )
-        if given_up or is_retry:
-            caller = replace(caller, given_up=given_up, anew=is_retry)
+        if given_up:
+            caller = replace(caller, given_up=True)
         self._on_start(body, request)
         if wanted.undoable:
             running = wanted.serve(request, caller, answer)
@@ -219,20 +211,12 @@ class PendingOperations:
                 result = outcome_unknown(f"the result of operation {number} was dropped for newer ones", result.reason)
             code = result.code.name
             error = result.on_stream()
-            self._note_rejected(number, result)
             self._outbox.reserve(error).results.add(id=number, error=error)
         else:
             self._outbox.reserve(result).results.add(id=number, **{body: result})
         seconds = self._loop.time() - arrived_s
         self._services.runtime.observe_request("tenure.v1.SessionService", f"Connect/{body}", code, seconds)
         self._on_answer(body, operation, result)
-
-    def _note_rejected(self, number: int, error: ApiError) -> None:
-        """Remember from when a resend of a rejected operation counts as a new attempt (rule 2)."""
-        if error.row.definite and error.retry_delay_ms:
-            self._retry_allowed_at_s.setdefault(number, self._loop.time() + error.retry_delay_ms / 1000)
-            if len(self._retry_allowed_at_s) > REJECTED_MAX:
-                self._retry_allowed_at_s.popitem(last=False)
 
 
 async def _answer_read(reading: Awaitable[Message], answer: Answer) -> None:

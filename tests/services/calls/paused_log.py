@@ -107,9 +107,7 @@ class Calls:
             tenant="default", name="job", session=session, wait_ms=wait_ms, waiter=f"w{self._number}"
         )
         answers: list[Any] = []
-        return AcquireCall(
-            self.log, self.notices, command, key, 60_000, answers.append, named=True, given_up=given_up
-        ), answers
+        return AcquireCall(self.log, self.notices, command, key, 60_000, answers.append, given_up=given_up), answers
 
     def begin(
         self, session: str, key: RequestKey, *, wait_ms: int = 0, repeatable: bool = True

@@ -9,7 +9,7 @@ Rules
     the next request. A tenant that is blocked by its own limit does not delay other tenants.
   * A request is rejected immediately if it could not be granted in time even with an empty queue.
   * A retry of a queued request keeps its position, and a retry of a granted request takes nothing more. If the wait
-    ended without a grant, a retry counts as a new request.
+    ended without a grant, the request runs again, and its result then is the one that every try gets.
 """
 
 from __future__ import annotations

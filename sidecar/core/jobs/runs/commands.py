@@ -57,6 +57,7 @@ class ClaimRun(Command, frozen=True, tag=51):
     tenant: Tenant
     session: SessionId
     jobs: tuple[str, ...]
+    is_last: Annotated[bool, Since(Feature.FINAL_ANSWERS)] = False  # as in BeginRecord
 
     def problem(self) -> str | None:
         return _served_problem(self.jobs, 1)
