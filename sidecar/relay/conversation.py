@@ -4,7 +4,9 @@ A failover is invisible to the agent, so the relay performs requirements 13 and 
 its behalf: it resends pending operations and reconciles leases and runs.
 
 Rules:
-1. Pending operations are resent in order, with their ids, their cancellations and their remaining timeouts.
+1. Pending operations are resent in order, with their ids, their cancellations and their remaining timeouts. Those that
+   wait in the cluster go last. Beyond WAITS_RESENT_MAX of them, the agent receives OUTCOME_UNKNOWN and resends them at
+   its own pace, because its keepalives and releases would otherwise travel behind them all.
 2. An operation that is resent may already have taken effect at the old voter. If the new voter rejects it with a
    retryable error, the agent therefore receives OUTCOME_UNKNOWN instead.
 3. The session may lose or gain leases and runs during the failover. The relay pushes these changes to the agent before
@@ -36,6 +38,7 @@ from sidecar.services.calls.rejection import number_of
 # timeout, because the new voter must undo it even if its original timeout has passed.
 UNDO_TIMEOUT_MS = 10_000
 WAITING_BYTES_MAX = 2 << 20
+WAITS_RESENT_MAX = 128
 _ENDS_LEASE = ("release_lease", "transfer_lease")
 _ENDS_RUN = ("complete_run", "fail_run", "acknowledge_interrupt")
 _RETRYABLE_CODES = (number_of(Code.UNAVAILABLE), number_of(Code.RESOURCE_EXHAUSTED))
@@ -48,6 +51,7 @@ class _PendingOperation:
     sent_s: float
     cancelled: bool = False
     resent: bool = False
+    is_queued: bool = False
     # A notice that the lease or run which this operation ends was lost. The agent receives the notice only if the
     # operation fails (rule 4).
     loss: Push | None = None
@@ -103,7 +107,7 @@ class StreamState:
 
     def replay_pending(self, now_s: float) -> Iterator[ConnectRequest]:
         """Yield the pending operations and keepalive, which a new voter must receive before any other request."""
-        for number, pending in self._pending.items():
+        for number, pending in sorted(self._pending.items(), key=lambda item: item[1].is_queued):
             _shorten_timeout(pending.operation, now_s - pending.sent_s)
             pending.sent_s = now_s
             pending.resent = True
@@ -143,6 +147,12 @@ class StreamState:
         response.ClearField("attached")
         response.ClearField("pushes")
         response.pushes.extend(pushes)
+
+        waits = [number for number, pending in self._pending.items() if pending.is_queued and not pending.cancelled]
+        unknown = rejection("OUTCOME_UNKNOWN", "the relay moved to another voter; resend this operation").on_stream()
+        for number in waits[WAITS_RESENT_MAX:]:
+            del self._pending[number]
+            response.results.add(id=number, error=unknown)
 
     def record_response(self, response: ConnectResponse) -> None:
         """Record a voter's response, and modify it in place according to rules 2, 4 and 6."""
@@ -213,8 +223,10 @@ class StreamState:
         return newest_acknowledged_id >= self._awaited_id
 
     def _record_push(self, push: Push) -> None:
-        """Track the leases, runs and jeopardy that the agent learns of through ``push``."""
+        """Track the waits, leases, runs and jeopardy that the agent learns of through ``push``."""
         match push.WhichOneof("kind"):
+            case "queued_id" if push.queued_id in self._pending:
+                self._pending[push.queued_id].is_queued = True
             case "granted":
                 self._leases.add(_lease_key(push.granted.name, push.granted.token))
             case "lease_lost":

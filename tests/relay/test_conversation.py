@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tenure.v1.session_pb2 import ConnectRequest, ConnectResponse
 
-from sidecar.relay.conversation import UNDO_TIMEOUT_MS, StreamState
+from sidecar.relay.conversation import UNDO_TIMEOUT_MS, WAITS_RESENT_MAX, StreamState
 from sidecar.services.calls import errors
 
 LEASE = {"name": "a", "token": 1}
@@ -45,6 +45,21 @@ def test_pending_operations_are_replayed_with_remaining_time():
     conversation.record_request(ConnectRequest(cancelled_ids=[3, 9], acknowledged_id=1), 1, 1)
     again = [(*each.operations, [*each.cancelled_ids]) for each in conversation.replay_pending(2)]
     assert [(each.id, each.timeout_ms, ids) for each, ids in again] == [(2, 3_000, []), (3, UNDO_TIMEOUT_MS, [3])]
+
+
+def test_failover_resends_few_waits_after_other_operations():
+    waits = range(1, 1_001)
+    conversation = talking(*[{"acquire_lease": {"name": f"{number}"}} for number in waits], {"release_lease": LEASE})
+    conversation.record_response(ConnectResponse(pushes=[{"queued_id": number} for number in (*waits, 5_000)]))
+    conversation.record_request(ConnectRequest(cancelled_ids=[1_000]), 1, 1)
+    response = ConnectResponse(attached={"held": [{"name": "999", "token": 7}], "held_complete": True})
+    conversation.record_attach(response, 0, failed_over=True)
+    resent = [request.operations[0].id for request in conversation.replay_pending(2)]
+    conversation.record_response(response)
+    assert resent == [1_001, *waits[:WAITS_RESENT_MAX], 1_000]
+    assert [result.id for result in response.results] == [*waits[WAITS_RESENT_MAX:-1]]
+    assert {result.error.detail.reason for result in response.results} == {"OUTCOME_UNKNOWN"}
+    assert [push.WhichOneof("kind") for push in response.pushes] == ["switches"]
 
 
 @pytest.mark.parametrize(

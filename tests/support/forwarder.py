@@ -63,6 +63,11 @@ class Forwarder:
         for writer in self._sidecars:
             writer.transport.abort()
 
+    def cut(self) -> None:
+        """Break the present connections, and keep accepting new ones."""
+        for writer in (*self._agents, *self._sidecars):
+            writer.transport.abort()
+
     def die(self) -> None:
         """Close everything, as the exit of the forwarder's process would."""
         self.close_one_side()
