@@ -24,6 +24,7 @@ import {
 } from "../base/errors.js";
 import { BudgetService, type ExtendShareResponse } from "../base/generated/tenure/v1/budget_pb.js";
 import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from "../base/generated/tenure/v1/job_pb.js";
+import { withAny } from "../session/leases/signals.js";
 import { beforeRequest } from "../session/records/observed-requests.js";
 import { BudgetQueue } from "./budget-queue.js";
 import { Claim } from "./claims.js";
@@ -197,14 +198,14 @@ export class Account implements Costs {
     const hasPaid = () => !claim.enclosing.length && [...callLog.running].some((each) => this.#costOfAnswers.has(each));
     const wait = {
       claim,
-      signal: AbortSignal.any([signal, this.finished, ...(cancel ? [cancel] : [])]),
       until: now() + Math.min(waitMs ?? WAIT_MS, patience.leftMs()),
       isExtended: (isHeldByOthers = false) =>
         waitMs === undefined && patience.lasts() && (waits.mayFreeBudgetFor(claim) || (isHeldByOthers && hasPaid())),
       toError: (answer: ExtendShareResponse) => this.#overBudget(answer, [claim, ...claim.enclosing], entry),
     };
     try {
-      await waits.queued("budget", () => this.#queue.join(wait));
+      const join = (any: AbortController) => this.#queue.join({ ...wait, signal: any.signal });
+      await waits.queued("budget", () => withAny([signal, this.finished, cancel], join));
     } catch (error) {
       if (error instanceof OverBudget && waitMs === undefined && now() >= wait.until) waits.noteGivingUp();
       throw error;

@@ -9,6 +9,7 @@ import { type Duration, toMs } from "../base/durations.js";
 import { LimitReached, TenureError } from "../base/errors.js";
 import { LimitService } from "../base/generated/tenure/v1/limit_pb.js";
 import type { Connection } from "../session/connection/types.js";
+import { withAny } from "../session/leases/signals.js";
 import { beforeRequest } from "../session/records/observed-requests.js";
 import { currentRun } from "./current.js";
 import type { Waits } from "./waits.js";
@@ -69,7 +70,9 @@ export async function acquireLimit(
     );
   };
   const wait = () =>
-    run && options.wait == null ? takePatiently(run.waits, take, waitMs, options.signal) : take(waitMs, options.signal);
+    run && options.wait == null
+      ? withAny([options.signal], ({ signal }) => takePatiently(run.waits, take, waitMs, signal))
+      : take(waitMs, options.signal);
   const waiting = beforeRequest(() => (run ? run.waits.queued(shorten(`limit ${name}`, 128), wait) : wait()));
   await (claim?.whileQueued(waiting) ?? waiting);
   run?.waits.noteAdmission();
@@ -92,7 +95,7 @@ export async function acquireLimit(
 type Take = (waitMs: number, signal: AbortSignal | undefined) => Promise<unknown>;
 
 /** Queues again while the run makes progress. A run that only waits is deferred instead, which frees its slot. */
-async function takePatiently(waits: Waits, take: Take, firstWaitMs: number, cancel?: AbortSignal): Promise<unknown> {
+async function takePatiently(waits: Waits, take: Take, firstWaitMs: number, cancel: AbortSignal): Promise<unknown> {
   const patience = waits.startPatience();
   let waitMs = firstWaitMs;
   let signal = cancel;
@@ -102,16 +105,16 @@ async function takePatiently(waits: Waits, take: Take, firstWaitMs: number, canc
     try {
       return await take(waitMs, signal);
     } catch (error) {
-      cancel?.throwIfAborted();
-      if (signal?.aborted) break;
+      cancel.throwIfAborted();
+      if (signal.aborted) break;
       lastError = error;
     }
     const delayMs = delayAfter(lastError);
     if (delayMs > WINDOW_MS) throw lastError;
-    signal = cancel ? AbortSignal.any([cancel, waits.stopped]) : waits.stopped;
+    signal = AbortSignal.any([cancel, waits.stopped]);
     // A rejection can come at once, and before the admissions of the calls that started together with this one.
     if (now() - startedAt < ROUND_MIN_MS) await sleep(ROUND_MIN_MS, undefined, { signal }).catch(() => {});
-    cancel?.throwIfAborted();
+    cancel.throwIfAborted();
 
     waitMs = Math.floor(Math.min(LIMIT_WAIT_MS + delayMs, patience.leftMs()));
     const wasAdmitted = waits.admittedAt >= Math.min(startedAt, now() - LIMIT_WAIT_MS);

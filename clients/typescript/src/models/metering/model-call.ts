@@ -7,6 +7,7 @@ import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
 import { Claim } from "../../jobs/claims.js";
 import { acquireLimit, LIMIT_WAIT_MS } from "../../jobs/limits.js";
 import type { CallLog, Entry } from "../../jobs/reporting/call-log.js";
+import { withAny } from "../../session/leases/signals.js";
 import { classifyError, outcomeOfStatus } from "../../session/records/error-outcomes.js";
 import { beforeRequest } from "../../session/records/observed-requests.js";
 import type { MeteredRun } from "../current.js";
@@ -118,8 +119,9 @@ export class ModelCall {
     const { context } = this.run;
     // The wait must end before the run times out, because a timeout would use up an attempt.
     const waitMs = Math.min(LIMIT_WAIT_MS, context.untilDeadlineMs() / 2);
-    const signal = this.callerSignal ? AbortSignal.any([this.callerSignal, context.signal]) : context.signal;
-    return acquireLimit(context.connection, limit, { tokens: this.request.typical, signal }, waitMs);
+    return withAny([this.callerSignal, context.signal], ({ signal }) =>
+      acquireLimit(context.connection, limit, { tokens: this.request.typical, signal }, waitMs),
+    );
   }
 
   /** Ends a call for which `reserve` has thrown. */

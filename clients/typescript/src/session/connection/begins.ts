@@ -13,7 +13,8 @@ export class Begins {
     this.#unanswered.set(call, key.normalize("NFC"));
   }
 
-  rejected(call: number): void {
+  /** Drops a call that has begun no record, or whose record has been ended again. */
+  forget(call: number): void {
     this.#unanswered.delete(call);
   }
 

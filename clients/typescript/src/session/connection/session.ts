@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { MessageChannel, type MessagePort, Worker } from "node:worker_threads";
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { now } from "../../base/clock.js";
-import { AgentClosed, Indefinite, SessionLost, TenureError, Unavailable } from "../../base/errors.js";
+import { AgentClosed, Indefinite, SessionLost, TenureError } from "../../base/errors.js";
 import { BeginOutcome } from "../../base/generated/tenure/v1/dedup_pb.js";
 import type { Run } from "../../base/generated/tenure/v1/job_pb.js";
 import { OperationSchema, SwitchesChangedSchema } from "../../base/generated/tenure/v1/session_pb.js";
@@ -16,6 +16,7 @@ import { type Failure, isReadOnly, notConnected, toError } from "./failures.js";
 import type { FromThread, ThreadData, ToThread } from "./messages.js";
 import type { Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
+import { persist } from "./resending.js";
 import { StrayLeases } from "./strays.js";
 import type {
   CallOptions,
@@ -69,7 +70,7 @@ export class ThreadSession implements Session {
   private readonly listeners = new Set<(event: SessionEvent) => void>();
   private readonly leases = new StrayLeases(
     (name) => this.acquiring.has(name),
-    (name, token) => this.undo("releaseLease", { name, token }),
+    (name, token) => void this.undo("releaseLease", { name, token }),
   );
   private readonly batons = new WeakMap<Run, Int32Array>();
   private lastCall = 0;
@@ -186,8 +187,7 @@ export class ThreadSession implements Session {
   ): Promise<unknown> {
     const abort = () => {
       this.send({ type: "abandon", call });
-      this.takeCaller(call)?.reject(signal?.reason);
-      this.leases.sweep();
+      this.rejectCaller(call, signal?.reason);
     };
     signal?.addEventListener("abort", abort);
     this.port.ref();
@@ -203,6 +203,12 @@ export class ThreadSession implements Session {
     this.countAcquires(caller?.lease, -1);
     if (!this.callers.size) this.port.unref();
     return caller;
+  }
+
+  private rejectCaller(call: number, reason: unknown): void {
+    const caller = this.takeCaller(call);
+    caller?.reject(reason);
+    if (caller?.lease) this.leases.sweep(caller.lease);
   }
 
   private countAcquires(lease: string | undefined, change: number): void {
@@ -238,9 +244,8 @@ export class ThreadSession implements Session {
         break;
       case "failure":
         // Only a definite failure shows that the call has begun no record.
-        if (!["Indefinite", "SessionLost"].includes(message.failure.kind)) this.begins.rejected(message.call);
-        this.takeCaller(message.call)?.reject(toError(message.failure));
-        this.leases.sweep();
+        if (!["Indefinite", "SessionLost"].includes(message.failure.kind)) this.begins.forget(message.call);
+        this.rejectCaller(message.call, toError(message.failure));
         break;
       case "log":
         this.host.log[message.level](message.message);
@@ -277,16 +282,14 @@ export class ThreadSession implements Session {
       const { key, attempt, placement } = outcome.value.record ?? {};
       // A record with `standsFor` was begun only to ask an operator. Making it retryable would pass for their consent.
       const end = placement?.standsFor ? { inDoubt: true } : { retryable: true };
-      this.undo("failRecord", { key, attempt, ...end, error: "the caller left before the work began" });
+      const request = { key, attempt, ...end, error: "the caller left before the work began" };
+      void this.undo("failRecord", request).then(() => this.begins.forget(call));
     }
   }
 
   /** Repeats a call until the sidecar has answered it or the session has ended. */
-  private undo<N extends "releaseLease" | "failRecord">(name: N, request: OperationRequest<N>): void {
-    this.call(name, request).catch((error: TenureError) => {
-      const isUnanswered = error instanceof Indefinite || error instanceof Unavailable;
-      if (isUnanswered && !this.signal.aborted) this.undo(name, request);
-    });
+  private async undo<N extends "releaseLease" | "failRecord">(name: N, request: OperationRequest<N>): Promise<void> {
+    await persist(this, () => this.call(name, request)).catch(() => {});
   }
 
   private crashed(cause: NodeJS.ErrnoException): void {

@@ -22,7 +22,7 @@ export class StrayLeases {
   /** Notes a lease that the session holds. It is released unless a caller owns it, or may still get it. */
   add(name: string, token: bigint): void {
     if (token > (this.strays.get(name) ?? 0n)) this.strays.set(name, token);
-    this.sweep();
+    this.sweep(name);
   }
 
   observe(event: SessionEvent): void {
@@ -34,12 +34,11 @@ export class StrayLeases {
     else this.disown(event.value.name, event.value.token);
   }
 
-  /** Releases each stray lease, unless an acquire that is still waiting may return it. */
-  sweep(): void {
-    for (const [name, token] of this.strays) {
-      if (this.isAwaited(name)) continue;
-      this.strays.delete(name);
-      if (this.owned.get(name) !== token) this.release(name, token);
-    }
+  /** Releases the lease if it is a stray, unless an acquire that is still waiting may return it. */
+  sweep(name: string): void {
+    const token = this.strays.get(name);
+    if (token === undefined || this.isAwaited(name)) return;
+    this.strays.delete(name);
+    if (this.owned.get(name) !== token) this.release(name, token);
   }
 }
