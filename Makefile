@@ -160,7 +160,7 @@ clean:  ## remove all generated files
 ##@ Generated files and the manual
 
 proto: $(VENV)/.dev $(if $(NPM),$(TS_PACKAGES))  ## regenerate the stubs; those for TypeScript need Node
-	@PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python scripts/generate_stubs.py
+	@PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m scripts.generate_stubs
 ifneq ($(NPM),)
 	@cd $(TS) && npm run --silent generate
 else
@@ -169,7 +169,7 @@ endif
 
 proto-check: $(VENV)/.dev  ## lint the .proto files; fail if the stubs are outdated
 	@cd proto && ../$(BIN)/buf lint
-	@PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python scripts/generate_stubs.py --check
+	@PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m scripts.generate_stubs --check
 
 REFERENCE_TOOLS := $(VENV)/.run $(VENV)/docs/.installed $(TS_PACKAGES) $(TYPEDOC_PACKAGES)
 reference: $(REFERENCE_TOOLS)  ## regenerate docs/reference from the CLI, the settings, the errors and both clients; needs Node 20

@@ -13,10 +13,11 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
+from tenure.v1 import call_class_pb2 as tenure_dot_v1_dot_call__class__pb2
 from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/access.proto\x12\ttenure.v1\x1a\x15tenure/v1/lease.proto\"{\n\x12\x43heckAccessRequest\x12\x0c\n\x04\x63\x61ll\x18\x01 \x01(\t\x12\x12\n\njob_tenant\x18\x02 \x01(\t\x12\x0b\n\x03job\x18\x03 \x01(\t\x12#\n\x04role\x18\x04 \x01(\x0e\x32\x15.tenure.v1.AccessRole\x12\x11\n\tof_tenant\x18\x05 \x01(\t\"\x80\x01\n\x13\x43heckAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x10\n\x08identity\x18\x03 \x01(\t\x12#\n\x04role\x18\x04 \x01(\x0e\x32\x15.tenure.v1.AccessRole\x12\x11\n\tof_tenant\x18\x05 \x01(\t\"\xaa\x01\n\x05Token\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12#\n\x04role\x18\x03 \x01(\x0e\x32\x15.tenure.v1.AccessRole\x12\x0f\n\x07made_by\x18\x04 \x01(\t\x12\x14\n\x0cmade_wall_ms\x18\x05 \x01(\x03\x12\x17\n\x0f\x65xpires_wall_ms\x18\x06 \x01(\x03\x12\n\n\x02id\x18\x07 \x01(\t\x12\x12\n\ncreator_id\x18\x08 \x01(\t\"\xb4\x01\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12#\n\x04role\x18\x03 \x01(\x0e\x32\x15.tenure.v1.AccessRole\x12\x0e\n\x06sha256\x18\x04 \x01(\x0c\x12\x18\n\x10\x65xpires_after_ms\x18\x05 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12\x12\n\nrequest_id\x18\x08 \x01(\t\"6\n\x13\x43reateTokenResponse\x12\x1f\n\x05token\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Token\"\x82\x01\n\x12RevokeTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x12\x0f\n\x07\x63\x61scade\x18\x06 \x01(\x08\x12\n\n\x02id\x18\x07 \x01(\t\"i\n\x13RevokeTokenResponse\x12\n\n\x02id\x18\x01 \x01(\t\x12!\n\x07revoked\x18\x02 \x03(\x0b\x32\x10.tenure.v1.Token\x12#\n\tsurviving\x18\x03 \x03(\x0b\x32\x10.tenure.v1.Token\"P\n\x11ListTokensRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\"Y\n\x12ListTokensResponse\x12 \n\x06tokens\x18\x01 \x03(\x0b\x32\x10.tenure.v1.Token\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo*\x89\x01\n\nAccessRole\x12\x1b\n\x17\x41\x43\x43\x45SS_ROLE_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41\x43\x43\x45SS_ROLE_VIEWER\x10\x01\x12\x15\n\x11\x41\x43\x43\x45SS_ROLE_AGENT\x10\x02\x12\x18\n\x14\x41\x43\x43\x45SS_ROLE_OPERATOR\x10\x03\x12\x15\n\x11\x41\x43\x43\x45SS_ROLE_ADMIN\x10\x04\x32\xc4\x02\n\rAccessService\x12L\n\x0b\x43heckAccess\x12\x1d.tenure.v1.CheckAccessRequest\x1a\x1e.tenure.v1.CheckAccessResponse\x12L\n\x0b\x43reateToken\x12\x1d.tenure.v1.CreateTokenRequest\x1a\x1e.tenure.v1.CreateTokenResponse\x12L\n\x0bRevokeToken\x12\x1d.tenure.v1.RevokeTokenRequest\x1a\x1e.tenure.v1.RevokeTokenResponse\x12I\n\nListTokens\x12\x1c.tenure.v1.ListTokensRequest\x1a\x1d.tenure.v1.ListTokensResponseBh\n\ttenure.v1B\x0b\x41\x63\x63\x65ssProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/access.proto\x12\ttenure.v1\x1a\x1atenure/v1/call_class.proto\x1a\x15tenure/v1/lease.proto\"{\n\x12\x43heckAccessRequest\x12\x0c\n\x04\x63\x61ll\x18\x01 \x01(\t\x12\x12\n\njob_tenant\x18\x02 \x01(\t\x12\x0b\n\x03job\x18\x03 \x01(\t\x12#\n\x04role\x18\x04 \x01(\x0e\x32\x15.tenure.v1.AccessRole\x12\x11\n\tof_tenant\x18\x05 \x01(\t\"\x80\x01\n\x13\x43heckAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x10\n\x08identity\x18\x03 \x01(\t\x12#\n\x04role\x18\x04 \x01(\x0e\x32\x15.tenure.v1.AccessRole\x12\x11\n\tof_tenant\x18\x05 \x01(\t\"\xaa\x01\n\x05Token\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12#\n\x04role\x18\x03 \x01(\x0e\x32\x15.tenure.v1.AccessRole\x12\x0f\n\x07made_by\x18\x04 \x01(\t\x12\x14\n\x0cmade_wall_ms\x18\x05 \x01(\x03\x12\x17\n\x0f\x65xpires_wall_ms\x18\x06 \x01(\x03\x12\n\n\x02id\x18\x07 \x01(\t\x12\x12\n\ncreator_id\x18\x08 \x01(\t\"\xb4\x01\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12#\n\x04role\x18\x03 \x01(\x0e\x32\x15.tenure.v1.AccessRole\x12\x0e\n\x06sha256\x18\x04 \x01(\x0c\x12\x18\n\x10\x65xpires_after_ms\x18\x05 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12\x12\n\nrequest_id\x18\x08 \x01(\t\"6\n\x13\x43reateTokenResponse\x12\x1f\n\x05token\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Token\"\x82\x01\n\x12RevokeTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x12\x0f\n\x07\x63\x61scade\x18\x06 \x01(\x08\x12\n\n\x02id\x18\x07 \x01(\t\"i\n\x13RevokeTokenResponse\x12\n\n\x02id\x18\x01 \x01(\t\x12!\n\x07revoked\x18\x02 \x03(\x0b\x32\x10.tenure.v1.Token\x12#\n\tsurviving\x18\x03 \x03(\x0b\x32\x10.tenure.v1.Token\"P\n\x11ListTokensRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\"Y\n\x12ListTokensResponse\x12 \n\x06tokens\x18\x01 \x03(\x0b\x32\x10.tenure.v1.Token\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo*\x89\x01\n\nAccessRole\x12\x1b\n\x17\x41\x43\x43\x45SS_ROLE_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41\x43\x43\x45SS_ROLE_VIEWER\x10\x01\x12\x15\n\x11\x41\x43\x43\x45SS_ROLE_AGENT\x10\x02\x12\x18\n\x14\x41\x43\x43\x45SS_ROLE_OPERATOR\x10\x03\x12\x15\n\x11\x41\x43\x43\x45SS_ROLE_ADMIN\x10\x04\x32\xdc\x02\n\rAccessService\x12R\n\x0b\x43heckAccess\x12\x1d.tenure.v1.CheckAccessRequest\x1a\x1e.tenure.v1.CheckAccessResponse\"\x04\xc0\x88$\t\x12R\n\x0b\x43reateToken\x12\x1d.tenure.v1.CreateTokenRequest\x1a\x1e.tenure.v1.CreateTokenResponse\"\x04\xc0\x88$\x08\x12R\n\x0bRevokeToken\x12\x1d.tenure.v1.RevokeTokenRequest\x1a\x1e.tenure.v1.RevokeTokenResponse\"\x04\xc0\x88$\x08\x12O\n\nListTokens\x12\x1c.tenure.v1.ListTokensRequest\x1a\x1d.tenure.v1.ListTokensResponse\"\x04\xc0\x88$\nBh\n\ttenure.v1B\x0b\x41\x63\x63\x65ssProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -24,26 +25,34 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.access_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\013AccessProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_ACCESSROLE']._serialized_start=1142
-  _globals['_ACCESSROLE']._serialized_end=1279
-  _globals['_CHECKACCESSREQUEST']._serialized_start=60
-  _globals['_CHECKACCESSREQUEST']._serialized_end=183
-  _globals['_CHECKACCESSRESPONSE']._serialized_start=186
-  _globals['_CHECKACCESSRESPONSE']._serialized_end=314
-  _globals['_TOKEN']._serialized_start=317
-  _globals['_TOKEN']._serialized_end=487
-  _globals['_CREATETOKENREQUEST']._serialized_start=490
-  _globals['_CREATETOKENREQUEST']._serialized_end=670
-  _globals['_CREATETOKENRESPONSE']._serialized_start=672
-  _globals['_CREATETOKENRESPONSE']._serialized_end=726
-  _globals['_REVOKETOKENREQUEST']._serialized_start=729
-  _globals['_REVOKETOKENREQUEST']._serialized_end=859
-  _globals['_REVOKETOKENRESPONSE']._serialized_start=861
-  _globals['_REVOKETOKENRESPONSE']._serialized_end=966
-  _globals['_LISTTOKENSREQUEST']._serialized_start=968
-  _globals['_LISTTOKENSREQUEST']._serialized_end=1048
-  _globals['_LISTTOKENSRESPONSE']._serialized_start=1050
-  _globals['_LISTTOKENSRESPONSE']._serialized_end=1139
-  _globals['_ACCESSSERVICE']._serialized_start=1282
-  _globals['_ACCESSSERVICE']._serialized_end=1606
+  _globals['_ACCESSSERVICE'].methods_by_name['CheckAccess']._loaded_options = None
+  _globals['_ACCESSSERVICE'].methods_by_name['CheckAccess']._serialized_options = b'\300\210$\t'
+  _globals['_ACCESSSERVICE'].methods_by_name['CreateToken']._loaded_options = None
+  _globals['_ACCESSSERVICE'].methods_by_name['CreateToken']._serialized_options = b'\300\210$\010'
+  _globals['_ACCESSSERVICE'].methods_by_name['RevokeToken']._loaded_options = None
+  _globals['_ACCESSSERVICE'].methods_by_name['RevokeToken']._serialized_options = b'\300\210$\010'
+  _globals['_ACCESSSERVICE'].methods_by_name['ListTokens']._loaded_options = None
+  _globals['_ACCESSSERVICE'].methods_by_name['ListTokens']._serialized_options = b'\300\210$\n'
+  _globals['_ACCESSROLE']._serialized_start=1170
+  _globals['_ACCESSROLE']._serialized_end=1307
+  _globals['_CHECKACCESSREQUEST']._serialized_start=88
+  _globals['_CHECKACCESSREQUEST']._serialized_end=211
+  _globals['_CHECKACCESSRESPONSE']._serialized_start=214
+  _globals['_CHECKACCESSRESPONSE']._serialized_end=342
+  _globals['_TOKEN']._serialized_start=345
+  _globals['_TOKEN']._serialized_end=515
+  _globals['_CREATETOKENREQUEST']._serialized_start=518
+  _globals['_CREATETOKENREQUEST']._serialized_end=698
+  _globals['_CREATETOKENRESPONSE']._serialized_start=700
+  _globals['_CREATETOKENRESPONSE']._serialized_end=754
+  _globals['_REVOKETOKENREQUEST']._serialized_start=757
+  _globals['_REVOKETOKENREQUEST']._serialized_end=887
+  _globals['_REVOKETOKENRESPONSE']._serialized_start=889
+  _globals['_REVOKETOKENRESPONSE']._serialized_end=994
+  _globals['_LISTTOKENSREQUEST']._serialized_start=996
+  _globals['_LISTTOKENSREQUEST']._serialized_end=1076
+  _globals['_LISTTOKENSRESPONSE']._serialized_start=1078
+  _globals['_LISTTOKENSRESPONSE']._serialized_end=1167
+  _globals['_ACCESSSERVICE']._serialized_start=1310
+  _globals['_ACCESSSERVICE']._serialized_end=1658
 # @@protoc_insertion_point(module_scope)

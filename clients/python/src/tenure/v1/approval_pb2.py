@@ -13,11 +13,12 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
+from tenure.v1 import call_class_pb2 as tenure_dot_v1_dot_call__class__pb2
 from tenure.v1 import job_pb2 as tenure_dot_v1_dot_job__pb2
 from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18tenure/v1/approval.proto\x12\ttenure.v1\x1a\x13tenure/v1/job.proto\x1a\x15tenure/v1/lease.proto\"\xcf\x05\n\x08\x41pproval\x12\x13\n\x0b\x61pproval_id\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03job\x18\x03 \x01(\t\x12\x13\n\x0b\x64ue_wall_ms\x18\x04 \x01(\x03\x12\x10\n\x08sequence\x18\x05 \x01(\x03\x12\'\n\x05\x63\x61use\x18\x06 \x01(\x0e\x32\x18.tenure.v1.ApprovalCause\x12\x13\n\x0b\x65xplanation\x18\x07 \x01(\t\x12\x15\n\rasked_wall_ms\x18\x08 \x01(\x03\x12\x18\n\x10\x64\x65\x61\x64line_wall_ms\x18\t \x01(\x03\x12&\n\totherwise\x18\n \x01(\x0e\x32\x13.tenure.v1.Decision\x12!\n\x08\x65stimate\x18\x0b \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x14\n\x0cjob_revision\x18\x0c \x01(\x03\x12\r\n\x05owner\x18\r \x01(\t\x12\x13\n\x0brunbook_url\x18\x0e \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x0f \x01(\t\x12\x10\n\x08warnings\x18\x10 \x03(\t\x12*\n\x0ctriggered_by\x18\x11 \x01(\x0b\x32\x14.tenure.v1.Requester\x12\x14\n\x0cpayload_text\x18\x12 \x01(\t\x12\x1a\n\x12payload_size_bytes\x18\x13 \x01(\x03\x12\x17\n\x0fpayload_differs\x18\x14 \x01(\x08\x12\x19\n\x11\x61pproved_revision\x18\x15 \x01(\x03\x12(\n\nchanged_by\x18\x16 \x03(\x0b\x32\x14.tenure.v1.Requester\x12\x19\n\x11revisions_omitted\x18\x17 \x01(\x03\x12\'\n\x07\x63hanges\x18\x18 \x03(\x0b\x32\x16.tenure.v1.FieldChange\x12\x17\n\x0f\x63hanges_omitted\x18\x19 \x01(\x03\x12\x11\n\tshortened\x18\x1a \x01(\x08\x12\x10\n\x08\x66unction\x18\x1b \x01(\t\x12\x11\n\targuments\x18\x1c \x01(\t\"n\n\tRequester\x12\x10\n\x08identity\x18\x01 \x01(\t\x12\x18\n\x10unverified_actor\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x0f\n\x07wall_ms\x18\x04 \x01(\x03\x12\x14\n\x0cjob_revision\x18\x05 \x01(\x03\";\n\x0b\x46ieldChange\x12\r\n\x05\x66ield\x18\x01 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\"\x9d\x01\n\x14ListApprovalsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12+\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x16.tenure.v1.Consistency\x12\x13\n\x0b\x61pproval_id\x18\x04 \x01(\t\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x12\n\njob_prefix\x18\x06 \x01(\t\"\x8a\x01\n\x15ListApprovalsResponse\x12&\n\tapprovals\x18\x01 \x03(\x0b\x32\x13.tenure.v1.Approval\x12\r\n\x05total\x18\x02 \x01(\x03\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"\x96\x01\n\x15\x44\x65\x63ideApprovalRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x13\n\x0b\x61pproval_id\x18\x02 \x01(\t\x12%\n\x08\x64\x65\x63ision\x18\x03 \x01(\x0e\x32\x13.tenure.v1.Decision\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\"*\n\x16\x44\x65\x63ideApprovalResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"_\n\x19\x43reateApprovalLinkRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x13\n\x0b\x61pproval_id\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\"*\n\x1a\x43reateApprovalLinkResponse\x12\x0c\n\x04link\x18\x01 \x01(\t\"\'\n\x17OpenApprovalLinkRequest\x12\x0c\n\x04link\x18\x01 \x01(\t\"A\n\x18OpenApprovalLinkResponse\x12%\n\x08\x61pproval\x18\x01 \x01(\x0b\x32\x13.tenure.v1.Approval\"o\n\x19RedeemApprovalLinkRequest\x12\x0c\n\x04link\x18\x01 \x01(\t\x12%\n\x08\x64\x65\x63ision\x18\x02 \x01(\x0e\x32\x13.tenure.v1.Decision\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\".\n\x1aRedeemApprovalLinkResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"|\n\x1aTrustApprovalTargetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06notify\x18\x03 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\"A\n\x1bTrustApprovalTargetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x10\n\x08warnings\x18\x02 \x03(\t*\x98\x01\n\rApprovalCause\x12\x1e\n\x1a\x41PPROVAL_CAUSE_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41PPROVAL_CAUSE_RUN\x10\x01\x12\x19\n\x15\x41PPROVAL_CAUSE_CHANGE\x10\x02\x12\x19\n\x15\x41PPROVAL_CAUSE_BUDGET\x10\x03\x12\x19\n\x15\x41PPROVAL_CAUSE_ACTION\x10\x04\x32\xc5\x04\n\x0f\x41pprovalService\x12R\n\rListApprovals\x12\x1f.tenure.v1.ListApprovalsRequest\x1a .tenure.v1.ListApprovalsResponse\x12U\n\x0e\x44\x65\x63ideApproval\x12 .tenure.v1.DecideApprovalRequest\x1a!.tenure.v1.DecideApprovalResponse\x12\x61\n\x12\x43reateApprovalLink\x12$.tenure.v1.CreateApprovalLinkRequest\x1a%.tenure.v1.CreateApprovalLinkResponse\x12[\n\x10OpenApprovalLink\x12\".tenure.v1.OpenApprovalLinkRequest\x1a#.tenure.v1.OpenApprovalLinkResponse\x12\x61\n\x12RedeemApprovalLink\x12$.tenure.v1.RedeemApprovalLinkRequest\x1a%.tenure.v1.RedeemApprovalLinkResponse\x12\x64\n\x13TrustApprovalTarget\x12%.tenure.v1.TrustApprovalTargetRequest\x1a&.tenure.v1.TrustApprovalTargetResponseBj\n\ttenure.v1B\rApprovalProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18tenure/v1/approval.proto\x12\ttenure.v1\x1a\x1atenure/v1/call_class.proto\x1a\x13tenure/v1/job.proto\x1a\x15tenure/v1/lease.proto\"\xcf\x05\n\x08\x41pproval\x12\x13\n\x0b\x61pproval_id\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03job\x18\x03 \x01(\t\x12\x13\n\x0b\x64ue_wall_ms\x18\x04 \x01(\x03\x12\x10\n\x08sequence\x18\x05 \x01(\x03\x12\'\n\x05\x63\x61use\x18\x06 \x01(\x0e\x32\x18.tenure.v1.ApprovalCause\x12\x13\n\x0b\x65xplanation\x18\x07 \x01(\t\x12\x15\n\rasked_wall_ms\x18\x08 \x01(\x03\x12\x18\n\x10\x64\x65\x61\x64line_wall_ms\x18\t \x01(\x03\x12&\n\totherwise\x18\n \x01(\x0e\x32\x13.tenure.v1.Decision\x12!\n\x08\x65stimate\x18\x0b \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x14\n\x0cjob_revision\x18\x0c \x01(\x03\x12\r\n\x05owner\x18\r \x01(\t\x12\x13\n\x0brunbook_url\x18\x0e \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x0f \x01(\t\x12\x10\n\x08warnings\x18\x10 \x03(\t\x12*\n\x0ctriggered_by\x18\x11 \x01(\x0b\x32\x14.tenure.v1.Requester\x12\x14\n\x0cpayload_text\x18\x12 \x01(\t\x12\x1a\n\x12payload_size_bytes\x18\x13 \x01(\x03\x12\x17\n\x0fpayload_differs\x18\x14 \x01(\x08\x12\x19\n\x11\x61pproved_revision\x18\x15 \x01(\x03\x12(\n\nchanged_by\x18\x16 \x03(\x0b\x32\x14.tenure.v1.Requester\x12\x19\n\x11revisions_omitted\x18\x17 \x01(\x03\x12\'\n\x07\x63hanges\x18\x18 \x03(\x0b\x32\x16.tenure.v1.FieldChange\x12\x17\n\x0f\x63hanges_omitted\x18\x19 \x01(\x03\x12\x11\n\tshortened\x18\x1a \x01(\x08\x12\x10\n\x08\x66unction\x18\x1b \x01(\t\x12\x11\n\targuments\x18\x1c \x01(\t\"n\n\tRequester\x12\x10\n\x08identity\x18\x01 \x01(\t\x12\x18\n\x10unverified_actor\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x0f\n\x07wall_ms\x18\x04 \x01(\x03\x12\x14\n\x0cjob_revision\x18\x05 \x01(\x03\";\n\x0b\x46ieldChange\x12\r\n\x05\x66ield\x18\x01 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\"\x9d\x01\n\x14ListApprovalsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12+\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x16.tenure.v1.Consistency\x12\x13\n\x0b\x61pproval_id\x18\x04 \x01(\t\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x12\n\njob_prefix\x18\x06 \x01(\t\"\x8a\x01\n\x15ListApprovalsResponse\x12&\n\tapprovals\x18\x01 \x03(\x0b\x32\x13.tenure.v1.Approval\x12\r\n\x05total\x18\x02 \x01(\x03\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"\x96\x01\n\x15\x44\x65\x63ideApprovalRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x13\n\x0b\x61pproval_id\x18\x02 \x01(\t\x12%\n\x08\x64\x65\x63ision\x18\x03 \x01(\x0e\x32\x13.tenure.v1.Decision\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\"*\n\x16\x44\x65\x63ideApprovalResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"_\n\x19\x43reateApprovalLinkRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x13\n\x0b\x61pproval_id\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\"*\n\x1a\x43reateApprovalLinkResponse\x12\x0c\n\x04link\x18\x01 \x01(\t\"\'\n\x17OpenApprovalLinkRequest\x12\x0c\n\x04link\x18\x01 \x01(\t\"A\n\x18OpenApprovalLinkResponse\x12%\n\x08\x61pproval\x18\x01 \x01(\x0b\x32\x13.tenure.v1.Approval\"o\n\x19RedeemApprovalLinkRequest\x12\x0c\n\x04link\x18\x01 \x01(\t\x12%\n\x08\x64\x65\x63ision\x18\x02 \x01(\x0e\x32\x13.tenure.v1.Decision\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\".\n\x1aRedeemApprovalLinkResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"|\n\x1aTrustApprovalTargetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06notify\x18\x03 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\"A\n\x1bTrustApprovalTargetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x10\n\x08warnings\x18\x02 \x03(\t*\x98\x01\n\rApprovalCause\x12\x1e\n\x1a\x41PPROVAL_CAUSE_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41PPROVAL_CAUSE_RUN\x10\x01\x12\x19\n\x15\x41PPROVAL_CAUSE_CHANGE\x10\x02\x12\x19\n\x15\x41PPROVAL_CAUSE_BUDGET\x10\x03\x12\x19\n\x15\x41PPROVAL_CAUSE_ACTION\x10\x04\x32\xe9\x04\n\x0f\x41pprovalService\x12X\n\rListApprovals\x12\x1f.tenure.v1.ListApprovalsRequest\x1a .tenure.v1.ListApprovalsResponse\"\x04\xc0\x88$\n\x12[\n\x0e\x44\x65\x63ideApproval\x12 .tenure.v1.DecideApprovalRequest\x1a!.tenure.v1.DecideApprovalResponse\"\x04\xc0\x88$\x08\x12g\n\x12\x43reateApprovalLink\x12$.tenure.v1.CreateApprovalLinkRequest\x1a%.tenure.v1.CreateApprovalLinkResponse\"\x04\xc0\x88$\x08\x12\x61\n\x10OpenApprovalLink\x12\".tenure.v1.OpenApprovalLinkRequest\x1a#.tenure.v1.OpenApprovalLinkResponse\"\x04\xc0\x88$\n\x12g\n\x12RedeemApprovalLink\x12$.tenure.v1.RedeemApprovalLinkRequest\x1a%.tenure.v1.RedeemApprovalLinkResponse\"\x04\xc0\x88$\x08\x12j\n\x13TrustApprovalTarget\x12%.tenure.v1.TrustApprovalTargetRequest\x1a&.tenure.v1.TrustApprovalTargetResponse\"\x04\xc0\x88$\x08\x42j\n\ttenure.v1B\rApprovalProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,38 +26,50 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.approval_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\rApprovalProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_APPROVALCAUSE']._serialized_start=2080
-  _globals['_APPROVALCAUSE']._serialized_end=2232
-  _globals['_APPROVAL']._serialized_start=84
-  _globals['_APPROVAL']._serialized_end=803
-  _globals['_REQUESTER']._serialized_start=805
-  _globals['_REQUESTER']._serialized_end=915
-  _globals['_FIELDCHANGE']._serialized_start=917
-  _globals['_FIELDCHANGE']._serialized_end=976
-  _globals['_LISTAPPROVALSREQUEST']._serialized_start=979
-  _globals['_LISTAPPROVALSREQUEST']._serialized_end=1136
-  _globals['_LISTAPPROVALSRESPONSE']._serialized_start=1139
-  _globals['_LISTAPPROVALSRESPONSE']._serialized_end=1277
-  _globals['_DECIDEAPPROVALREQUEST']._serialized_start=1280
-  _globals['_DECIDEAPPROVALREQUEST']._serialized_end=1430
-  _globals['_DECIDEAPPROVALRESPONSE']._serialized_start=1432
-  _globals['_DECIDEAPPROVALRESPONSE']._serialized_end=1474
-  _globals['_CREATEAPPROVALLINKREQUEST']._serialized_start=1476
-  _globals['_CREATEAPPROVALLINKREQUEST']._serialized_end=1571
-  _globals['_CREATEAPPROVALLINKRESPONSE']._serialized_start=1573
-  _globals['_CREATEAPPROVALLINKRESPONSE']._serialized_end=1615
-  _globals['_OPENAPPROVALLINKREQUEST']._serialized_start=1617
-  _globals['_OPENAPPROVALLINKREQUEST']._serialized_end=1656
-  _globals['_OPENAPPROVALLINKRESPONSE']._serialized_start=1658
-  _globals['_OPENAPPROVALLINKRESPONSE']._serialized_end=1723
-  _globals['_REDEEMAPPROVALLINKREQUEST']._serialized_start=1725
-  _globals['_REDEEMAPPROVALLINKREQUEST']._serialized_end=1836
-  _globals['_REDEEMAPPROVALLINKRESPONSE']._serialized_start=1838
-  _globals['_REDEEMAPPROVALLINKRESPONSE']._serialized_end=1884
-  _globals['_TRUSTAPPROVALTARGETREQUEST']._serialized_start=1886
-  _globals['_TRUSTAPPROVALTARGETREQUEST']._serialized_end=2010
-  _globals['_TRUSTAPPROVALTARGETRESPONSE']._serialized_start=2012
-  _globals['_TRUSTAPPROVALTARGETRESPONSE']._serialized_end=2077
-  _globals['_APPROVALSERVICE']._serialized_start=2235
-  _globals['_APPROVALSERVICE']._serialized_end=2816
+  _globals['_APPROVALSERVICE'].methods_by_name['ListApprovals']._loaded_options = None
+  _globals['_APPROVALSERVICE'].methods_by_name['ListApprovals']._serialized_options = b'\300\210$\n'
+  _globals['_APPROVALSERVICE'].methods_by_name['DecideApproval']._loaded_options = None
+  _globals['_APPROVALSERVICE'].methods_by_name['DecideApproval']._serialized_options = b'\300\210$\010'
+  _globals['_APPROVALSERVICE'].methods_by_name['CreateApprovalLink']._loaded_options = None
+  _globals['_APPROVALSERVICE'].methods_by_name['CreateApprovalLink']._serialized_options = b'\300\210$\010'
+  _globals['_APPROVALSERVICE'].methods_by_name['OpenApprovalLink']._loaded_options = None
+  _globals['_APPROVALSERVICE'].methods_by_name['OpenApprovalLink']._serialized_options = b'\300\210$\n'
+  _globals['_APPROVALSERVICE'].methods_by_name['RedeemApprovalLink']._loaded_options = None
+  _globals['_APPROVALSERVICE'].methods_by_name['RedeemApprovalLink']._serialized_options = b'\300\210$\010'
+  _globals['_APPROVALSERVICE'].methods_by_name['TrustApprovalTarget']._loaded_options = None
+  _globals['_APPROVALSERVICE'].methods_by_name['TrustApprovalTarget']._serialized_options = b'\300\210$\010'
+  _globals['_APPROVALCAUSE']._serialized_start=2108
+  _globals['_APPROVALCAUSE']._serialized_end=2260
+  _globals['_APPROVAL']._serialized_start=112
+  _globals['_APPROVAL']._serialized_end=831
+  _globals['_REQUESTER']._serialized_start=833
+  _globals['_REQUESTER']._serialized_end=943
+  _globals['_FIELDCHANGE']._serialized_start=945
+  _globals['_FIELDCHANGE']._serialized_end=1004
+  _globals['_LISTAPPROVALSREQUEST']._serialized_start=1007
+  _globals['_LISTAPPROVALSREQUEST']._serialized_end=1164
+  _globals['_LISTAPPROVALSRESPONSE']._serialized_start=1167
+  _globals['_LISTAPPROVALSRESPONSE']._serialized_end=1305
+  _globals['_DECIDEAPPROVALREQUEST']._serialized_start=1308
+  _globals['_DECIDEAPPROVALREQUEST']._serialized_end=1458
+  _globals['_DECIDEAPPROVALRESPONSE']._serialized_start=1460
+  _globals['_DECIDEAPPROVALRESPONSE']._serialized_end=1502
+  _globals['_CREATEAPPROVALLINKREQUEST']._serialized_start=1504
+  _globals['_CREATEAPPROVALLINKREQUEST']._serialized_end=1599
+  _globals['_CREATEAPPROVALLINKRESPONSE']._serialized_start=1601
+  _globals['_CREATEAPPROVALLINKRESPONSE']._serialized_end=1643
+  _globals['_OPENAPPROVALLINKREQUEST']._serialized_start=1645
+  _globals['_OPENAPPROVALLINKREQUEST']._serialized_end=1684
+  _globals['_OPENAPPROVALLINKRESPONSE']._serialized_start=1686
+  _globals['_OPENAPPROVALLINKRESPONSE']._serialized_end=1751
+  _globals['_REDEEMAPPROVALLINKREQUEST']._serialized_start=1753
+  _globals['_REDEEMAPPROVALLINKREQUEST']._serialized_end=1864
+  _globals['_REDEEMAPPROVALLINKRESPONSE']._serialized_start=1866
+  _globals['_REDEEMAPPROVALLINKRESPONSE']._serialized_end=1912
+  _globals['_TRUSTAPPROVALTARGETREQUEST']._serialized_start=1914
+  _globals['_TRUSTAPPROVALTARGETREQUEST']._serialized_end=2038
+  _globals['_TRUSTAPPROVALTARGETRESPONSE']._serialized_start=2040
+  _globals['_TRUSTAPPROVALTARGETRESPONSE']._serialized_end=2105
+  _globals['_APPROVALSERVICE']._serialized_start=2263
+  _globals['_APPROVALSERVICE']._serialized_end=2880
 # @@protoc_insertion_point(module_scope)

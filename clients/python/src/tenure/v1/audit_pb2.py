@@ -14,10 +14,11 @@ _sym_db = _symbol_database.Default()
 
 
 from tenure.v1 import access_pb2 as tenure_dot_v1_dot_access__pb2
+from tenure.v1 import call_class_pb2 as tenure_dot_v1_dot_call__class__pb2
 from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15tenure/v1/audit.proto\x12\ttenure.v1\x1a\x16tenure/v1/access.proto\x1a\x15tenure/v1/lease.proto\"\xf3\x01\n\x06\x43hange\x12\x0e\n\x06number\x18\x01 \x01(\x03\x12\x0f\n\x07wall_ms\x18\x02 \x01(\x03\x12\x10\n\x08identity\x18\x03 \x01(\t\x12#\n\x04role\x18\x04 \x01(\x0e\x32\x15.tenure.v1.AccessRole\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\t\x12\x0c\n\x04\x63\x61ll\x18\x06 \x01(\t\x12\x0e\n\x06tenant\x18\x07 \x01(\t\x12\x0f\n\x07objects\x18\x08 \x03(\t\x12\r\n\x05\x61\x63tor\x18\t \x01(\t\x12\x0e\n\x06reason\x18\n \x01(\t\x12\x0f\n\x07refusal\x18\x0b \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x0c \x01(\t\x12\x11\n\targuments\x18\r \x01(\t\"\xbd\x01\n\x12ListChangesRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x15\n\rsince_wall_ms\x18\x02 \x01(\x03\x12\x0e\n\x06object\x18\x03 \x01(\t\x12\x0c\n\x04\x63\x61ll\x18\x04 \x01(\t\x12\x0e\n\x06person\x18\x05 \x01(\t\x12\x11\n\tpage_size\x18\x06 \x01(\x05\x12\x12\n\npage_token\x18\x07 \x01(\t\x12+\n\x0b\x63onsistency\x18\x08 \x01(\x0e\x32\x16.tenure.v1.Consistency\"u\n\x13ListChangesResponse\x12\"\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Change\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo2\\\n\x0c\x41uditService\x12L\n\x0bListChanges\x12\x1d.tenure.v1.ListChangesRequest\x1a\x1e.tenure.v1.ListChangesResponseBg\n\ttenure.v1B\nAuditProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15tenure/v1/audit.proto\x12\ttenure.v1\x1a\x16tenure/v1/access.proto\x1a\x1atenure/v1/call_class.proto\x1a\x15tenure/v1/lease.proto\"\xf3\x01\n\x06\x43hange\x12\x0e\n\x06number\x18\x01 \x01(\x03\x12\x0f\n\x07wall_ms\x18\x02 \x01(\x03\x12\x10\n\x08identity\x18\x03 \x01(\t\x12#\n\x04role\x18\x04 \x01(\x0e\x32\x15.tenure.v1.AccessRole\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\t\x12\x0c\n\x04\x63\x61ll\x18\x06 \x01(\t\x12\x0e\n\x06tenant\x18\x07 \x01(\t\x12\x0f\n\x07objects\x18\x08 \x03(\t\x12\r\n\x05\x61\x63tor\x18\t \x01(\t\x12\x0e\n\x06reason\x18\n \x01(\t\x12\x0f\n\x07refusal\x18\x0b \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x0c \x01(\t\x12\x11\n\targuments\x18\r \x01(\t\"\xbd\x01\n\x12ListChangesRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x15\n\rsince_wall_ms\x18\x02 \x01(\x03\x12\x0e\n\x06object\x18\x03 \x01(\t\x12\x0c\n\x04\x63\x61ll\x18\x04 \x01(\t\x12\x0e\n\x06person\x18\x05 \x01(\t\x12\x11\n\tpage_size\x18\x06 \x01(\x05\x12\x12\n\npage_token\x18\x07 \x01(\t\x12+\n\x0b\x63onsistency\x18\x08 \x01(\x0e\x32\x16.tenure.v1.Consistency\"u\n\x13ListChangesResponse\x12\"\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Change\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo2b\n\x0c\x41uditService\x12R\n\x0bListChanges\x12\x1d.tenure.v1.ListChangesRequest\x1a\x1e.tenure.v1.ListChangesResponse\"\x04\xc0\x88$\nBg\n\ttenure.v1B\nAuditProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,12 +26,14 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.audit_pb2', _glob
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\nAuditProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_CHANGE']._serialized_start=84
-  _globals['_CHANGE']._serialized_end=327
-  _globals['_LISTCHANGESREQUEST']._serialized_start=330
-  _globals['_LISTCHANGESREQUEST']._serialized_end=519
-  _globals['_LISTCHANGESRESPONSE']._serialized_start=521
-  _globals['_LISTCHANGESRESPONSE']._serialized_end=638
-  _globals['_AUDITSERVICE']._serialized_start=640
-  _globals['_AUDITSERVICE']._serialized_end=732
+  _globals['_AUDITSERVICE'].methods_by_name['ListChanges']._loaded_options = None
+  _globals['_AUDITSERVICE'].methods_by_name['ListChanges']._serialized_options = b'\300\210$\n'
+  _globals['_CHANGE']._serialized_start=112
+  _globals['_CHANGE']._serialized_end=355
+  _globals['_LISTCHANGESREQUEST']._serialized_start=358
+  _globals['_LISTCHANGESREQUEST']._serialized_end=547
+  _globals['_LISTCHANGESRESPONSE']._serialized_start=549
+  _globals['_LISTCHANGESRESPONSE']._serialized_end=666
+  _globals['_AUDITSERVICE']._serialized_start=668
+  _globals['_AUDITSERVICE']._serialized_end=766
 # @@protoc_insertion_point(module_scope)

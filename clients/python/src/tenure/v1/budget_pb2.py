@@ -13,12 +13,13 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
+from tenure.v1 import call_class_pb2 as tenure_dot_v1_dot_call__class__pb2
 from tenure.v1 import job_pb2 as tenure_dot_v1_dot_job__pb2
 from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
 from tenure.v1 import limit_pb2 as tenure_dot_v1_dot_limit__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/budget.proto\x12\ttenure.v1\x1a\x13tenure/v1/job.proto\x1a\x15tenure/v1/lease.proto\x1a\x15tenure/v1/limit.proto\"i\n\tBudgetCap\x12#\n\x04unit\x18\x01 \x01(\x0e\x32\x15.tenure.v1.BudgetUnit\x12\'\n\x06window\x18\x02 \x01(\x0e\x32\x17.tenure.v1.BudgetWindow\x12\x0e\n\x06\x61mount\x18\x03 \x01(\x03\"\xe9\x01\n\nBudgetSpec\x12\"\n\x04\x63\x61ps\x18\x01 \x03(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0e\n\x06parent\x18\x03 \x01(\t\x12\x10\n\x08\x61ll_jobs\x18\x04 \x01(\x08\x12(\n\nwhen_spent\x18\x05 \x01(\x0e\x32\x14.tenure.v1.WhenSpent\x12)\n\x10\x64\x65\x66\x61ult_estimate\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\r\n\x05owner\x18\x07 \x01(\t\x12\x13\n\x0brunbook_url\x18\x08 \x01(\t\x12\x0e\n\x06notify\x18\t \x01(\t\"\xa3\x02\n\tBudgetUse\x12!\n\x03\x63\x61p\x18\x01 \x01(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0e\n\x06raised\x18\x02 \x01(\x03\x12\r\n\x05spent\x18\x03 \x01(\x03\x12\x10\n\x08in_doubt\x18\x04 \x01(\x03\x12\x10\n\x08reserved\x18\x05 \x01(\x03\x12\x0c\n\x04left\x18\x06 \x01(\x03\x12\x16\n\x0estarts_wall_ms\x18\x07 \x01(\x03\x12\x14\n\x0c\x65nds_wall_ms\x18\x08 \x01(\x03\x12\x0f\n\x07overrun\x18\t \x01(\x03\x12*\n\x08overruns\x18\n \x03(\x0b\x32\x18.tenure.v1.TenantOverrun\x12$\n\x06\x63\x61uses\x18\x0b \x03(\x0b\x32\x14.tenure.v1.CostCause\x12\x11\n\tshortfall\x18\x0c \x01(\x03\"/\n\rTenantOverrun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06\x61mount\x18\x02 \x01(\x03\"\x92\x01\n\tBudgetRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12\x1e\n\x05spent\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x15\n\rended_wall_ms\x18\x06 \x01(\x03\"w\n\x0e\x42udgetRevision\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12#\n\x04spec\x18\x02 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07wall_ms\x18\x05 \x01(\x03\"\xa8\x01\n\x0cUnsettledRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12!\n\x08reported\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x14\n\x0clost_wall_ms\x18\x06 \x01(\x03\x12\x0f\n\x07\x62udgets\x18\x07 \x03(\t\"~\n\x18ListUnsettledRunsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\"~\n\x19ListUnsettledRunsResponse\x12%\n\x04runs\x18\x01 \x03(\x0b\x32\x17.tenure.v1.UnsettledRun\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"o\n\rBudgetSpender\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Cost\"\x99\x04\n\x06\x42udget\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\"\n\x04uses\x18\x04 \x03(\x0b\x32\x14.tenure.v1.BudgetUse\x12\x0e\n\x06source\x18\x05 \x01(\t\x12,\n\trevisions\x18\x06 \x03(\x0b\x32\x19.tenure.v1.BudgetRevision\x12\x1c\n\x14raised_until_wall_ms\x18\x07 \x01(\x03\x12\x11\n\traised_by\x18\x08 \x01(\t\x12\x15\n\rraised_reason\x18\t \x01(\t\x12\x0f\n\x07waiting\x18\n \x01(\x05\x12\x15\n\rskipped_total\x18\x0b \x01(\x03\x12\x10\n\x08warnings\x18\x0f \x03(\t\x12*\n\tunsettled\x18\x0c \x03(\x0b\x32\x17.tenure.v1.UnsettledRun\x12*\n\x08spenders\x18\r \x03(\x0b\x32\x18.tenure.v1.BudgetSpender\x12,\n\x0e\x63ostliest_runs\x18\x0e \x03(\x0b\x32\x14.tenure.v1.BudgetRun\x12.\n\x0bunconfirmed\x18\x14 \x03(\x0b\x32\x19.tenure.v1.UnconfirmedRun\x12\x17\n\x0funsettled_total\x18\x15 \x01(\x03\x12\x19\n\x11unconfirmed_total\x18\x16 \x01(\x03\"=\n\x0eUnconfirmedRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\"\x96\x01\n\x12ListBudgetsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x0e\n\x06search\x18\x06 \x01(\t\"u\n\x13ListBudgetsResponse\x12\"\n\x07\x62udgets\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Budget\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\"\xa9\x01\n\x10SetBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x0e\n\x06source\x18\x07 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x08 \x01(\x08\"7\n\x11SetBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x10\n\x08warnings\x18\x02 \x03(\t\"\x8a\x02\n\x10\x41pplyFileRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12*\n\x06limits\x18\x03 \x03(\x0b\x32\x1a.tenure.v1.SetLimitRequest\x12,\n\x07\x62udgets\x18\x04 \x03(\x0b\x32\x1b.tenure.v1.SetBudgetRequest\x12,\n\x05\x61pply\x18\x05 \x01(\x0b\x32\x1b.tenure.v1.ApplyJobsRequestH\x00\x12\x31\n\x08rollback\x18\x06 \x01(\x0b\x32\x1d.tenure.v1.RollbackJobRequestH\x00\x12\x0f\n\x07\x64ry_run\x18\x07 \x01(\x08\x42\x06\n\x04jobs\"\x90\x01\n\x11\x41pplyFileResponse\x12-\n\x05\x61pply\x18\x01 \x01(\x0b\x32\x1c.tenure.v1.ApplyJobsResponseH\x00\x12\x32\n\x08rollback\x18\x02 \x01(\x0b\x32\x1e.tenure.v1.RollbackJobResponseH\x00\x12\x10\n\x08warnings\x18\x03 \x03(\tB\x06\n\x04jobs\"\x92\x01\n\x12RaiseBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x1b\n\x02\x62y\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x0e\n\x06\x66or_ms\x18\x04 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\"\'\n\x13RaiseBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\xa8\x02\n\x12\x45xtendShareRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x12\n\nsession_id\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\x03\x12\x1e\n\x05spent\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06needed\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06wanted\x18\x07 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nrequest_id\x18\x08 \x01(\t\x12!\n\x08in_doubt\x18\t \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x15\n\rshare_version\x18\x0c \x01(\x03\x12\x1f\n\x06in_use\x18\r \x01(\x0b\x32\x0f.tenure.v1.Cost\"\x93\x01\n\x13\x45xtendShareResponse\x12\x1f\n\x05share\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Share\x12\x12\n\nrefused_by\x18\x02 \x01(\t\x12\x13\n\x0b\x65xplanation\x18\x03 \x01(\t\x12\x1a\n\x12new_window_wall_ms\x18\x04 \x01(\x03\x12\x16\n\x0eheld_by_others\x18\x05 \x01(\x08\"\xe1\x01\n\x10SettleRunRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nsession_id\x18\x04 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\x12!\n\x08in_doubt\x18\x08 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12#\n\x05\x65xact\x18\t \x01(\x0b\x32\x14.tenure.v1.ExactCost\"S\n\tExactCost\x12\x17\n\nusd_micros\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x13\n\x06tokens\x18\x02 \x01(\x03H\x01\x88\x01\x01\x42\r\n\x0b_usd_microsB\t\n\x07_tokens\"f\n\x11SettleRunResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x1f\n\x06\x62\x65\x66ore\x18\x02 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1e\n\x05\x61\x66ter\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost*u\n\x0c\x42udgetWindow\x12\x1d\n\x19\x42UDGET_WINDOW_UNSPECIFIED\x10\x00\x12\x16\n\x12\x42UDGET_WINDOW_HOUR\x10\x01\x12\x15\n\x11\x42UDGET_WINDOW_DAY\x10\x02\x12\x17\n\x13\x42UDGET_WINDOW_MONTH\x10\x03*]\n\nBudgetUnit\x12\x1b\n\x17\x42UDGET_UNIT_UNSPECIFIED\x10\x00\x12\x1a\n\x16\x42UDGET_UNIT_USD_MICROS\x10\x01\x12\x16\n\x12\x42UDGET_UNIT_TOKENS\x10\x02*e\n\tWhenSpent\x12\x1a\n\x16WHEN_SPENT_UNSPECIFIED\x10\x00\x12\x13\n\x0fWHEN_SPENT_SKIP\x10\x01\x12\x13\n\x0fWHEN_SPENT_WAIT\x10\x02\x12\x12\n\x0eWHEN_SPENT_ASK\x10\x03\x32\xb1\x04\n\rBudgetService\x12L\n\x0bListBudgets\x12\x1d.tenure.v1.ListBudgetsRequest\x1a\x1e.tenure.v1.ListBudgetsResponse\x12\x46\n\tSetBudget\x12\x1b.tenure.v1.SetBudgetRequest\x1a\x1c.tenure.v1.SetBudgetResponse\x12\x46\n\tApplyFile\x12\x1b.tenure.v1.ApplyFileRequest\x1a\x1c.tenure.v1.ApplyFileResponse\x12L\n\x0bRaiseBudget\x12\x1d.tenure.v1.RaiseBudgetRequest\x1a\x1e.tenure.v1.RaiseBudgetResponse\x12L\n\x0b\x45xtendShare\x12\x1d.tenure.v1.ExtendShareRequest\x1a\x1e.tenure.v1.ExtendShareResponse\x12\x46\n\tSettleRun\x12\x1b.tenure.v1.SettleRunRequest\x1a\x1c.tenure.v1.SettleRunResponse\x12^\n\x11ListUnsettledRuns\x12#.tenure.v1.ListUnsettledRunsRequest\x1a$.tenure.v1.ListUnsettledRunsResponseBh\n\ttenure.v1B\x0b\x42udgetProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/budget.proto\x12\ttenure.v1\x1a\x1atenure/v1/call_class.proto\x1a\x13tenure/v1/job.proto\x1a\x15tenure/v1/lease.proto\x1a\x15tenure/v1/limit.proto\"i\n\tBudgetCap\x12#\n\x04unit\x18\x01 \x01(\x0e\x32\x15.tenure.v1.BudgetUnit\x12\'\n\x06window\x18\x02 \x01(\x0e\x32\x17.tenure.v1.BudgetWindow\x12\x0e\n\x06\x61mount\x18\x03 \x01(\x03\"\xe9\x01\n\nBudgetSpec\x12\"\n\x04\x63\x61ps\x18\x01 \x03(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0e\n\x06parent\x18\x03 \x01(\t\x12\x10\n\x08\x61ll_jobs\x18\x04 \x01(\x08\x12(\n\nwhen_spent\x18\x05 \x01(\x0e\x32\x14.tenure.v1.WhenSpent\x12)\n\x10\x64\x65\x66\x61ult_estimate\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\r\n\x05owner\x18\x07 \x01(\t\x12\x13\n\x0brunbook_url\x18\x08 \x01(\t\x12\x0e\n\x06notify\x18\t \x01(\t\"\xa3\x02\n\tBudgetUse\x12!\n\x03\x63\x61p\x18\x01 \x01(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0e\n\x06raised\x18\x02 \x01(\x03\x12\r\n\x05spent\x18\x03 \x01(\x03\x12\x10\n\x08in_doubt\x18\x04 \x01(\x03\x12\x10\n\x08reserved\x18\x05 \x01(\x03\x12\x0c\n\x04left\x18\x06 \x01(\x03\x12\x16\n\x0estarts_wall_ms\x18\x07 \x01(\x03\x12\x14\n\x0c\x65nds_wall_ms\x18\x08 \x01(\x03\x12\x0f\n\x07overrun\x18\t \x01(\x03\x12*\n\x08overruns\x18\n \x03(\x0b\x32\x18.tenure.v1.TenantOverrun\x12$\n\x06\x63\x61uses\x18\x0b \x03(\x0b\x32\x14.tenure.v1.CostCause\x12\x11\n\tshortfall\x18\x0c \x01(\x03\"/\n\rTenantOverrun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06\x61mount\x18\x02 \x01(\x03\"\x92\x01\n\tBudgetRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12\x1e\n\x05spent\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x15\n\rended_wall_ms\x18\x06 \x01(\x03\"w\n\x0e\x42udgetRevision\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12#\n\x04spec\x18\x02 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07wall_ms\x18\x05 \x01(\x03\"\xa8\x01\n\x0cUnsettledRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12!\n\x08reported\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x14\n\x0clost_wall_ms\x18\x06 \x01(\x03\x12\x0f\n\x07\x62udgets\x18\x07 \x03(\t\"~\n\x18ListUnsettledRunsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\"~\n\x19ListUnsettledRunsResponse\x12%\n\x04runs\x18\x01 \x03(\x0b\x32\x17.tenure.v1.UnsettledRun\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"o\n\rBudgetSpender\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Cost\"\x99\x04\n\x06\x42udget\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\"\n\x04uses\x18\x04 \x03(\x0b\x32\x14.tenure.v1.BudgetUse\x12\x0e\n\x06source\x18\x05 \x01(\t\x12,\n\trevisions\x18\x06 \x03(\x0b\x32\x19.tenure.v1.BudgetRevision\x12\x1c\n\x14raised_until_wall_ms\x18\x07 \x01(\x03\x12\x11\n\traised_by\x18\x08 \x01(\t\x12\x15\n\rraised_reason\x18\t \x01(\t\x12\x0f\n\x07waiting\x18\n \x01(\x05\x12\x15\n\rskipped_total\x18\x0b \x01(\x03\x12\x10\n\x08warnings\x18\x0f \x03(\t\x12*\n\tunsettled\x18\x0c \x03(\x0b\x32\x17.tenure.v1.UnsettledRun\x12*\n\x08spenders\x18\r \x03(\x0b\x32\x18.tenure.v1.BudgetSpender\x12,\n\x0e\x63ostliest_runs\x18\x0e \x03(\x0b\x32\x14.tenure.v1.BudgetRun\x12.\n\x0bunconfirmed\x18\x14 \x03(\x0b\x32\x19.tenure.v1.UnconfirmedRun\x12\x17\n\x0funsettled_total\x18\x15 \x01(\x03\x12\x19\n\x11unconfirmed_total\x18\x16 \x01(\x03\"=\n\x0eUnconfirmedRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\"\x96\x01\n\x12ListBudgetsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x0e\n\x06search\x18\x06 \x01(\t\"u\n\x13ListBudgetsResponse\x12\"\n\x07\x62udgets\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Budget\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\"\xa9\x01\n\x10SetBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x0e\n\x06source\x18\x07 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x08 \x01(\x08\"7\n\x11SetBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x10\n\x08warnings\x18\x02 \x03(\t\"\x8a\x02\n\x10\x41pplyFileRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12*\n\x06limits\x18\x03 \x03(\x0b\x32\x1a.tenure.v1.SetLimitRequest\x12,\n\x07\x62udgets\x18\x04 \x03(\x0b\x32\x1b.tenure.v1.SetBudgetRequest\x12,\n\x05\x61pply\x18\x05 \x01(\x0b\x32\x1b.tenure.v1.ApplyJobsRequestH\x00\x12\x31\n\x08rollback\x18\x06 \x01(\x0b\x32\x1d.tenure.v1.RollbackJobRequestH\x00\x12\x0f\n\x07\x64ry_run\x18\x07 \x01(\x08\x42\x06\n\x04jobs\"\x90\x01\n\x11\x41pplyFileResponse\x12-\n\x05\x61pply\x18\x01 \x01(\x0b\x32\x1c.tenure.v1.ApplyJobsResponseH\x00\x12\x32\n\x08rollback\x18\x02 \x01(\x0b\x32\x1e.tenure.v1.RollbackJobResponseH\x00\x12\x10\n\x08warnings\x18\x03 \x03(\tB\x06\n\x04jobs\"\x92\x01\n\x12RaiseBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x1b\n\x02\x62y\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x0e\n\x06\x66or_ms\x18\x04 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\"\'\n\x13RaiseBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\xa8\x02\n\x12\x45xtendShareRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x12\n\nsession_id\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\x03\x12\x1e\n\x05spent\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06needed\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06wanted\x18\x07 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nrequest_id\x18\x08 \x01(\t\x12!\n\x08in_doubt\x18\t \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x15\n\rshare_version\x18\x0c \x01(\x03\x12\x1f\n\x06in_use\x18\r \x01(\x0b\x32\x0f.tenure.v1.Cost\"\x93\x01\n\x13\x45xtendShareResponse\x12\x1f\n\x05share\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Share\x12\x12\n\nrefused_by\x18\x02 \x01(\t\x12\x13\n\x0b\x65xplanation\x18\x03 \x01(\t\x12\x1a\n\x12new_window_wall_ms\x18\x04 \x01(\x03\x12\x16\n\x0eheld_by_others\x18\x05 \x01(\x08\"\xe1\x01\n\x10SettleRunRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nsession_id\x18\x04 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\x12!\n\x08in_doubt\x18\x08 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12#\n\x05\x65xact\x18\t \x01(\x0b\x32\x14.tenure.v1.ExactCost\"S\n\tExactCost\x12\x17\n\nusd_micros\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x13\n\x06tokens\x18\x02 \x01(\x03H\x01\x88\x01\x01\x42\r\n\x0b_usd_microsB\t\n\x07_tokens\"f\n\x11SettleRunResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x1f\n\x06\x62\x65\x66ore\x18\x02 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1e\n\x05\x61\x66ter\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost*u\n\x0c\x42udgetWindow\x12\x1d\n\x19\x42UDGET_WINDOW_UNSPECIFIED\x10\x00\x12\x16\n\x12\x42UDGET_WINDOW_HOUR\x10\x01\x12\x15\n\x11\x42UDGET_WINDOW_DAY\x10\x02\x12\x17\n\x13\x42UDGET_WINDOW_MONTH\x10\x03*]\n\nBudgetUnit\x12\x1b\n\x17\x42UDGET_UNIT_UNSPECIFIED\x10\x00\x12\x1a\n\x16\x42UDGET_UNIT_USD_MICROS\x10\x01\x12\x16\n\x12\x42UDGET_UNIT_TOKENS\x10\x02*e\n\tWhenSpent\x12\x1a\n\x16WHEN_SPENT_UNSPECIFIED\x10\x00\x12\x13\n\x0fWHEN_SPENT_SKIP\x10\x01\x12\x13\n\x0fWHEN_SPENT_WAIT\x10\x02\x12\x12\n\x0eWHEN_SPENT_ASK\x10\x03\x32\xdb\x04\n\rBudgetService\x12R\n\x0bListBudgets\x12\x1d.tenure.v1.ListBudgetsRequest\x1a\x1e.tenure.v1.ListBudgetsResponse\"\x04\xc0\x88$\n\x12L\n\tSetBudget\x12\x1b.tenure.v1.SetBudgetRequest\x1a\x1c.tenure.v1.SetBudgetResponse\"\x04\xc0\x88$\x07\x12L\n\tApplyFile\x12\x1b.tenure.v1.ApplyFileRequest\x1a\x1c.tenure.v1.ApplyFileResponse\"\x04\xc0\x88$\x08\x12R\n\x0bRaiseBudget\x12\x1d.tenure.v1.RaiseBudgetRequest\x1a\x1e.tenure.v1.RaiseBudgetResponse\"\x04\xc0\x88$\x08\x12R\n\x0b\x45xtendShare\x12\x1d.tenure.v1.ExtendShareRequest\x1a\x1e.tenure.v1.ExtendShareResponse\"\x04\xc0\x88$\x08\x12L\n\tSettleRun\x12\x1b.tenure.v1.SettleRunRequest\x1a\x1c.tenure.v1.SettleRunResponse\"\x04\xc0\x88$\x03\x12\x64\n\x11ListUnsettledRuns\x12#.tenure.v1.ListUnsettledRunsRequest\x1a$.tenure.v1.ListUnsettledRunsResponse\"\x04\xc0\x88$\nBh\n\ttenure.v1B\x0b\x42udgetProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,62 +27,76 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.budget_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\013BudgetProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_BUDGETWINDOW']._serialized_start=4176
-  _globals['_BUDGETWINDOW']._serialized_end=4293
-  _globals['_BUDGETUNIT']._serialized_start=4295
-  _globals['_BUDGETUNIT']._serialized_end=4388
-  _globals['_WHENSPENT']._serialized_start=4390
-  _globals['_WHENSPENT']._serialized_end=4491
-  _globals['_BUDGETCAP']._serialized_start=104
-  _globals['_BUDGETCAP']._serialized_end=209
-  _globals['_BUDGETSPEC']._serialized_start=212
-  _globals['_BUDGETSPEC']._serialized_end=445
-  _globals['_BUDGETUSE']._serialized_start=448
-  _globals['_BUDGETUSE']._serialized_end=739
-  _globals['_TENANTOVERRUN']._serialized_start=741
-  _globals['_TENANTOVERRUN']._serialized_end=788
-  _globals['_BUDGETRUN']._serialized_start=791
-  _globals['_BUDGETRUN']._serialized_end=937
-  _globals['_BUDGETREVISION']._serialized_start=939
-  _globals['_BUDGETREVISION']._serialized_end=1058
-  _globals['_UNSETTLEDRUN']._serialized_start=1061
-  _globals['_UNSETTLEDRUN']._serialized_end=1229
-  _globals['_LISTUNSETTLEDRUNSREQUEST']._serialized_start=1231
-  _globals['_LISTUNSETTLEDRUNSREQUEST']._serialized_end=1357
-  _globals['_LISTUNSETTLEDRUNSRESPONSE']._serialized_start=1359
-  _globals['_LISTUNSETTLEDRUNSRESPONSE']._serialized_end=1485
-  _globals['_BUDGETSPENDER']._serialized_start=1487
-  _globals['_BUDGETSPENDER']._serialized_end=1598
-  _globals['_BUDGET']._serialized_start=1601
-  _globals['_BUDGET']._serialized_end=2138
-  _globals['_UNCONFIRMEDRUN']._serialized_start=2140
-  _globals['_UNCONFIRMEDRUN']._serialized_end=2201
-  _globals['_LISTBUDGETSREQUEST']._serialized_start=2204
-  _globals['_LISTBUDGETSREQUEST']._serialized_end=2354
-  _globals['_LISTBUDGETSRESPONSE']._serialized_start=2356
-  _globals['_LISTBUDGETSRESPONSE']._serialized_end=2473
-  _globals['_SETBUDGETREQUEST']._serialized_start=2476
-  _globals['_SETBUDGETREQUEST']._serialized_end=2645
-  _globals['_SETBUDGETRESPONSE']._serialized_start=2647
-  _globals['_SETBUDGETRESPONSE']._serialized_end=2702
-  _globals['_APPLYFILEREQUEST']._serialized_start=2705
-  _globals['_APPLYFILEREQUEST']._serialized_end=2971
-  _globals['_APPLYFILERESPONSE']._serialized_start=2974
-  _globals['_APPLYFILERESPONSE']._serialized_end=3118
-  _globals['_RAISEBUDGETREQUEST']._serialized_start=3121
-  _globals['_RAISEBUDGETREQUEST']._serialized_end=3267
-  _globals['_RAISEBUDGETRESPONSE']._serialized_start=3269
-  _globals['_RAISEBUDGETRESPONSE']._serialized_end=3308
-  _globals['_EXTENDSHAREREQUEST']._serialized_start=3311
-  _globals['_EXTENDSHAREREQUEST']._serialized_end=3607
-  _globals['_EXTENDSHARERESPONSE']._serialized_start=3610
-  _globals['_EXTENDSHARERESPONSE']._serialized_end=3757
-  _globals['_SETTLERUNREQUEST']._serialized_start=3760
-  _globals['_SETTLERUNREQUEST']._serialized_end=3985
-  _globals['_EXACTCOST']._serialized_start=3987
-  _globals['_EXACTCOST']._serialized_end=4070
-  _globals['_SETTLERUNRESPONSE']._serialized_start=4072
-  _globals['_SETTLERUNRESPONSE']._serialized_end=4174
-  _globals['_BUDGETSERVICE']._serialized_start=4494
-  _globals['_BUDGETSERVICE']._serialized_end=5055
+  _globals['_BUDGETSERVICE'].methods_by_name['ListBudgets']._loaded_options = None
+  _globals['_BUDGETSERVICE'].methods_by_name['ListBudgets']._serialized_options = b'\300\210$\n'
+  _globals['_BUDGETSERVICE'].methods_by_name['SetBudget']._loaded_options = None
+  _globals['_BUDGETSERVICE'].methods_by_name['SetBudget']._serialized_options = b'\300\210$\007'
+  _globals['_BUDGETSERVICE'].methods_by_name['ApplyFile']._loaded_options = None
+  _globals['_BUDGETSERVICE'].methods_by_name['ApplyFile']._serialized_options = b'\300\210$\010'
+  _globals['_BUDGETSERVICE'].methods_by_name['RaiseBudget']._loaded_options = None
+  _globals['_BUDGETSERVICE'].methods_by_name['RaiseBudget']._serialized_options = b'\300\210$\010'
+  _globals['_BUDGETSERVICE'].methods_by_name['ExtendShare']._loaded_options = None
+  _globals['_BUDGETSERVICE'].methods_by_name['ExtendShare']._serialized_options = b'\300\210$\010'
+  _globals['_BUDGETSERVICE'].methods_by_name['SettleRun']._loaded_options = None
+  _globals['_BUDGETSERVICE'].methods_by_name['SettleRun']._serialized_options = b'\300\210$\003'
+  _globals['_BUDGETSERVICE'].methods_by_name['ListUnsettledRuns']._loaded_options = None
+  _globals['_BUDGETSERVICE'].methods_by_name['ListUnsettledRuns']._serialized_options = b'\300\210$\n'
+  _globals['_BUDGETWINDOW']._serialized_start=4204
+  _globals['_BUDGETWINDOW']._serialized_end=4321
+  _globals['_BUDGETUNIT']._serialized_start=4323
+  _globals['_BUDGETUNIT']._serialized_end=4416
+  _globals['_WHENSPENT']._serialized_start=4418
+  _globals['_WHENSPENT']._serialized_end=4519
+  _globals['_BUDGETCAP']._serialized_start=132
+  _globals['_BUDGETCAP']._serialized_end=237
+  _globals['_BUDGETSPEC']._serialized_start=240
+  _globals['_BUDGETSPEC']._serialized_end=473
+  _globals['_BUDGETUSE']._serialized_start=476
+  _globals['_BUDGETUSE']._serialized_end=767
+  _globals['_TENANTOVERRUN']._serialized_start=769
+  _globals['_TENANTOVERRUN']._serialized_end=816
+  _globals['_BUDGETRUN']._serialized_start=819
+  _globals['_BUDGETRUN']._serialized_end=965
+  _globals['_BUDGETREVISION']._serialized_start=967
+  _globals['_BUDGETREVISION']._serialized_end=1086
+  _globals['_UNSETTLEDRUN']._serialized_start=1089
+  _globals['_UNSETTLEDRUN']._serialized_end=1257
+  _globals['_LISTUNSETTLEDRUNSREQUEST']._serialized_start=1259
+  _globals['_LISTUNSETTLEDRUNSREQUEST']._serialized_end=1385
+  _globals['_LISTUNSETTLEDRUNSRESPONSE']._serialized_start=1387
+  _globals['_LISTUNSETTLEDRUNSRESPONSE']._serialized_end=1513
+  _globals['_BUDGETSPENDER']._serialized_start=1515
+  _globals['_BUDGETSPENDER']._serialized_end=1626
+  _globals['_BUDGET']._serialized_start=1629
+  _globals['_BUDGET']._serialized_end=2166
+  _globals['_UNCONFIRMEDRUN']._serialized_start=2168
+  _globals['_UNCONFIRMEDRUN']._serialized_end=2229
+  _globals['_LISTBUDGETSREQUEST']._serialized_start=2232
+  _globals['_LISTBUDGETSREQUEST']._serialized_end=2382
+  _globals['_LISTBUDGETSRESPONSE']._serialized_start=2384
+  _globals['_LISTBUDGETSRESPONSE']._serialized_end=2501
+  _globals['_SETBUDGETREQUEST']._serialized_start=2504
+  _globals['_SETBUDGETREQUEST']._serialized_end=2673
+  _globals['_SETBUDGETRESPONSE']._serialized_start=2675
+  _globals['_SETBUDGETRESPONSE']._serialized_end=2730
+  _globals['_APPLYFILEREQUEST']._serialized_start=2733
+  _globals['_APPLYFILEREQUEST']._serialized_end=2999
+  _globals['_APPLYFILERESPONSE']._serialized_start=3002
+  _globals['_APPLYFILERESPONSE']._serialized_end=3146
+  _globals['_RAISEBUDGETREQUEST']._serialized_start=3149
+  _globals['_RAISEBUDGETREQUEST']._serialized_end=3295
+  _globals['_RAISEBUDGETRESPONSE']._serialized_start=3297
+  _globals['_RAISEBUDGETRESPONSE']._serialized_end=3336
+  _globals['_EXTENDSHAREREQUEST']._serialized_start=3339
+  _globals['_EXTENDSHAREREQUEST']._serialized_end=3635
+  _globals['_EXTENDSHARERESPONSE']._serialized_start=3638
+  _globals['_EXTENDSHARERESPONSE']._serialized_end=3785
+  _globals['_SETTLERUNREQUEST']._serialized_start=3788
+  _globals['_SETTLERUNREQUEST']._serialized_end=4013
+  _globals['_EXACTCOST']._serialized_start=4015
+  _globals['_EXACTCOST']._serialized_end=4098
+  _globals['_SETTLERUNRESPONSE']._serialized_start=4100
+  _globals['_SETTLERUNRESPONSE']._serialized_end=4202
+  _globals['_BUDGETSERVICE']._serialized_start=4522
+  _globals['_BUDGETSERVICE']._serialized_end=5125
 # @@protoc_insertion_point(module_scope)

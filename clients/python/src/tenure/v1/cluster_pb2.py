@@ -13,10 +13,11 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
+from tenure.v1 import call_class_pb2 as tenure_dot_v1_dot_call__class__pb2
 from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17tenure/v1/cluster.proto\x12\ttenure.v1\x1a\x15tenure/v1/lease.proto\"\x80\x01\n\nPeerStatus\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x11\n\tconnected\x18\x03 \x01(\x08\x12\x13\n\x0bmatch_index\x18\x04 \x01(\x03\x12\x17\n\x0flast_contact_ms\x18\x05 \x01(\x03\x12\x0f\n\x07problem\x18\x06 \x01(\t\"G\n\x0cVoterVersion\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07release\x18\x02 \x01(\t\x12\x15\n\rfeature_level\x18\x03 \x01(\x05\"e\n\x0c\x46\x65\x61tureLevel\x12\r\n\x05level\x18\x01 \x01(\x05\x12\x0f\n\x07release\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x16\n\x0eraised_wall_ms\x18\x05 \x01(\x03\"\x12\n\x10GetStatusRequest\"\xcb\x08\n\x11GetStatusResponse\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12!\n\x04role\x18\x03 \x01(\x0e\x32\x13.tenure.v1.NodeRole\x12\x11\n\tleader_id\x18\x04 \x01(\t\x12\x0c\n\x04term\x18\x05 \x01(\x03\x12\x14\n\x0c\x63ommit_index\x18\x06 \x01(\x03\x12\x15\n\rapplied_index\x18\x07 \x01(\x03\x12\x12\n\nlast_index\x18\x08 \x01(\x03\x12\x13\n\x0b\x66irst_index\x18\t \x01(\x03\x12\x16\n\x0esnapshot_index\x18\n \x01(\x03\x12\r\n\x05ready\x18\x0b \x01(\x08\x12\x18\n\x10not_ready_reason\x18\x0c \x01(\t\x12\r\n\x05voter\x18\r \x01(\x08\x12\x10\n\x08\x64raining\x18\x0e \x01(\x08\x12$\n\x05peers\x18\x0f \x03(\x0b\x32\x15.tenure.v1.PeerStatus\x12\x10\n\x08sessions\x18\x10 \x01(\x03\x12\x0e\n\x06leases\x18\x11 \x01(\x03\x12\x0f\n\x07records\x18\x12 \x01(\x03\x12\x10\n\x08revision\x18\x13 \x01(\x03\x12\x12\n\ncluster_ms\x18\x14 \x01(\x03\x12\x0f\n\x07wall_ms\x18\x15 \x01(\x03\x12\x0f\n\x07version\x18\x16 \x01(\t\x12\x11\n\tuptime_ms\x18\x17 \x01(\x03\x12\x0c\n\x04jobs\x18\x18 \x01(\x03\x12\x0c\n\x04runs\x18\x19 \x01(\x03\x12\x13\n\x0boccurrences\x18\x1a \x01(\x03\x12\x10\n\x08switches\x18\x1b \x01(\x03\x12\x12\n\nkill_epoch\x18\x1c \x01(\x03\x12\x16\n\x0etzdata_version\x18\x1d \x01(\t\x12\x1e\n\x16\x63luster_tzdata_version\x18\x1e \x01(\t\x12\x17\n\x0fschedule_lag_ms\x18\x1f \x01(\x03\x12\x1c\n\x14schedule_held_reason\x18  \x01(\t\x12\x10\n\x08warnings\x18! \x03(\t\x12\x0f\n\x07waiters\x18\" \x01(\x03\x12\'\n\x06voters\x18# \x03(\x0b\x32\x17.tenure.v1.VoterVersion\x12.\n\rfeature_level\x18$ \x01(\x0b\x32\x17.tenure.v1.FeatureLevel\x12\x33\n\x12next_feature_level\x18% \x01(\x0b\x32\x17.tenure.v1.FeatureLevel\x12\x10\n\x08way_back\x18& \x01(\t\x12\x1e\n\x16way_back_until_wall_ms\x18\' \x01(\x03\x12\x13\n\x0bopen_access\x18( \x01(\t\x12\"\n\x07members\x18- \x03(\x0b\x32\x11.tenure.v1.Member\x12$\n\x05stale\x18. \x01(\x0b\x32\x15.tenure.v1.StaleState\x12\'\n\tdashboard\x18/ \x01(\x0b\x32\x14.tenure.v1.Dashboard\x12\x18\n\x10\x63luster_identity\x18\x30 \x01(\t\x12\x16\n\x0esecond_cluster\x18\x31 \x01(\x08\"/\n\nStaleState\x12\x0e\n\x06\x61ge_ms\x18\x01 \x01(\x03\x12\x11\n\trestarted\x18\x02 \x01(\x08\"B\n\tDashboard\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0f\n\x07problem\x18\x02 \x01(\t\x12\x17\n\x0f\x63\x61ller_is_local\x18\x03 \x01(\x08\"N\n\x06Member\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\r\n\x05voter\x18\x03 \x01(\x08\x12\x13\n\x0bown_address\x18\x04 \x01(\t\"\x7f\n\x13\x43hangeMemberRequest\x12\'\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x17.tenure.v1.MemberAction\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"]\n\x14\x43hangeMemberResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.tenure.v1.Member\x12\x10\n\x08warnings\x18\x03 \x03(\t\"N\n\x19TransferLeadershipRequest\x12\x12\n\nto_node_id\x18\x01 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"=\n\x1aTransferLeadershipResponse\x12\x11\n\tleader_id\x18\x01 \x01(\t\x12\x0c\n\x04term\x18\x02 \x01(\x03\"\x15\n\x13TakeSnapshotRequest\"B\n\x14TakeSnapshotResponse\x12\x16\n\x0esnapshot_index\x18\x01 \x01(\x03\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\"@\n\x11SaveBackupRequest\x12+\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\"\n\x12SaveBackupResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"H\n\x18RaiseFeatureLevelRequest\x12\r\n\x05level\x18\x01 \x01(\x05\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"K\n\x19RaiseFeatureLevelResponse\x12.\n\rfeature_level\x18\x01 \x01(\x0b\x32\x17.tenure.v1.FeatureLevel\"\x12\n\x10GetDigestRequest\"F\n\x11GetDigestResponse\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo*l\n\x08NodeRole\x12\x19\n\x15NODE_ROLE_UNSPECIFIED\x10\x00\x12\x16\n\x12NODE_ROLE_FOLLOWER\x10\x01\x12\x17\n\x13NODE_ROLE_CANDIDATE\x10\x02\x12\x14\n\x10NODE_ROLE_LEADER\x10\x03*\x91\x01\n\x0cMemberAction\x12\x1d\n\x19MEMBER_ACTION_UNSPECIFIED\x10\x00\x12\x15\n\x11MEMBER_ACTION_ADD\x10\x01\x12\x19\n\x15MEMBER_ACTION_PROMOTE\x10\x02\x12\x18\n\x14MEMBER_ACTION_REMOVE\x10\x03\x12\x16\n\x12MEMBER_ACTION_MOVE\x10\x04\x32\xd2\x04\n\x0e\x43lusterService\x12\x46\n\tGetStatus\x12\x1b.tenure.v1.GetStatusRequest\x1a\x1c.tenure.v1.GetStatusResponse\x12\x61\n\x12TransferLeadership\x12$.tenure.v1.TransferLeadershipRequest\x1a%.tenure.v1.TransferLeadershipResponse\x12O\n\x0cTakeSnapshot\x12\x1e.tenure.v1.TakeSnapshotRequest\x1a\x1f.tenure.v1.TakeSnapshotResponse\x12K\n\nSaveBackup\x12\x1c.tenure.v1.SaveBackupRequest\x1a\x1d.tenure.v1.SaveBackupResponse0\x01\x12\x46\n\tGetDigest\x12\x1b.tenure.v1.GetDigestRequest\x1a\x1c.tenure.v1.GetDigestResponse\x12^\n\x11RaiseFeatureLevel\x12#.tenure.v1.RaiseFeatureLevelRequest\x1a$.tenure.v1.RaiseFeatureLevelResponse\x12O\n\x0c\x43hangeMember\x12\x1e.tenure.v1.ChangeMemberRequest\x1a\x1f.tenure.v1.ChangeMemberResponseBi\n\ttenure.v1B\x0c\x43lusterProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17tenure/v1/cluster.proto\x12\ttenure.v1\x1a\x1atenure/v1/call_class.proto\x1a\x15tenure/v1/lease.proto\"\x80\x01\n\nPeerStatus\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x11\n\tconnected\x18\x03 \x01(\x08\x12\x13\n\x0bmatch_index\x18\x04 \x01(\x03\x12\x17\n\x0flast_contact_ms\x18\x05 \x01(\x03\x12\x0f\n\x07problem\x18\x06 \x01(\t\"G\n\x0cVoterVersion\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07release\x18\x02 \x01(\t\x12\x15\n\rfeature_level\x18\x03 \x01(\x05\"e\n\x0c\x46\x65\x61tureLevel\x12\r\n\x05level\x18\x01 \x01(\x05\x12\x0f\n\x07release\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x16\n\x0eraised_wall_ms\x18\x05 \x01(\x03\"\x12\n\x10GetStatusRequest\"\xcb\x08\n\x11GetStatusResponse\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12!\n\x04role\x18\x03 \x01(\x0e\x32\x13.tenure.v1.NodeRole\x12\x11\n\tleader_id\x18\x04 \x01(\t\x12\x0c\n\x04term\x18\x05 \x01(\x03\x12\x14\n\x0c\x63ommit_index\x18\x06 \x01(\x03\x12\x15\n\rapplied_index\x18\x07 \x01(\x03\x12\x12\n\nlast_index\x18\x08 \x01(\x03\x12\x13\n\x0b\x66irst_index\x18\t \x01(\x03\x12\x16\n\x0esnapshot_index\x18\n \x01(\x03\x12\r\n\x05ready\x18\x0b \x01(\x08\x12\x18\n\x10not_ready_reason\x18\x0c \x01(\t\x12\r\n\x05voter\x18\r \x01(\x08\x12\x10\n\x08\x64raining\x18\x0e \x01(\x08\x12$\n\x05peers\x18\x0f \x03(\x0b\x32\x15.tenure.v1.PeerStatus\x12\x10\n\x08sessions\x18\x10 \x01(\x03\x12\x0e\n\x06leases\x18\x11 \x01(\x03\x12\x0f\n\x07records\x18\x12 \x01(\x03\x12\x10\n\x08revision\x18\x13 \x01(\x03\x12\x12\n\ncluster_ms\x18\x14 \x01(\x03\x12\x0f\n\x07wall_ms\x18\x15 \x01(\x03\x12\x0f\n\x07version\x18\x16 \x01(\t\x12\x11\n\tuptime_ms\x18\x17 \x01(\x03\x12\x0c\n\x04jobs\x18\x18 \x01(\x03\x12\x0c\n\x04runs\x18\x19 \x01(\x03\x12\x13\n\x0boccurrences\x18\x1a \x01(\x03\x12\x10\n\x08switches\x18\x1b \x01(\x03\x12\x12\n\nkill_epoch\x18\x1c \x01(\x03\x12\x16\n\x0etzdata_version\x18\x1d \x01(\t\x12\x1e\n\x16\x63luster_tzdata_version\x18\x1e \x01(\t\x12\x17\n\x0fschedule_lag_ms\x18\x1f \x01(\x03\x12\x1c\n\x14schedule_held_reason\x18  \x01(\t\x12\x10\n\x08warnings\x18! \x03(\t\x12\x0f\n\x07waiters\x18\" \x01(\x03\x12\'\n\x06voters\x18# \x03(\x0b\x32\x17.tenure.v1.VoterVersion\x12.\n\rfeature_level\x18$ \x01(\x0b\x32\x17.tenure.v1.FeatureLevel\x12\x33\n\x12next_feature_level\x18% \x01(\x0b\x32\x17.tenure.v1.FeatureLevel\x12\x10\n\x08way_back\x18& \x01(\t\x12\x1e\n\x16way_back_until_wall_ms\x18\' \x01(\x03\x12\x13\n\x0bopen_access\x18( \x01(\t\x12\"\n\x07members\x18- \x03(\x0b\x32\x11.tenure.v1.Member\x12$\n\x05stale\x18. \x01(\x0b\x32\x15.tenure.v1.StaleState\x12\'\n\tdashboard\x18/ \x01(\x0b\x32\x14.tenure.v1.Dashboard\x12\x18\n\x10\x63luster_identity\x18\x30 \x01(\t\x12\x16\n\x0esecond_cluster\x18\x31 \x01(\x08\"/\n\nStaleState\x12\x0e\n\x06\x61ge_ms\x18\x01 \x01(\x03\x12\x11\n\trestarted\x18\x02 \x01(\x08\"B\n\tDashboard\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0f\n\x07problem\x18\x02 \x01(\t\x12\x17\n\x0f\x63\x61ller_is_local\x18\x03 \x01(\x08\"N\n\x06Member\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\r\n\x05voter\x18\x03 \x01(\x08\x12\x13\n\x0bown_address\x18\x04 \x01(\t\"\x7f\n\x13\x43hangeMemberRequest\x12\'\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x17.tenure.v1.MemberAction\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"]\n\x14\x43hangeMemberResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.tenure.v1.Member\x12\x10\n\x08warnings\x18\x03 \x03(\t\"N\n\x19TransferLeadershipRequest\x12\x12\n\nto_node_id\x18\x01 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"=\n\x1aTransferLeadershipResponse\x12\x11\n\tleader_id\x18\x01 \x01(\t\x12\x0c\n\x04term\x18\x02 \x01(\x03\"\x15\n\x13TakeSnapshotRequest\"B\n\x14TakeSnapshotResponse\x12\x16\n\x0esnapshot_index\x18\x01 \x01(\x03\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\"@\n\x11SaveBackupRequest\x12+\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\"\n\x12SaveBackupResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"H\n\x18RaiseFeatureLevelRequest\x12\r\n\x05level\x18\x01 \x01(\x05\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"K\n\x19RaiseFeatureLevelResponse\x12.\n\rfeature_level\x18\x01 \x01(\x0b\x32\x17.tenure.v1.FeatureLevel\"\x12\n\x10GetDigestRequest\"F\n\x11GetDigestResponse\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo*l\n\x08NodeRole\x12\x19\n\x15NODE_ROLE_UNSPECIFIED\x10\x00\x12\x16\n\x12NODE_ROLE_FOLLOWER\x10\x01\x12\x17\n\x13NODE_ROLE_CANDIDATE\x10\x02\x12\x14\n\x10NODE_ROLE_LEADER\x10\x03*\x91\x01\n\x0cMemberAction\x12\x1d\n\x19MEMBER_ACTION_UNSPECIFIED\x10\x00\x12\x15\n\x11MEMBER_ACTION_ADD\x10\x01\x12\x19\n\x15MEMBER_ACTION_PROMOTE\x10\x02\x12\x18\n\x14MEMBER_ACTION_REMOVE\x10\x03\x12\x16\n\x12MEMBER_ACTION_MOVE\x10\x04\x32\xfc\x04\n\x0e\x43lusterService\x12L\n\tGetStatus\x12\x1b.tenure.v1.GetStatusRequest\x1a\x1c.tenure.v1.GetStatusResponse\"\x04\xc0\x88$\t\x12g\n\x12TransferLeadership\x12$.tenure.v1.TransferLeadershipRequest\x1a%.tenure.v1.TransferLeadershipResponse\"\x04\xc0\x88$\x08\x12U\n\x0cTakeSnapshot\x12\x1e.tenure.v1.TakeSnapshotRequest\x1a\x1f.tenure.v1.TakeSnapshotResponse\"\x04\xc0\x88$\x08\x12Q\n\nSaveBackup\x12\x1c.tenure.v1.SaveBackupRequest\x1a\x1d.tenure.v1.SaveBackupResponse\"\x04\xc0\x88$\n0\x01\x12L\n\tGetDigest\x12\x1b.tenure.v1.GetDigestRequest\x1a\x1c.tenure.v1.GetDigestResponse\"\x04\xc0\x88$\n\x12\x64\n\x11RaiseFeatureLevel\x12#.tenure.v1.RaiseFeatureLevelRequest\x1a$.tenure.v1.RaiseFeatureLevelResponse\"\x04\xc0\x88$\x08\x12U\n\x0c\x43hangeMember\x12\x1e.tenure.v1.ChangeMemberRequest\x1a\x1f.tenure.v1.ChangeMemberResponse\"\x04\xc0\x88$\x08\x42i\n\ttenure.v1B\x0c\x43lusterProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -24,50 +25,64 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.cluster_pb2', _gl
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\014ClusterProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_NODEROLE']._serialized_start=2490
-  _globals['_NODEROLE']._serialized_end=2598
-  _globals['_MEMBERACTION']._serialized_start=2601
-  _globals['_MEMBERACTION']._serialized_end=2746
-  _globals['_PEERSTATUS']._serialized_start=62
-  _globals['_PEERSTATUS']._serialized_end=190
-  _globals['_VOTERVERSION']._serialized_start=192
-  _globals['_VOTERVERSION']._serialized_end=263
-  _globals['_FEATURELEVEL']._serialized_start=265
-  _globals['_FEATURELEVEL']._serialized_end=366
-  _globals['_GETSTATUSREQUEST']._serialized_start=368
-  _globals['_GETSTATUSREQUEST']._serialized_end=386
-  _globals['_GETSTATUSRESPONSE']._serialized_start=389
-  _globals['_GETSTATUSRESPONSE']._serialized_end=1488
-  _globals['_STALESTATE']._serialized_start=1490
-  _globals['_STALESTATE']._serialized_end=1537
-  _globals['_DASHBOARD']._serialized_start=1539
-  _globals['_DASHBOARD']._serialized_end=1605
-  _globals['_MEMBER']._serialized_start=1607
-  _globals['_MEMBER']._serialized_end=1685
-  _globals['_CHANGEMEMBERREQUEST']._serialized_start=1687
-  _globals['_CHANGEMEMBERREQUEST']._serialized_end=1814
-  _globals['_CHANGEMEMBERRESPONSE']._serialized_start=1816
-  _globals['_CHANGEMEMBERRESPONSE']._serialized_end=1909
-  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_start=1911
-  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_end=1989
-  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_start=1991
-  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_end=2052
-  _globals['_TAKESNAPSHOTREQUEST']._serialized_start=2054
-  _globals['_TAKESNAPSHOTREQUEST']._serialized_end=2075
-  _globals['_TAKESNAPSHOTRESPONSE']._serialized_start=2077
-  _globals['_TAKESNAPSHOTRESPONSE']._serialized_end=2143
-  _globals['_SAVEBACKUPREQUEST']._serialized_start=2145
-  _globals['_SAVEBACKUPREQUEST']._serialized_end=2209
-  _globals['_SAVEBACKUPRESPONSE']._serialized_start=2211
-  _globals['_SAVEBACKUPRESPONSE']._serialized_end=2245
-  _globals['_RAISEFEATURELEVELREQUEST']._serialized_start=2247
-  _globals['_RAISEFEATURELEVELREQUEST']._serialized_end=2319
-  _globals['_RAISEFEATURELEVELRESPONSE']._serialized_start=2321
-  _globals['_RAISEFEATURELEVELRESPONSE']._serialized_end=2396
-  _globals['_GETDIGESTREQUEST']._serialized_start=2398
-  _globals['_GETDIGESTREQUEST']._serialized_end=2416
-  _globals['_GETDIGESTRESPONSE']._serialized_start=2418
-  _globals['_GETDIGESTRESPONSE']._serialized_end=2488
-  _globals['_CLUSTERSERVICE']._serialized_start=2749
-  _globals['_CLUSTERSERVICE']._serialized_end=3343
+  _globals['_CLUSTERSERVICE'].methods_by_name['GetStatus']._loaded_options = None
+  _globals['_CLUSTERSERVICE'].methods_by_name['GetStatus']._serialized_options = b'\300\210$\t'
+  _globals['_CLUSTERSERVICE'].methods_by_name['TransferLeadership']._loaded_options = None
+  _globals['_CLUSTERSERVICE'].methods_by_name['TransferLeadership']._serialized_options = b'\300\210$\010'
+  _globals['_CLUSTERSERVICE'].methods_by_name['TakeSnapshot']._loaded_options = None
+  _globals['_CLUSTERSERVICE'].methods_by_name['TakeSnapshot']._serialized_options = b'\300\210$\010'
+  _globals['_CLUSTERSERVICE'].methods_by_name['SaveBackup']._loaded_options = None
+  _globals['_CLUSTERSERVICE'].methods_by_name['SaveBackup']._serialized_options = b'\300\210$\n'
+  _globals['_CLUSTERSERVICE'].methods_by_name['GetDigest']._loaded_options = None
+  _globals['_CLUSTERSERVICE'].methods_by_name['GetDigest']._serialized_options = b'\300\210$\n'
+  _globals['_CLUSTERSERVICE'].methods_by_name['RaiseFeatureLevel']._loaded_options = None
+  _globals['_CLUSTERSERVICE'].methods_by_name['RaiseFeatureLevel']._serialized_options = b'\300\210$\010'
+  _globals['_CLUSTERSERVICE'].methods_by_name['ChangeMember']._loaded_options = None
+  _globals['_CLUSTERSERVICE'].methods_by_name['ChangeMember']._serialized_options = b'\300\210$\010'
+  _globals['_NODEROLE']._serialized_start=2518
+  _globals['_NODEROLE']._serialized_end=2626
+  _globals['_MEMBERACTION']._serialized_start=2629
+  _globals['_MEMBERACTION']._serialized_end=2774
+  _globals['_PEERSTATUS']._serialized_start=90
+  _globals['_PEERSTATUS']._serialized_end=218
+  _globals['_VOTERVERSION']._serialized_start=220
+  _globals['_VOTERVERSION']._serialized_end=291
+  _globals['_FEATURELEVEL']._serialized_start=293
+  _globals['_FEATURELEVEL']._serialized_end=394
+  _globals['_GETSTATUSREQUEST']._serialized_start=396
+  _globals['_GETSTATUSREQUEST']._serialized_end=414
+  _globals['_GETSTATUSRESPONSE']._serialized_start=417
+  _globals['_GETSTATUSRESPONSE']._serialized_end=1516
+  _globals['_STALESTATE']._serialized_start=1518
+  _globals['_STALESTATE']._serialized_end=1565
+  _globals['_DASHBOARD']._serialized_start=1567
+  _globals['_DASHBOARD']._serialized_end=1633
+  _globals['_MEMBER']._serialized_start=1635
+  _globals['_MEMBER']._serialized_end=1713
+  _globals['_CHANGEMEMBERREQUEST']._serialized_start=1715
+  _globals['_CHANGEMEMBERREQUEST']._serialized_end=1842
+  _globals['_CHANGEMEMBERRESPONSE']._serialized_start=1844
+  _globals['_CHANGEMEMBERRESPONSE']._serialized_end=1937
+  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_start=1939
+  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_end=2017
+  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_start=2019
+  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_end=2080
+  _globals['_TAKESNAPSHOTREQUEST']._serialized_start=2082
+  _globals['_TAKESNAPSHOTREQUEST']._serialized_end=2103
+  _globals['_TAKESNAPSHOTRESPONSE']._serialized_start=2105
+  _globals['_TAKESNAPSHOTRESPONSE']._serialized_end=2171
+  _globals['_SAVEBACKUPREQUEST']._serialized_start=2173
+  _globals['_SAVEBACKUPREQUEST']._serialized_end=2237
+  _globals['_SAVEBACKUPRESPONSE']._serialized_start=2239
+  _globals['_SAVEBACKUPRESPONSE']._serialized_end=2273
+  _globals['_RAISEFEATURELEVELREQUEST']._serialized_start=2275
+  _globals['_RAISEFEATURELEVELREQUEST']._serialized_end=2347
+  _globals['_RAISEFEATURELEVELRESPONSE']._serialized_start=2349
+  _globals['_RAISEFEATURELEVELRESPONSE']._serialized_end=2424
+  _globals['_GETDIGESTREQUEST']._serialized_start=2426
+  _globals['_GETDIGESTREQUEST']._serialized_end=2444
+  _globals['_GETDIGESTRESPONSE']._serialized_start=2446
+  _globals['_GETDIGESTRESPONSE']._serialized_end=2516
+  _globals['_CLUSTERSERVICE']._serialized_start=2777
+  _globals['_CLUSTERSERVICE']._serialized_end=3413
 # @@protoc_insertion_point(module_scope)

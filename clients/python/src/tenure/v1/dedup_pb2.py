@@ -13,10 +13,11 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
+from tenure.v1 import call_class_pb2 as tenure_dot_v1_dot_call__class__pb2
 from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15tenure/v1/dedup.proto\x12\ttenure.v1\x1a\x15tenure/v1/lease.proto\"*\n\x05\x46\x65nce\x12\x12\n\nlease_name\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x03\"\xb8\x01\n\tPlacement\x12\x11\n\tdecorated\x18\x01 \x01(\x08\x12\x16\n\x0ekey_definition\x18\x02 \x01(\t\x12\x0e\n\x06inside\x18\x03 \x01(\t\x12\x12\n\nstands_for\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\t\x12\x12\n\nafter_loss\x18\x06 \x01(\x08\x12\x12\n\nwhole_path\x18\x07 \x01(\x08\x12\x11\n\tjob_scope\x18\x08 \x01(\x08\x12\x0e\n\x06inputs\x18\t \x01(\t\"\xd1\x04\n\x06Record\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12%\n\x05state\x18\x03 \x01(\x0e\x32\x16.tenure.v1.RecordState\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\x05\x12\x18\n\x10owner_session_id\x18\x05 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x06 \x01(\x0c\x12\x0e\n\x06result\x18\x07 \x01(\x0c\x12\r\n\x05\x65rror\x18\x08 \x01(\t\x12\x1f\n\x05\x66\x65nce\x18\t \x01(\x0b\x32\x10.tenure.v1.Fence\x12\x10\n\x08\x62\x65gun_ms\x18\n \x01(\x03\x12\x10\n\x08\x65nded_ms\x18\x0b \x01(\x03\x12\x12\n\nexpires_ms\x18\x0c \x01(\x03\x12\x14\n\x0cretention_ms\x18\r \x01(\x03\x12.\n\nowner_loss\x18\x0e \x01(\x0e\x32\x1a.tenure.v1.OwnerLossPolicy\x12\x0b\n\x03job\x18\x0f \x01(\t\x12\x13\n\x0b\x64ue_wall_ms\x18\x10 \x01(\x03\x12\x10\n\x08sequence\x18\x11 \x01(\x03\x12\x0c\n\x04name\x18\x12 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x13 \x01(\t\x12\'\n\tplacement\x18\x14 \x01(\x0b\x32\x14.tenure.v1.Placement\x12\x11\n\trun_token\x18\x15 \x01(\x03\x12\x16\n\x0e\x65nded_revision\x18\x16 \x01(\x03\x12\x10\n\x08rejected\x18\x17 \x01(\x08\x12\x0f\n\x07\x63leared\x18\x18 \x01(\x08\x12\x10\n\x08resolved\x18\x19 \x01(\x08\x12\x17\n\x0fpayload_excerpt\x18\x1a \x01(\t\x12\x11\n\tfirst_key\x18\x1b \x01(\t\"\xe2\x02\n\x12\x42\x65ginRecordRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x05 \x01(\x0c\x12.\n\nowner_loss\x18\x06 \x01(\x0e\x32\x1a.tenure.v1.OwnerLossPolicy\x12\x19\n\x0cretention_ms\x18\x07 \x01(\x03H\x00\x88\x01\x01\x12\x14\n\x07wait_ms\x18\x08 \x01(\x03H\x01\x88\x01\x01\x12\x1f\n\x05\x66\x65nce\x18\t \x01(\x0b\x32\x10.tenure.v1.Fence\x12\x0c\n\x04name\x18\n \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x0b \x01(\t\x12\'\n\tplacement\x18\x0c \x01(\x0b\x32\x14.tenure.v1.Placement\x12\x0c\n\x04peek\x18\r \x01(\x08\x42\x0f\n\r_retention_msB\n\n\x08_wait_ms\"\x83\x01\n\x13\x42\x65ginRecordResponse\x12(\n\x07outcome\x18\x01 \x01(\x0e\x32\x17.tenure.v1.BeginOutcome\x12!\n\x06record\x18\x02 \x01(\x0b\x32\x11.tenure.v1.Record\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\r\n\x05yours\x18\x04 \x01(\x08\"\x96\x01\n\x15\x43ompleteRecordRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x05 \x01(\x05\x12\x0e\n\x06result\x18\x06 \x01(\x0c\x12\x17\n\x0flost_session_id\x18\x07 \x01(\t\"E\n\x16\x43ompleteRecordResponse\x12\x19\n\x11\x61lready_completed\x18\x01 \x01(\x08\x12\x10\n\x08revision\x18\x02 \x01(\x03\"\xdd\x01\n\x11\x46\x61ilRecordRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x05 \x01(\x05\x12\x11\n\tretryable\x18\x06 \x01(\x08\x12\r\n\x05\x65rror\x18\x07 \x01(\t\x12\x13\n\x0btook_effect\x18\x08 \x01(\x08\x12\x10\n\x08in_doubt\x18\t \x01(\x08\x12\x10\n\x08rejected\x18\n \x01(\x08\x12\x17\n\x0flost_session_id\x18\x0b \x01(\t\"&\n\x12\x46\x61ilRecordResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\xeb\x01\n\x14ResolveRecordRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x12\n\nrequest_id\x18\x03 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\x05\x12)\n\nresolution\x18\x05 \x01(\x0e\x32\x15.tenure.v1.Resolution\x12\x0e\n\x06result\x18\x06 \x01(\x0c\x12\r\n\x05\x65rror\x18\x07 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x08 \x01(\t\x12\x0e\n\x06reason\x18\t \x01(\t\x12\x10\n\x08new_path\x18\n \x01(\x08\x12\x16\n\x0estopped_before\x18\x0b \x01(\x08\"L\n\x15ResolveRecordResponse\x12!\n\x06record\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Record\x12\x10\n\x08revision\x18\x02 \x01(\x03\"o\n\x10GetRecordRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12+\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x16.tenure.v1.Consistency\x12\x11\n\tpage_keys\x18\x04 \x03(\t\"z\n\x11GetRecordResponse\x12!\n\x06record\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Record\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x12\x1f\n\x04page\x18\x03 \x03(\x0b\x32\x11.tenure.v1.Record\"\xaf\x01\n\x12ListRecordsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12%\n\x05state\x18\x05 \x01(\x0e\x32\x16.tenure.v1.RecordState\x12+\n\x0b\x63onsistency\x18\x06 \x01(\x0e\x32\x16.tenure.v1.Consistency\"u\n\x13ListRecordsResponse\x12\"\n\x07records\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Record\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo*\xb4\x01\n\x0bRecordState\x12\x1c\n\x18RECORD_STATE_UNSPECIFIED\x10\x00\x12\x1c\n\x18RECORD_STATE_IN_PROGRESS\x10\x01\x12\x1a\n\x16RECORD_STATE_COMPLETED\x10\x02\x12\x17\n\x13RECORD_STATE_FAILED\x10\x03\x12\x18\n\x14RECORD_STATE_UNKNOWN\x10\x04\x12\x1a\n\x16RECORD_STATE_RETRYABLE\x10\x05*p\n\x0fOwnerLossPolicy\x12!\n\x1dOWNER_LOSS_POLICY_UNSPECIFIED\x10\x00\x12\x1b\n\x17OWNER_LOSS_POLICY_RETRY\x10\x01\x12\x1d\n\x19OWNER_LOSS_POLICY_UNKNOWN\x10\x02*\xb5\x01\n\x0c\x42\x65ginOutcome\x12\x1d\n\x19\x42\x45GIN_OUTCOME_UNSPECIFIED\x10\x00\x12\x15\n\x11\x42\x45GIN_OUTCOME_NEW\x10\x01\x12\x1d\n\x19\x42\x45GIN_OUTCOME_IN_PROGRESS\x10\x02\x12\x1b\n\x17\x42\x45GIN_OUTCOME_COMPLETED\x10\x03\x12\x18\n\x14\x42\x45GIN_OUTCOME_FAILED\x10\x04\x12\x19\n\x15\x42\x45GIN_OUTCOME_UNKNOWN\x10\x05*\x86\x01\n\nResolution\x12\x1a\n\x16RESOLUTION_UNSPECIFIED\x10\x00\x12\x18\n\x14RESOLUTION_COMPLETED\x10\x01\x12\x15\n\x11RESOLUTION_FAILED\x10\x02\x12\x14\n\x10RESOLUTION_RETRY\x10\x03\x12\x15\n\x11RESOLUTION_FORGET\x10\x04\x32\xe8\x03\n\x0c\x44\x65\x64upService\x12L\n\x0b\x42\x65ginRecord\x12\x1d.tenure.v1.BeginRecordRequest\x1a\x1e.tenure.v1.BeginRecordResponse\x12U\n\x0e\x43ompleteRecord\x12 .tenure.v1.CompleteRecordRequest\x1a!.tenure.v1.CompleteRecordResponse\x12I\n\nFailRecord\x12\x1c.tenure.v1.FailRecordRequest\x1a\x1d.tenure.v1.FailRecordResponse\x12R\n\rResolveRecord\x12\x1f.tenure.v1.ResolveRecordRequest\x1a .tenure.v1.ResolveRecordResponse\x12\x46\n\tGetRecord\x12\x1b.tenure.v1.GetRecordRequest\x1a\x1c.tenure.v1.GetRecordResponse\x12L\n\x0bListRecords\x12\x1d.tenure.v1.ListRecordsRequest\x1a\x1e.tenure.v1.ListRecordsResponseBg\n\ttenure.v1B\nDedupProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15tenure/v1/dedup.proto\x12\ttenure.v1\x1a\x1atenure/v1/call_class.proto\x1a\x15tenure/v1/lease.proto\"*\n\x05\x46\x65nce\x12\x12\n\nlease_name\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x03\"\xb8\x01\n\tPlacement\x12\x11\n\tdecorated\x18\x01 \x01(\x08\x12\x16\n\x0ekey_definition\x18\x02 \x01(\t\x12\x0e\n\x06inside\x18\x03 \x01(\t\x12\x12\n\nstands_for\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\t\x12\x12\n\nafter_loss\x18\x06 \x01(\x08\x12\x12\n\nwhole_path\x18\x07 \x01(\x08\x12\x11\n\tjob_scope\x18\x08 \x01(\x08\x12\x0e\n\x06inputs\x18\t \x01(\t\"\xd1\x04\n\x06Record\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12%\n\x05state\x18\x03 \x01(\x0e\x32\x16.tenure.v1.RecordState\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\x05\x12\x18\n\x10owner_session_id\x18\x05 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x06 \x01(\x0c\x12\x0e\n\x06result\x18\x07 \x01(\x0c\x12\r\n\x05\x65rror\x18\x08 \x01(\t\x12\x1f\n\x05\x66\x65nce\x18\t \x01(\x0b\x32\x10.tenure.v1.Fence\x12\x10\n\x08\x62\x65gun_ms\x18\n \x01(\x03\x12\x10\n\x08\x65nded_ms\x18\x0b \x01(\x03\x12\x12\n\nexpires_ms\x18\x0c \x01(\x03\x12\x14\n\x0cretention_ms\x18\r \x01(\x03\x12.\n\nowner_loss\x18\x0e \x01(\x0e\x32\x1a.tenure.v1.OwnerLossPolicy\x12\x0b\n\x03job\x18\x0f \x01(\t\x12\x13\n\x0b\x64ue_wall_ms\x18\x10 \x01(\x03\x12\x10\n\x08sequence\x18\x11 \x01(\x03\x12\x0c\n\x04name\x18\x12 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x13 \x01(\t\x12\'\n\tplacement\x18\x14 \x01(\x0b\x32\x14.tenure.v1.Placement\x12\x11\n\trun_token\x18\x15 \x01(\x03\x12\x16\n\x0e\x65nded_revision\x18\x16 \x01(\x03\x12\x10\n\x08rejected\x18\x17 \x01(\x08\x12\x0f\n\x07\x63leared\x18\x18 \x01(\x08\x12\x10\n\x08resolved\x18\x19 \x01(\x08\x12\x17\n\x0fpayload_excerpt\x18\x1a \x01(\t\x12\x11\n\tfirst_key\x18\x1b \x01(\t\"\xe2\x02\n\x12\x42\x65ginRecordRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x05 \x01(\x0c\x12.\n\nowner_loss\x18\x06 \x01(\x0e\x32\x1a.tenure.v1.OwnerLossPolicy\x12\x19\n\x0cretention_ms\x18\x07 \x01(\x03H\x00\x88\x01\x01\x12\x14\n\x07wait_ms\x18\x08 \x01(\x03H\x01\x88\x01\x01\x12\x1f\n\x05\x66\x65nce\x18\t \x01(\x0b\x32\x10.tenure.v1.Fence\x12\x0c\n\x04name\x18\n \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x0b \x01(\t\x12\'\n\tplacement\x18\x0c \x01(\x0b\x32\x14.tenure.v1.Placement\x12\x0c\n\x04peek\x18\r \x01(\x08\x42\x0f\n\r_retention_msB\n\n\x08_wait_ms\"\x83\x01\n\x13\x42\x65ginRecordResponse\x12(\n\x07outcome\x18\x01 \x01(\x0e\x32\x17.tenure.v1.BeginOutcome\x12!\n\x06record\x18\x02 \x01(\x0b\x32\x11.tenure.v1.Record\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\r\n\x05yours\x18\x04 \x01(\x08\"\x96\x01\n\x15\x43ompleteRecordRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x05 \x01(\x05\x12\x0e\n\x06result\x18\x06 \x01(\x0c\x12\x17\n\x0flost_session_id\x18\x07 \x01(\t\"E\n\x16\x43ompleteRecordResponse\x12\x19\n\x11\x61lready_completed\x18\x01 \x01(\x08\x12\x10\n\x08revision\x18\x02 \x01(\x03\"\xdd\x01\n\x11\x46\x61ilRecordRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x05 \x01(\x05\x12\x11\n\tretryable\x18\x06 \x01(\x08\x12\r\n\x05\x65rror\x18\x07 \x01(\t\x12\x13\n\x0btook_effect\x18\x08 \x01(\x08\x12\x10\n\x08in_doubt\x18\t \x01(\x08\x12\x10\n\x08rejected\x18\n \x01(\x08\x12\x17\n\x0flost_session_id\x18\x0b \x01(\t\"&\n\x12\x46\x61ilRecordResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\xeb\x01\n\x14ResolveRecordRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x12\n\nrequest_id\x18\x03 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\x05\x12)\n\nresolution\x18\x05 \x01(\x0e\x32\x15.tenure.v1.Resolution\x12\x0e\n\x06result\x18\x06 \x01(\x0c\x12\r\n\x05\x65rror\x18\x07 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x08 \x01(\t\x12\x0e\n\x06reason\x18\t \x01(\t\x12\x10\n\x08new_path\x18\n \x01(\x08\x12\x16\n\x0estopped_before\x18\x0b \x01(\x08\"L\n\x15ResolveRecordResponse\x12!\n\x06record\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Record\x12\x10\n\x08revision\x18\x02 \x01(\x03\"o\n\x10GetRecordRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12+\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x16.tenure.v1.Consistency\x12\x11\n\tpage_keys\x18\x04 \x03(\t\"z\n\x11GetRecordResponse\x12!\n\x06record\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Record\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x12\x1f\n\x04page\x18\x03 \x03(\x0b\x32\x11.tenure.v1.Record\"\xaf\x01\n\x12ListRecordsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12%\n\x05state\x18\x05 \x01(\x0e\x32\x16.tenure.v1.RecordState\x12+\n\x0b\x63onsistency\x18\x06 \x01(\x0e\x32\x16.tenure.v1.Consistency\"u\n\x13ListRecordsResponse\x12\"\n\x07records\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Record\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo*\xb4\x01\n\x0bRecordState\x12\x1c\n\x18RECORD_STATE_UNSPECIFIED\x10\x00\x12\x1c\n\x18RECORD_STATE_IN_PROGRESS\x10\x01\x12\x1a\n\x16RECORD_STATE_COMPLETED\x10\x02\x12\x17\n\x13RECORD_STATE_FAILED\x10\x03\x12\x18\n\x14RECORD_STATE_UNKNOWN\x10\x04\x12\x1a\n\x16RECORD_STATE_RETRYABLE\x10\x05*p\n\x0fOwnerLossPolicy\x12!\n\x1dOWNER_LOSS_POLICY_UNSPECIFIED\x10\x00\x12\x1b\n\x17OWNER_LOSS_POLICY_RETRY\x10\x01\x12\x1d\n\x19OWNER_LOSS_POLICY_UNKNOWN\x10\x02*\xb5\x01\n\x0c\x42\x65ginOutcome\x12\x1d\n\x19\x42\x45GIN_OUTCOME_UNSPECIFIED\x10\x00\x12\x15\n\x11\x42\x45GIN_OUTCOME_NEW\x10\x01\x12\x1d\n\x19\x42\x45GIN_OUTCOME_IN_PROGRESS\x10\x02\x12\x1b\n\x17\x42\x45GIN_OUTCOME_COMPLETED\x10\x03\x12\x18\n\x14\x42\x45GIN_OUTCOME_FAILED\x10\x04\x12\x19\n\x15\x42\x45GIN_OUTCOME_UNKNOWN\x10\x05*\x86\x01\n\nResolution\x12\x1a\n\x16RESOLUTION_UNSPECIFIED\x10\x00\x12\x18\n\x14RESOLUTION_COMPLETED\x10\x01\x12\x15\n\x11RESOLUTION_FAILED\x10\x02\x12\x14\n\x10RESOLUTION_RETRY\x10\x03\x12\x15\n\x11RESOLUTION_FORGET\x10\x04\x32\x8c\x04\n\x0c\x44\x65\x64upService\x12R\n\x0b\x42\x65ginRecord\x12\x1d.tenure.v1.BeginRecordRequest\x1a\x1e.tenure.v1.BeginRecordResponse\"\x04\xc0\x88$\x06\x12[\n\x0e\x43ompleteRecord\x12 .tenure.v1.CompleteRecordRequest\x1a!.tenure.v1.CompleteRecordResponse\"\x04\xc0\x88$\x03\x12O\n\nFailRecord\x12\x1c.tenure.v1.FailRecordRequest\x1a\x1d.tenure.v1.FailRecordResponse\"\x04\xc0\x88$\x03\x12X\n\rResolveRecord\x12\x1f.tenure.v1.ResolveRecordRequest\x1a .tenure.v1.ResolveRecordResponse\"\x04\xc0\x88$\x08\x12L\n\tGetRecord\x12\x1b.tenure.v1.GetRecordRequest\x1a\x1c.tenure.v1.GetRecordResponse\"\x04\xc0\x88$\t\x12R\n\x0bListRecords\x12\x1d.tenure.v1.ListRecordsRequest\x1a\x1e.tenure.v1.ListRecordsResponse\"\x04\xc0\x88$\nBg\n\ttenure.v1B\nDedupProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -24,44 +25,56 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.dedup_pb2', _glob
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\nDedupProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_RECORDSTATE']._serialized_start=2716
-  _globals['_RECORDSTATE']._serialized_end=2896
-  _globals['_OWNERLOSSPOLICY']._serialized_start=2898
-  _globals['_OWNERLOSSPOLICY']._serialized_end=3010
-  _globals['_BEGINOUTCOME']._serialized_start=3013
-  _globals['_BEGINOUTCOME']._serialized_end=3194
-  _globals['_RESOLUTION']._serialized_start=3197
-  _globals['_RESOLUTION']._serialized_end=3331
-  _globals['_FENCE']._serialized_start=59
-  _globals['_FENCE']._serialized_end=101
-  _globals['_PLACEMENT']._serialized_start=104
-  _globals['_PLACEMENT']._serialized_end=288
-  _globals['_RECORD']._serialized_start=291
-  _globals['_RECORD']._serialized_end=884
-  _globals['_BEGINRECORDREQUEST']._serialized_start=887
-  _globals['_BEGINRECORDREQUEST']._serialized_end=1241
-  _globals['_BEGINRECORDRESPONSE']._serialized_start=1244
-  _globals['_BEGINRECORDRESPONSE']._serialized_end=1375
-  _globals['_COMPLETERECORDREQUEST']._serialized_start=1378
-  _globals['_COMPLETERECORDREQUEST']._serialized_end=1528
-  _globals['_COMPLETERECORDRESPONSE']._serialized_start=1530
-  _globals['_COMPLETERECORDRESPONSE']._serialized_end=1599
-  _globals['_FAILRECORDREQUEST']._serialized_start=1602
-  _globals['_FAILRECORDREQUEST']._serialized_end=1823
-  _globals['_FAILRECORDRESPONSE']._serialized_start=1825
-  _globals['_FAILRECORDRESPONSE']._serialized_end=1863
-  _globals['_RESOLVERECORDREQUEST']._serialized_start=1866
-  _globals['_RESOLVERECORDREQUEST']._serialized_end=2101
-  _globals['_RESOLVERECORDRESPONSE']._serialized_start=2103
-  _globals['_RESOLVERECORDRESPONSE']._serialized_end=2179
-  _globals['_GETRECORDREQUEST']._serialized_start=2181
-  _globals['_GETRECORDREQUEST']._serialized_end=2292
-  _globals['_GETRECORDRESPONSE']._serialized_start=2294
-  _globals['_GETRECORDRESPONSE']._serialized_end=2416
-  _globals['_LISTRECORDSREQUEST']._serialized_start=2419
-  _globals['_LISTRECORDSREQUEST']._serialized_end=2594
-  _globals['_LISTRECORDSRESPONSE']._serialized_start=2596
-  _globals['_LISTRECORDSRESPONSE']._serialized_end=2713
-  _globals['_DEDUPSERVICE']._serialized_start=3334
-  _globals['_DEDUPSERVICE']._serialized_end=3822
+  _globals['_DEDUPSERVICE'].methods_by_name['BeginRecord']._loaded_options = None
+  _globals['_DEDUPSERVICE'].methods_by_name['BeginRecord']._serialized_options = b'\300\210$\006'
+  _globals['_DEDUPSERVICE'].methods_by_name['CompleteRecord']._loaded_options = None
+  _globals['_DEDUPSERVICE'].methods_by_name['CompleteRecord']._serialized_options = b'\300\210$\003'
+  _globals['_DEDUPSERVICE'].methods_by_name['FailRecord']._loaded_options = None
+  _globals['_DEDUPSERVICE'].methods_by_name['FailRecord']._serialized_options = b'\300\210$\003'
+  _globals['_DEDUPSERVICE'].methods_by_name['ResolveRecord']._loaded_options = None
+  _globals['_DEDUPSERVICE'].methods_by_name['ResolveRecord']._serialized_options = b'\300\210$\010'
+  _globals['_DEDUPSERVICE'].methods_by_name['GetRecord']._loaded_options = None
+  _globals['_DEDUPSERVICE'].methods_by_name['GetRecord']._serialized_options = b'\300\210$\t'
+  _globals['_DEDUPSERVICE'].methods_by_name['ListRecords']._loaded_options = None
+  _globals['_DEDUPSERVICE'].methods_by_name['ListRecords']._serialized_options = b'\300\210$\n'
+  _globals['_RECORDSTATE']._serialized_start=2744
+  _globals['_RECORDSTATE']._serialized_end=2924
+  _globals['_OWNERLOSSPOLICY']._serialized_start=2926
+  _globals['_OWNERLOSSPOLICY']._serialized_end=3038
+  _globals['_BEGINOUTCOME']._serialized_start=3041
+  _globals['_BEGINOUTCOME']._serialized_end=3222
+  _globals['_RESOLUTION']._serialized_start=3225
+  _globals['_RESOLUTION']._serialized_end=3359
+  _globals['_FENCE']._serialized_start=87
+  _globals['_FENCE']._serialized_end=129
+  _globals['_PLACEMENT']._serialized_start=132
+  _globals['_PLACEMENT']._serialized_end=316
+  _globals['_RECORD']._serialized_start=319
+  _globals['_RECORD']._serialized_end=912
+  _globals['_BEGINRECORDREQUEST']._serialized_start=915
+  _globals['_BEGINRECORDREQUEST']._serialized_end=1269
+  _globals['_BEGINRECORDRESPONSE']._serialized_start=1272
+  _globals['_BEGINRECORDRESPONSE']._serialized_end=1403
+  _globals['_COMPLETERECORDREQUEST']._serialized_start=1406
+  _globals['_COMPLETERECORDREQUEST']._serialized_end=1556
+  _globals['_COMPLETERECORDRESPONSE']._serialized_start=1558
+  _globals['_COMPLETERECORDRESPONSE']._serialized_end=1627
+  _globals['_FAILRECORDREQUEST']._serialized_start=1630
+  _globals['_FAILRECORDREQUEST']._serialized_end=1851
+  _globals['_FAILRECORDRESPONSE']._serialized_start=1853
+  _globals['_FAILRECORDRESPONSE']._serialized_end=1891
+  _globals['_RESOLVERECORDREQUEST']._serialized_start=1894
+  _globals['_RESOLVERECORDREQUEST']._serialized_end=2129
+  _globals['_RESOLVERECORDRESPONSE']._serialized_start=2131
+  _globals['_RESOLVERECORDRESPONSE']._serialized_end=2207
+  _globals['_GETRECORDREQUEST']._serialized_start=2209
+  _globals['_GETRECORDREQUEST']._serialized_end=2320
+  _globals['_GETRECORDRESPONSE']._serialized_start=2322
+  _globals['_GETRECORDRESPONSE']._serialized_end=2444
+  _globals['_LISTRECORDSREQUEST']._serialized_start=2447
+  _globals['_LISTRECORDSREQUEST']._serialized_end=2622
+  _globals['_LISTRECORDSRESPONSE']._serialized_start=2624
+  _globals['_LISTRECORDSRESPONSE']._serialized_end=2741
+  _globals['_DEDUPSERVICE']._serialized_start=3362
+  _globals['_DEDUPSERVICE']._serialized_end=3886
 # @@protoc_insertion_point(module_scope)

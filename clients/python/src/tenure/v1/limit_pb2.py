@@ -13,10 +13,11 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
+from tenure.v1 import call_class_pb2 as tenure_dot_v1_dot_call__class__pb2
 from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15tenure/v1/limit.proto\x12\ttenure.v1\x1a\x15tenure/v1/lease.proto\"q\n\x06\x42ounds\x12\x14\n\x0cruns_at_once\x18\x01 \x01(\x03\x12\x19\n\x11starts_per_minute\x18\x02 \x01(\x03\x12\x1b\n\x13requests_per_minute\x18\x03 \x01(\x03\x12\x19\n\x11tokens_per_minute\x18\x04 \x01(\x03\"\xc8\x02\n\x05Limit\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12!\n\x06\x62ounds\x18\x03 \x01(\x0b\x32\x11.tenure.v1.Bounds\x12\x1f\n\x04used\x18\x04 \x01(\x0b\x32\x11.tenure.v1.Bounds\x12\x13\n\x0bheld_for_ms\x18\x05 \x01(\x03\x12\x0f\n\x07held_by\x18\x06 \x01(\t\x12\x13\n\x0bheld_reason\x18\x07 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x08 \x01(\t\x12\x0e\n\x06reason\x18\t \x01(\t\x12\x13\n\x0bset_wall_ms\x18\n \x01(\x03\x12\x0e\n\x06source\x18\x0b \x01(\t\x12\x17\n\x0ftrusted_tenants\x18\x0c \x03(\t\x12\x15\n\rheld_identity\x18\r \x01(\t\x12.\n\roperator_hold\x18\x0e \x01(\x0b\x32\x17.tenure.v1.OperatorHold\"U\n\x0cOperatorHold\x12\x14\n\x0cremaining_ms\x18\x01 \x01(\x03\x12\x10\n\x08identity\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\"P\n\x11ListLimitsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\"Y\n\x12ListLimitsResponse\x12 \n\x06limits\x18\x01 \x03(\x0b\x32\x10.tenure.v1.Limit\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\xbf\x01\n\x0fSetLimitRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12!\n\x06\x62ounds\x18\x03 \x01(\x0b\x32\x11.tenure.v1.Bounds\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x0e\n\x06source\x18\x07 \x01(\t\x12\x17\n\x0ftrusted_tenants\x18\x08 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\t \x01(\x08\"$\n\x10SetLimitResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\x82\x01\n\x10HoldLimitRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06\x66or_ms\x18\x03 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\r\n\x05\x61gent\x18\x07 \x01(\t\":\n\x11HoldLimitResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x13\n\x0bheld_for_ms\x18\x02 \x01(\x03\"\x9d\x01\n\x14TakeFromLimitRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08requests\x18\x03 \x01(\x03\x12\x0e\n\x06tokens\x18\x04 \x01(\x03\x12\x0f\n\x07wait_ms\x18\x05 \x01(\x03\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x10\n\x08priority\x18\x07 \x01(\x05\x12\x0e\n\x06run_id\x18\x08 \x01(\t\"\x17\n\x15TakeFromLimitResponse2\xba\x02\n\x0cLimitService\x12I\n\nListLimits\x12\x1c.tenure.v1.ListLimitsRequest\x1a\x1d.tenure.v1.ListLimitsResponse\x12\x43\n\x08SetLimit\x12\x1a.tenure.v1.SetLimitRequest\x1a\x1b.tenure.v1.SetLimitResponse\x12R\n\rTakeFromLimit\x12\x1f.tenure.v1.TakeFromLimitRequest\x1a .tenure.v1.TakeFromLimitResponse\x12\x46\n\tHoldLimit\x12\x1b.tenure.v1.HoldLimitRequest\x1a\x1c.tenure.v1.HoldLimitResponseBg\n\ttenure.v1B\nLimitProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15tenure/v1/limit.proto\x12\ttenure.v1\x1a\x1atenure/v1/call_class.proto\x1a\x15tenure/v1/lease.proto\"q\n\x06\x42ounds\x12\x14\n\x0cruns_at_once\x18\x01 \x01(\x03\x12\x19\n\x11starts_per_minute\x18\x02 \x01(\x03\x12\x1b\n\x13requests_per_minute\x18\x03 \x01(\x03\x12\x19\n\x11tokens_per_minute\x18\x04 \x01(\x03\"\xc8\x02\n\x05Limit\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12!\n\x06\x62ounds\x18\x03 \x01(\x0b\x32\x11.tenure.v1.Bounds\x12\x1f\n\x04used\x18\x04 \x01(\x0b\x32\x11.tenure.v1.Bounds\x12\x13\n\x0bheld_for_ms\x18\x05 \x01(\x03\x12\x0f\n\x07held_by\x18\x06 \x01(\t\x12\x13\n\x0bheld_reason\x18\x07 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x08 \x01(\t\x12\x0e\n\x06reason\x18\t \x01(\t\x12\x13\n\x0bset_wall_ms\x18\n \x01(\x03\x12\x0e\n\x06source\x18\x0b \x01(\t\x12\x17\n\x0ftrusted_tenants\x18\x0c \x03(\t\x12\x15\n\rheld_identity\x18\r \x01(\t\x12.\n\roperator_hold\x18\x0e \x01(\x0b\x32\x17.tenure.v1.OperatorHold\"U\n\x0cOperatorHold\x12\x14\n\x0cremaining_ms\x18\x01 \x01(\x03\x12\x10\n\x08identity\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\"P\n\x11ListLimitsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\"Y\n\x12ListLimitsResponse\x12 \n\x06limits\x18\x01 \x03(\x0b\x32\x10.tenure.v1.Limit\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\xbf\x01\n\x0fSetLimitRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12!\n\x06\x62ounds\x18\x03 \x01(\x0b\x32\x11.tenure.v1.Bounds\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x0e\n\x06source\x18\x07 \x01(\t\x12\x17\n\x0ftrusted_tenants\x18\x08 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\t \x01(\x08\"$\n\x10SetLimitResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\x82\x01\n\x10HoldLimitRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06\x66or_ms\x18\x03 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\r\n\x05\x61gent\x18\x07 \x01(\t\":\n\x11HoldLimitResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x13\n\x0bheld_for_ms\x18\x02 \x01(\x03\"\x9d\x01\n\x14TakeFromLimitRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08requests\x18\x03 \x01(\x03\x12\x0e\n\x06tokens\x18\x04 \x01(\x03\x12\x0f\n\x07wait_ms\x18\x05 \x01(\x03\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x10\n\x08priority\x18\x07 \x01(\x05\x12\x0e\n\x06run_id\x18\x08 \x01(\t\"\x17\n\x15TakeFromLimitResponse2\xd2\x02\n\x0cLimitService\x12O\n\nListLimits\x12\x1c.tenure.v1.ListLimitsRequest\x1a\x1d.tenure.v1.ListLimitsResponse\"\x04\xc0\x88$\n\x12I\n\x08SetLimit\x12\x1a.tenure.v1.SetLimitRequest\x1a\x1b.tenure.v1.SetLimitResponse\"\x04\xc0\x88$\x08\x12X\n\rTakeFromLimit\x12\x1f.tenure.v1.TakeFromLimitRequest\x1a .tenure.v1.TakeFromLimitResponse\"\x04\xc0\x88$\x06\x12L\n\tHoldLimit\x12\x1b.tenure.v1.HoldLimitRequest\x1a\x1c.tenure.v1.HoldLimitResponse\"\x04\xc0\x88$\x08\x42g\n\ttenure.v1B\nLimitProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -24,28 +25,36 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.limit_pb2', _glob
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\nLimitProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_BOUNDS']._serialized_start=59
-  _globals['_BOUNDS']._serialized_end=172
-  _globals['_LIMIT']._serialized_start=175
-  _globals['_LIMIT']._serialized_end=503
-  _globals['_OPERATORHOLD']._serialized_start=505
-  _globals['_OPERATORHOLD']._serialized_end=590
-  _globals['_LISTLIMITSREQUEST']._serialized_start=592
-  _globals['_LISTLIMITSREQUEST']._serialized_end=672
-  _globals['_LISTLIMITSRESPONSE']._serialized_start=674
-  _globals['_LISTLIMITSRESPONSE']._serialized_end=763
-  _globals['_SETLIMITREQUEST']._serialized_start=766
-  _globals['_SETLIMITREQUEST']._serialized_end=957
-  _globals['_SETLIMITRESPONSE']._serialized_start=959
-  _globals['_SETLIMITRESPONSE']._serialized_end=995
-  _globals['_HOLDLIMITREQUEST']._serialized_start=998
-  _globals['_HOLDLIMITREQUEST']._serialized_end=1128
-  _globals['_HOLDLIMITRESPONSE']._serialized_start=1130
-  _globals['_HOLDLIMITRESPONSE']._serialized_end=1188
-  _globals['_TAKEFROMLIMITREQUEST']._serialized_start=1191
-  _globals['_TAKEFROMLIMITREQUEST']._serialized_end=1348
-  _globals['_TAKEFROMLIMITRESPONSE']._serialized_start=1350
-  _globals['_TAKEFROMLIMITRESPONSE']._serialized_end=1373
-  _globals['_LIMITSERVICE']._serialized_start=1376
-  _globals['_LIMITSERVICE']._serialized_end=1690
+  _globals['_LIMITSERVICE'].methods_by_name['ListLimits']._loaded_options = None
+  _globals['_LIMITSERVICE'].methods_by_name['ListLimits']._serialized_options = b'\300\210$\n'
+  _globals['_LIMITSERVICE'].methods_by_name['SetLimit']._loaded_options = None
+  _globals['_LIMITSERVICE'].methods_by_name['SetLimit']._serialized_options = b'\300\210$\010'
+  _globals['_LIMITSERVICE'].methods_by_name['TakeFromLimit']._loaded_options = None
+  _globals['_LIMITSERVICE'].methods_by_name['TakeFromLimit']._serialized_options = b'\300\210$\006'
+  _globals['_LIMITSERVICE'].methods_by_name['HoldLimit']._loaded_options = None
+  _globals['_LIMITSERVICE'].methods_by_name['HoldLimit']._serialized_options = b'\300\210$\010'
+  _globals['_BOUNDS']._serialized_start=87
+  _globals['_BOUNDS']._serialized_end=200
+  _globals['_LIMIT']._serialized_start=203
+  _globals['_LIMIT']._serialized_end=531
+  _globals['_OPERATORHOLD']._serialized_start=533
+  _globals['_OPERATORHOLD']._serialized_end=618
+  _globals['_LISTLIMITSREQUEST']._serialized_start=620
+  _globals['_LISTLIMITSREQUEST']._serialized_end=700
+  _globals['_LISTLIMITSRESPONSE']._serialized_start=702
+  _globals['_LISTLIMITSRESPONSE']._serialized_end=791
+  _globals['_SETLIMITREQUEST']._serialized_start=794
+  _globals['_SETLIMITREQUEST']._serialized_end=985
+  _globals['_SETLIMITRESPONSE']._serialized_start=987
+  _globals['_SETLIMITRESPONSE']._serialized_end=1023
+  _globals['_HOLDLIMITREQUEST']._serialized_start=1026
+  _globals['_HOLDLIMITREQUEST']._serialized_end=1156
+  _globals['_HOLDLIMITRESPONSE']._serialized_start=1158
+  _globals['_HOLDLIMITRESPONSE']._serialized_end=1216
+  _globals['_TAKEFROMLIMITREQUEST']._serialized_start=1219
+  _globals['_TAKEFROMLIMITREQUEST']._serialized_end=1376
+  _globals['_TAKEFROMLIMITRESPONSE']._serialized_start=1378
+  _globals['_TAKEFROMLIMITRESPONSE']._serialized_end=1401
+  _globals['_LIMITSERVICE']._serialized_start=1404
+  _globals['_LIMITSERVICE']._serialized_end=1742
 # @@protoc_insertion_point(module_scope)

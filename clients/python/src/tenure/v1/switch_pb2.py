@@ -13,10 +13,11 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
+from tenure.v1 import call_class_pb2 as tenure_dot_v1_dot_call__class__pb2
 from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/switch.proto\x12\ttenure.v1\x1a\x15tenure/v1/lease.proto\"\x90\x04\n\x06Switch\x12\x11\n\tswitch_id\x18\x01 \x01(\t\x12%\n\x05scope\x18\x02 \x01(\x0e\x32\x16.tenure.v1.SwitchScope\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x0b\n\x03job\x18\x04 \x01(\t\x12#\n\x04mode\x18\x05 \x01(\x0e\x32\x15.tenure.v1.SwitchMode\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12\x13\n\x0bset_wall_ms\x18\x08 \x01(\x03\x12\x14\n\x0cremaining_ms\x18\t \x01(\x03\x12\x12\n\nkill_epoch\x18\n \x01(\x03\x12\x0e\n\x06\x61\x63tive\x18\x0b \x01(\x08\x12\x11\n\tend_cause\x18\x0c \x01(\t\x12\x11\n\tend_actor\x18\r \x01(\t\x12\x12\n\nend_reason\x18\x0e \x01(\t\x12\x15\n\rended_wall_ms\x18\x0f \x01(\x03\x12\x13\n\x0bruns_at_set\x18\x10 \x01(\x05\x12\x12\n\nruns_ended\x18\x11 \x01(\x05\x12\x1b\n\x13runs_unacknowledged\x18\x12 \x01(\x05\x12\x11\n\teffect_ms\x18\x13 \x01(\x03\x12\x12\n\nsuppressed\x18\x14 \x01(\x03\x12\x11\n\truns_left\x18\x15 \x01(\x05\x12\x10\n\x08identity\x18\x16 \x01(\t\x12\x11\n\tcancelled\x18\x17 \x01(\x03\x12\x14\n\x0c\x65nd_identity\x18\x18 \x01(\t\x12\x10\n\x08of_lease\x18\x19 \x01(\x08\"\x91\x02\n\x10SetSwitchRequest\x12%\n\x05scope\x18\x01 \x01(\x0e\x32\x16.tenure.v1.SwitchScope\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03job\x18\x03 \x01(\t\x12#\n\x04mode\x18\x04 \x01(\x0e\x32\x15.tenure.v1.SwitchMode\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x1d\n\x10\x65xpires_after_ms\x18\x07 \x01(\x03H\x00\x88\x01\x01\x12\x12\n\nrequest_id\x18\x08 \x01(\t\x12\x1c\n\x14reason_for_switch_id\x18\t \x01(\t\x12\x0f\n\x07\x64ry_run\x18\n \x01(\x08\x42\x13\n\x11_expires_after_ms\"t\n\x11SetSwitchResponse\x12!\n\x06switch\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Switch\x12\x1a\n\x12replaced_switch_id\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\x0e\n\x06queued\x18\x04 \x01(\x03\"{\n\x12\x43learSwitchRequest\x12\x11\n\tswitch_id\x18\x01 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x0e\n\x06tenant\x18\x05 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\"\x99\x01\n\x13\x43learSwitchResponse\x12!\n\x06switch\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Switch\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x16\n\tcontinued\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12\x0e\n\x06queued\x18\x04 \x01(\x03\x12\x17\n\x0fwider_switch_id\x18\x05 \x01(\tB\x0c\n\n_continued\"b\n\x10GetSwitchRequest\x12\x11\n\tswitch_id\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12+\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x16.tenure.v1.Consistency\"Y\n\x11GetSwitchResponse\x12!\n\x06switch\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Switch\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\x90\x01\n\x13ListSwitchesRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x15\n\rinclude_ended\x18\x02 \x01(\x08\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12+\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\x8b\x01\n\x14ListSwitchesResponse\x12#\n\x08switches\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Switch\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x12\x12\n\nkill_epoch\x18\x04 \x01(\x03*r\n\x0bSwitchScope\x12\x1c\n\x18SWITCH_SCOPE_UNSPECIFIED\x10\x00\x12\x16\n\x12SWITCH_SCOPE_FLEET\x10\x01\x12\x17\n\x13SWITCH_SCOPE_TENANT\x10\x02\x12\x14\n\x10SWITCH_SCOPE_JOB\x10\x03*m\n\nSwitchMode\x12\x1b\n\x17SWITCH_MODE_UNSPECIFIED\x10\x00\x12\x15\n\x11SWITCH_MODE_PAUSE\x10\x01\x12\x15\n\x11SWITCH_MODE_DRAIN\x10\x02\x12\x14\n\x10SWITCH_MODE_KILL\x10\x03\x32\xbe\x02\n\rSwitchService\x12\x46\n\tSetSwitch\x12\x1b.tenure.v1.SetSwitchRequest\x1a\x1c.tenure.v1.SetSwitchResponse\x12L\n\x0b\x43learSwitch\x12\x1d.tenure.v1.ClearSwitchRequest\x1a\x1e.tenure.v1.ClearSwitchResponse\x12\x46\n\tGetSwitch\x12\x1b.tenure.v1.GetSwitchRequest\x1a\x1c.tenure.v1.GetSwitchResponse\x12O\n\x0cListSwitches\x12\x1e.tenure.v1.ListSwitchesRequest\x1a\x1f.tenure.v1.ListSwitchesResponseBh\n\ttenure.v1B\x0bSwitchProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/switch.proto\x12\ttenure.v1\x1a\x1atenure/v1/call_class.proto\x1a\x15tenure/v1/lease.proto\"\x90\x04\n\x06Switch\x12\x11\n\tswitch_id\x18\x01 \x01(\t\x12%\n\x05scope\x18\x02 \x01(\x0e\x32\x16.tenure.v1.SwitchScope\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x0b\n\x03job\x18\x04 \x01(\t\x12#\n\x04mode\x18\x05 \x01(\x0e\x32\x15.tenure.v1.SwitchMode\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12\x13\n\x0bset_wall_ms\x18\x08 \x01(\x03\x12\x14\n\x0cremaining_ms\x18\t \x01(\x03\x12\x12\n\nkill_epoch\x18\n \x01(\x03\x12\x0e\n\x06\x61\x63tive\x18\x0b \x01(\x08\x12\x11\n\tend_cause\x18\x0c \x01(\t\x12\x11\n\tend_actor\x18\r \x01(\t\x12\x12\n\nend_reason\x18\x0e \x01(\t\x12\x15\n\rended_wall_ms\x18\x0f \x01(\x03\x12\x13\n\x0bruns_at_set\x18\x10 \x01(\x05\x12\x12\n\nruns_ended\x18\x11 \x01(\x05\x12\x1b\n\x13runs_unacknowledged\x18\x12 \x01(\x05\x12\x11\n\teffect_ms\x18\x13 \x01(\x03\x12\x12\n\nsuppressed\x18\x14 \x01(\x03\x12\x11\n\truns_left\x18\x15 \x01(\x05\x12\x10\n\x08identity\x18\x16 \x01(\t\x12\x11\n\tcancelled\x18\x17 \x01(\x03\x12\x14\n\x0c\x65nd_identity\x18\x18 \x01(\t\x12\x10\n\x08of_lease\x18\x19 \x01(\x08\"\x91\x02\n\x10SetSwitchRequest\x12%\n\x05scope\x18\x01 \x01(\x0e\x32\x16.tenure.v1.SwitchScope\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03job\x18\x03 \x01(\t\x12#\n\x04mode\x18\x04 \x01(\x0e\x32\x15.tenure.v1.SwitchMode\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x1d\n\x10\x65xpires_after_ms\x18\x07 \x01(\x03H\x00\x88\x01\x01\x12\x12\n\nrequest_id\x18\x08 \x01(\t\x12\x1c\n\x14reason_for_switch_id\x18\t \x01(\t\x12\x0f\n\x07\x64ry_run\x18\n \x01(\x08\x42\x13\n\x11_expires_after_ms\"t\n\x11SetSwitchResponse\x12!\n\x06switch\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Switch\x12\x1a\n\x12replaced_switch_id\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\x0e\n\x06queued\x18\x04 \x01(\x03\"{\n\x12\x43learSwitchRequest\x12\x11\n\tswitch_id\x18\x01 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x0e\n\x06tenant\x18\x05 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\"\x99\x01\n\x13\x43learSwitchResponse\x12!\n\x06switch\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Switch\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x16\n\tcontinued\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12\x0e\n\x06queued\x18\x04 \x01(\x03\x12\x17\n\x0fwider_switch_id\x18\x05 \x01(\tB\x0c\n\n_continued\"b\n\x10GetSwitchRequest\x12\x11\n\tswitch_id\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12+\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x16.tenure.v1.Consistency\"Y\n\x11GetSwitchResponse\x12!\n\x06switch\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Switch\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\x90\x01\n\x13ListSwitchesRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x15\n\rinclude_ended\x18\x02 \x01(\x08\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12+\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\x8b\x01\n\x14ListSwitchesResponse\x12#\n\x08switches\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Switch\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12!\n\x04read\x18\x03 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x12\x12\n\nkill_epoch\x18\x04 \x01(\x03*r\n\x0bSwitchScope\x12\x1c\n\x18SWITCH_SCOPE_UNSPECIFIED\x10\x00\x12\x16\n\x12SWITCH_SCOPE_FLEET\x10\x01\x12\x17\n\x13SWITCH_SCOPE_TENANT\x10\x02\x12\x14\n\x10SWITCH_SCOPE_JOB\x10\x03*m\n\nSwitchMode\x12\x1b\n\x17SWITCH_MODE_UNSPECIFIED\x10\x00\x12\x15\n\x11SWITCH_MODE_PAUSE\x10\x01\x12\x15\n\x11SWITCH_MODE_DRAIN\x10\x02\x12\x14\n\x10SWITCH_MODE_KILL\x10\x03\x32\xd6\x02\n\rSwitchService\x12L\n\tSetSwitch\x12\x1b.tenure.v1.SetSwitchRequest\x1a\x1c.tenure.v1.SetSwitchResponse\"\x04\xc0\x88$\x02\x12R\n\x0b\x43learSwitch\x12\x1d.tenure.v1.ClearSwitchRequest\x1a\x1e.tenure.v1.ClearSwitchResponse\"\x04\xc0\x88$\x08\x12L\n\tGetSwitch\x12\x1b.tenure.v1.GetSwitchRequest\x1a\x1c.tenure.v1.GetSwitchResponse\"\x04\xc0\x88$\t\x12U\n\x0cListSwitches\x12\x1e.tenure.v1.ListSwitchesRequest\x1a\x1f.tenure.v1.ListSwitchesResponse\"\x04\xc0\x88$\tBh\n\ttenure.v1B\x0bSwitchProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -24,28 +25,36 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.switch_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\013SwitchProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_SWITCHSCOPE']._serialized_start=1746
-  _globals['_SWITCHSCOPE']._serialized_end=1860
-  _globals['_SWITCHMODE']._serialized_start=1862
-  _globals['_SWITCHMODE']._serialized_end=1971
-  _globals['_SWITCH']._serialized_start=61
-  _globals['_SWITCH']._serialized_end=589
-  _globals['_SETSWITCHREQUEST']._serialized_start=592
-  _globals['_SETSWITCHREQUEST']._serialized_end=865
-  _globals['_SETSWITCHRESPONSE']._serialized_start=867
-  _globals['_SETSWITCHRESPONSE']._serialized_end=983
-  _globals['_CLEARSWITCHREQUEST']._serialized_start=985
-  _globals['_CLEARSWITCHREQUEST']._serialized_end=1108
-  _globals['_CLEARSWITCHRESPONSE']._serialized_start=1111
-  _globals['_CLEARSWITCHRESPONSE']._serialized_end=1264
-  _globals['_GETSWITCHREQUEST']._serialized_start=1266
-  _globals['_GETSWITCHREQUEST']._serialized_end=1364
-  _globals['_GETSWITCHRESPONSE']._serialized_start=1366
-  _globals['_GETSWITCHRESPONSE']._serialized_end=1455
-  _globals['_LISTSWITCHESREQUEST']._serialized_start=1458
-  _globals['_LISTSWITCHESREQUEST']._serialized_end=1602
-  _globals['_LISTSWITCHESRESPONSE']._serialized_start=1605
-  _globals['_LISTSWITCHESRESPONSE']._serialized_end=1744
-  _globals['_SWITCHSERVICE']._serialized_start=1974
-  _globals['_SWITCHSERVICE']._serialized_end=2292
+  _globals['_SWITCHSERVICE'].methods_by_name['SetSwitch']._loaded_options = None
+  _globals['_SWITCHSERVICE'].methods_by_name['SetSwitch']._serialized_options = b'\300\210$\002'
+  _globals['_SWITCHSERVICE'].methods_by_name['ClearSwitch']._loaded_options = None
+  _globals['_SWITCHSERVICE'].methods_by_name['ClearSwitch']._serialized_options = b'\300\210$\010'
+  _globals['_SWITCHSERVICE'].methods_by_name['GetSwitch']._loaded_options = None
+  _globals['_SWITCHSERVICE'].methods_by_name['GetSwitch']._serialized_options = b'\300\210$\t'
+  _globals['_SWITCHSERVICE'].methods_by_name['ListSwitches']._loaded_options = None
+  _globals['_SWITCHSERVICE'].methods_by_name['ListSwitches']._serialized_options = b'\300\210$\t'
+  _globals['_SWITCHSCOPE']._serialized_start=1774
+  _globals['_SWITCHSCOPE']._serialized_end=1888
+  _globals['_SWITCHMODE']._serialized_start=1890
+  _globals['_SWITCHMODE']._serialized_end=1999
+  _globals['_SWITCH']._serialized_start=89
+  _globals['_SWITCH']._serialized_end=617
+  _globals['_SETSWITCHREQUEST']._serialized_start=620
+  _globals['_SETSWITCHREQUEST']._serialized_end=893
+  _globals['_SETSWITCHRESPONSE']._serialized_start=895
+  _globals['_SETSWITCHRESPONSE']._serialized_end=1011
+  _globals['_CLEARSWITCHREQUEST']._serialized_start=1013
+  _globals['_CLEARSWITCHREQUEST']._serialized_end=1136
+  _globals['_CLEARSWITCHRESPONSE']._serialized_start=1139
+  _globals['_CLEARSWITCHRESPONSE']._serialized_end=1292
+  _globals['_GETSWITCHREQUEST']._serialized_start=1294
+  _globals['_GETSWITCHREQUEST']._serialized_end=1392
+  _globals['_GETSWITCHRESPONSE']._serialized_start=1394
+  _globals['_GETSWITCHRESPONSE']._serialized_end=1483
+  _globals['_LISTSWITCHESREQUEST']._serialized_start=1486
+  _globals['_LISTSWITCHESREQUEST']._serialized_end=1630
+  _globals['_LISTSWITCHESRESPONSE']._serialized_start=1633
+  _globals['_LISTSWITCHESRESPONSE']._serialized_end=1772
+  _globals['_SWITCHSERVICE']._serialized_start=2002
+  _globals['_SWITCHSERVICE']._serialized_end=2344
 # @@protoc_insertion_point(module_scope)

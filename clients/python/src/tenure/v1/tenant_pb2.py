@@ -13,10 +13,11 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
+from tenure.v1 import call_class_pb2 as tenure_dot_v1_dot_call__class__pb2
 from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/tenant.proto\x12\ttenure.v1\x1a\x15tenure/v1/lease.proto\"C\n\x05Hooks\x12\x12\n\non_failure\x18\x01 \x01(\t\x12\x11\n\ton_missed\x18\x02 \x01(\t\x12\x13\n\x0bon_recovery\x18\x03 \x01(\t\"/\n\x03Use\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04used\x18\x02 \x01(\x03\x12\x0c\n\x04most\x18\x03 \x01(\x03\"\x9f\x01\n\x06Tenant\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x1c\n\x04uses\x18\x02 \x03(\x0b\x32\x0e.tenure.v1.Use\x12\x12\n\nhas_shares\x18\x03 \x01(\x08\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x13\n\x0bset_wall_ms\x18\x06 \x01(\x03\x12\x1f\n\x05hooks\x18\x07 \x01(\x0b\x32\x10.tenure.v1.Hooks\"A\n\x12ListTenantsRequest\x12+\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\x81\x02\n\x13ListTenantsResponse\x12\"\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Tenant\x12\"\n\x07tenants\x18\x02 \x03(\x0b\x32\x11.tenure.v1.Tenant\x12I\n\x0e\x64\x65\x66\x61ult_shares\x18\x03 \x03(\x0b\x32\x31.tenure.v1.ListTenantsResponse.DefaultSharesEntry\x12!\n\x04read\x18\x04 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x1a\x34\n\x12\x44\x65\x66\x61ultSharesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\xc9\x01\n\x16SetTenantSharesRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12=\n\x06shares\x18\x02 \x03(\x0b\x32-.tenure.v1.SetTenantSharesRequest.SharesEntry\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x1a-\n\x0bSharesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"=\n\x17SetTenantSharesResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x10\n\x08warnings\x18\x02 \x03(\t\"{\n\x15SetTenantHooksRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x1f\n\x05hooks\x18\x02 \x01(\x0b\x32\x10.tenure.v1.Hooks\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"<\n\x16SetTenantHooksResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x10\n\x08warnings\x18\x02 \x03(\t\"[\n\x10TestHooksRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"\x91\x01\n\x08HookTest\x12\x0e\n\x06target\x18\x01 \x01(\t\x12\x0f\n\x07options\x18\x02 \x03(\t\x12+\n\x07outcome\x18\x03 \x01(\x0e\x32\x1a.tenure.v1.HookTestOutcome\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x10\n\x08response\x18\x05 \x01(\t\x12\x16\n\x0eretry_after_ms\x18\x06 \x01(\x03\"]\n\x11TestHooksResponse\x12$\n\x07results\x18\x01 \x03(\x0b\x32\x13.tenure.v1.HookTest\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x11\n\tleader_id\x18\x03 \x01(\t*\xb0\x01\n\x0fHookTestOutcome\x12!\n\x1dHOOK_TEST_OUTCOME_UNSPECIFIED\x10\x00\x12\x1e\n\x1aHOOK_TEST_OUTCOME_ACCEPTED\x10\x01\x12\x1c\n\x18HOOK_TEST_OUTCOME_FAILED\x10\x02\x12\x1d\n\x19HOOK_TEST_OUTCOME_UNKNOWN\x10\x03\x12\x1d\n\x19HOOK_TEST_OUTCOME_SKIPPED\x10\x04\x32\xd6\x02\n\rTenantService\x12L\n\x0bListTenants\x12\x1d.tenure.v1.ListTenantsRequest\x1a\x1e.tenure.v1.ListTenantsResponse\x12X\n\x0fSetTenantShares\x12!.tenure.v1.SetTenantSharesRequest\x1a\".tenure.v1.SetTenantSharesResponse\x12U\n\x0eSetTenantHooks\x12 .tenure.v1.SetTenantHooksRequest\x1a!.tenure.v1.SetTenantHooksResponse\x12\x46\n\tTestHooks\x12\x1b.tenure.v1.TestHooksRequest\x1a\x1c.tenure.v1.TestHooksResponseBh\n\ttenure.v1B\x0bTenantProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/tenant.proto\x12\ttenure.v1\x1a\x1atenure/v1/call_class.proto\x1a\x15tenure/v1/lease.proto\"C\n\x05Hooks\x12\x12\n\non_failure\x18\x01 \x01(\t\x12\x11\n\ton_missed\x18\x02 \x01(\t\x12\x13\n\x0bon_recovery\x18\x03 \x01(\t\"/\n\x03Use\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04used\x18\x02 \x01(\x03\x12\x0c\n\x04most\x18\x03 \x01(\x03\"\x9f\x01\n\x06Tenant\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x1c\n\x04uses\x18\x02 \x03(\x0b\x32\x0e.tenure.v1.Use\x12\x12\n\nhas_shares\x18\x03 \x01(\x08\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x13\n\x0bset_wall_ms\x18\x06 \x01(\x03\x12\x1f\n\x05hooks\x18\x07 \x01(\x0b\x32\x10.tenure.v1.Hooks\"A\n\x12ListTenantsRequest\x12+\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\x81\x02\n\x13ListTenantsResponse\x12\"\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x11.tenure.v1.Tenant\x12\"\n\x07tenants\x18\x02 \x03(\x0b\x32\x11.tenure.v1.Tenant\x12I\n\x0e\x64\x65\x66\x61ult_shares\x18\x03 \x03(\x0b\x32\x31.tenure.v1.ListTenantsResponse.DefaultSharesEntry\x12!\n\x04read\x18\x04 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\x1a\x34\n\x12\x44\x65\x66\x61ultSharesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\xc9\x01\n\x16SetTenantSharesRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12=\n\x06shares\x18\x02 \x03(\x0b\x32-.tenure.v1.SetTenantSharesRequest.SharesEntry\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x1a-\n\x0bSharesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"=\n\x17SetTenantSharesResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x10\n\x08warnings\x18\x02 \x03(\t\"{\n\x15SetTenantHooksRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x1f\n\x05hooks\x18\x02 \x01(\x0b\x32\x10.tenure.v1.Hooks\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"<\n\x16SetTenantHooksResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x10\n\x08warnings\x18\x02 \x03(\t\"[\n\x10TestHooksRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"\x91\x01\n\x08HookTest\x12\x0e\n\x06target\x18\x01 \x01(\t\x12\x0f\n\x07options\x18\x02 \x03(\t\x12+\n\x07outcome\x18\x03 \x01(\x0e\x32\x1a.tenure.v1.HookTestOutcome\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x10\n\x08response\x18\x05 \x01(\t\x12\x16\n\x0eretry_after_ms\x18\x06 \x01(\x03\"]\n\x11TestHooksResponse\x12$\n\x07results\x18\x01 \x03(\x0b\x32\x13.tenure.v1.HookTest\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x11\n\tleader_id\x18\x03 \x01(\t*\xb0\x01\n\x0fHookTestOutcome\x12!\n\x1dHOOK_TEST_OUTCOME_UNSPECIFIED\x10\x00\x12\x1e\n\x1aHOOK_TEST_OUTCOME_ACCEPTED\x10\x01\x12\x1c\n\x18HOOK_TEST_OUTCOME_FAILED\x10\x02\x12\x1d\n\x19HOOK_TEST_OUTCOME_UNKNOWN\x10\x03\x12\x1d\n\x19HOOK_TEST_OUTCOME_SKIPPED\x10\x04\x32\xee\x02\n\rTenantService\x12R\n\x0bListTenants\x12\x1d.tenure.v1.ListTenantsRequest\x1a\x1e.tenure.v1.ListTenantsResponse\"\x04\xc0\x88$\n\x12^\n\x0fSetTenantShares\x12!.tenure.v1.SetTenantSharesRequest\x1a\".tenure.v1.SetTenantSharesResponse\"\x04\xc0\x88$\x08\x12[\n\x0eSetTenantHooks\x12 .tenure.v1.SetTenantHooksRequest\x1a!.tenure.v1.SetTenantHooksResponse\"\x04\xc0\x88$\x08\x12L\n\tTestHooks\x12\x1b.tenure.v1.TestHooksRequest\x1a\x1c.tenure.v1.TestHooksResponse\"\x04\xc0\x88$\x08\x42h\n\ttenure.v1B\x0bTenantProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -28,36 +29,44 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTTENANTSRESPONSE_DEFAULTSHARESENTRY']._serialized_options = b'8\001'
   _globals['_SETTENANTSHARESREQUEST_SHARESENTRY']._loaded_options = None
   _globals['_SETTENANTSHARESREQUEST_SHARESENTRY']._serialized_options = b'8\001'
-  _globals['_HOOKTESTOUTCOME']._serialized_start=1458
-  _globals['_HOOKTESTOUTCOME']._serialized_end=1634
-  _globals['_HOOKS']._serialized_start=60
-  _globals['_HOOKS']._serialized_end=127
-  _globals['_USE']._serialized_start=129
-  _globals['_USE']._serialized_end=176
-  _globals['_TENANT']._serialized_start=179
-  _globals['_TENANT']._serialized_end=338
-  _globals['_LISTTENANTSREQUEST']._serialized_start=340
-  _globals['_LISTTENANTSREQUEST']._serialized_end=405
-  _globals['_LISTTENANTSRESPONSE']._serialized_start=408
-  _globals['_LISTTENANTSRESPONSE']._serialized_end=665
-  _globals['_LISTTENANTSRESPONSE_DEFAULTSHARESENTRY']._serialized_start=613
-  _globals['_LISTTENANTSRESPONSE_DEFAULTSHARESENTRY']._serialized_end=665
-  _globals['_SETTENANTSHARESREQUEST']._serialized_start=668
-  _globals['_SETTENANTSHARESREQUEST']._serialized_end=869
-  _globals['_SETTENANTSHARESREQUEST_SHARESENTRY']._serialized_start=824
-  _globals['_SETTENANTSHARESREQUEST_SHARESENTRY']._serialized_end=869
-  _globals['_SETTENANTSHARESRESPONSE']._serialized_start=871
-  _globals['_SETTENANTSHARESRESPONSE']._serialized_end=932
-  _globals['_SETTENANTHOOKSREQUEST']._serialized_start=934
-  _globals['_SETTENANTHOOKSREQUEST']._serialized_end=1057
-  _globals['_SETTENANTHOOKSRESPONSE']._serialized_start=1059
-  _globals['_SETTENANTHOOKSRESPONSE']._serialized_end=1119
-  _globals['_TESTHOOKSREQUEST']._serialized_start=1121
-  _globals['_TESTHOOKSREQUEST']._serialized_end=1212
-  _globals['_HOOKTEST']._serialized_start=1215
-  _globals['_HOOKTEST']._serialized_end=1360
-  _globals['_TESTHOOKSRESPONSE']._serialized_start=1362
-  _globals['_TESTHOOKSRESPONSE']._serialized_end=1455
-  _globals['_TENANTSERVICE']._serialized_start=1637
-  _globals['_TENANTSERVICE']._serialized_end=1979
+  _globals['_TENANTSERVICE'].methods_by_name['ListTenants']._loaded_options = None
+  _globals['_TENANTSERVICE'].methods_by_name['ListTenants']._serialized_options = b'\300\210$\n'
+  _globals['_TENANTSERVICE'].methods_by_name['SetTenantShares']._loaded_options = None
+  _globals['_TENANTSERVICE'].methods_by_name['SetTenantShares']._serialized_options = b'\300\210$\010'
+  _globals['_TENANTSERVICE'].methods_by_name['SetTenantHooks']._loaded_options = None
+  _globals['_TENANTSERVICE'].methods_by_name['SetTenantHooks']._serialized_options = b'\300\210$\010'
+  _globals['_TENANTSERVICE'].methods_by_name['TestHooks']._loaded_options = None
+  _globals['_TENANTSERVICE'].methods_by_name['TestHooks']._serialized_options = b'\300\210$\010'
+  _globals['_HOOKTESTOUTCOME']._serialized_start=1486
+  _globals['_HOOKTESTOUTCOME']._serialized_end=1662
+  _globals['_HOOKS']._serialized_start=88
+  _globals['_HOOKS']._serialized_end=155
+  _globals['_USE']._serialized_start=157
+  _globals['_USE']._serialized_end=204
+  _globals['_TENANT']._serialized_start=207
+  _globals['_TENANT']._serialized_end=366
+  _globals['_LISTTENANTSREQUEST']._serialized_start=368
+  _globals['_LISTTENANTSREQUEST']._serialized_end=433
+  _globals['_LISTTENANTSRESPONSE']._serialized_start=436
+  _globals['_LISTTENANTSRESPONSE']._serialized_end=693
+  _globals['_LISTTENANTSRESPONSE_DEFAULTSHARESENTRY']._serialized_start=641
+  _globals['_LISTTENANTSRESPONSE_DEFAULTSHARESENTRY']._serialized_end=693
+  _globals['_SETTENANTSHARESREQUEST']._serialized_start=696
+  _globals['_SETTENANTSHARESREQUEST']._serialized_end=897
+  _globals['_SETTENANTSHARESREQUEST_SHARESENTRY']._serialized_start=852
+  _globals['_SETTENANTSHARESREQUEST_SHARESENTRY']._serialized_end=897
+  _globals['_SETTENANTSHARESRESPONSE']._serialized_start=899
+  _globals['_SETTENANTSHARESRESPONSE']._serialized_end=960
+  _globals['_SETTENANTHOOKSREQUEST']._serialized_start=962
+  _globals['_SETTENANTHOOKSREQUEST']._serialized_end=1085
+  _globals['_SETTENANTHOOKSRESPONSE']._serialized_start=1087
+  _globals['_SETTENANTHOOKSRESPONSE']._serialized_end=1147
+  _globals['_TESTHOOKSREQUEST']._serialized_start=1149
+  _globals['_TESTHOOKSREQUEST']._serialized_end=1240
+  _globals['_HOOKTEST']._serialized_start=1243
+  _globals['_HOOKTEST']._serialized_end=1388
+  _globals['_TESTHOOKSRESPONSE']._serialized_start=1390
+  _globals['_TESTHOOKSRESPONSE']._serialized_end=1483
+  _globals['_TENANTSERVICE']._serialized_start=1665
+  _globals['_TENANTSERVICE']._serialized_end=2031
 # @@protoc_insertion_point(module_scope)
