@@ -85,10 +85,10 @@ def test_stream_pauses_while_many_messages_may_be_unread():
     for sent_at in [*[0] * UNREAD_MAX, 0.002, 0.1, 60]:
         submit(session, ACQUIRE)
         session.outgoing(sent_at)
-        pauses.append(session.pause_s)
+        pauses.append(round(max(session.opens_at - sent_at, 0), 3))
     assert pauses == [*[0] * UNREAD_MAX, 0.001, 0.05, 0.25]
     answer(session, 3)  # The first two are queued for a lease, but were read too.
-    assert not session.pause_s
+    assert not session.opens_at
 
 
 def test_backlog_delays_no_keepalive(full):

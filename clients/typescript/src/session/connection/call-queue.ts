@@ -8,13 +8,14 @@
 
 import { now } from "../../base/clock.js";
 import type { Failure } from "./failures.js";
+import { CALL_CLASSES } from "./generated/classes.js";
 
 const CALLS_MAX = 16;
 /** Calls on the stream share log entries, so more are sent at once. Their responses must still fit its send buffer. */
 const STREAM_CALLS_MAX = 64;
 
-/** Returns whether the method brings new work or lists state. A call that stops or ends work must never wait. */
-export const isQueued = (method: string): boolean => /^(triggerJob|retryOccurrence|setBudget|list[A-Z])/.test(method);
+export const isQueued = (method: string): boolean =>
+  CALL_CLASSES[method] === "bulk" || CALL_CLASSES[method] === "listing";
 
 /** The calls of one method, in order of arrival. */
 export class CallQueue {

@@ -7,7 +7,7 @@
 const UNANSWERED_BYTES_MAX = 1024 * 1024;
 /**
  * A message costs a sidecar more than an operation, and a keepalive waits behind those that it has not read. Beyond this
- * many, the stream pauses after each message for half the age of the oldest, so that the next one carries more.
+ * many, operations pause after each message for half the age of the oldest, so that the next one carries more.
  */
 const UNREAD_MAX = 16;
 const PAUSE_MAX_MS = 250;
@@ -29,6 +29,11 @@ export class FlowControl {
   noteMessage(firstId: bigint, sentAt: number): void {
     this.unread.push({ firstId, sentAt });
     this.sentAt = sentAt;
+  }
+
+  /** Notes that the sidecar has read the keepalive that was sent at `sentAt`, and so all earlier messages. */
+  noteAcknowledgement(sentAt: number): void {
+    while (this.unread[0] && this.unread[0].sentAt < sentAt) this.unread.shift();
   }
 
   noteAnswer(operationId: bigint): void {

@@ -14,10 +14,11 @@ import {
   type OperationResult,
   OperationSchema,
 } from "../../base/generated/tenure/v1/session_pb.js";
-import { Backlog, endsWork } from "./backlog.js";
+import { Backlog, classOf, goesFirst } from "./backlog.js";
 import { type Failure, fromDetail, isOverload, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
 import { FlowControl } from "./flow-control.js";
 import type { Answer, ToThread } from "./messages.js";
+import { Saves } from "./saves.js";
 
 const BATCH_BYTES = 1024 * 1024;
 const BATCH_OPERATIONS = 512;
@@ -60,6 +61,7 @@ const needsUndo = ({ body }: Call): boolean => body.case === "acquireLease" || b
 export class Operations {
   /** The reason why no stream is attached. It explains timeouts. */
   problem: Failure | undefined;
+  flow = new FlowControl();
   private lastId = 0n;
   /** The calls whose callers still wait, by their numbers. */
   private readonly awaited = new Map<number, Call>();
@@ -67,10 +69,10 @@ export class Operations {
   private readonly pending = new Map<bigint, Call>();
   /** The calls to send with a new id. */
   private readonly unsent = new Backlog<Call>();
+  private readonly saves = new Saves<Call>();
   /** The calls to send again with the same id, because an earlier try may have happened. */
   private repeats = new Set<Call>();
   private readonly cancelled = new Set<bigint>();
-  private flow = new FlowControl();
   /** Checkpoints that overtake are counted apart, or they could starve a step that needs all the bytes. */
   private overtaking = new FlowControl();
 
@@ -96,7 +98,7 @@ export class Operations {
       body,
       size,
       expiresAt,
-      sendBy: endsWork(body) ? expiresAt : expiresAt - Math.min(timeoutMs * LATE_PART, LATE_MAX_MS),
+      sendBy: goesFirst(body) ? expiresAt : expiresAt - Math.min(timeoutMs * LATE_PART, LATE_MAX_MS),
       isBacklogged: this.unsent.isFull(this.pending.size),
       waitsUntil,
       timer,
@@ -106,7 +108,7 @@ export class Operations {
       abandoned: false,
     };
     this.awaited.set(number, call);
-    this.unsent.add(call);
+    if (!this.saves.hold(call)) this.unsent.add(call);
     this.wake();
   }
 
@@ -266,7 +268,7 @@ export class Operations {
     for (const call of this.queued()) {
       const kind = call.body.case;
       if (kind === "checkpointLease") return report ?? call;
-      if (kind === "reportCalls" || kind === "reportStalls") report ??= call;
+      if (classOf(call.body) === "report") report ??= call;
       else if (kind !== "saveStep" && kind !== "getStep") break;
     }
     return undefined;
@@ -274,8 +276,7 @@ export class Operations {
 
   private admit({ body, size }: Call, operationId: bigint): boolean {
     // These may be queued in the cluster for hours, which must not hold up other operations.
-    const mayWait = body.case === "acquireLease" || body.case === "beginRecord";
-    return mayWait || this.flow.admit(operationId, size);
+    return classOf(body) === "wait" || this.flow.admit(operationId, size);
   }
 
   /** Returns the numbers of the calls that cannot have taken effect. */
@@ -300,5 +301,6 @@ export class Operations {
   private stopWaiting(call: Call): void {
     clearTimeout(call.timer);
     this.awaited.delete(call.number);
+    for (const ending of this.saves.remove(call)) this.unsent.add(ending);
   }
 }

@@ -358,6 +358,7 @@ class Keeper {
       // An answer also covers all earlier keepalives.
       for (const id of link.unanswered.keys()) if (id <= ack.id) link.unanswered.delete(id);
       this.validity.renewed(sentAt, Math.min(Number(ack.ttlMs), ttlMs));
+      this.operations.flow.noteAcknowledgement(sentAt);
       link.confirmedAt = sentAt;
       link.hasRedialed = false;
       link.beat.observe(ack, now());

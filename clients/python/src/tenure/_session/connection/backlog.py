@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Generic, TypeVar
 
+from tenure.v1._call_classes import CallClass
+
 T = TypeVar("T")
 
-# Operations that end work go first, because they free what the others may wait for. A run's last report of its calls
-# must stay ahead of its outcome.
-ENDING = frozenset(
-    {"release_lease", "complete_record", "fail_record", "close_session"}
-    | {"report_calls", "complete_run", "fail_run", "acknowledge_interrupt"}
-)
+# Endings go first, because they free what the others may wait for. A run's last report must stay ahead of its outcome.
+GOES_FIRST: tuple[CallClass, ...] = ("ending", "report")
 # Acquires can occupy every slot for hours, so ending operations have extra slots. A sidecar accepts 1,024 in all.
 ENDING_RESERVE = 24
 
@@ -24,8 +22,8 @@ class Backlog(Generic[T]):
         self._others: OrderedDict[T, None] = OrderedDict()
         self.size = 0  # An attribute, because every operation reads it.
 
-    def add(self, operation: T, field: str) -> None:
-        (self._ending if field in ENDING else self._others)[operation] = None
+    def add(self, operation: T, call_class: CallClass) -> None:
+        (self._ending if call_class in GOES_FIRST else self._others)[operation] = None
         self.size += 1
 
     def discard(self, operation: T) -> None:

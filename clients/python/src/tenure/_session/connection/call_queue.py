@@ -16,6 +16,7 @@ from typing import TypeVar
 
 from tenure._base import errors
 from tenure._session.connection.resending import UNANSWERED
+from tenure.v1._call_classes import METHOD_CLASSES
 
 T = TypeVar("T")
 
@@ -25,8 +26,7 @@ STREAM_CALLS_MAX = 64
 
 
 def is_queued(method: str) -> bool:
-    """Return whether the method brings new work or lists state. A call that stops or ends work must never wait."""
-    return method in ("TriggerJobOnce", "RetryOccurrence", "SetBudget") or method.startswith("List")
+    return METHOD_CLASSES[method] in ("bulk", "listing")
 
 
 class CallQueue:

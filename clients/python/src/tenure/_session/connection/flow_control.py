@@ -8,7 +8,7 @@ from collections import deque
 # ahead of the answers, or a single larger request. That takes a few seconds at 10 Mbit/s.
 UNANSWERED_BYTES_MAX = 1024 * 1024
 # A message costs a sidecar more than an operation, and a keepalive waits behind those that it has not read. Beyond this
-# many, the stream pauses after each message for half the age of the oldest, so that the next one carries more.
+# many, operations pause after each message for half the age of the oldest, so that the next one carries more.
 UNREAD_MAX = 16
 PAUSE_MAX_S = 0.25
 
@@ -17,17 +17,24 @@ class FlowControl:
     def __init__(self) -> None:
         self._sizes: dict[int, int] = {}
         self._total = 0
-        # The first operation id and the send time of each message that the sidecar may not have read.
-        self._unread: deque[tuple[int, float]] = deque()
+        # For each message that the sidecar may not have read: its first operation id, its send time, and the id of the
+        # next keepalive.
+        self._unread: deque[tuple[int, float, int]] = deque()
 
     @property
-    def pause_s(self) -> float:
+    def opens_at(self) -> float:
+        """The earliest time for the next message with operations."""
         if len(self._unread) <= UNREAD_MAX:
             return 0.0
-        return min((self._unread[-1][1] - self._unread[0][1]) / 2, PAUSE_MAX_S)
+        sent_at = self._unread[-1][1]
+        return sent_at + min((sent_at - self._unread[0][1]) / 2, PAUSE_MAX_S)
 
-    def note_message(self, first_id: int, sent_at: float) -> None:
-        self._unread.append((first_id, sent_at))
+    def note_message(self, first_id: int, sent_at: float, next_keep_alive_id: int) -> None:
+        self._unread.append((first_id, sent_at, next_keep_alive_id))
+
+    def note_acknowledgement(self, keep_alive_id: int) -> None:
+        while self._unread and self._unread[0][2] <= keep_alive_id:
+            self._unread.popleft()
 
     def note_answer(self, operation_id: int) -> None:
         self._total -= self._sizes.pop(operation_id, 0)

@@ -123,14 +123,14 @@ class Stream:
             # Operations that are queued during a write are batched into the next message.
             await self._ready.wait()
             self._ready.clear()
-            while (message := session.outgoing(loop.time())) is not None:
+            while (message := session.outgoing(now := loop.time())) is not None:
                 self._owner.check()
                 try:
                     await self._call.write(message)
                 except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
                     return  # Stop writing. The reader task sees the same failure and reports it.
-                if message.operations and session.pause_s:
-                    await asyncio.sleep(session.pause_s)
+            if session.opens_at > now:
+                loop.call_at(session.opens_at, self._ready.set)
 
     async def _read(self, session: Session) -> None:
         try:

@@ -56,8 +56,11 @@ def test_full_window_delays_no_keepalive_or_cancellation():
     assert sent(session) == [1, 2]
     session.abandon(queued)
     session.renew_now()
-    message = session.outgoing(0)
-    assert (message.keep_alive.id, message.cancelled_ids, len(message.operations)) == (1, [1], 0)
+    messages = iter(lambda: session.outgoing(0), None)
+    assert [(each.keep_alive.id, each.cancelled_ids, each.operations) for each in messages] == [
+        (1, [], []),
+        (0, [1], []),
+    ]
 
 
 @pytest.mark.parametrize("size", [600_000, 1_500_000])
