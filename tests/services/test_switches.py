@@ -65,17 +65,16 @@ async def check_token(stubs: Stubs, name: str, token: int) -> lease_pb2.CheckLea
     return await stubs.lease.CheckLease(request, timeout=DEADLINE_S)
 
 
-async def test_rejected_request_succeeds_after_switch_is_cleared(shared: Cluster) -> None:
-    """ "Try again in five seconds" holds for the same request id, too, and a repeat has the same answer."""
+async def test_only_a_new_request_succeeds_after_switch_is_cleared(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs)
     await apply(stubs, definition("again"))
 
-    def asked() -> list[Any]:
+    def asked(when: str = "again") -> list[Any]:
         return [
-            acquire(stubs, session, "again", request_id="acquire again"),
-            begin(stubs, session, "again", request_id="begin again"),
-            trigger(stubs, "again", request_id="trigger again"),
+            acquire(stubs, session, "again", request_id=f"acquire {when}"),
+            begin(stubs, session, "again", request_id=f"begin {when}"),
+            trigger(stubs, "again", request_id=f"trigger {when}"),
         ]
 
     switch = await set_switch(stubs, TENANT, KILL, tenant="default")
@@ -83,7 +82,9 @@ async def test_rejected_request_succeeds_after_switch_is_cleared(shared: Cluster
         for call in asked():
             assert (await off(call))["switch_id"] == switch.switch_id
     await clear_switch(stubs, switch.switch_id, "default")
-    first, second = [[await call for call in asked()] for _ in range(2)]
+    for call in asked():
+        assert (await off(call))["switch_id"] == switch.switch_id
+    first, second = [[await call for call in asked("later")] for _ in range(2)]
     assert first[0].token == second[0].token
     assert first[1].outcome == second[1].outcome == dedup_pb2.BEGIN_OUTCOME_NEW
     assert first[2].due_wall_ms == second[2].due_wall_ms

@@ -66,7 +66,7 @@ class Reason(IntEnum):
     SWITCH_STRONGER = 54  # a stronger switch is active
     SWITCHES_FULL = 55
     SHARED_LIMITS_FULL = 56
-    LIMIT_REACHED = 57  # a shared limit is exhausted; not cached, because a retry may succeed
+    LIMIT_REACHED = 57  # a shared limit is exhausted
     BUDGET_NOT_FOUND = 58
     BUDGET_IN_USE = 59
     BUDGETS_FULL = 60

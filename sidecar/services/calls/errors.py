@@ -24,8 +24,8 @@ import grpc
 from sidecar.core.kernel.commands import Limits
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer.outcomes import Failed, Failure, Outcome
+from sidecar.services.calls.rejection import ABOUT_ONE_TRY, ErrorRow
 from sidecar.services.calls.rejection import ApiError as ApiError
-from sidecar.services.calls.rejection import ErrorRow
 from sidecar.services.calls.rejection import shorten as shorten
 
 Code = grpc.StatusCode
@@ -196,12 +196,6 @@ MESSAGES: Mapping[Reason, str] = {
     Reason.OCCURRENCE_NOT_FOUND: "job {job} has no such occurrence: it never existed, or is no longer in the history",
     Reason.SWITCH_STRONGER: "a stronger switch is active ({mode} {switch_id}): clear it first",
 }
-
-# Like UNAVAILABLE, these depend on the node, the moment or the credentials of one try.
-_ABOUT_ONE_TRY = (
-    "DEADLINE_REQUIRED", "NOT_ALLOWED", "NOT_ENABLED_YET", "OVERLOADED", "REQUESTS_FULL", "REQUEST_FORGOTTEN", "REQUEST_ID_REUSED",
-    "STREAM_OPERATIONS_FULL", "TENANT_NOT_FOUND", "TOKEN_INVALID", "TOO_LARGE", "UNKNOWN_FIELD",
-)
 # fmt: on
 
 
@@ -280,7 +274,7 @@ def session_gone(session: str, **facts: object) -> ApiError:
 def is_final(reason: str) -> bool:
     """Return whether an error covers every try of its request id, because it is cached or all are invalid alike."""
     row = dict(table())[reason]
-    return row.definite and row.code is not Code.UNAVAILABLE and reason not in _ABOUT_ONE_TRY
+    return row.definite and row.code is not Code.UNAVAILABLE and reason not in ABOUT_ONE_TRY
 
 
 def table() -> Iterator[tuple[str, ErrorRow]]:

@@ -21,6 +21,11 @@ DETAILS_KEY = "grpc-status-details-bin"
 FACT_BYTES_MAX = 128
 FACTS_MAX = 10
 MESSAGE_BYTES_MAX = 512
+# Like the status UNAVAILABLE, these reasons depend on the node, the moment or the credentials of one try.
+ABOUT_ONE_TRY = (
+    "DEADLINE_REQUIRED", "NOT_ALLOWED", "NOT_ENABLED_YET", "OVERLOADED", "REQUESTS_FULL", "REQUEST_FORGOTTEN",
+    "REQUEST_ID_REUSED", "STREAM_OPERATIONS_FULL", "TENANT_NOT_FOUND", "TOKEN_INVALID", "TOO_LARGE", "UNKNOWN_FIELD",
+)  # fmt: skip
 
 
 class ErrorRow(NamedTuple):

@@ -172,25 +172,6 @@ async def test_late_undo_of_a_long_wait_spares_the_retry(order: str) -> None:
         assert nodes.tokens() == [answers[0].token] and not nodes.waiters()
 
 
-async def test_retry_finds_a_long_wait_behind_a_forgotten_rejection() -> None:
-    nodes = Nodes()
-    release = nodes.occupy()
-    nodes.late.acquire(nodes.session, named("ask"))
-    await nodes.finish()
-    nodes.log.apply(release)
-    release = nodes.occupy()  # The cached rejection is now outdated, so the next try waits under a derived key.
-    dead, _ = nodes.late.acquire(nodes.session, named("ask"), wait_ms=50_000)
-    await nodes.finish()
-    dead.drop()
-    nodes.outlast_cache()
-    _, answers = nodes.retry.acquire(nodes.session, named("ask"), wait_ms=50_000)
-    await nodes.finish()
-    nodes.log.apply(release)
-    await nodes.finish()
-    assert nodes.tokens() == [each.token for each in answers] == [3]
-    assert not nodes.waiters()
-
-
 async def test_retry_learns_of_the_run_that_ended_a_long_claim() -> None:
     nodes = Nodes()
     nodes.claim(nodes.late, wait_ms=50_000)  # Its response is lost with its node.
@@ -215,7 +196,66 @@ async def test_retry_learns_of_the_attempt_that_ended_a_long_wait() -> None:
     await nodes.finish()
     _, answers = nodes.retry.begin(nodes.session, named("ask"), wait_ms=50_000)
     await nodes.finish()
-    assert answers[0].yours and answers[0].record.attempt == lost[0].record.attempt == 2
+    assert answers == lost and lost[0].record.attempt == 2
+
+
+@KEYS
+@ORDERS
+@pytest.mark.parametrize("failed_at", range(5))
+async def test_waiting_begin_gets_the_answer_of_its_retry(key: Any, order: str, failed_at: int) -> None:
+    nodes = Nodes()
+    rival: dict[str, Any] = {"tenant": "default", "key": "mail", "session": nodes.log.session("b")}
+    nodes.log.apply(commands.BeginRecord(**rival))
+    _, late = nodes.late.begin(nodes.session, key(nodes.session), wait_ms=50_000)
+    _, answers = nodes.retry.begin(nodes.session, key(nodes.session))
+    await nodes.run(order[:failed_at])
+    nodes.log.apply(commands.FailRecord(**rival, attempt=1, error="no", retryable=True))
+    await nodes.finish(order[failed_at:])
+    row = nodes.machine.record("default", "mail")
+    assert late[0].outcome == answers[0].outcome
+    assert row is not None and (row.attempt == 2) == (answers[0].outcome == dedup_pb2.BEGIN_OUTCOME_NEW)
+
+
+@ORDERS
+@pytest.mark.parametrize("triggered_at", range(5))
+async def test_waiting_claim_gets_the_answer_of_its_retry(order: str, triggered_at: int) -> None:
+    nodes = Nodes()
+    _, late = nodes.claim(nodes.late, wait_ms=50_000)
+    _, answers = nodes.claim(nodes.retry)
+    await nodes.run(order[:triggered_at])
+    nodes.trigger()
+    await nodes.finish(order[triggered_at:])
+    assert late[0].run == answers[0].run
+    assert bool(nodes.machine.session_runs(nodes.session)) == answers[0].HasField("run")
+
+
+async def test_cancelled_begin_leaves_nothing_to_its_old_stream() -> None:
+    nodes = Nodes()
+    rival: dict[str, Any] = {"tenant": "default", "key": "mail", "session": nodes.log.session("b")}
+    nodes.log.apply(commands.BeginRecord(**rival))
+    nodes.late.begin(nodes.session, operation(nodes.session), wait_ms=50_000)
+    call, answers = nodes.retry.begin(nodes.session, operation(nodes.session), wait_ms=50_000)
+    await nodes.finish()
+    call.give_up()
+    await nodes.finish()
+    assert await answer_of(answers) == "WAIT_CANCELLED"
+    nodes.log.apply(commands.FailRecord(**rival, attempt=1, error="no", retryable=True))
+    await nodes.finish()
+    row = nodes.machine.record("default", "mail")
+    assert row is not None and row.state is RecordState.RETRYABLE
+
+
+async def test_last_round_covers_a_wait_longer_than_the_retention() -> None:
+    nodes = Nodes()
+    call, answers = nodes.claim(nodes.retry, wait_ms=50_000)
+    await nodes.finish()
+    nodes.outlast_cache()
+    call._end_wait()
+    await nodes.finish()
+    nodes.trigger()
+    _, late = nodes.claim(nodes.late, wait_ms=50_000)
+    await nodes.finish()
+    assert late == answers and not nodes.machine.session_runs(nodes.session)
 
 
 @ORDERS

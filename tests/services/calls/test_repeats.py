@@ -41,7 +41,7 @@ async def claim(stubs: Stubs, session: str, name: str, **spec: Any) -> dict[str,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["released", "session expired", "lock delay"])
-async def test_later_retry_with_same_request_id_can_succeed(shared: Cluster, way: str) -> None:
+async def test_only_a_new_request_id_succeeds_after_a_rejection(shared: Cluster, way: str) -> None:
     stubs = shared.stubs()
     name = f"later {way}"
     one = await open_session(stubs, ttl_ms=60_000 if way == "released" else 4_000)
@@ -51,17 +51,16 @@ async def test_later_retry_with_same_request_id_can_succeed(shared: Cluster, way
     assert (held.reason, held.detail.retry_delay_ms > 0) == ("LEASE_HELD", True)
     if way == "released":
         await release(stubs, one, name, token)
-        assert (await acquire(stubs, two, name, request_id=name)).token > token
-        return
 
     async def granted() -> bool:
         try:
-            return (await acquire(stubs, two, name, request_id=name)).token > token
+            return (await acquire(stubs, two, name)).token > token
         except grpc.aio.AioRpcError as error:
             assert Refusal(error).reason in ("LEASE_HELD", "LOCK_DELAY")
             return False
 
     await eventually(granted, timeout_s=30)
+    assert (await refused(acquire(stubs, two, name, request_id=name))).facts == held.facts
 
 
 async def test_begin_does_not_wait_for_its_own_session(shared: Cluster) -> None:
@@ -75,11 +74,12 @@ async def test_begin_does_not_wait_for_its_own_session(shared: Cluster) -> None:
     assert (await begin(stubs, two, "mine")).outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS
     request = dedup_pb2.CompleteRecordRequest(tenant="default", key="mine", session_id=one, attempt=1, result=b"r")
     await stubs.dedup.CompleteRecord(request, timeout=DEADLINE_S)
-    after = await begin(stubs, one, "mine", request_id="anew")
+    assert not (await begin(stubs, one, "mine", request_id="anew")).yours
+    after = await begin(stubs, one, "mine", request_id="after")
     assert (after.outcome, after.record.result) == (dedup_pb2.BEGIN_OUTCOME_COMPLETED, b"r")
 
 
-async def test_repeated_begin_starts_new_attempt_once_other_attempt_has_failed(shared: Cluster) -> None:
+async def test_only_a_new_begin_follows_the_failed_attempt_of_another(shared: Cluster) -> None:
     stubs = shared.stubs()
     one = await open_session(stubs)
     two = await open_session(stubs)
@@ -87,8 +87,9 @@ async def test_repeated_begin_starts_new_attempt_once_other_attempt_has_failed(s
     for _ in range(2):
         assert (await begin(stubs, two, "polled", request_id="poll")).outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS
     await fail(stubs, one, "polled", 1)
+    assert (await begin(stubs, two, "polled", request_id="poll")).outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS
     for _ in range(2):
-        mine = await begin(stubs, two, "polled", request_id="poll")
+        mine = await begin(stubs, two, "polled", request_id="next poll")
         assert (mine.outcome, mine.record.attempt) == (dedup_pb2.BEGIN_OUTCOME_NEW, 2)
 
 

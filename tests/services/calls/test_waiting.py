@@ -262,8 +262,7 @@ async def test_repeated_acquire_does_not_return_lease_revoked_by_kill() -> None:
     assert await answer_of(calls.acquire(session, operation(session))[1]) == "LEASE_HELD"
 
 
-async def test_rejected_acquire_succeeds_on_repeat_once_lease_is_free() -> None:
-    """ "Try again in a second" must help also with the same request id. And whoever was granted it then, is told so."""
+async def test_only_a_new_id_acquires_after_a_rejection() -> None:
     log = Log()
     one = log.session("a")
     two = log.session("b")
@@ -272,13 +271,14 @@ async def test_rejected_acquire_succeeds_on_repeat_once_lease_is_free() -> None:
     for _ in range(2):
         assert await answer_of(calls.acquire(two, named("ask"))[1]) == "LEASE_HELD"
     log.apply(commands.ReleaseLease(tenant="default", name="job", token=token, session=one))
-    granted = [(await answer_of(calls.acquire(two, named("ask"))[1])).token for _ in range(3)]
+    assert await answer_of(calls.acquire(two, named("ask"))[1]) == "LEASE_HELD"
+    granted = [(await answer_of(calls.acquire(two, named("new"))[1])).token for _ in range(3)]
     assert granted[0] > token and set(granted) == {granted[0]}
 
 
 @KEYS
 @pytest.mark.parametrize("ended", ["failed", "completed", "by another"])
-async def test_repeated_begin_returns_completed_result(key: Any, ended: str) -> None:
+async def test_repeated_begin_of_an_ended_attempt_is_stale(key: Any, ended: str) -> None:
     log = Log()
     one = log.session("a")
     two = log.session("b")
@@ -288,10 +288,48 @@ async def test_repeated_begin_returns_completed_result(key: Any, ended: str) -> 
     attempt: dict[str, Any] = {"tenant": "default", "key": "mail", "session": one, "attempt": 1}
     if ended == "completed":
         log.apply(commands.CompleteRecord(**attempt, result=b"done"))
-        again = await answer_of(calls.begin(one, key(one))[1])
-        assert (again.outcome, again.record.result) == (int(results.BeginOutcome.COMPLETED), b"done")
-        return
-    log.apply(commands.FailRecord(**attempt, retryable=True))
+    else:
+        log.apply(commands.FailRecord(**attempt, retryable=True))
     if ended == "by another":
         assert (await answer_of(calls.begin(two, named("next"))[1])).record.attempt == 2
     assert await answer_of(calls.begin(one, key(one))[1]) == "ATTEMPT_STALE"
+
+
+# ---- applied together with the end of its grant ---------------------------------------------------------------------
+
+
+async def answer_after(log: Log, answers: list[Any], key: Any, ending: Any) -> Any:
+    """Apply the held proposal and ``ending`` before the call gets its result, as one batch does."""
+    assert log.held_back is not None
+    (respond,) = log.held_back
+    result = log.apply(log.proposed[-1], key)
+    assert not isinstance(log.apply(ending), results.Rejected)
+    log.apply = lambda *args, **options: result  # type: ignore[method-assign]
+    respond()
+    (error,) = answers
+    return error
+
+
+@KEYS
+@pytest.mark.parametrize("resolution", list(commands.Resolution))
+async def test_begin_applied_with_its_resolve_is_stale(key: Any, resolution: commands.Resolution) -> None:
+    log = Log()
+    session = log.session()
+    log.held_back = []
+    _, answers = Calls(log).begin(session, key(session))
+    resolve = commands.ResolveRecord(
+        tenant="default", key="mail", attempt=1, resolution=resolution, actor="op", reason="test"
+    )
+    error = await answer_after(log, answers, key(session), resolve)
+    assert (error.reason, error.facts["lost_attempt"]) == ("ATTEMPT_STALE", "1")
+
+
+@KEYS
+@pytest.mark.parametrize(("call", "fact"), [("begin", "lost_attempt"), ("acquire", "lost_token")])
+async def test_grant_that_ends_with_its_session_is_named(key: Any, call: str, fact: str) -> None:
+    log = Log()
+    session = log.session()
+    log.held_back = []
+    _, answers = getattr(Calls(log), call)(session, key(session))
+    error = await answer_after(log, answers, key(session), commands.CloseSession(tenant="default", session=session))
+    assert (error.reason, error.facts[fact]) == ("SESSION_NOT_FOUND", "1")

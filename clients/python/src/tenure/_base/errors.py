@@ -357,6 +357,8 @@ _BY_REASON: dict[str, type[TenureError]] = {
     "SWITCH_NOT_FOUND": NotFound,
     "SWITCHES_FULL": LimitReached,
     "SHARED_LIMITS_FULL": LimitReached,
+    "BUDGETS_FULL": LimitReached,
+    "TOKENS_FULL": LimitReached,
     "LIMIT_REACHED": LimitReached,
 }
 
@@ -372,6 +374,19 @@ _BY_CODE: dict[int, type[TenureError]] = {
     grpc.StatusCode.OUT_OF_RANGE.value[0]: Compacted,
     grpc.StatusCode.DEADLINE_EXCEEDED.value[0]: OperationTimeout,
 }
+
+# Like Unavailable and Overloaded, these are not final: they say nothing about another try of the request.
+_ABOUT_ONE_TRY = (
+    "DEADLINE_REQUIRED", "NOT_ALLOWED", "NOT_ENABLED_YET", "REQUEST_FORGOTTEN", "REQUEST_ID_REUSED", "TENANT_NOT_FOUND",
+    "TOKEN_INVALID", "TOO_LARGE", "UNIMPLEMENTED", "UNKNOWN_FIELD",
+)  # fmt: skip
+
+
+def after_doubt(error: TenureError) -> TenureError:
+    """Return the error to report for a retry, if an earlier try may have taken effect (requirement 4)."""
+    if error.reason not in _ABOUT_ONE_TRY:
+        return error
+    return Indefinite(f"{error.message}; an earlier try may have happened", reason=error.reason, facts=error.facts)
 
 
 def too_large(request: Message, limit: int) -> TooLarge:

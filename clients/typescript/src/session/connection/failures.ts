@@ -33,7 +33,7 @@ const BY_REASON: [RegExp, Kind][] = [
   [/^EFFECT_CLAIMED$/, "RecordInProgress"],
   [/^SWITCHED_OFF$/, "SwitchedOff"],
   [/^JOB_REVISION_GONE$/, "NotFound"],
-  [/^(SESSIONS|LEASES|WAITERS|RECORDS|STEPS|JOBS|OCCURRENCES|SWITCHES|SHARED_LIMITS|BUDGETS)_FULL$/, "LimitReached"],
+  [/^(SESSIONS|LEASES|WAITERS|RECORDS|STEPS|JOBS|OCCURRENCES|SWITCHES|SHARED_LIMITS|BUDGETS|TOKENS)_FULL$/, "LimitReached"],
   [/^LIMIT_REACHED$/, "LimitReached"],
 ];
 
@@ -70,6 +70,16 @@ export class LatestFailures {
     this.#byIndex.set(index, failure);
     return (failure.kind === "Unavailable" && [...this.#byIndex.values()].find(isTooOld)) || failure;
   }
+}
+
+/** Like the kind "Unavailable", these reasons are not final: they say nothing about another try of the request. */
+const ABOUT_ONE_TRY =
+  /^(DEADLINE_REQUIRED|NOT_ALLOWED|NOT_ENABLED_YET|REQUEST_(FORGOTTEN|ID_REUSED)|TENANT_NOT_FOUND|TOKEN_INVALID|TOO_LARGE|UNIMPLEMENTED|UNKNOWN_FIELD)$/;
+
+/** Returns the failure to report for a retry, if an earlier try may have taken effect (requirement 4). */
+export function afterDoubt(failure: Failure): Failure {
+  if (failure.kind !== "Unavailable" && !ABOUT_ONE_TRY.test(failure.reason)) return failure;
+  return { ...failure, kind: "Indefinite", message: `${failure.message}; an earlier try may have happened` };
 }
 
 export function toError({ kind, message, reason, facts, retryDelayMs }: Failure): errors.TenureError {
