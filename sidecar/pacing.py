@@ -7,12 +7,21 @@ event loop, whose length then grows with their number. Renewals and Raft would w
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import math
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable
 
 # The pause after a full slice. Accepting a call takes several iterations, so one free iteration would not be enough.
 REST_S = 0.01
 # The cost of writing a message to a stream, in units of building one of its rows.
 WRITE_COST = 25
+# A time share is one part in so many. Delivering a message costs about as much again outside its turn, in gRPC.
+SHARE_PARTS = 16
+# Unused time is saved up for this long, so that one change reaches a thousand streams without a wait.
+SAVED_MAX_S = 4.0
+TURN_S = 0.000_15  # the estimate for a turn that did not wait, and so is not measured
+SLICE_TURNS = 4
+SLICE_MAX_S = 0.03  # A slice that takes longer was interrupted.
 
 
 class Pace:
@@ -50,3 +59,61 @@ class Pace:
                 admitted.set_result(None)
         if self._spent:
             asyncio.get_running_loop().call_soon(self._end_slice)  # This runs after the admitted tasks.
+
+
+class TimeShare:
+    """Limits many streams together to a fixed part of the event loop's time.
+
+    A turn lasts until its task next suspends. Groups of streams take turns, so a crowd mostly delays itself.
+    """
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._used_until_s = -math.inf
+        self._began_s = 0.0
+        self._is_used_up = False
+        self._groups: OrderedDict[Hashable, deque[asyncio.Future[None]]] = OrderedDict()
+
+    def request_turn(self, group: Hashable) -> asyncio.Future[None]:
+        """Return a future to await, which is already done if there is time. Resolve or cancel it to leave the queue."""
+        loop = asyncio.get_running_loop()
+        turn = loop.create_future()
+        if not self._is_used_up:
+            rest_s = self._charge(TURN_S)
+            if rest_s <= 0:
+                turn.set_result(None)
+                return turn
+            self._is_used_up = True
+            loop.call_later(rest_s, self._start_slice)
+        self._groups.setdefault(group, deque()).append(turn)
+        return turn
+
+    def _charge(self, spent_s: float) -> float:
+        """Return the time until the next turn may start."""
+        now_s = self._now_s()
+        self._used_until_s = max(self._used_until_s, now_s - SAVED_MAX_S) + spent_s * SHARE_PARTS
+        return self._used_until_s - now_s
+
+    def _start_slice(self) -> None:
+        # The admitted tasks run between these two callbacks, and nothing else does.
+        loop = asyncio.get_running_loop()
+        loop.call_soon(self._note_start)
+        admitted = 0
+        while self._groups and admitted < SLICE_TURNS:
+            group, turns = self._groups.popitem(last=False)
+            turn = turns.popleft()
+            if turns:
+                self._groups[group] = turns
+            if not turn.done():
+                turn.set_result(None)
+                admitted += 1
+        loop.call_soon(self._end_slice)
+
+    def _note_start(self) -> None:
+        self._began_s = self._now_s()
+
+    def _end_slice(self) -> None:
+        rest_s = self._charge(min(self._now_s() - self._began_s, SLICE_MAX_S))
+        self._is_used_up = bool(self._groups)
+        if self._is_used_up:
+            asyncio.get_running_loop().call_later(rest_s, self._start_slice)

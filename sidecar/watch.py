@@ -11,13 +11,19 @@ Rules:
    ``FutureRevisionError``, after a read barrier has confirmed that no node can have reached it.
 4. The first delivery is sent immediately, even if it is empty. It confirms the watch and gives a revision to resume
    from. If the revision advances but no event matches the filter, an empty delivery is sent every few seconds.
-5. The watchers share one pace, so their number delays only themselves. That wait does not count as being busy.
+5. Watchers and lease observers have one time share, so their number delays only themselves. Those that wait for it
+   receive larger batches. An event costs nothing for the idle watchers that it does not match.
+6. gRPC buffers megabytes for each stream, so an unread watch looks healthy. A watcher that falls behind while it waits
+   for the time share therefore gets ``SlowWatcherError`` too. Only a reader resumes, and it needs no time share then.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
+from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from itertools import product
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -25,7 +31,7 @@ import msgspec
 from sidecar.core.coordination.tenants import OBSERVERS, WATCHES
 from sidecar.core.kernel.event_history import EventHistory
 from sidecar.core.kernel.events import RECORD_KINDS, Event, Kind
-from sidecar.pacing import WRITE_COST, Pace
+from sidecar.pacing import WRITE_COST, Pace, TimeShare
 from sidecar.proposer import Failed, Subscriber
 from sidecar.stream_quotas import StreamQuota
 from sidecar.text.short_keys import hide_key
@@ -104,20 +110,17 @@ class EventSource(Protocol):
 class _Watcher:
     """A cursor. Every event before ``next_revision`` was either delivered or filtered out."""
 
-    def __init__(self, next_revision: int, wanted: WatchFilter, on_cut: Callable[[], None] | None) -> None:
+    def __init__(self, next_revision: int, lag: int, wanted: WatchFilter, on_cut: Callable[[], None] | None) -> None:
         self.wanted = wanted
         self.owners = wanted.tenants - {""}  # fleet events count against no quota
         self.next_revision = next_revision
+        self.least_lag = lag
         self.on_cut = on_cut
         self.cut = False
         # The time at which the reader got the delivery that it is still processing. None while the reader is idle.
         self.busy_since_s: float | None = None
-        self.wakeup: asyncio.Future[None] | None = None
-        self.has_timer = False  # whether the watcher is waiting, and a timer will wake it to report progress
-
-    def wake(self) -> None:
-        if self.wakeup is not None and not self.wakeup.done():
-            self.wakeup.set_result(None)
+        self.turn: asyncio.Future[None] | None = None  # while it waits for the time share
+        self.wakeup = asyncio.Event()
 
 
 class WatchHub:
@@ -128,6 +131,7 @@ class WatchHub:
     SLOW_AFTER_S = 1.0
     CONFIRM_TIMEOUT_MS = 2_000  # for the check of whether a requested revision is in the future
     SLICE_EVENTS = 2_000
+    CHECK_S = 0.1  # from an event to the search for slow watchers
 
     def __init__(
         self,
@@ -140,6 +144,7 @@ class WatchHub:
         lag_max: int = 1_000,
         delivery_max: int = 256,
         progress_s: float = 5.0,
+        now_s: Callable[[], float] = time.monotonic,
     ) -> None:
         """Create the hub.
 
@@ -154,6 +159,13 @@ class WatchHub:
         self._delivery_max = delivery_max
         self._progress_s = progress_s
         self._watchers: set[_Watcher] = set()
+        self._idle: dict[str, dict[WatchFilter, set[_Watcher]]] = {}  # those that have read all events, by prefix
+        self._prefix_lengths: set[int] = set()
+        self._published = 0  # No event up to this revision concerns an idle watcher.
+        self._resume_revisions: deque[int] = deque(maxlen=2 * watchers_max)  # for rule 6
+        self._check: asyncio.TimerHandle | None = None
+        self._now_s = now_s
+        self.time_share = TimeShare(now_s)
         self._pace = Pace(self.SLICE_EVENTS)
         self._unsubscribe = changes.subscribe(self._on_events, self._wake_all)
         self._closed = False
@@ -173,7 +185,9 @@ class WatchHub:
         consumer's next iteration then raises SlowWatcherError.
         """
         start_revision = from_revision or self._machine.revision + 1  # 0 means "from now on".
-        watcher = _Watcher(start_revision, wanted or WatchFilter(), on_cut)
+        lag = max(0, self._machine.revision - start_revision)
+        watcher = _Watcher(start_revision, lag, wanted or WatchFilter(), on_cut)
+        has_resumed = from_revision in self._resume_revisions
         self.watches.acquire(watcher.owners)
         self._watchers.add(watcher)
         try:
@@ -183,11 +197,18 @@ class WatchHub:
             sent_s = -self._progress_s
             sent_revision = -1
             while not self._closed:
+                if not has_resumed and not watcher.cut:
+                    watcher.turn = self.time_share.request_turn(watcher.wanted)
+                    await watcher.turn
+                    watcher.turn = None
+                if watcher.cut:
+                    # A client resumes after its last delivery, or at the revision in the error.
+                    self._resume_revisions += (max(start_revision, sent_revision + 1), watcher.next_revision)
+                    await self._pace.admit(WRITE_COST)  # A thousand can be dropped at once.
+                    raise SlowWatcherError(watcher.next_revision)
                 events = self._scan(watcher)
                 revision = watcher.next_revision - 1
-                # The time of the next empty delivery (rule 4), or None if there is no progress to report.
-                report_at_s = sent_s + self._progress_s if revision > sent_revision else None
-                if events or self._has_passed(report_at_s):
+                if events or (revision > sent_revision and self._now_s() >= sent_s + self._progress_s / 2):
                     await self._pace.admit(WRITE_COST + len(events))
                     sent_revision = revision
                     sent_s = self._now_s()
@@ -196,13 +217,10 @@ class WatchHub:
                     watcher.busy_since_s = None
                 elif revision < self._machine.revision:
                     await asyncio.sleep(0)  # yield, so that skipping many events does not block the event loop
-                else:
-                    await self._wait(watcher, report_at_s)
+                if self._machine.revision < watcher.next_revision and not self._closed:
+                    await self._wait(watcher)
         finally:
             self._remove(watcher)
-
-    def _has_passed(self, time_s: float | None) -> bool:
-        return time_s is not None and self._now_s() >= time_s
 
     def close(self) -> None:
         """End all watches. Each one stops after its current delivery."""
@@ -223,8 +241,6 @@ class WatchHub:
 
     def _scan(self, watcher: _Watcher) -> list[Event]:
         """Advance the cursor by up to ``delivery_max`` events, and return those that match the filter."""
-        if watcher.cut:  # The hub has dropped it as too slow.
-            raise SlowWatcherError(watcher.next_revision)
         history = self._machine.event_history
         wanted = watcher.wanted
         # Evicted events fail the watch only if they belonged to a watched tenant (rule 2).
@@ -237,36 +253,66 @@ class WatchHub:
             watcher.next_revision = events[-1].revision + 1
         return [event for event in events if wanted.matches(event)]
 
-    async def _wait(self, watcher: _Watcher, until_s: float | None) -> None:
-        """Wait for new events, or until the loop time ``until_s``."""
-        loop = asyncio.get_running_loop()
-        watcher.wakeup = loop.create_future()
-        timer = loop.call_at(until_s, watcher.wake) if until_s is not None else None
-        watcher.has_timer = timer is not None
+    async def _wait(self, watcher: _Watcher) -> None:
+        """Wait for a matching event, or until it is time to report progress (rule 4)."""
+        wanted = watcher.wanted
+        self._prefix_lengths.add(len(wanted.subject_prefix))
+        self._idle.setdefault(wanted.subject_prefix, {}).setdefault(wanted, set()).add(watcher)
+        watcher.wakeup.clear()
+        timer = asyncio.get_running_loop().call_later(self._progress_s, self._wake, watcher)
         try:
-            await watcher.wakeup
+            await watcher.wakeup.wait()
         finally:
-            watcher.wakeup = None
-            watcher.has_timer = False
-            if timer is not None:
-                timer.cancel()
+            timer.cancel()
+            self._wake(watcher)
+
+    def _wake(self, watcher: _Watcher) -> None:
+        """End a watcher's wait, if it is idle, and move its cursor past the events that did not match."""
+        wanted = watcher.wanted
+        filters = self._idle.get(wanted.subject_prefix, {})
+        if watcher not in filters.get(wanted, ()):
+            return
+        filters[wanted].remove(watcher)
+        if not filters[wanted]:
+            del filters[wanted]
+        if not filters:
+            del self._idle[wanted.subject_prefix]
+        watcher.next_revision = max(watcher.next_revision, self._published + 1)
+        watcher.wakeup.set()
 
     def _on_events(self, events: Sequence[Event]) -> None:
-        """Wake the watchers that must read the new events, and drop those that are too slow (rule 2)."""
+        for event in events:
+            if not self._idle:
+                break
+            for watcher in self._find_idle(event):
+                self._wake(watcher)
+        self._published = events[-1].revision
+        if self._watchers and self._check is None:
+            self._check = asyncio.get_running_loop().call_later(self.CHECK_S, self._drop_slow)
+
+    def _find_idle(self, event: Event) -> list[_Watcher]:
+        """Return the idle watchers that match an event."""
+        subjects = (event.subject, hide_key(event.subject)) if event.kind in RECORD_KINDS else (event.subject,)
+        found: list[_Watcher] = []
+        for subject, length in product(subjects, self._prefix_lengths):
+            for wanted, watchers in self._idle.get(subject[:length], {}).items():
+                if wanted.matches(event):
+                    found += watchers
+        return found
+
+    def _drop_slow(self) -> None:
+        """Drop the watchers that are too slow (rules 2 and 6)."""
+        self._check = None
         now_s = self._now_s()
-        newest = events[-1].revision
-        oldest = events[0].revision
         for watcher in list(self._watchers):
-            # An idle watcher has read all earlier events, and its timer will report the progress (rule 4).
-            is_idle = watcher.has_timer and watcher.next_revision == oldest
-            if is_idle and not any(map(watcher.wanted.matches, events)):
-                # Advance the cursor without waking the watcher, which would delay those that have events to deliver.
-                watcher.next_revision = newest + 1
-                continue
-            watcher.wake()
-            stuck = watcher.busy_since_s is not None and now_s - watcher.busy_since_s >= self.SLOW_AFTER_S
-            if stuck and newest - watcher.next_revision >= self._lag_max:
+            lag = max(0, self._machine.revision - watcher.next_revision)
+            watcher.least_lag = min(watcher.least_lag, lag)
+            is_stuck = watcher.busy_since_s is not None and now_s - watcher.busy_since_s >= self.SLOW_AFTER_S
+            if is_stuck and lag >= self._lag_max:
                 self._drop(watcher)
+            elif watcher.turn is not None and not watcher.turn.done() and lag - watcher.least_lag >= self._lag_max:
+                self._drop(watcher)
+                watcher.turn.set_result(None)
 
     def _remove(self, watcher: _Watcher) -> None:
         if watcher in self._watchers:
@@ -281,8 +327,5 @@ class WatchHub:
 
     def _wake_all(self) -> None:
         for watcher in self._watchers:
-            watcher.wake()
-
-    @staticmethod
-    def _now_s() -> float:
-        return asyncio.get_running_loop().time()
+            self._wake(watcher)
+        self._published = 0  # The state may have been replaced.

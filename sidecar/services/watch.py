@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from tenure.v1 import watch_pb2
 
 from sidecar.core.kernel.events import Event, Kind
@@ -48,6 +50,7 @@ class Watches(Resource):
         raise problem(Problem.STREAM_ENDED, "this sidecar is stopping")
 
 
+@lru_cache(maxsize=2_048)  # Most watchers send the same recent events, and building them is most of their cost.
 def _event_message(row: Event) -> watch_pb2.Event:
     return watch_pb2.Event(
         revision=row.revision,

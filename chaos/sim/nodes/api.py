@@ -29,7 +29,7 @@ class ApiProcess(CoreProcess):
     def __init__(self, host: Host, checker: HistoryChecker) -> None:
         super().__init__(host, checker)
         proposer = cast(AsyncProposer, self.proposer)
-        hub = WatchHub(proposer.machine, proposer, proposer.read_barrier)
+        hub = WatchHub(proposer.machine, proposer, proposer.read_barrier, now_s=host.clock.monotonic_s)
         duties = {type(duty): duty for duty in self.duties}
         runtime = self._runtime = Runtime(
             Settings(node_id=host.name, tenants=TENANTS), host.clock, self._node, proposer, hub,
