@@ -23,6 +23,7 @@ from sidecar.relay.stream import CONNECT, RelayedStream, read_first_message
 from sidecar.relay.voters import Voters
 from sidecar.services.calls.disconnects import OUTLIVE_S
 from sidecar.services.calls.rejection import ApiError
+from sidecar.services.calls.wire import FROM_CLI
 
 VOTER_WAIT_S = 2.0
 # An agent that uses only unary calls has no stream to show that it is connected. The relay counts such an agent as
@@ -51,6 +52,7 @@ class Calls(grpc.GenericRpcHandler):
     def __init__(self, voters: Voters) -> None:
         self._voters = voters
         self._pacing = Pacing()
+        self._cli_pacing = Pacing()  # so that a person does not wait behind the agents
         self._now = asyncio.get_running_loop().time
         self.streams: set[RelayedStream] = set()
         self.open_files = OpenFiles()
@@ -115,8 +117,9 @@ class Calls(grpc.GenericRpcHandler):
                 # An agent without a stream shows its presence only through these calls.
                 self.had_agents = True
                 self._mark_busy(UNARY_QUIET_S)
+            pacing = self._cli_pacing if FROM_CLI in tuple(context.invocation_metadata() or ()) else self._pacing
             async with (
-                self._pacing.take_turn(method, context.time_remaining() or math.inf),
+                pacing.take_turn(method, context.time_remaining() or math.inf),
                 contextlib.AsyncExitStack() as cleanup,
             ):
                 # Wait for at most half of the agent's timeout, so that it gets a definite error before its deadline.

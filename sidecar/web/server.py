@@ -27,8 +27,9 @@ from tenure.v1 import overview_pb2
 from sidecar.core.kernel.identity import Role
 from sidecar.services.calls.access.authentication import TOKEN_PREFIX
 from sidecar.services.calls.caller import Access, Operation, Peer
-from sidecar.services.calls.errors import ApiError, Problem, is_final, problem
+from sidecar.services.calls.errors import ApiError, Problem, is_final, outcome_unknown, problem
 from sidecar.services.calls.handlers import serve_unary
+from sidecar.services.calls.lanes import lane_of, run_in_thread
 from sidecar.services.calls.pages import ITEM_BYTES_MAX
 from sidecar.services.registration import Api
 from sidecar.web.http import HttpServer, Response, path_of, text_response
@@ -36,6 +37,9 @@ from sidecar.web.http import HttpServer, Response, path_of, text_response
 log = logging.getLogger("tenure.web")
 
 CALL_MS = 10_000
+RESPONSE_MAX_S = 12.0  # The connection is closed soon afterwards.
+# A larger response is encoded in a thread. A long story takes a tenth of a second, which would delay heartbeats.
+INLINE_BYTES_MAX = 2_000
 BODY_BYTES_MAX = 256 * 1024
 JSON = "application/json"
 # With this header, a read returns this node's last known state and does not wait for a majority.
@@ -88,7 +92,6 @@ class DashboardServer(HttpServer):
         self._hosts = ("localhost", "127.0.0.1", "::1", *hosts)
         # Recent overview responses, each with its JSON encoding.
         self._overviews: deque[tuple[Message, bytes]] = deque(maxlen=OVERVIEWS_MAX)
-        self._encoding = asyncio.Lock()
         directory = Path(__file__).with_name("page")
         self._files = {f"/{each.relative_to(directory)}": each.read_bytes() for each in directory.rglob("*.*")}
         self._files["/"] = self._files["/index.html"]
@@ -145,11 +148,14 @@ class DashboardServer(HttpServer):
             return text_response(404, "unknown API method")
         peer = self._peer(f"http:{client}", headers.get("authorization", ""))
         try:
-            return Response(200, JSON, await self._call(operation, body, peer, local=LOCAL_READ in headers))
+            async with asyncio.timeout(RESPONSE_MAX_S):
+                return Response(200, JSON, await self._call(operation, body, peer, local=LOCAL_READ in headers))
+        except TimeoutError:
+            return _error_response(
+                outcome_unknown("this node is overloaded, and had no response in time. Try again", "OVERLOADED")
+            )
         except ApiError as error:
-            fields = {"message": error.message, "code": error.code.name}
-            outcome = {"definite": error.row.definite, "final": is_final(error.reason)}
-            return _json_response(STATUSES.get(error.code, 503), fields | outcome)
+            return _error_response(error)
         except Exception:
             log.exception("%s failed", operation.method.full_name)
             return _json_response(500, {"message": "internal error; see the sidecar's log for details"})
@@ -166,7 +172,7 @@ class DashboardServer(HttpServer):
         scheme, _, token = authorization.partition(" ")
         has_token = scheme.lower() == "bearer" and token.startswith(TOKEN_PREFIX)
         access = Access("a dashboard visitor without an access token", Role.VIEWER, self._tenant)
-        return Peer(address, access, token=sha256(token.encode()).digest() if has_token else b"")
+        return Peer(address, access, token=sha256(token.encode()).digest() if has_token else b"", tool="the dashboard")
 
     async def _call(self, operation: Operation, body: bytes, peer: Peer, *, local: bool) -> bytes:
         """Serve a JSON request and return the JSON response. With ``local``, a read does not wait for a majority."""
@@ -187,17 +193,19 @@ class DashboardServer(HttpServer):
             await self._api.admission.wait_for_token(peer)
         caller = self._api.admission.admit(operation, request, peer, CALL_MS)
         result = await serve_unary(operation, request, caller)
+        if result.ByteSize() <= INLINE_BYTES_MAX and not isinstance(result, overview_pb2.GetOverviewResponse):
+            return _encode(result)
+        return await run_in_thread(lane_of(request, caller), lambda: self._encode_once(result))
 
-        async with self._encoding:  # Each further thread would take its turn at the GIL from the event loop.
-            # The overview is large and shared by all open dashboards, so encode it only once.
-            for known, encoded in self._overviews:
-                if result is known:
-                    return encoded
-            # A long story takes a tenth of a second to convert, which would delay heartbeats on the event loop.
-            encoded = await asyncio.to_thread(_encode, result)
-            if isinstance(result, overview_pb2.GetOverviewResponse):
-                self._overviews.append((result, encoded))
-            return encoded
+    def _encode_once(self, result: Message) -> bytes:
+        """Encode a response. The overview is large and shared by all open dashboards, so its encoding is kept."""
+        for known, encoded in tuple(self._overviews):  # Another thread may add one.
+            if result is known:
+                return encoded
+        encoded = _encode(result)
+        if isinstance(result, overview_pb2.GetOverviewResponse):
+            self._overviews.append((result, encoded))
+        return encoded
 
 
 def _encode(message: Message) -> bytes:
@@ -207,6 +215,12 @@ def _encode(message: Message) -> bytes:
     fields = MessageToDict(message)
     is_large = message.ByteSize() > ITEM_BYTES_MAX
     return ("".join(json.JSONEncoder().iterencode(fields)) if is_large else json.dumps(fields)).encode()
+
+
+def _error_response(error: ApiError) -> Response:
+    fields = {"message": error.message, "code": error.code.name}
+    outcome = {"definite": error.row.definite, "final": is_final(error.reason)}
+    return _json_response(STATUSES.get(error.code, 503), fields | outcome)
 
 
 def _json_response(status: int, body: dict[str, Any]) -> Response:

@@ -15,11 +15,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from sidecar.cli.terminal import failures
 from sidecar.cli.terminal.failures import UNREACHABLE, CliError, UsageError
 from sidecar.cli.terminal.stubs import cluster_pb2, find_rpc, lease_pb2
+from sidecar.services.calls.wire import FROM_CLI
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
 
@@ -92,7 +94,7 @@ async def call(target: Target, channel: grpc.aio.Channel, request: Any) -> Any:
     """Call the RPC that takes ``request``. Fall back to a local read if the current command allows it."""
     import grpc
 
-    rpc = find_rpc(channel, request)
+    rpc = partial(find_rpc(channel, request), metadata=(FROM_CLI,))
     fallback = _fallback.get()
     if fallback is None:
         return await rpc(request, timeout=target.timeout)
@@ -124,11 +126,11 @@ async def _read_locally(target: Target, fallback: _Fallback, channel: grpc.aio.C
     local.CopyFrom(request)
     local.consistency = lease_pb2.CONSISTENCY_LOCAL
     if fallback.announced:
-        return await find_rpc(channel, local)(local, timeout=target.timeout)
+        return await find_rpc(channel, local)(local, timeout=target.timeout, metadata=(FROM_CLI,))
 
     # If the status includes the age of the state, ``call`` announces it, and ``_announce`` below does nothing.
     status = await call(target, channel, cluster_pb2.GetStatusRequest())
-    response = await find_rpc(channel, local)(local, timeout=target.timeout)
+    response = await find_rpc(channel, local)(local, timeout=target.timeout, metadata=(FROM_CLI,))
     # The status may lack the age of the state, because the sidecar has only just lost its majority. In that case,
     # take the age from the read's response.
     age_ms = response.read.staleness_ms if hasattr(response, "read") else _UNKNOWN_AGE_MS

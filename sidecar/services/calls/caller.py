@@ -92,6 +92,7 @@ class Peer(msgspec.Struct, frozen=True):
     token: bytes = b""
     socket_id: str = ""
     relayed: bool = False
+    tool: str = ""  # the command line or the dashboard, if a person is calling (lanes.py)
 
 
 class Caller(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,7 +125,8 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
         """The queue in which this call waits for its turn."""
         if self.session:
             return Source(self.tenant, self.session)
-        return Source(self.tenant, "", self.operation, f"{self.peer.access.identity} at {self.peer.address}")
+        place = f"{self.peer.address} ({self.peer.tool})" if self.peer.tool else self.peer.address
+        return Source(self.tenant, "", self.operation, f"{self.peer.access.identity} at {place}")
 
     def within(self, timeout_ms: int) -> Caller:
         """Return a copy of this caller with a different timeout."""

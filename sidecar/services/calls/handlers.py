@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import grpc
 from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
+from msgspec.structs import replace
 
 from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
@@ -25,9 +27,11 @@ from sidecar.services.calls.access.redaction import for_caller, is_slow_to_redac
 from sidecar.services.calls.batching import Batcher
 from sidecar.services.calls.caller import Admission, Caller, Operation
 from sidecar.services.calls.errors import ApiError, Problem, problem
+from sidecar.services.calls.lanes import lane_of, run_in_thread
 from sidecar.services.calls.queued_calls import QueuedCall
 from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.waiting import Running
+from sidecar.services.calls.wire import FROM_CLI
 
 log = logging.getLogger("tenure.services")
 
@@ -103,7 +107,7 @@ async def serve_unary(
         # The holder of an approval link is an approver, whatever role the connection has.
         is_viewer = caller.is_viewer and operation.name != "OpenApprovalLink"
         if not operation.changes and is_slow_to_redact(result, is_viewer=is_viewer):
-            result = await asyncio.to_thread(for_caller, result, is_viewer=is_viewer)
+            result = await run_in_thread(lane_of(request, caller), partial(for_caller, result, is_viewer=is_viewer))
         else:
             result = for_caller(result, is_viewer=is_viewer)
         if send is not None:
@@ -247,6 +251,8 @@ class Handlers:
 
     async def _admit(self, operation: Operation, message: Any, context: Context, *, timed: bool = False) -> Caller:
         peer = self._authenticator.peer(context)
+        if FROM_CLI in tuple(context.invocation_metadata() or ()):
+            peer = replace(peer, tool="the command line")
         await self._admission.wait_for_token(peer)
         return self._admission.admit(operation, message, peer, self._timeout_ms(context) if timed else 0)
 

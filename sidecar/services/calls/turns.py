@@ -56,6 +56,14 @@ class Turn:
     expires: bool = True
 
 
+def overloaded(waited_s: float) -> ApiError:
+    """Build the error for a call that has waited too long (rule 4)."""
+    message = "this node is overloaded: the call did not get its turn early enough to finish in time"
+    delay_ms = int(min(max(waited_s, RETRY_DELAY_MIN_S), RETRY_DELAY_MAX_S) * 1000)
+    shed = Failed(failure=Failure.OVERLOADED, definite=True, message=message, retry_delay_ms=delay_ms)
+    return error_from_failure(shed)
+
+
 class Turns:
     def __init__(self, runtime: Runtime, window: Window | None = None, *, rests: bool = False) -> None:
         self._runtime = runtime
@@ -157,11 +165,8 @@ class Turns:
         if (call := turn.call) is not None and turn.expires:
             self.withdraw(turn)
             self._runtime.metrics.request_shed("waiting")
-            message = "this node is overloaded: the call did not get its turn early enough to finish in time"
             waited_s = now_s - turn.arrived_s
-            delay_ms = int(min(max(waited_s, RETRY_DELAY_MIN_S), RETRY_DELAY_MAX_S) * 1000)
-            shed = Failed(failure=Failure.OVERLOADED, definite=True, message=message, retry_delay_ms=delay_ms)
-            call.reject(error_from_failure(shed))
+            call.reject(overloaded(waited_s))
             self._charge(turn.source, now_s, waited_s)
         return True
 

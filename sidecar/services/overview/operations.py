@@ -2,6 +2,8 @@
 
 All jobs are scanned at most once a second, however many clients ask. The scan works in batches, so it does not block
 the event loop. Responses are cached until the next scan.
+
+Each lane (lanes.py) builds one response at a time. Callers that wait in a lane share all of it but the job list.
 """
 
 from __future__ import annotations
@@ -9,9 +11,10 @@ from __future__ import annotations
 import asyncio
 import heapq
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import cached_property, partial
 from itertools import chain, islice
 
 from tenure.v1 import cluster_pb2, job_pb2, overview_pb2, switch_pb2
@@ -22,9 +25,11 @@ from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.ordering import Key
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Caller, allows_empty_tenant
+from sidecar.services.calls.lanes import Lane, lane_of
 from sidecar.services.calls.notices import FLEET
 from sidecar.services.calls.pages import Page, in_batches
 from sidecar.services.calls.resource import Resource
+from sidecar.services.calls.turns import overloaded
 from sidecar.services.cluster import Cluster
 from sidecar.services.diagnoses import doubtful_successes, replica_views
 from sidecar.services.diagnoses.caveats import describe_caveat
@@ -82,6 +87,21 @@ class _Scan:
     budgets: dict[Key, tuple[bool, float]] = field(default_factory=dict)  # the urgency of each
     used_up: list[Key] = field(default_factory=list)
 
+    @cached_property
+    def search_texts(self) -> dict[str, str]:
+        return {health.job.name: _search_text(health) for health in self.jobs}
+
+
+@dataclass
+class _Queue:
+    """The callers of one lane, and the last totals that were built for one of them."""
+
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    totals: overview_pb2.GetOverviewResponse = field(default_factory=overview_pb2.GetOverviewResponse)
+    visible: tuple[str, ...] = ()
+    scans: dict[str, _Scan] | None = None
+    began_s: float = 0.0
+
 
 class Overviews(Resource):
     def _set_up(self) -> None:
@@ -98,8 +118,8 @@ class Overviews(Resource):
         self._from_bucket = 0  # the oldest time bucket shown
         self._good_until_s = 0.0
         self._scan_task: asyncio.Task[None] | None = None
-        self._answering = asyncio.Lock()  # An answer takes several turns, during which its scan must stay.
-        self._answers: dict[bytes, overview_pb2.GetOverviewResponse] = {}
+        self._queues: defaultdict[Lane, _Queue] = defaultdict(_Queue)
+        self._answers: dict[tuple[bytes, tuple[str, ...]], asyncio.Task[overview_pb2.GetOverviewResponse]] = {}
 
     @allows_empty_tenant
     async def get_overview(
@@ -108,24 +128,26 @@ class Overviews(Resource):
         check.number(request.page_size, "page_size", 0, PAGE_MAX)
         check.text(request.search, "search", SEARCH_BYTES_MAX)
         check.text(request.group_id, "group_id", SEARCH_BYTES_MAX)
-        async with self._answering:
-            await self._refresh()
-            return await self._find_answer(request, caller)
-
-    async def _find_answer(
-        self, request: overview_pb2.GetOverviewRequest, caller: Caller
-    ) -> overview_pb2.GetOverviewResponse:
+        arrived_s = self._runtime.clock.monotonic_s()
+        await self._refresh()
         # A response depends on the request and on the tenants and access tokens that the caller may see.
         of_tokens = warn_of_tokens(self._machine.tokens(), caller.peer, self._runtime.clock.wall_ms())
-        visible = map(str.encode, (caller.peer.access.tenant, *caller.tenants, *of_tokens))
-        cache_key = b"\n".join((request.SerializeToString(deterministic=True), *visible))
+        visible = (caller.peer.access.tenant, *caller.tenants, *of_tokens)
+        cache_key = (request.SerializeToString(deterministic=True), visible)
         answer = self._answers.get(cache_key)
         if answer is None:
-            status = await self._cluster.get_status(cluster_pb2.GetStatusRequest(), caller)
-            answer = await self._answer(request, caller, status)
-            if len(self._answers) < ANSWERS_MAX:
+            lane = lane_of(request, caller)
+            answer = asyncio.create_task(self._answer(request, caller, visible, self._queues[lane], arrived_s))
+            answer.add_done_callback(partial(self._forget_failure, cache_key))
+            if len(self._answers) < (ANSWERS_MAX if lane.is_status else ANSWERS_MAX // 2):
                 self._answers[cache_key] = answer
-        return answer
+        return await asyncio.shield(answer)
+
+    def _forget_failure(
+        self, cache_key: tuple[bytes, tuple[str, ...]], answer: asyncio.Task[overview_pb2.GetOverviewResponse]
+    ) -> None:
+        if answer.cancelled() or answer.exception():
+            self._answers.pop(cache_key, None)
 
     # ---- scanning ----------------------------------------------------------------------------------------------------
 
@@ -214,25 +236,56 @@ class Overviews(Resource):
     # ---- building the response ---------------------------------------------------------------------------------------
 
     async def _answer(
-        self, request: overview_pb2.GetOverviewRequest, caller: Caller, status: cluster_pb2.GetStatusResponse
+        self,
+        request: overview_pb2.GetOverviewRequest,
+        caller: Caller,
+        visible: tuple[str, ...],
+        queue: _Queue,
+        arrived_s: float,
     ) -> overview_pb2.GetOverviewResponse:
         """Build the overview of the caller's tenants from the last scan. Filters and paging apply only to ``jobs``."""
-        await asyncio.sleep(0)
-        tenants = [tenant for tenant in sorted(caller.tenants) if tenant in self._scans]
-        scan = [health for tenant in tenants for health in self._scans[tenant].jobs]
-        groups = [group for tenant in tenants for group in self._scans[tenant].groups]
-
-        wanted = _select_jobs(request, scan, groups)
         scope = ("overview", caller.tenant, request.search, request.group_id, *map(str, sorted(request.conditions)))
         page = Page(scope, request.page_size, request.page_token)
-        rest = _jobs_after(wanted, page.after)
-        postponed = [health for health in scan if health.postponed]
-        costliest = self._costliest(scan)
-        shown = {id(each): each for each in (*rest[: page.limit], *postponed[:SHOWN_MAX], *costliest)}
+        queued_s = self._runtime.clock.monotonic_s()
+        async with queue.lock:
+            now_s = self._runtime.clock.monotonic_s()
+            if now_s - queued_s > caller.timeout_ms / 2000:
+                raise overloaded(now_s - queued_s)
+            scans = self._scans
+            tenants = [tenant for tenant in sorted(caller.tenants) if tenant in scans]
+            is_shared = queue.began_s > arrived_s and queue.visible == visible and queue.scans is scans
+            if not is_shared:
+                queue.totals = await self._build_totals(caller, tenants, scans)
+                queue.visible = visible
+                queue.scans = scans
+                queue.began_s = now_s
+            answer = overview_pb2.GetOverviewResponse()
+            answer.CopyFrom(queue.totals)
+            wanted = [health for tenant in tenants for health in _select_jobs(request, scans[tenant])]
+            shown = await self._summarize(_jobs_after(wanted, page.after)[: page.limit])
+        answer.jobs.extend(page.fill(shown, lambda job: f"{job.tenant}/{job.name}", lambda job: job))
+        answer.jobs_total = len(wanted)
+        answer.next_page_token = page.next_token
+        for job in answer.jobs:
+            if job.cause and request.search == f"{job.tenant}/{job.name}":
+                alone = overview_pb2.JobGroup(count=1, example=job, sentence=f"{request.search}: {job.explanation}.")
+                job.problem.CopyFrom(describe_group(alone, Shell()))
+        return answer
+
+    async def _summarize(self, jobs: list[JobHealth]) -> list[overview_pb2.JobSummary]:
+        return [self._summary(health) async for batch in in_batches(jobs, SUMMARIES_STEP) for health in batch]
+
+    async def _build_totals(
+        self, caller: Caller, tenants: list[str], scans: dict[str, _Scan]
+    ) -> overview_pb2.GetOverviewResponse:
+        """Build all of an overview but its job list."""
+        status = await self._cluster.get_status(cluster_pb2.GetStatusRequest(), caller)
         await asyncio.sleep(0)
-        summaries: dict[int, overview_pb2.JobSummary] = {}  # by identity, because a job can have several problems
-        async for batch in in_batches(list(shown.values()), SUMMARIES_STEP):
-            summaries |= {id(health): self._summary(health) for health in batch}
+        scan = [health for tenant in tenants for health in scans[tenant].jobs]
+        groups = [group for tenant in tenants for group in scans[tenant].groups]
+        postponed = [health for health in scan if health.postponed]
+        shown_postponed = await self._summarize(postponed[:SHOWN_MAX])
+        costliest = await self._summarize(self._costliest(scan))
         shown_groups = []
         for group in most_important(groups):
             await asyncio.sleep(0)
@@ -244,13 +297,13 @@ class Overviews(Resource):
         all_switches = self._machine.switches(tenant=None, include_ended=False, after="", limit=sys.maxsize)
         switches = [row for row in all_switches if row.tenant in (FLEET, *tenants)]
         problems = [health for group in groups for health in group.members]
-        held = sum(self._scans[tenant].held for tenant in tenants)
+        held = sum(scans[tenant].held for tenant in tenants)
 
         may_see_all_tenants = not caller.peer.access.tenant
         nodes = list(self._nodes.all(warnings=may_see_all_tenants))
         sick = replica_views.list_sick(self._machine, tenants, self._views.now_ms(), self._explainer.wall_ms_of)
-        urgencies = {key: each for owner in (FLEET, *tenants) for key, each in self._scans[owner].budgets.items()}
-        used_up = [key for owner in (FLEET, *tenants) for key in self._scans[owner].used_up]
+        urgencies = {key: each for owner in (FLEET, *tenants) for key, each in scans[owner].budgets.items()}
+        used_up = [key for owner in (FLEET, *tenants) for key in scans[owner].used_up]
         blocking = {("" if each.fleet_budget else each.example.tenant, each.budget) for each in shown_groups}
         most_urgent = heapq.nlargest(SHOWN_MAX, urgencies, key=lambda key: (key in blocking, urgencies[key]))
         budgets = budget_views.budgets(self._machine, most_urgent, tenants, self._views.wall_ms())
@@ -270,11 +323,8 @@ class Overviews(Resource):
             troubled_total=sum(health.troubled for health in scan),
             switches=[self._views.switch(row) for row in switches[:SHOWN_MAX]],
             switches_total=len(switches),
-            teams=list(self._teams(tenants)),
+            teams=list(self._teams(tenants, scans)),
             status=status,
-            jobs=page.fill(rest[: page.limit], lambda health: health.name, lambda health: summaries[id(health)]),
-            jobs_total=len(wanted),
-            next_page_token=page.next_token,
             wall_ms=self._views.wall_ms(),
             changes=list_changes(self._machine.audit_entries(), {FLEET, *tenants}),
             nodes=nodes,
@@ -284,7 +334,7 @@ class Overviews(Resource):
             troubled_elections=[self._leases.lease_message(row, HOLDERS_MAX) for row in elections[:ELECTIONS_MAX]],
             more_leases=len(leases) > LEASES_MAX,
             lost=self._agent_history.last_lost(tenants, LOST_MAX),
-            postponed=[summaries[id(health)] for health in postponed[:SHOWN_MAX]],
+            postponed=shown_postponed,
             sick_replicas=sick[:SICK_MAX],
             postponed_total=len(postponed),
             budgets=budgets,
@@ -293,7 +343,7 @@ class Overviews(Resource):
             approvals_total=approvals_total,
             shared_limits=[self._limits.limit_message(row, running) for row, running in shared[:SHOWN_MAX]],
             shared_limits_total=len(shared),
-            costliest=[summaries[id(health)] for health in costliest],
+            costliest=costliest,
             groups=shown_groups,
             attention=list_attention(problems, held, nodes, used_up, approvals_total, sick, elections),
             doubtful_successes=doubtful_successes.summarize(self._machine, tenants, self._views.now_ms()),
@@ -303,10 +353,6 @@ class Overviews(Resource):
             leaders_total=len(leaders),
         )
         answer.problems.extend(list_problems(answer, Shell()))
-        for job in answer.jobs:
-            if job.cause and request.search == f"{job.tenant}/{job.name}":
-                alone = overview_pb2.JobGroup(count=1, example=job, sentence=f"{request.search}: {job.explanation}.")
-                job.problem.CopyFrom(describe_group(alone, Shell()))
         answer.verdict.problems = count_problems(answer.attention, groups, len(sick))
         answer.verdict.warnings.extend(list_warnings(answer.status, nodes, answer.limits))
         return answer
@@ -325,11 +371,11 @@ class Overviews(Resource):
                 totals[health.name] = (row.total.usd_micros, row.total.tokens)
         return heapq.nlargest(COSTLIEST_MAX, with_cost, key=lambda health: totals[health.name])
 
-    def _teams(self, tenants: Iterable[str]) -> Iterator[overview_pb2.Team]:
+    def _teams(self, tenants: Iterable[str], scans: dict[str, _Scan]) -> Iterator[overview_pb2.Team]:
         at_work = self._machine.worker_counts()
         for tenant in tenants:
             workers, free_slots, runs = at_work.get(tenant, (0, 0, 0))
-            scan = self._scans[tenant].jobs
+            scan = scans[tenant].jobs
             team = overview_pb2.Team(
                 tenant=tenant,
                 jobs=len(scan),
@@ -470,14 +516,21 @@ def _count_jobs_by_cause(problems: Iterable[JobHealth]) -> list[overview_pb2.Cau
     return [overview_pb2.CauseCount(cause=cause, jobs=jobs) for cause, jobs in sorted(causes.items())]
 
 
-def _select_jobs(
-    request: overview_pb2.GetOverviewRequest, scan: list[JobHealth], groups: list[Group]
-) -> list[JobHealth]:
-    """Return the jobs that match the request's group, search text and conditions."""
-    selected = scan
+def _select_jobs(request: overview_pb2.GetOverviewRequest, scan: _Scan) -> list[JobHealth]:
+    """Return a tenant's jobs that match the request's group, search text and conditions."""
+    selected = scan.jobs
     if request.group_id:
-        selected = next((group.members for group in groups if group.group_id == request.group_id), [])
-    return list(_matching(selected, request.search.casefold(), set(request.conditions)))
+        selected = next((group.members for group in scan.groups if group.group_id == request.group_id), [])
+    if conditions := set(request.conditions):
+        selected = [health for health in selected if health.condition in conditions]
+    if search := request.search.casefold():
+        texts = scan.search_texts  # It lacks the deleted jobs of a group.
+        selected = [health for health in selected if search in (texts.get(health.job.name) or _search_text(health))]
+    return selected
+
+
+def _search_text(health: JobHealth) -> str:
+    return f"{health.name}\0{health.job.spec.owner}".casefold()
 
 
 def _jobs_after(jobs: list[JobHealth], position: str) -> list[JobHealth]:
@@ -486,11 +539,3 @@ def _jobs_after(jobs: list[JobHealth], position: str) -> list[JobHealth]:
         return jobs
     after = tuple(position.split("/", 1))
     return [health for health in jobs if (health.job.tenant, health.job.name) > after]
-
-
-def _matching(scan: Iterable[JobHealth], search: str, conditions: set[JobCondition.ValueType]) -> Iterator[JobHealth]:
-    for health in scan:
-        if conditions and health.condition not in conditions:
-            continue
-        if not search or search in health.name.casefold() or search in health.job.spec.owner.casefold():
-            yield health
