@@ -252,7 +252,7 @@ class Settings:
     limits_step_bytes_max: int = _limit("step_bytes_max", "maximum total size of stored step results")
     limits_requests_max: int = _limit("requests_max", "maximum results of unary calls kept for retries")
     limits_stream_requests_max: int = _limit(
-        "stream_requests_max", "maximum responses that an agent has not acknowledged on its stream"
+        "stream_requests_max", "unacknowledged results kept for each session; keep it above 2,500"
     )
     limits_request_retention_ms: int = _limit(
         "request_retention_ms", "how long the result of a unary call is kept for retries", 86_400_000

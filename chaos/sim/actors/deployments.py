@@ -5,6 +5,7 @@ from __future__ import annotations
 from chaos.sim.actors.busy import BlockingClient, HoldingClient, ReconnectingClient, SlowClient
 from chaos.sim.actors.careless import CarelessClient
 from chaos.sim.actors.clients import Client
+from chaos.sim.actors.standbys import Standby
 from chaos.sim.checkers.leases import HistoryChecker
 from chaos.sim.nodes.api import TENANTS
 from chaos.sim.nodes.relays import RelayHost
@@ -20,6 +21,7 @@ _KINDS: dict[str, type[Client]] = {
     "slow": SlowClient,
     "holding": HoldingClient,
     "reconnecting": ReconnectingClient,
+    "standby": Standby,
 }
 
 

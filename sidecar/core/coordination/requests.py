@@ -4,8 +4,8 @@ Rules
   * The result of a unary request is kept for the request retention. The result of a stream operation is kept until the
     client acknowledges it or the session ends.
   * A client may be unable to acknowledge, because an early operation still waits. So a session at its limit forgets the
-    older half of its results instead. So does the session with the most results, if those of streams take over half of
-    a full cache. A forgotten operation never runs again.
+    oldest tenth of its results instead. So does the session with the most results, if those of streams take over half
+    of a full cache. A forgotten operation never runs again.
   * A unary request is remembered for as long as it has a position in a queue, and its retention starts when that wait
     ends. Until then it counts only against the queue's limits, so waiters cannot block the release that they wait for.
   * When the cache is full, the oldest unary result is evicted if it has reached a minimum age. Otherwise the new
@@ -191,11 +191,11 @@ class Requests(Part):
             if not self._context.has(Feature.QUEUED_OPERATIONS):
                 what = "unacknowledged operations"
                 return reject_at_capacity(Reason.REQUESTS_FULL, what, "stream_requests_max", limit)
-            self._forget_older_half(key.origin)
+            self._forget_oldest(key.origin)
 
         while (count := len(self._queue) + len(self.stream)) >= limits.requests_max:
             if len(self.stream) > len(self._queue) and self._context.has(Feature.QUEUED_OPERATIONS):
-                self._forget_older_half(max(self._operations, key=lambda each: (len(self._operations[each]), each)))
+                self._forget_oldest(max(self._operations, key=lambda each: (len(self._operations[each]), each)))
                 continue
             if self._drop_oldest(limits.request_retention_min_ms):
                 continue
@@ -293,9 +293,9 @@ class Requests(Part):
             del self.stream[(session, sequence)]
             self._drop_operation(session, sequence)
 
-    def _forget_older_half(self, session: str) -> None:
+    def _forget_oldest(self, session: str) -> None:
         operations = sorted(self._operations[session])
-        for sequence in operations[: (len(operations) + 1) // 2]:
+        for sequence in operations[: len(operations) // 10 + 1]:
             self.forget(RequestKey("", session, "", sequence))
         self.acknowledged[session] = max(self.acknowledged.get(session, 0), sequence)
 

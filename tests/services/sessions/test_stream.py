@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 from tenure.v1 import dedup_pb2, error_pb2, lease_pb2, session_pb2
 
-from sidecar.services.sessions import pending
+from sidecar.services.sessions import outbox, pending
 from sidecar.services.sessions import stream as stream_module
-from sidecar.services.sessions.outbox import ITEMS_MAX
 from tests.services.api import (
     DEADLINE_S,
     Agent,
@@ -595,17 +594,19 @@ async def test_repeated_open_request_restarts_session_ttl(shared: Cluster) -> No
 
 
 @pytest.mark.gate
-async def test_slow_reader_is_disconnected(shared: Cluster) -> None:
+async def test_slow_reader_is_disconnected(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    items_max = 4_096
+    monkeypatch.setattr(outbox, "ITEMS_MAX", items_max)
     stubs = shared.stubs()
     one = Agent(stubs)
     await one.send(attach=session_pb2.Attach(tenant="default", open=session_pb2.OpenSessionRequest()))
     attached = await one.call.read()
     assert isinstance(attached, session_pb2.ConnectResponse)
     connection = session_row(shared, attached.attached.session.session_id).connection
-    for start in (1, ITEMS_MAX):  # the first part fills what the network takes, the second what the sidecar keeps
+    for start in (1, items_max):  # the first part fills what the network takes, the second what the sidecar keeps
         refused_ones = [
             session_pb2.Operation(id=number, timeout_ms=5_000, get_lease=lease_pb2.GetLeaseRequest())
-            for number in range(start, start + ITEMS_MAX - 100)
+            for number in range(start, start + items_max - 100)
         ]
         await one.send(operations=refused_ones)
     await eventually(lambda: connection not in shared[0].runtime.streams)
