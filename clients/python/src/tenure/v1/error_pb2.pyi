@@ -28,7 +28,9 @@ class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Outcome.Value
     DESCRIPTOR: _descriptor.EnumDescriptor
     OUTCOME_UNSPECIFIED: _Outcome.ValueType  # 0
     OUTCOME_DEFINITE: _Outcome.ValueType  # 1
-    """The call did not take effect and never will."""
+    """This try did not take effect and never will. That covers other tries with the same request id only if the error is
+    final, which docs/reference/errors.md states for each reason.
+    """
     OUTCOME_INDEFINITE: _Outcome.ValueType  # 2
     """The call may have taken effect. Retry with the same request id to learn the outcome.
     See requirement 4 in docs/reference/protocol.md.
@@ -39,7 +41,9 @@ class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper):
 
 OUTCOME_UNSPECIFIED: Outcome.ValueType  # 0
 OUTCOME_DEFINITE: Outcome.ValueType  # 1
-"""The call did not take effect and never will."""
+"""This try did not take effect and never will. That covers other tries with the same request id only if the error is
+final, which docs/reference/errors.md states for each reason.
+"""
 OUTCOME_INDEFINITE: Outcome.ValueType  # 2
 """The call may have taken effect. Retry with the same request id to learn the outcome.
 See requirement 4 in docs/reference/protocol.md.
@@ -82,7 +86,9 @@ class ErrorDetail(_message.Message):
     """A stable identifier in upper snake case, for example LEASE_HELD. docs/reference/errors.md lists them."""
     outcome: Global___Outcome.ValueType
     retry_delay_ms: _builtins.int
-    """The time to wait before a retry, in milliseconds. 0 if a retry alone cannot help."""
+    """The time to wait before trying again, in milliseconds. 0 if that alone cannot help. After a final error, the next
+    try needs a new request id.
+    """
     @_builtins.property
     def facts(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Context for the error, such as the field, the limit, the current holder or the current fencing token."""

@@ -15,7 +15,7 @@ import {
   OperationSchema,
 } from "../../base/generated/tenure/v1/session_pb.js";
 import { Backlog, classOf, goesFirst } from "./backlog.js";
-import { type Failure, fromDetail, isOverload, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
+import { afterDoubt, type Failure, fromDetail, isOverload, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
 import { FlowControl } from "./flow-control.js";
 import type { Answer, ToThread } from "./messages.js";
 import { Saves } from "./saves.js";
@@ -191,9 +191,7 @@ export class Operations {
   /** Handles an error result: sends the call again after a delay if that can help, and otherwise fails it. */
   private retryOrFail(call: Call, failure: Failure): void {
     const isRepeatedWrite = call.timesSent > 1 && !isReadOnly(String(call.body.case));
-    if (failure.kind === "Unavailable" && isRepeatedWrite) {
-      failure = { ...failure, kind: "Indefinite", message: `${failure.message}; an earlier try may have happened` };
-    }
+    if (failure.kind === "Unavailable" && isRepeatedWrite) failure = afterDoubt(failure);
 
     call.rejections += 1;
     const mayHaveHappened = failure.kind === "Indefinite";
@@ -213,7 +211,7 @@ export class Operations {
       this.resendWithNewId(call, delayMs);
     } else if (!call.abandoned) {
       this.stopWaiting(call);
-      this.post({ type: "failure", call: call.number, failure });
+      this.post({ type: "failure", call: call.number, failure: isRepeatedWrite ? afterDoubt(failure) : failure });
     }
   }
 

@@ -18,7 +18,16 @@ import { now } from "../../base/clock.js";
 import { AgentClosed, Indefinite, SessionLost, Unavailable } from "../../base/errors.js";
 import { CallQueue, isQueued } from "./call-queue.js";
 import { type Limits, metadataOf, openChannel, sendUnary, unreachable } from "./channel.js";
-import { type Failure, isOverload, isReadOnly, LatestFailures, retryDelayMs, timedOut, toError } from "./failures.js";
+import {
+  afterDoubt,
+  type Failure,
+  isOverload,
+  isReadOnly,
+  LatestFailures,
+  retryDelayMs,
+  timedOut,
+  toError,
+} from "./failures.js";
 import { checkLevel } from "./level.js";
 import type { Address, Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
@@ -95,7 +104,7 @@ export class UnaryCalls {
         if (Buffer.isBuffer(answer)) return fromBinary(method.output, answer);
         inDoubt ||= answer.kind === "Indefinite";
         if (stop.signal.aborted) break;
-        if (!isTransient(answer)) throw toError(answer);
+        if (!isTransient(answer)) throw toError(inDoubt ? afterDoubt(answer) : answer);
         cause = failures.add(index, answer);
         // The delay grows only after each round through all addresses.
         const delayMs = retryDelayMs(answer, Math.floor(tries / this.settings.addresses.length));

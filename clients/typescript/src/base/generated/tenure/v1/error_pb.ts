@@ -34,7 +34,8 @@ export type ErrorDetail = Message<"tenure.v1.ErrorDetail"> & {
   outcome: Outcome;
 
   /**
-   * The time to wait before a retry, in milliseconds. 0 if a retry alone cannot help.
+   * The time to wait before trying again, in milliseconds. 0 if that alone cannot help. After a final error, the next
+   * try needs a new request id.
    *
    * @generated from field: int64 retry_delay_ms = 3;
    */
@@ -128,7 +129,8 @@ export enum Outcome {
   UNSPECIFIED = 0,
 
   /**
-   * The call did not take effect and never will.
+   * This try did not take effect and never will. That covers other tries with the same request id only if the error is
+   * final, which docs/reference/errors.md states for each reason.
    *
    * @generated from enum value: OUTCOME_DEFINITE = 1;
    */
