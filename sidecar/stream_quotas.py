@@ -9,7 +9,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection
 
-from sidecar.core.coordination.tenants import WATCHES, fits_reserve
+from sidecar.core.coordination.tenants import RESERVE_PART, WATCHES, fits_reserve
+
+
+def with_reserve(limit: int) -> int:
+    return limit + limit // RESERVE_PART
 
 
 class StreamsFullError(Exception):
@@ -38,8 +42,8 @@ class StreamQuota:
         quota = self._quota_of(tenant, self.kind)
         return self.limit if quota is None else min(quota, self.limit)
 
-    def acquire(self, tenants: Collection[str]) -> None:
-        """Count a new stream over ``tenants``, or raise StreamsFullError.
+    def acquire(self, tenants: Collection[str], *, is_urgent: bool = False) -> None:
+        """Count a new stream over ``tenants``, or raise StreamsFullError. An urgent one may use the whole reserve.
 
         Streams over several tenants are counted apart and have no quota, so that a tenant at its quota cannot block
         the fleet's operators.
@@ -54,7 +58,8 @@ class StreamQuota:
                 raise StreamsFullError(
                     f"{message}. Close some, or raise the quota: see `tenure tenant share --help`", quota
                 )
-        if self.total >= self.limit and not fits_reserve(self.limit, self.total + 1, used + 1):
+        limit = with_reserve(self.limit) if is_urgent else self.limit
+        if self.total >= limit and not fits_reserve(self.limit, self.total + 1, used + 1):
             message = f"this node has reached its limit of {self.limit} {self.kind}, and your tenant uses {used}"
             setting = "watchers_max" if self.kind == WATCHES else "rpcs_max"
             raise StreamsFullError(f"{message}. Close some, use another node, or raise {setting}", self.limit)

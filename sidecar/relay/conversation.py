@@ -106,7 +106,9 @@ class StreamState:
             self._pending[number].cancelled = True
 
     def replay_pending(self, now_s: float) -> Iterator[ConnectRequest]:
-        """Yield the pending operations and keepalive, which a new voter must receive before any other request."""
+        """Yield the pending keepalive and operations, which a new voter must receive before any other request."""
+        if self._keepalive is not None:
+            yield ConnectRequest(keep_alive=session_pb2.KeepAlive(id=self._keepalive.id))
         for number, pending in sorted(self._pending.items(), key=lambda item: item[1].is_queued):
             _shorten_timeout(pending.operation, now_s - pending.sent_s)
             pending.sent_s = now_s
@@ -118,8 +120,6 @@ class StreamState:
             yield ConnectRequest(
                 operations=[pending.operation], cancelled_ids=cancelled, acknowledged_id=self._acknowledged
             )
-        if self._keepalive is not None:
-            yield ConnectRequest(keep_alive=session_pb2.KeepAlive(id=self._keepalive.id))
 
     # ---- Messages to the agent ----
 

@@ -23,8 +23,9 @@ from sidecar.services.calls.access.authentication import (
     RelayAuthenticator,
 )
 from sidecar.services.calls.caller import Access
-from sidecar.services.calls.open_calls import with_reserve
+from sidecar.services.calls.open_calls import UNCOUNTED_MAX
 from sidecar.services.registration import SERVER_OPTIONS, Api
+from sidecar.stream_quotas import with_reserve
 
 OWNER_ONLY = 0o600
 GROUP_TOO = 0o660
@@ -97,7 +98,8 @@ class GrpcServers:
 
     def _server(self, authenticator: Authenticator, connections_max: int = 0) -> grpc.aio.Server:
         options = (*SERVER_OPTIONS, *limit_connections(connections_max or self._open_files.clients_max))
-        server = grpc.aio.server(options=options, maximum_concurrent_rpcs=with_reserve(self._settings.rpcs_max))
+        calls_max = with_reserve(self._settings.rpcs_max) + UNCOUNTED_MAX
+        server = grpc.aio.server(options=options, maximum_concurrent_rpcs=calls_max)
         # Record the server now, so that ``stop`` stops it even if binding fails. gRPC warns about a server that is
         # never stopped.
         self._servers.append(server)
