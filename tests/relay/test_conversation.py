@@ -143,3 +143,9 @@ def test_loss_during_agents_own_release_is_pushed_only_if_release_fails(body, as
     outcome = {"error": error("TOKEN_STALE")} if fails else {body: {}}
     assert len(answered(conversation, **outcome).pushes) == fails
     assert moved(conversation) == []
+
+
+def test_keepalive_is_replayed_before_operations():
+    conversation = talking({"save_step": {}})
+    conversation.record_request(ConnectRequest(keep_alive={"id": 7}), 1, 1)
+    assert [(each.keep_alive.id, len(each.operations)) for each in conversation.replay_pending(2)] == [(7, 0), (0, 1)]

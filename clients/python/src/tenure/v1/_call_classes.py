@@ -2,7 +2,7 @@
 
 from typing import Literal
 
-CallClass = Literal["session", "stop", "ending", "save", "report", "wait", "bulk", "write", "lookup", "listing"]
+CallClass = Literal["renewal", "stop", "ending", "save", "report", "wait", "bulk", "write", "lookup", "listing"]
 METHOD_CLASSES: dict[str, CallClass] = {
     "AcquireLease": "wait",
     "ReleaseLease": "ending",
@@ -82,13 +82,13 @@ METHOD_CLASSES: dict[str, CallClass] = {
     "GetStory": "listing",
     "GetStoredValue": "listing",
     "GetOverview": "listing",
-    "OpenSession": "session",
-    "RenewSession": "session",
+    "OpenSession": "write",
+    "RenewSession": "renewal",
     "CloseSession": "ending",
     "ReportStalls": "report",
     "GetSession": "lookup",
     "ListSessions": "listing",
-    "Connect": "session",
+    "Connect": "renewal",
     "ListTenants": "listing",
     "SetTenantShares": "write",
     "SetTenantHooks": "write",

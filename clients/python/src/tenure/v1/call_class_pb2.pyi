@@ -25,10 +25,10 @@ class _CallClass:
 class _CallClassEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallClass.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     CALL_CLASS_UNSPECIFIED: _CallClass.ValueType  # 0
-    CALL_CLASS_SESSION: _CallClass.ValueType  # 1
-    """Opens or renews a session. No client or relay holds it back."""
+    CALL_CLASS_RENEWAL: _CallClass.ValueType  # 1
+    """Keeps a session alive. Nothing holds it back."""
     CALL_CLASS_STOP: _CallClass.ValueType  # 2
-    """Stops work. A voter does not reject it for load or for a quota, and keeps open calls in reserve for it."""
+    """Stops work. A voter does not reject it for load or for a quota."""
     CALL_CLASS_ENDING: _CallClass.ValueType  # 3
     """Ends work, which frees capacity. A voter does not reject it for a quota, and it waits only for its own caller's
     earlier calls. A client sends it ahead of new work, but only once its saves have their outcomes.
@@ -52,10 +52,10 @@ class CallClass(_CallClass, metaclass=_CallClassEnumTypeWrapper):
     """How voters, relays and clients treat a call under overload. A class is never sent in a message."""
 
 CALL_CLASS_UNSPECIFIED: CallClass.ValueType  # 0
-CALL_CLASS_SESSION: CallClass.ValueType  # 1
-"""Opens or renews a session. No client or relay holds it back."""
+CALL_CLASS_RENEWAL: CallClass.ValueType  # 1
+"""Keeps a session alive. Nothing holds it back."""
 CALL_CLASS_STOP: CallClass.ValueType  # 2
-"""Stops work. A voter does not reject it for load or for a quota, and keeps open calls in reserve for it."""
+"""Stops work. A voter does not reject it for load or for a quota."""
 CALL_CLASS_ENDING: CallClass.ValueType  # 3
 """Ends work, which frees capacity. A voter does not reject it for a quota, and it waits only for its own caller's
 earlier calls. A client sends it ahead of new work, but only once its saves have their outcomes.

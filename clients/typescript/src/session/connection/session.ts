@@ -2,6 +2,7 @@
 
 import { setMaxListeners } from "node:events";
 import { join } from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
 import { MessageChannel, type MessagePort, Worker } from "node:worker_threads";
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { now } from "../../base/clock.js";
@@ -13,6 +14,7 @@ import type { Logger } from "../../base/log.js";
 import { PENDING_MAX } from "./backlog.js";
 import { Begins } from "./begins.js";
 import { type Failure, isReadOnly, notConnected, toError } from "./failures.js";
+import { CALL_CLASSES } from "./generated/classes.js";
 import type { FromThread, ThreadData, ToThread } from "./messages.js";
 import type { Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
@@ -32,6 +34,8 @@ import { takeBaton } from "./waiting-runs.js";
 
 /** The fraction of the elapsed time by which this clock may differ from the cluster's. */
 const DRIFT = 0.01;
+const SAVES_WAIT_MS = 2_000;
+const SAVES_CHECK_MS = 10;
 /** The end of the session undoes these operations, so their outcome is not in doubt. */
 const ENDS_WITH_SESSION = ["acquireLease", "releaseLease", "beginRecord", "closeSession"];
 
@@ -170,9 +174,14 @@ export class ThreadSession implements Session {
     return () => void this.listeners.delete(listener);
   }
 
-  close({ releases = true } = {}): Promise<void> {
+  async close({ releases = true } = {}): Promise<void> {
+    // The close is a unary call, so it would pass the open saves, and the endings that wait for them.
+    const isOpen = (...classes: unknown[]) =>
+      [...this.callers.values()].some(({ name }) => classes.includes(CALL_CLASSES[name]));
+    const giveUpAt = releases && isOpen("save") ? now() + SAVES_WAIT_MS : 0;
+    while (now() < giveUpAt && !this.problem && isOpen("save", "ending")) await sleep(SAVES_CHECK_MS);
     this.end(new AgentClosed("the agent has closed its session", { reason: "CLIENT_CLOSED" }), { retire: releases });
-    return this.closing as Promise<void>;
+    return this.closing;
   }
 
   private send(message: ToThread): void {

@@ -11,7 +11,7 @@ import { file_google_protobuf_descriptor } from "@bufbuild/protobuf/wkt";
  * Describes the file tenure/v1/call_class.proto.
  */
 export const file_tenure_v1_call_class: GenFile = /*@__PURE__*/
-  fileDesc("Chp0ZW51cmUvdjEvY2FsbF9jbGFzcy5wcm90bxIJdGVudXJlLnYxKoYCCglDYWxsQ2xhc3MSGgoWQ0FMTF9DTEFTU19VTlNQRUNJRklFRBAAEhYKEkNBTExfQ0xBU1NfU0VTU0lPThABEhMKD0NBTExfQ0xBU1NfU1RPUBACEhUKEUNBTExfQ0xBU1NfRU5ESU5HEAMSEwoPQ0FMTF9DTEFTU19TQVZFEAQSFQoRQ0FMTF9DTEFTU19SRVBPUlQQBRITCg9DQUxMX0NMQVNTX1dBSVQQBhITCg9DQUxMX0NMQVNTX0JVTEsQBxIUChBDQUxMX0NMQVNTX1dSSVRFEAgSFQoRQ0FMTF9DTEFTU19MT09LVVAQCRIWChJDQUxMX0NMQVNTX0xJU1RJTkcQCjpVCgpjYWxsX2NsYXNzEh4uZ29vZ2xlLnByb3RvYnVmLk1ldGhvZE9wdGlvbnMYiMEEIAEoDjIULnRlbnVyZS52MS5DYWxsQ2xhc3NSCWNhbGxDbGFzc0JrCgl0ZW51cmUudjFCDkNhbGxDbGFzc1Byb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_google_protobuf_descriptor]);
+  fileDesc("Chp0ZW51cmUvdjEvY2FsbF9jbGFzcy5wcm90bxIJdGVudXJlLnYxKoYCCglDYWxsQ2xhc3MSGgoWQ0FMTF9DTEFTU19VTlNQRUNJRklFRBAAEhYKEkNBTExfQ0xBU1NfUkVORVdBTBABEhMKD0NBTExfQ0xBU1NfU1RPUBACEhUKEUNBTExfQ0xBU1NfRU5ESU5HEAMSEwoPQ0FMTF9DTEFTU19TQVZFEAQSFQoRQ0FMTF9DTEFTU19SRVBPUlQQBRITCg9DQUxMX0NMQVNTX1dBSVQQBhITCg9DQUxMX0NMQVNTX0JVTEsQBxIUChBDQUxMX0NMQVNTX1dSSVRFEAgSFQoRQ0FMTF9DTEFTU19MT09LVVAQCRIWChJDQUxMX0NMQVNTX0xJU1RJTkcQCjpVCgpjYWxsX2NsYXNzEh4uZ29vZ2xlLnByb3RvYnVmLk1ldGhvZE9wdGlvbnMYiMEEIAEoDjIULnRlbnVyZS52MS5DYWxsQ2xhc3NSCWNhbGxDbGFzc0JrCgl0ZW51cmUudjFCDkNhbGxDbGFzc1Byb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_google_protobuf_descriptor]);
 
 /**
  * How voters, relays and clients treat a call under overload. A class is never sent in a message.
@@ -25,14 +25,14 @@ export enum CallClass {
   UNSPECIFIED = 0,
 
   /**
-   * Opens or renews a session. No client or relay holds it back.
+   * Keeps a session alive. Nothing holds it back.
    *
-   * @generated from enum value: CALL_CLASS_SESSION = 1;
+   * @generated from enum value: CALL_CLASS_RENEWAL = 1;
    */
-  SESSION = 1,
+  RENEWAL = 1,
 
   /**
-   * Stops work. A voter does not reject it for load or for a quota, and keeps open calls in reserve for it.
+   * Stops work. A voter does not reject it for load or for a quota.
    *
    * @generated from enum value: CALL_CLASS_STOP = 2;
    */
