@@ -191,7 +191,8 @@ class _LazyClient:
         """True if the client can be closed without disturbing any work."""
         connection = self.connection
         is_busy = self.state.serving.busy or any(attempt.at_work for attempt in list(connection.attempts))
-        uses_session = connection.session.leases or connection.session.in_flight or self.state.leases.waits
+        session = connection.session
+        uses_session = session.leases or session.in_flight or session.queued.by_id or self.state.leases.waits
         return not (self.handed_out or self._borrowers or is_busy or uses_session)
 
 

@@ -139,7 +139,8 @@ class Leases:
                 # `undo` also leaves the local queue, but later. The caller's next acquire could find the name taken.
                 leave()
                 is_temporary = isinstance(error, errors.LeaseHeld | errors.Unavailable | errors.Overloaded)
-                should_repeat = waits_longer and is_temporary
+                ended_early = "wait_forgotten" in error.facts and wait_left() > 0
+                should_repeat = ended_early or (waits_longer and is_temporary)
                 if not should_repeat:
                     raise
             except errors.Indefinite:

@@ -1,0 +1,42 @@
+"""Holds the operations that wait in the cluster, and paces the messages about them.
+
+A session can have thousands of waits. They take no slot, and acknowledgements pass them (requirement 15 in
+docs/reference/protocol.md). Campaigns, resends and cancellations come in crowds, which must not delay other work.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+UNCONFIRMED_MAX = 128
+
+
+class Queued(Generic[T]):
+    def __init__(self) -> None:
+        self.by_id: dict[int, T] = {}  # Each stays from its ``queued_id`` until its result.
+        self.due: OrderedDict[T, bool] = OrderedDict()  # True to resend the wait, and False only to cancel it.
+        self.campaigns: OrderedDict[T, None] = OrderedDict()  # These have no id yet.
+        self.unconfirmed: set[T] = set()  # Each was taken, and has had neither a ``queued_id`` nor a result since.
+        self.is_announced = False  # whether the cluster sends ``queued_id``
+
+    def discard(self, operation_id: int, operation: T) -> None:
+        self.by_id.pop(operation_id, None)
+        self.due.pop(operation, None)
+        self.campaigns.pop(operation, None)
+        self.unconfirmed.discard(operation)
+
+    def take_due(self) -> Iterator[tuple[T, bool]]:
+        while self.due and len(self.unconfirmed) < UNCONFIRMED_MAX:
+            operation, resend = self.due.popitem(last=False)
+            self.unconfirmed.add(operation)
+            yield operation, resend
+
+    def take_campaigns(self) -> Iterator[T]:
+        while self.campaigns and (len(self.unconfirmed) < UNCONFIRMED_MAX or not self.is_announced):
+            operation, _ = self.campaigns.popitem(last=False)
+            self.unconfirmed.add(operation)
+            yield operation
