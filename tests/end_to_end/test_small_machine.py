@@ -31,6 +31,7 @@ SETTINGS = {
     "limits_leases_max": 2_000,
     "limits_sessions_max": 200,
     "limits_requests_max": 10_000,
+    "limits_waiters_max": 10_000,
 }
 LIMITS = Settings(**SETTINGS).limits
 ESTIMATE_BYTES = memory_needed(LIMITS, effects=0, has_peers=False)
@@ -141,7 +142,7 @@ def fill_records(agent):
 
 
 def fill_leases(agent, others):
-    """Hold every lease, and queue the other agents until their requests fill the cache of results."""
+    """Hold every lease, and queue the other agents until the queues are full."""
     count = agent.fill("acquire_lease", lambda n: {"name": f"lease-{n}", "metadata": "m" * 1_000}, "LEASES_FULL")
     assert count == LIMITS.leases_max
     waits = [{"name": f"lease-{number}", "wait_ms": HOUR_MS} for number in range(200)]
@@ -151,9 +152,9 @@ def fill_leases(agent, others):
         reasons = {}
         while last not in reasons:
             reasons |= {each.id: each.error.detail.reason for each in other.receive()}
-        if reasons[last] == "REQUESTS_FULL":
+        if "WAITERS_FULL" in reasons.values():
             return
-    pytest.fail(f"the cache of results did not fill: {set(reasons.values())}")
+    pytest.fail(f"the queues did not fill: {set(reasons.values())}")
 
 
 @pytest.mark.process

@@ -109,7 +109,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.EXPIRED_REQUEST: _row(Code.UNAVAILABLE, "The caller's deadline passed before the cluster processed this try, so the try was not applied.", retry_ms=100),
     Reason.REQUEST_ID_REUSED: _row(Code.INVALID_ARGUMENT, "This request id was already used for a different request. Every distinct request needs its own id."),
     Reason.REQUEST_FORGOTTEN: _row(Code.FAILED_PRECONDITION, "The client has acknowledged this operation id, so its outcome was discarded. Operation ids must increase."),
-    Reason.REQUESTS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The cluster has reached its limit of remembered requests (`limits_requests_max`, `limits_stream_requests_max`). Acknowledge operations, or slow down.", retry_ms=1_000),
+    Reason.REQUESTS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The cluster has reached its limit of remembered requests (`limits_requests_max`). Slow down. At feature level 9, `limits_stream_requests_max` also limits a session's unacknowledged operations.", retry_ms=1_000),
     Reason.INVALID_COMMAND: _row(Code.INVALID_ARGUMENT, "A value in the request is out of bounds. The sidecar usually detects this earlier and returns a more specific error."),
     Reason.SESSION_NOT_FOUND: _row(Code.NOT_FOUND, "The session never existed, has expired or was closed. Its leases and runs are lost; open a new session."),
     Reason.SESSION_FOREIGN: _row(Code.PERMISSION_DENIED, "The session belongs to another tenant."),

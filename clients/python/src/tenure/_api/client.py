@@ -104,7 +104,7 @@ class ConnectOptions(TypedDict, total=False):
     stream), and the timeout of a waiting one restarts whenever another is answered.
     """
     in_flight_max: int
-    """How many calls are sent before others must wait: 1 to 1,000, the default. Releases and outcomes get 24 more."""
+    """How many calls that do not wait are sent at once: 1 to 1,000, the default. Releases and outcomes get 24 more."""
     switch_staleness: Seconds
     """Stop runs and guarded blocks when the kill switch state is older than this many seconds (1 to 3,600).
 
