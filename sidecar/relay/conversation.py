@@ -7,8 +7,8 @@ Rules:
 1. Pending operations are resent in order, with their ids, their cancellations and their remaining timeouts. Those that
    wait in the cluster go last. Beyond WAITS_RESENT_MAX of them, the agent receives OUTCOME_UNKNOWN and resends them at
    its own pace, because its keepalives and releases would otherwise travel behind them all.
-2. An operation that is resent may already have taken effect at the old voter. If the new voter rejects it with a
-   retryable error, the agent therefore receives OUTCOME_UNKNOWN instead.
+2. An operation that is resent may already have taken effect at the old voter. If the new voter rejects it with an
+   error that may not be final, the agent therefore receives OUTCOME_UNKNOWN instead.
 3. The session may lose or gain leases and runs during the failover. The relay pushes these changes to the agent before
    it passes on any keepalive acknowledgement from the new voter.
 4. A lease or run that the agent is ending is not reported as lost, unless that operation fails. A lease that the agent
@@ -32,7 +32,7 @@ from tenure.v1 import session_pb2, switch_pb2
 from tenure.v1.session_pb2 import Attached, ConnectRequest, ConnectResponse, Operation, Push
 
 from sidecar.relay.rejections import Code, rejection
-from sidecar.services.calls.rejection import number_of
+from sidecar.services.calls.rejection import ABOUT_ONE_TRY, number_of
 
 # The timeout with which the relay resends an operation that the agent has cancelled. The operation needs a fresh
 # timeout, because the new voter must undo it even if its original timeout has passed.
@@ -332,7 +332,10 @@ def _handle_error(pending: _PendingOperation, result: session_pb2.OperationResul
     error = result.error
     # Rule 2: after these errors, the copy of the operation that went to the previous voter may still have taken effect.
     # That includes SESSION_NOT_FOUND, because the cluster discards a session's results when the session ends.
-    only_about_this_copy = error.code in _RETRYABLE_CODES or error.detail.reason == "SESSION_NOT_FOUND"
+    only_about_this_copy = error.code in _RETRYABLE_CODES or error.detail.reason in (
+        *ABOUT_ONE_TRY,
+        "SESSION_NOT_FOUND",
+    )
     only_reads = pending.body.startswith(("get_", "check_", "list_"))
     if pending.resent and only_about_this_copy and not only_reads:
         unknown = rejection(

@@ -68,6 +68,8 @@ def test_failover_resends_few_waits_after_other_operations():
         ("complete_record", True, "NO_LEADER", "OUTCOME_UNKNOWN"),
         ("complete_record", True, "REQUESTS_FULL", "OUTCOME_UNKNOWN"),
         ("complete_record", True, "SESSION_NOT_FOUND", "OUTCOME_UNKNOWN"),
+        ("complete_record", True, "TOKEN_INVALID", "OUTCOME_UNKNOWN"),
+        ("complete_record", True, "NOT_ALLOWED", "OUTCOME_UNKNOWN"),
         ("complete_record", True, "ATTEMPT_STALE", "ATTEMPT_STALE"),
         ("complete_record", False, "NO_LEADER", "NO_LEADER"),
         ("get_record", True, "NO_LEADER", "NO_LEADER"),

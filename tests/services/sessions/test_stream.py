@@ -217,8 +217,7 @@ async def test_a_repeated_operation_has_the_first_outcome(shared: Cluster) -> No
         assert forgotten.error.detail.reason == "REQUEST_FORGOTTEN"
 
 
-async def test_rejected_operation_may_be_resent(shared: Cluster) -> None:
-    """ "Try again in half a second" holds for the same id, too: after that time, and on the stream that said so."""
+async def test_rejected_operation_stays_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
     holder = await open_session(stubs)
     wanted = Acquire(name="again/op")
@@ -226,13 +225,10 @@ async def test_rejected_operation_may_be_resent(shared: Cluster) -> None:
     async with agent(stubs, disconnect_grace_ms=5_000) as one:
         assert (await one.do(1, acquire_lease=wanted)).error.detail.reason == "LEASE_HELD"
         await release(stubs, holder, "again/op", token)
-
-        async def granted() -> int:
-            one.results.clear()
-            return (await one.do(1, acquire_lease=wanted)).acquire_lease.token
-
-        await eventually(granted)
-        assert await granted() == (await get_lease(stubs, "again/op")).holders[0].token
+        one.results.clear()
+        assert (await one.do(1, acquire_lease=wanted)).error.detail.reason == "LEASE_HELD"
+        assert not (await get_lease(stubs, "again/op")).holders
+        assert (await one.do(2, acquire_lease=wanted)).acquire_lease.token > token
 
 
 async def test_too_many_open_operations_are_rejected(shared: Cluster) -> None:
