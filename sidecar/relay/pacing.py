@@ -10,15 +10,13 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
+from tenure.v1._call_classes import METHOD_CLASSES
+
 from sidecar.relay.rejections import rejection
 
 FORWARDED_MAX = 64
 WAIT_MAX_S = 5.0
-# These calls bring new work or list state, and none of them waits for an event.
-PACED = (
-    "TriggerJob", "TriggerJobOnce", "ApplyJobs", "RetryOccurrence", "SetBudget",
-    "ListJobs", "ListOccurrences", "ListRecords", "ListBudgets", "GetJob", "ExplainOccurrence",
-)  # fmt: skip
+PACED = [method for method, call_class in METHOD_CLASSES.items() if call_class in ("bulk", "listing")]
 
 
 class Pacing:

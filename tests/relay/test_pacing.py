@@ -8,7 +8,6 @@ import pytest
 
 from sidecar.relay.pacing import FORWARDED_MAX, PACED, Pacing
 from sidecar.services.calls.rejection import ApiError
-from sidecar.services.calls.window import ENDINGS
 from tests.services.asked import Noting, api_with
 
 TRIGGER = "/tenure.v1.JobService/TriggerJobOnce"
@@ -35,4 +34,4 @@ async def test_flood_of_one_method_waits_and_is_rejected_definitely():
 def test_paced_calls_exist_and_neither_wait_nor_end_work():
     operations = api_with(Noting()).operations
     for name in PACED:
-        assert name not in ENDINGS and "wait_ms" not in operations[name].method.input_type.fields_by_name
+        assert not operations[name].ends_work and "wait_ms" not in operations[name].method.input_type.fields_by_name

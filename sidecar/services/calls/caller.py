@@ -22,6 +22,7 @@ from typing import Any, TypedDict, TypeVar
 import msgspec
 from google.protobuf.descriptor import Descriptor, MethodDescriptor
 from google.protobuf.message import Message
+from tenure.v1._call_classes import METHOD_CLASSES
 
 from sidecar.core.commands import RequestKey
 from sidecar.core.coordination.sessions import Session
@@ -37,7 +38,6 @@ from sidecar.services.calls.errors import ApiError, Problem, problem, rejection
 from sidecar.services.calls.open_calls import OpenCalls
 from sidecar.services.calls.unicode import NameNormalizer, names_in
 from sidecar.services.calls.unknown_fields import ITEMS_MAX, reject_unknown_fields
-from sidecar.services.calls.window import ENDINGS
 
 log = logging.getLogger("tenure.audit")
 
@@ -236,7 +236,8 @@ class Operation:
         self.strict = self.ours and request is None
         fields = (request or method.input_type).fields
         self.changes = any(field.name == "request_id" for field in fields)
-        self.ends_work = method.name in ENDINGS
+        self.call_class = METHOD_CLASSES.get(method.name) if self.ours else None
+        self.ends_work = self.call_class in ("stop", "ending")
         self.acts_as_session = self.needs is Role.AGENT and any(field.name == "session_id" for field in fields)
         self.names_tenant = any(field.name == "tenant" for field in fields)
         # The fields that hold names to normalize (rule 3).

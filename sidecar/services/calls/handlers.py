@@ -238,9 +238,11 @@ class Handlers:
             if operation.changes:
                 await self._batcher.join()
             caller = await self._admit(operation, require_parsed(message), context, timed=True)
-            if operation.ends_work:  # Only gRPC's own limit on open calls applies, which leaves a reserve.
+            if operation.call_class in ("stop", "renewal"):  # These are not counted (open_calls.py).
                 return await serve_unary(operation, message, caller, send, self._turns)
-            release = self._admission.open_calls.acquire(caller.peer.socket_id, caller.tenants)
+            release = self._admission.open_calls.acquire(
+                caller.peer.socket_id, caller.tenants, is_urgent=operation.ends_work
+            )
             try:
                 return await serve_unary(operation, message, caller, send, self._turns)
             finally:

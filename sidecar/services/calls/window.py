@@ -16,14 +16,9 @@ SLOTS = 256
 SLOT_BYTES = 8 << 10
 # A tenant may take this many slots even while the window is full.
 RESERVE = 16
-# The slots of one caller for its ENDINGS. Without a limit, a wave of releases would delay renewals by seconds.
+# The slots of one caller for calls that end work. Without a limit, a wave of releases would delay renewals by seconds.
 OWN_SLOTS = 128
 OWN_SLOTS_MIN = 32  # while the window has shrunk
-# The calls that end or stop work. They free capacity and would only be sent again, so no other caller delays them.
-ENDINGS = frozenset((
-    "ReleaseLease", "TransferLease", "CompleteRecord", "FailRecord", "CompleteRun", "FailRun", "AcknowledgeInterrupt",
-    "SettleRun", "CloseSession", "SetSwitch", "InterruptRun", "ResolveOccurrence",
-))  # fmt: skip
 
 Owner = str | Source  # a tenant for new work, or else a caller
 
