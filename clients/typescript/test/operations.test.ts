@@ -87,7 +87,9 @@ test("an end never passes the progress of its own run or lease", (t) => {
   for (const name of "ab") submit(release(name));
   assert.deepEqual(sent(), ["1001 failRun", "1002 releaseLease"]);
   for (let id = 1n; id <= 6n; id++) answer(id);
-  assert.deepEqual(sent(), ["1003 saveStep", "1004 checkpointLease", "1005 failRun", "1006 releaseLease"]);
+  assert.deepEqual(sent(), ["1003 saveStep", "1004 checkpointLease"]);
+  for (const id of [1_003n, 1_004n]) answer(id);
+  assert.deepEqual(sent(), ["1005 failRun", "1006 releaseLease"]);
 });
 
 test("a call that has waited for a slot is not sent at the end of its timeout", (t) => {
@@ -133,4 +135,82 @@ test("overtaking checkpoints are bounded, and stay in order", (t) => {
   assert.deepEqual(sent(), ["1 saveStep", "2 checkpointLease"]);
   answer(2n);
   assert.deepEqual(sent(), ["3 checkpointLease", "4 checkpointLease"]);
+});
+
+const campaign: Body = { case: "acquireLease", value: { election: {}, waitMs: 60_000n } };
+
+/** Sends campaigns, and reports each as queued. */
+function standBy(t: TestContext, count: number) {
+  const session = queue(t);
+  const { operations } = session;
+  operations.learnsOfWaits = true;
+  for (let n = 0; n < count; n++) session.submit(campaign);
+  const confirmAll = (): number[] => {
+    const ids = operations.nextMessage().operations.map(({ id }) => id);
+    for (const id of ids) operations.noteQueued(id);
+    return ids.length ? [ids.length, ...confirmAll()] : [];
+  };
+  return { ...session, confirmAll, batches: confirmAll() };
+}
+
+test("waits take no slot, and acknowledgements pass them", (t) => {
+  const { operations, sent, submit, answer, batches } = standBy(t, 1_300);
+  assert.deepEqual(batches, [...Array(10).fill(128), 20]);
+  assert.equal(operations.acknowledgedId(), 1_300n);
+  for (const body of acquires(1_001)) submit(body);
+  assert.equal(sent().length, 1_000);
+  answer(1_301n);
+  assert.equal(operations.acknowledgedId(), 1_301n);
+});
+
+test("campaigns go last, but a holder's declaration does not", (t) => {
+  const { sent, submit } = standBy(t, 0);
+  for (const body of [campaign, { case: "acquireLease", value: { election: {} } } as const, checkpoint()]) submit(body);
+  assert.deepEqual(sent(), ["1 acquireLease", "2 checkpointLease", "3 acquireLease"]);
+});
+
+test("a new stream gets the waits last, 128 at a time", (t) => {
+  const { operations, sent, submit, confirmAll } = standBy(t, 300);
+  submit(release());
+  sent();
+  operations.resend();
+  const first = sent();
+  assert.deepEqual([first.length, ...first.slice(0, 2)], [129, "301 releaseLease", "1 acquireLease"]);
+  for (let id = 1n; id <= 128n; id++) operations.noteQueued(id);
+  assert.deepEqual(confirmAll(), [128, 44]);
+});
+
+for (const isResent of [false, true])
+  test(`waits are withdrawn 128 at a time, ${isResent ? "with their repeats" : "on their stream"}`, (t) => {
+    const { operations, answer } = standBy(t, 300);
+    if (isResent) operations.resend();
+    for (let call = 0; call < 300; call++) operations.abandon(call);
+    for (const count of [128, 128, 44, 0]) {
+      const { cancelledIds, operations: repeats } = operations.nextMessage();
+      assert.deepEqual([cancelledIds.length, repeats.length], [count, isResent ? count : 0]);
+      for (const id of cancelledIds) operations.noteQueued(id);
+      assert.deepEqual(operations.nextMessage().cancelledIds, []);
+      for (const id of cancelledIds) answer(id);
+    }
+  });
+
+test("campaigns keep their slots until the level rises", (t) => {
+  const { operations, sent } = queue(t, ...Array(1_010).fill(campaign));
+  assert.equal(sent().length, 1_000);
+  assert.equal(operations.acknowledgedId(), 0n);
+  for (let id = 1n; id <= 1_000n; id++) operations.noteQueued(id);
+  assert.equal(sent().length, 10);
+  assert.equal(operations.acknowledgedId(), 1_000n);
+});
+
+test("a wait with an unknown outcome is repeated with its id", (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const { operations, confirmAll } = standBy(t, 200);
+  const outcome = { case: "error", value: { code: 4, message: "moved" } } as const;
+  for (let id = 1n; id <= 200n; id++) operations.receive(create(OperationResultSchema, { id, outcome }));
+  operations.abandon(199);
+  assert.deepEqual(operations.nextMessage().cancelledIds, [200n]);
+  t.mock.timers.tick(5_000);
+  assert.deepEqual(confirmAll(), [128, 72]);
+  assert.equal(operations.acknowledgedId(), 200n);
 });

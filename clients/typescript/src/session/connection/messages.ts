@@ -32,7 +32,7 @@ export type FromThread =
   | { type: "clock"; sentAt: number; clusterMs: bigint }
   /** `baton` belongs to an assigned run (waiting-runs.ts). */
   | { type: "event"; event: SessionEvent; baton?: Int32Array }
-  /** A result can follow the failure of its call. `lease` is the name in an acquire. */
+  /** A result, or a second failure, can follow the failure of its call. `lease` is the name in an acquire. */
   | { type: "result"; call: number; outcome: OperationResult["outcome"]; lease?: string }
   | { type: "failure"; call: number; failure: Failure }
   | { type: "log"; level: "info" | "warn"; message: string }

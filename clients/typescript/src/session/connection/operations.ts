@@ -14,11 +14,12 @@ import {
   type OperationResult,
   OperationSchema,
 } from "../../base/generated/tenure/v1/session_pb.js";
-import { Backlog, classOf, goesFirst } from "./backlog.js";
+import { Backlog, classOf, goesFirst, PENDING_MAX } from "./backlog.js";
 import { afterDoubt, type Failure, fromDetail, isOverload, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
 import { FlowControl } from "./flow-control.js";
 import type { Answer, ToThread } from "./messages.js";
 import { Saves } from "./saves.js";
+import { isCampaign, Waits } from "./waits.js";
 
 const BATCH_BYTES = 1024 * 1024;
 const BATCH_OPERATIONS = 512;
@@ -62,11 +63,14 @@ export class Operations {
   /** The reason why no stream is attached. It explains timeouts. */
   problem: Failure | undefined;
   flow = new FlowControl();
+  /** Whether the sidecar reports each wait, as it does from level 10. Only then can campaigns be paced. */
+  learnsOfWaits = false;
   private lastId = 0n;
   /** The calls whose callers still wait, by their numbers. */
   private readonly awaited = new Map<number, Call>();
-  /** The operations without an answer, in the order of their ids. */
+  /** The operations without an answer, except the waits, in the order of their ids. */
   private readonly pending = new Map<bigint, Call>();
+  private readonly waits = new Waits<Call>();
   /** The calls to send with a new id. */
   private readonly unsent = new Backlog<Call>();
   private readonly saves = new Saves<Call>();
@@ -108,8 +112,12 @@ export class Operations {
       abandoned: false,
     };
     this.awaited.set(number, call);
-    if (!this.saves.hold(call)) this.unsent.add(call);
+    if (!this.saves.hold(call)) this.enqueue(call);
     this.wake();
+  }
+
+  private enqueue(call: Call): void {
+    (this.learnsOfWaits && isCampaign(call.body) ? this.waits.campaigns : this.unsent).add(call);
   }
 
   /** Stops a call whose caller has left. An acquire that was already sent is cancelled at the sidecar. */
@@ -119,7 +127,9 @@ export class Operations {
     this.stopWaiting(call);
     call.abandoned = true;
     this.unsent.delete(call);
-    if (call.operationId && call.body.case === "acquireLease") this.cancelled.add(call.operationId);
+    this.waits.campaigns.delete(call);
+    const isCancelled = call.operationId && call.body.case === "acquireLease";
+    if (isCancelled && !this.waits.withdraw(call)) this.cancelled.add(call.operationId);
     this.wake();
   }
 
@@ -129,6 +139,7 @@ export class Operations {
     for (const call of this.pending.values())
       if (call.abandoned && !needsUndo(call)) this.pending.delete(call.operationId);
     this.repeats = new Set(this.pending.values());
+    this.waits.resend();
     this.flow = new FlowControl();
     this.overtaking = new FlowControl();
   }
@@ -143,10 +154,10 @@ export class Operations {
     const message = create(ConnectRequestSchema, { acknowledgedId: this.acknowledgedId() });
     let size = 0;
     while (size < BATCH_BYTES && message.operations.length < BATCH_OPERATIONS) {
-      const call = this.nextCall();
+      const call = this.nextCall() ?? this.nextWait();
       if (!call) {
         // Cancellations go last. One that overtakes a waiting repeat is ignored, and is sent again with that repeat.
-        message.cancelledIds = [...this.cancelled];
+        message.cancelledIds = [...this.cancelled, ...this.waits.takeWithdrawals()];
         this.cancelled.clear();
         break;
       }
@@ -165,12 +176,23 @@ export class Operations {
     return message;
   }
 
+  /** Handles the report that an operation waits in the cluster. */
+  noteQueued(id: bigint): void {
+    this.flow.noteAnswer(id);
+    const call = this.pending.get(id) ?? this.waits.byId.get(id);
+    if (!call) return;
+    this.pending.delete(id);
+    this.waits.confirm(call, call.abandoned && call.body.case === "acquireLease");
+    if (this.repeats.delete(call)) this.waits.repeat(call);
+  }
+
   /** Handles a result. Returns false if it shows that the session has ended. */
   receive({ id, outcome }: OperationResult): boolean {
     this.flow.noteAnswer(id);
     this.overtaking.release(id);
-    const call = this.pending.get(id);
+    const call = this.pending.get(id) ?? this.waits.byId.get(id);
     if (!call) return true;
+    this.waits.forget(call);
     if (outcome.case !== "error") {
       this.endOperation(call);
       this.stopWaiting(call);
@@ -209,7 +231,8 @@ export class Operations {
     this.endOperation(call);
     if (retry) {
       this.resendWithNewId(call, delayMs);
-    } else if (!call.abandoned) {
+    } else {
+      // Even if the caller has left, the main thread keeps the key of a begin until it learns the outcome.
       this.stopWaiting(call);
       this.post({ type: "failure", call: call.number, failure: isRepeatedWrite ? afterDoubt(failure) : failure });
     }
@@ -220,14 +243,16 @@ export class Operations {
     setTimeout(() => {
       const isAnswered = call.operationId === 0n;
       const wasSentOnNewStream = call.timesSent !== sentBefore;
-      if (!isAnswered && !wasSentOnNewStream) this.repeats.add(call);
+      if (isAnswered || wasSentOnNewStream) return;
+      if (this.waits.byId.has(call.operationId)) this.waits.repeat(call);
+      else this.repeats.add(call);
       this.wake();
     }, delayMs);
   }
 
   private resendWithNewId(call: Call, delayMs: number): void {
     setTimeout(() => {
-      if (!call.abandoned) this.unsent.add(call);
+      if (!call.abandoned) this.enqueue(call);
       this.wake();
     }, delayMs);
   }
@@ -247,6 +272,19 @@ export class Operations {
     }
     if (this.repeats.delete(call)) return call;
     this.unsent.delete(call);
+    return this.startOperation(call);
+  }
+
+  /** Takes a wait to send again, or else a campaign, which needs a slot. */
+  private nextWait(): Call | undefined {
+    if (this.repeats.size) return undefined;
+    const repeat = this.waits.take(this.waits.repeats);
+    if (repeat || this.pending.size >= PENDING_MAX) return repeat;
+    const campaign = this.waits.take(this.waits.campaigns);
+    return campaign && this.startOperation(campaign);
+  }
+
+  private startOperation(call: Call): Call {
     call.operationId = ++this.lastId;
     this.pending.set(call.operationId, call);
     return call;
@@ -282,7 +320,7 @@ export class Operations {
     return new Set([...this.awaited.values()].filter((call) => !call.timesSent).map((call) => call.number));
   }
 
-  /** Returns the id up to which no operation waits for an answer. */
+  /** Returns the id up to which every operation is answered or is a wait. */
   acknowledgedId(): bigint {
     const [oldest] = this.pending.keys();
     return oldest === undefined ? this.lastId : oldest - 1n;
@@ -291,6 +329,7 @@ export class Operations {
   /** Ends the call's present operation. A further try gets a new id. */
   private endOperation(call: Call): void {
     this.pending.delete(call.operationId);
+    this.waits.byId.delete(call.operationId);
     this.repeats.delete(call);
     call.operationId = 0n;
     call.timesSent = 0;

@@ -18,7 +18,7 @@ import { type Attached, type ConnectResponse, DisconnectRule } from "../../base/
 import { Beat } from "./beat.js";
 import { dialTimeoutMs, metadataOf, openChannel, probe, socketId, unreachable } from "./channel.js";
 import { type Failure, LatestFailures, retryDelayMs } from "./failures.js";
-import { checkLevel } from "./level.js";
+import { checkLevel, hasLevel10 } from "./level.js";
 import type { Answer, Post, ThreadData, ToThread } from "./messages.js";
 import { Operations } from "./operations.js";
 import type { Address } from "./options.js";
@@ -322,6 +322,7 @@ class Keeper {
     this.link = link;
     this.sessionId = session.sessionId;
     this.validity.attached(sentAt, Number(session.ttlMs), Number(session.disconnectGraceMs));
+    this.operations.learnsOfWaits ||= !!attached.switches && hasLevel10(attached.switches);
     this.operations.resend();
     for (const run of attached.runs) this.watchdog.runs.remember(run);
 
@@ -346,11 +347,14 @@ class Keeper {
     for (const { kind } of pushes) {
       if (kind.case === "sessionLost") {
         this.lose(`the cluster reports it as ${kind.value.cause}`, { needsClosing: false });
+      } else if (kind.case === "queuedId") {
+        this.operations.noteQueued(kind.value);
       } else if (kind.case) {
         const run = kind.case === "runAssigned" ? kind.value.run : undefined;
         post({ type: "event", event: kind, baton: run && this.watchdog.runs.add(run) });
       }
       if (kind.case === "draining") link.draining = true;
+      if (kind.case === "switches") this.operations.learnsOfWaits ||= hasLevel10(kind.value);
     }
     for (const ack of keepAliveAcks) {
       const sentAt = link.unanswered.get(ack.id);
