@@ -174,6 +174,37 @@ class SickWorker(Record, frozen=True, kw_only=True):
     explanation: str = ""  # the cluster's sentence about the replica, or "" if it never named it
 
 
+class Try(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One call with a request's id. A response that reports no effect, such as "in progress", counts as refused."""
+
+    node: str
+    start_us: int
+    end_us: int
+    outcome: Literal["done", "refused", "unknown"]
+    effect: int = 0  # the fencing token, attempt or other number that names the effect, if the outcome is "done"
+    error: str = ""
+    is_lost: bool = False  # True if the error has the fact lost_token or lost_attempt
+
+
+class Look(msgspec.Struct, frozen=True, kw_only=True):
+    """A linearizable read of a request's effects."""
+
+    start_us: int
+    end_us: int
+    effects: tuple[int, ...]
+
+
+class TriedRequest(Record, frozen=True, kw_only=True):
+    """A unary request whose tries were delayed and reordered. No other request has an effect on its subject."""
+
+    case: str  # the request and the cause for which the cluster rejects it; see tries/cases.py
+    subject: str
+    tries: tuple[Try, ...]  # at least one has a final answer
+    looks: tuple[Look, ...]
+    cause_ended_us: int
+    effect_ended_us: int  # from this time on, the client itself may have ended the effect
+
+
 class Effect(effects.Effect, frozen=True, kw_only=True, tag_field="type", tag="effect"):
     """One part of an occurrence's work, as its agent recorded it."""
 
@@ -279,6 +310,7 @@ Line = (
     | StoreWrite
     | PollerStep
     | SickWorker
+    | TriedRequest
     | Effect
     | DueTime
     | Fault
@@ -308,6 +340,8 @@ def identity(line: Line) -> tuple[object, ...]:
             return ("poller", line.client, line.at_us, line.action, line.message)
         case SickWorker():
             return ("sick worker", line.at_us)
+        case TriedRequest():
+            return ("tried", line.subject)
         case Effect():
             return ("effect", line.job, line.due_ms, line.attempt, line.part, line.at_us)
         case DueTime():
@@ -338,6 +372,7 @@ class History(msgspec.Struct, kw_only=True):
     store_writes: list[StoreWrite] = []
     poller_steps: list[PollerStep] = []
     sick_workers: list[SickWorker] = []
+    tried_requests: list[TriedRequest] = []
     effects: list[Effect] = []
     due_times: list[DueTime] = []
     faults: list[Fault] = []
@@ -394,6 +429,7 @@ def join(lines: Iterable[Line]) -> History:
         store_writes=sorted(by_kind.get(StoreWrite, []), key=lambda each: each.number),
         poller_steps=sorted(by_kind.get(PollerStep, []), key=lambda each: each.at_us),
         sick_workers=sorted(by_kind.get(SickWorker, []), key=lambda each: each.at_us),
+        tried_requests=sorted(by_kind.get(TriedRequest, []), key=lambda each: each.cause_ended_us),
         effects=sorted(by_kind.get(Effect, []), key=lambda each: each.at_us),
         due_times=sorted(by_kind.get(DueTime, []), key=lambda each: (each.due_ms, each.job)),
         faults=sorted(by_kind.get(Fault, []), key=lambda each: each.from_us),
@@ -465,6 +501,7 @@ def save(history: History, path: Path) -> None:
         history.store_writes,
         history.poller_steps,
         history.sick_workers,
+        history.tried_requests,
         history.effects,
         history.due_times,
         history.samples,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from chaos.checking import election, expectations, grants, guarantees, measures, nodes, poller, sickness
+from chaos.checking import election, expectations, grants, guarantees, measures, nodes, poller, sickness, tries
 from chaos.checking.models import LeaseModel, RecordModel, SwitchModel, answered_calls, last_signs_of_life
 from chaos.checking.search import EFFORT_MAX, Call, Model, Stuck, TooHard, is_read, order
 from chaos.formatting import format_operation
@@ -57,6 +57,7 @@ def check_history(history: History) -> Verdict:
     findings += election.check_election(history)
     findings += poller.check_poller(history)
     findings += sickness.check_sick_replicas(history)
+    findings += tries.check_tries(history)
     findings += expectations.check_expectations(history)
     findings += nodes.check_nodes(history)
     if failure := history.header.failed_check:
@@ -87,6 +88,7 @@ def count_checked(history: History) -> dict[str, int]:
         "writes to the fenced store": len(history.store_writes),
         "messages of the poller": poller.count_messages(history),
         "occurrences beside a sick worker": sum(each.triggered for each in history.sick_workers),
+        "tries of delayed requests": sum(len(each.tries) for each in history.tried_requests),
         "due times": len(history.due_times),
         "effects": len(history.effects),
         "states of nodes": len(history.samples),

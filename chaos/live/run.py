@@ -26,12 +26,14 @@ from chaos.live.cluster import Cluster
 from chaos.live.election.replicas import Replicas
 from chaos.live.election.store import FencedStore
 from chaos.live.events import Events
+from chaos.live.late_tries import send_late_tries
 from chaos.live.observe import Observer, infer_faults
 from chaos.live.poller.pollers import Pollers
 from chaos.live.requests import Access
 from chaos.live.scenario import Scenario, Strike, strikes
 from chaos.live.schedule import AgentsError
 from chaos.live.user_agents import UserAgents
+from chaos.tries.cases import SECOND_TENANT
 
 PACKAGES = ("tenure-sidecar", "pysyncobj", "grpcio", "protobuf", "uvloop")
 POLL_S = 0.1
@@ -89,12 +91,13 @@ class Run:
         instead of the scenario's rate. Raise ``DevError`` or ``AgentsError`` if the scenario cannot run.
         """
         scenario = self._scenario
+        tenants = {"tenants": f"{Access().tenant},{SECOND_TENANT}"} if scenario.late_tries else {}
         cluster = Cluster(
             self._folder / "cluster",
             self._writer,
             size=scenario.cluster.nodes,
             network=network,
-            settings=scenario.cluster.settings,
+            settings={**tenants, **scenario.cluster.settings},
             equipment=faults.equipment(scenario.kinds()),
         )
         with contextlib.closing(self._writer):
@@ -159,7 +162,8 @@ class Run:
                 self._progress(f"{len(agents.names())} agent processes are running")
                 if isinstance(cluster, Cluster):
                     injector = faults.Faults(cluster, observer, agents, self._writer, seed=self._seed)
-                    await self._inject_faults(injector, agents, observer)
+                    async with send_late_tries(addresses, self._scenario.late_tries, self._writer, self._seed):
+                        await self._inject_faults(injector, agents, observer)
                 else:
                     await _work_for(agents, self._scenario.duration / 1_000)
                 self._progress("stopping the agents")

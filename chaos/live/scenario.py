@@ -25,6 +25,7 @@ Users can also run their own scenario files. A file has these keys:
     agent: {command: python my_agent.py, jobs: my_jobs.yaml, effects: effects.jsonl}    # chaos.live.user_agents.Program
     election: {ttl_ms: 2000}                       # adds @agent.leader replicas; faults then run one at a time
     poller: {messages: 1000}                       # like election, but the replicas run the guide's poller
+    late_tries: 12                                 # clients whose unary tries are delayed; see chaos.tries
     faults:
       - {kind: kill, target: leader, at: 5s, lasts: 3s}          # once
       - {kind: isolate, target: leader, at: 12s, every: 8s, lasts: 4s}
@@ -108,6 +109,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     agent: Program | None = None  # the user's own agent, which runs in addition to the load
     election: ElectionPlan | None = None
     poller: PollerPlan | None = None
+    late_tries: Annotated[int, msgspec.Meta(ge=0, le=100)] = 0
     mistake: str = ""  # the mutant that this scenario must catch; see mutants.py
     faults: tuple[FaultPlan, ...] = ()
 

@@ -888,6 +888,18 @@ PROFILES: dict[str, Profile] = {
         Shape(application="slow-hosts", programs=3, slow_latency_us=15_000),
         nodes=(3, 3, 5),
     ),
+    "final-answers": Profile(
+        "tries of unary calls that arrive after a final answer, or overlap it, at any voter and across restarts",
+        Shape(
+            application="final-answers",
+            programs=8,
+            faults=(*NET_FAULTS, *LIFE_FAULTS, ("power_all", 5), ("transfer", 25), ("snapshot", 15)),
+            gap_us=(500 * MILLISECOND, 2 * SECOND),
+            compact_entries=100,
+        ),
+        nodes=(1, 3, 3, 3, 5),
+        seconds=(10, 14),
+    ),
     "upgrade": Profile(
         "the previous feature level's release beside the current code: hosts are upgraded and rolled back under load",
         _UPGRADE,

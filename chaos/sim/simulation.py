@@ -37,6 +37,7 @@ from chaos.sim.world.world import Host, HostClock, HostState, Process, World
 
 if TYPE_CHECKING:
     from chaos.sim.elections import SickElection
+    from chaos.sim.final_answers import FinalAnswers
     from chaos.sim.old_data import StoppedUpgrade
     from chaos.sim.restores import RestoredWork
     from chaos.sim.slow_hosts import SlowHosts
@@ -99,7 +100,7 @@ class Simulation:
         self.core = self.shape.application != "register"
         self.checker: HistoryChecker | None = None  # set only for the applications "core" and "jobs"
         self.population: JobPopulation | None = None
-        self.work: RestoredWork | SickElection | SlowHosts | None = None
+        self.work: RestoredWork | SickElection | SlowHosts | FinalAnswers | None = None
         self.upgrade: StoppedUpgrade | None = None
         self._set_epoch()
         boot = self._make_process_factory()
@@ -147,6 +148,11 @@ class Simulation:
             from chaos.sim.slow_hosts import SlowHosts
 
             self.work = SlowHosts(self.world)
+            return self.work.boot
+        if self.shape.application == "final-answers":
+            from chaos.sim.final_answers import FinalAnswers
+
+            self.work = FinalAnswers(self.world)
             return self.work.boot
         if self.core:
             checker = self.checker = HistoryChecker(self.world)
@@ -223,6 +229,8 @@ class Simulation:
         drawn = thresholds.draw(self.world.seed)
         if self.shape.application == "election":  # This profile checks when the shipped product raises an alarm.
             drawn = {name: value for name, value in drawn.items() if "election_health" not in name}
+        if self.shape.application == "final-answers":  # Each request needs its own limit.
+            drawn.pop("jobs.limits.shared_limits.SHARED_LIMITS_MAX", None)
         if self.shape.busy_workers:  # Last retries are rationed only after this time, which outlasts a run as shipped.
             drawn.setdefault("jobs.runs.backoff.UNPROVEN_MAX_MS", 1_000)
         if self.shape.release:

@@ -53,6 +53,7 @@ _AGENTS = {
     "applied-twice": "a request takes effect at most once, even if it is repeated",
     "applied-late": "a request never takes effect after its deadline",
     "definite-but-happened": "a request that is reported as definitely failed never takes effect",
+    "changed-after-final": "once any try of a request has a final answer, no other try changes anything",
     "wrong-answer": "a caller receives the result that the log produced for its own request",
     "answered-twice": "a caller receives only one response",
     "no-order": "the operations on each lease or key are linearizable",
