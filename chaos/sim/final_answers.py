@@ -1,4 +1,4 @@
-"""The profile ``final-answers``: the tries of unary calls reach the product's API late and out of order, under faults."""
+"""The profile ``final-answers``: tries of unary calls reach the product's API late and out of order."""
 
 from __future__ import annotations
 

@@ -118,8 +118,8 @@ class AcquireHeld(_Acquire):
 class AcquireDelayed(_Acquire):
     async def prepare(self) -> None:
         self._session = await self._open_session()
-        self._other = await self._open_session(_SHORT_TTL_MS)
         with suppress(tenure.SessionLost):  # After a fault, the request may meet no delay.
+            self._other = await self._open_session(_SHORT_TTL_MS)
             await self._let_other_hold(_DELAY_MS)
         self._other = ""
         await asyncio.sleep(_SHORT_TTL_MS / 1_000)
@@ -152,9 +152,11 @@ class BeginRunning(Case):
         return int(response.record.attempt) if response.outcome == dedup_pb2.BEGIN_OUTCOME_NEW or response.yours else 0
 
     async def end_cause(self) -> None:
-        await self._decide(
-            dedup_pb2.FailRecordRequest(key=self.name, session_id=self._other, attempt=1, retryable=True)
-        )
+        attempt: dict[str, Any] = {"key": self.name, "attempt": 1}
+        retryable = self.voters.rng.random() < 0.5
+        await self._decide(dedup_pb2.FailRecordRequest(session_id=self._other, retryable=retryable, **attempt))
+        if not retryable:
+            await self._decide(dedup_pb2.ResolveRecordRequest(resolution=dedup_pb2.RESOLUTION_RETRY, **attempt, **_BY))
 
     async def list_effects(self) -> list[int]:
         record = (await self._decide(dedup_pb2.GetRecordRequest(key=self.name))).record
@@ -247,6 +249,16 @@ class ClaimIdle(_JobCase):
         )
 
 
+class ClaimPaused(ClaimIdle):
+    async def prepare(self) -> None:
+        await super().prepare()
+        await super().end_cause()
+        await self._set_switch()
+
+    async def end_cause(self) -> None:
+        await self._clear_switch()
+
+
 class TakeExhausted(Case):
     _taken = 0
 
@@ -269,8 +281,14 @@ class TakeExhausted(Case):
         self._taken = max(self._taken, used // _TOKENS)  # The cluster forgets usage after a minute.
         return list(range(1, self._taken + 1))
 
+    async def end_effect(self, effect: int) -> None:
+        await self._hold_limit()  # A sidecar queues a granted request again if the limit is on hold.
+
     async def clean_up(self) -> None:
         await self._set_limit(0)
+
+    async def _hold_limit(self) -> None:
+        await self._decide(limit_pb2.HoldLimitRequest(name=self.name, for_ms=_DELAY_MS, **_BY))
 
     async def _set_limit(self, tokens: int) -> None:
         bounds = limit_pb2.Bounds(tokens_per_minute=tokens)
@@ -280,7 +298,7 @@ class TakeExhausted(Case):
 class TakeHeld(TakeExhausted):
     async def prepare(self) -> None:
         await self._set_limit(100 * _TOKENS)
-        await self._decide(limit_pb2.HoldLimitRequest(name=self.name, for_ms=_DELAY_MS, **_BY))
+        await self._hold_limit()
 
     async def end_cause(self) -> None:
         await asyncio.sleep(_DELAY_MS / 1_000)
@@ -352,6 +370,7 @@ CASES: dict[str, type[Case]] = {
     "take from an exhausted limit": TakeExhausted,
     "acquire of a killed lease": AcquireKilled,
     "keyed trigger of a paused job": KeyedTriggerPaused,
+    "claim of a paused job": ClaimPaused,
     "pause of a killed job": PauseKilled,
     "open of a session over the quota": OpenFull,
     "acquire in a lock delay": AcquireDelayed,
