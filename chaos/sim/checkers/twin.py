@@ -60,6 +60,7 @@ NOT_COMPARED = {
     "Occurrences.changed": "a load marks every job, and ``find_startable`` shows a missing mark",
     "SharedLimits.opened": "``find_startable`` shows a missing mark",
     "Jobs._settled_max_ms": "it is an upper bound, which only saves a search",
+    "Leases._hold_ends": "it is a cache that is built on demand",
     "Runs._by_key": "it is a cache that is built on demand",
     "Backoff._likely_witness": "it only orders a search for any witness",
     "Tenants._ranks": "a load renumbers the ranks, and the digest covers their order",

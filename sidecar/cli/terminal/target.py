@@ -262,10 +262,14 @@ class Target:
         """
         from grpc import ChannelConnectivity as State
 
+        # A full listener closes new connections until it has dropped its silent ones. Over TCP, a failure more likely
+        # means a wrong certificate, which no wait can cure.
+        is_socket = address.startswith("unix:")
+        final_states = (State.READY,) if is_socket else (State.READY, State.TRANSIENT_FAILURE)
         try:
             async with asyncio.timeout(self.timeout):
                 state = channel.get_state(try_to_connect=True)
-                while state not in (State.READY, State.TRANSIENT_FAILURE):
+                while state not in final_states:
                     await channel.wait_for_state_change(state)
                     state = channel.get_state()
         except TimeoutError:
@@ -275,7 +279,8 @@ class Target:
                 f"{address}: the address is listening, but the handshake failed or timed out",
                 reason="NO_CONNECTION",
                 status=UNREACHABLE,
-                todo="for host:port, pass --tls-ca, plus --tls-cert and --tls-key if a client certificate is required",
+                todo="for host:port, pass --tls-ca, plus --tls-cert and --tls-key if a client certificate is required. "
+                "If the sidecar's log says that it is short of connections, use its operator socket",
             )
 
     def credentials(self) -> grpc.ChannelCredentials | None:

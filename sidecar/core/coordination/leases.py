@@ -51,6 +51,7 @@ from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.commands import RequestKey
 from sidecar.core.kernel.context import Context, reject_at_capacity
+from sidecar.core.kernel.event_index import EventIndex
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import SortedKeys, unindex
@@ -102,6 +103,7 @@ class Leases(Part):
         self._names = usages["leases"]
         self._holders = usages["holders"]
         self._waiters = usages["waiters"]
+        self._hold_ends = EventIndex(_HOLD_ENDS, lambda event: (event.tenant, event.subject))
         self.last_token = context.stored.value(LAST_TOKEN)
         self.table = {(row.tenant, row.name): row for row in context.stored.rows(LEASES)}
         waiters = context.stored.rows(WAITERS)
@@ -630,12 +632,8 @@ class Leases(Part):
         if key in self.table or key in self._elections.table or self._switches.of_lease(*key) is not None:
             return True
         # A lease has no row while nobody holds it, such as between the crashes of its holder. An operator must still be
-        # able to stop that lease, so search the recent events for its release or expiry.
-        history = self._context.history
-        recent = history.events_from(history.first_revision(), self._context.limits.events_max)
-        tenant, name = key
-        kinds = (event.kind for event in recent if event.subject == name and event.tenant == tenant)
-        return any(kind in _HOLD_ENDS for kind in kinds)
+        # able to stop that lease, so its release or expiry among the recent events counts too.
+        return bool(self._hold_ends.find(self._context.history, self._context.revision, key))
 
     # ---- grants --------------------------------------------------------------------------------------------------
 

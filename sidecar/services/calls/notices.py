@@ -11,6 +11,7 @@ from typing import Generic, Protocol, TypeVar
 from sidecar.core.jobs.occurrence_rows import OccurrenceKey
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.proposer import AsyncProposer
+from sidecar.services.calls.repeats import RecentEnds
 
 K = TypeVar("K", bound=Hashable)
 
@@ -92,9 +93,11 @@ class EventDispatcher:
         self.work: Registry[str] = Registry()  # by tenant
         self.switches: Registry[str] = Registry()  # by tenant, with "" for the fleet
         self.streams: dict[str, StreamSink] = {}  # by session
+        self.ends = RecentEnds(proposer.machine)
         proposer.subscribe(self._on_events, self._on_gap)
 
     def _on_events(self, events: Sequence[Event]) -> None:
+        self.ends.catch_up()
         for event in events:
             # Do not wake a waiting call for LEASE_WAITING. That event only reports that the call joined the queue,
             # which the call already knows.

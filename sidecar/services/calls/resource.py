@@ -23,7 +23,6 @@ from sidecar.services.calls.caller import Answer, Caller, build_or_error
 from sidecar.services.calls.errors import error_from_outcome
 from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.reads import Reads
-from sidecar.services.calls.repeats import find_original_result
 
 # Builds the response from a command's result. May raise ApiError.
 BuildResponse = Callable[[Any], Message]
@@ -66,7 +65,7 @@ class Resource:
         def on_outcome(outcome: Outcome) -> None:
             if isinstance(outcome, Rejected):
                 # The session may be repeating a change that has already succeeded (repeats.py).
-                outcome = find_original_result(self._machine, command) or outcome
+                outcome = self._notices.ends.find_original_result(command) or outcome
             _answer_with(answer, build_response, outcome)
 
         done = with_audit_log(by, command, on_outcome)

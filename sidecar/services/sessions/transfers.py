@@ -20,7 +20,6 @@ from sidecar.services.calls.caller import Answer
 from sidecar.services.calls.errors import ApiError, outcome_unknown, rejection
 from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.waiting import FirstResponse
-from sidecar.services.sessions.pushes import LOSSES
 
 
 class TransferCall:
@@ -70,10 +69,9 @@ class TransferCall:
             self._finish(self._failure("The old holder was asked to stop, and still has the lease"))
 
     def _read_outcome(self) -> Message | ApiError:
-        machine = self._machine
         command = self._command
-        events = iter(machine.events_from(machine.first_revision(), machine.limits.events_max))
-        ended = next((each for each in events if each.token == command.token and each.kind in LOSSES), None)
+        events = iter(self._notices.ends.find(command.token))
+        ended = next(events, None)
         if ended is None:
             return outcome_unknown("the transfer has ended, and its events are no longer retained", "COMPACTED")
         grant = next(events, None)  # A transfer's grant directly follows the end of the hold.
