@@ -274,7 +274,8 @@ def session_gone(session: str, **facts: object) -> ApiError:
 def is_final(reason: str) -> bool:
     """Return whether an error covers every try of its request id, because it is cached or all are invalid alike."""
     row = dict(table())[reason]
-    return row.definite and row.code is not Code.UNAVAILABLE and reason not in ABOUT_ONE_TRY
+    is_node_full = row.code is Code.RESOURCE_EXHAUSTED and reason not in Reason.__members__
+    return row.definite and row.code is not Code.UNAVAILABLE and not is_node_full and reason not in ABOUT_ONE_TRY
 
 
 def table() -> Iterator[tuple[str, ErrorRow]]:

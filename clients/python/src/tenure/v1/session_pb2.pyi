@@ -647,8 +647,7 @@ class Operation(_message.Message):
     Resending an id with the same body returns the original outcome. However, the response never reports a lease or an
     attempt that the session has lost in the meantime. Resending a cancelled operation does not restart it.
 
-    If an operation was rejected with a retry delay, the client may resend its id on the same stream after that delay.
-    To retry after any other definite rejection (see Outcome), use a new id. See requirements 13 and 15.
+    To try again after a final rejection (see Outcome), use a new id. See requirements 13 and 15.
     """
     timeout_ms: _builtins.int
     """The timeout of the operation in milliseconds, counted from its arrival at the sidecar. Required."""

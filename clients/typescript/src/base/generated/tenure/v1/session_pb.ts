@@ -607,8 +607,7 @@ export type Operation = Message<"tenure.v1.Operation"> & {
    * Resending an id with the same body returns the original outcome. However, the response never reports a lease or an
    * attempt that the session has lost in the meantime. Resending a cancelled operation does not restart it.
    *
-   * If an operation was rejected with a retry delay, the client may resend its id on the same stream after that delay.
-   * To retry after any other definite rejection (see Outcome), use a new id. See requirements 13 and 15.
+   * To try again after a final rejection (see Outcome), use a new id. See requirements 13 and 15.
    *
    * @generated from field: int64 id = 1;
    */
