@@ -53,7 +53,9 @@ def test_free_slot_goes_to_the_oldest_operation(full):
     assert sent(full) == ["11 trigger_job"]
 
 
-@pytest.mark.parametrize("name", ["RELEASE", "COMPLETE_RUN", "FAIL_RUN", "ACKNOWLEDGE", "COMPLETE", "FAIL", "CLOSE"])
+@pytest.mark.parametrize(
+    "name", ["RELEASE", "COMPLETE_RUN", "FAIL_RUN", "ACKNOWLEDGE", "COMPLETE", "FAIL", "CLOSE", "TRANSFER"]
+)
 def test_end_of_work_passes_a_flood(full, name):
     submit(full, ACQUIRE)
     ending = submit(full, getattr(kinds, name))
@@ -89,6 +91,20 @@ def test_stream_pauses_while_many_messages_may_be_unread():
     assert pauses == [*[0] * UNREAD_MAX, 0.001, 0.05, 0.25]
     answer(session, 3)  # The first two are queued for a lease, but were read too.
     assert not session.opens_at
+
+
+def test_keepalive_passes_the_pause_and_its_acknowledgement_ends_it():
+    session = attached_session(Clock())
+    session.in_flight_max = 1_000
+    for sent_at in range(UNREAD_MAX + 1):
+        submit(session, ACQUIRE)
+        session.outgoing(sent_at)
+    submit(session, CHECK)
+    session.renew_now()
+    keep_alive, *others = iter(lambda: session.outgoing(UNREAD_MAX), None)
+    assert (keep_alive.keep_alive.id, keep_alive.operations, others) == (1, [], [])
+    session.on_message(session_pb2.ConnectResponse(keep_alive_acks=[{"id": 1, "ttl_ms": 15_000}]))
+    assert len(session.outgoing(UNREAD_MAX).operations) == 1
 
 
 def test_backlog_delays_no_keepalive(full):

@@ -81,6 +81,16 @@ async def test_unsent_calls_fail_definitely_when_nothing_is_answered(calls):
     assert len(calls.answers) == 16
 
 
+async def test_turn_that_comes_too_late_is_freed(calls):
+    tasks = await calls.start(17)
+    await calls.advance(9.5)
+    calls.answers[0].set_exception(tenure.OperationTimeout("it may have happened"))
+    await calls.advance(0)
+    assert [type(tasks[each].exception()) for each in (0, 16)] == [tenure.OperationTimeout, tenure.Unavailable]
+    await calls.start(1)
+    assert len(calls.answers) == 17
+
+
 async def test_cancelled_calls_lose_no_turn(calls):
     tasks = await calls.start(20)
     calls.answers[0].set_result(0)
