@@ -49,10 +49,10 @@ async def leading(address: str) -> AsyncIterator[tuple[tenure.Client, tenure.Lea
         terms.put_nowait(lease)
         await asyncio.Event().wait()
 
-    running = asyncio.create_task(agent.run(handle_signals=False))
+    running = asyncio.create_task(agent.work())
     try:
         lease = await asyncio.wait_for(terms.get(), TIMEOUT_S)
-        yield agent.client, lease
+        yield await agent.connect(), lease
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
