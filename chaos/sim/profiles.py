@@ -803,6 +803,17 @@ PROFILES: dict[str, Profile] = {
         ),
         seconds=(14, 20),
     ),
+    "client-standby": Profile(
+        "real clients whose acknowledgements pass their waits for leases and keys, while streams and leaders change",
+        replace(
+            _CLIENTS,
+            program_kind="standby",
+            agents=0,
+            job_count=1,
+            faults=(("isolate", 10), ("kill", 15), ("transfer", 20), ("snapshot", 5)),
+        ),
+        seconds=(12, 16),
+    ),
     "client-freeze": Profile(
         "real clients that never check run.valid, and freeze when a run arrives or a keepalive has just left",
         replace(_CLIENTS, program_kind="careless", faults=(("transfer", 10), ("pause", 10), ("hold", 10))),

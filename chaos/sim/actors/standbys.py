@@ -6,17 +6,21 @@ import asyncio
 from contextlib import suppress
 
 import tenure
+from tenure._session.records.dedup import state_of
 
 from chaos.sim.actors.busy import HoldingClient
 from chaos.sim.nodes.api import ApiProcess
 from chaos.sim.profiles import MILLISECOND, SECOND
 from sidecar.core.coordination.records import RecordState
 
-_KEY = "contended"
 _CLEANUP_S = 15
 
 
 class Standby(HoldingClient):
+    @property
+    def _key(self) -> str:
+        return f"contended/{self._tenant}"  # The checker ignores tenants.
+
     async def _use_a_lease(self, client: tenure.Client) -> None:
         waits = asyncio.gather(super()._use_a_lease(client), self._take_turn(client))
         try:
@@ -33,8 +37,9 @@ class Standby(HoldingClient):
         """Wait for an attempt at a key that never completes. A random timeout can cancel the wait."""
         with suppress(TimeoutError, tenure.TenureError):
             async with asyncio.timeout(self._world.between(1, 8_000) / 1_000):
-                begun = await client.begin(_KEY, wait=5, on_owner_loss="retry")
+                begun = await client.begin(self._key, wait=5, on_owner_loss="retry")
             if isinstance(begun, tenure.Attempt):
+                state_of(begun).persistent = True  # Otherwise an outage could leave the attempt open.
                 await self._sleep(MILLISECOND, 2 * SECOND)
                 await begun.fail("later", retryable=True)
 
@@ -52,7 +57,7 @@ class Standby(HoldingClient):
         await super()._check_leases_released(client)
         for _ in range(_CLEANUP_S):
             if latest := self._find_latest():
-                record = latest.machine.record(self._tenant, _KEY)
+                record = latest.machine.record(self._tenant, self._key)
                 if record is None or (record.state, record.owner) != (RecordState.IN_PROGRESS, client.session_id):
                     return
             await asyncio.sleep(1)

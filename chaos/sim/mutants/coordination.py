@@ -175,6 +175,12 @@ def let_a_late_try_undo() -> Patches:
     yield leases, "_share_grant", lambda holder, waiter, request: replace(holder, waiter=waiter)
 
 
+@register_mutant("client-standby", breaks="leak")
+def lose_acknowledged_waits() -> Patches:
+    """Tell a resent acquire that its wait has ended, although it is still queued and gets the lease later."""
+    yield leases.Leases, "find_outcome", lambda self, command, request: None
+
+
 @register_mutant("core", breaks="granted-twice")
 def forget_what_was_given_up() -> Patches:
     """Undo a cancelled acquire without remembering the cancellation, so that a resend on a new stream is granted."""
