@@ -411,10 +411,10 @@ class Leases(Part):
         If the target is queued, its first wait is granted. Otherwise the target inherits the
         previous holder's lock delay.
         """
-        waiters = [self.waiters[wait] for wait in self._waits.get(target.session, {}) if wait[:2] == key]
+        waiters = self._list_waiters(key, target.session)
         if not waiters:
             return self._grant(self.table[key], target.session, "", lock_delay_ms, "", None, cause="transfer")
-        return self._grant_waiter(key, min(waiters, key=_queue_entry), target, cause="transfer")
+        return self._grant_waiter(key, waiters[0], target, cause="transfer")
 
     # ---- expiry and cleanup --------------------------------------------------------------------------------------
 
@@ -485,8 +485,8 @@ class Leases(Part):
     def find_outcome(self, command: AcquireLease, request: RequestKey) -> LeaseQueued | LeaseGranted | None:
         """Return the queue position or the grant of a request whose cached result is gone, if it still has one."""
         key = (command.tenant, command.name)
-        for _, _, session, name in self._queues.get(key, ()):
-            if session == request.origin and (waiter := self.waiters[(*key, session, name)]).request == request:
+        for waiter in self._list_waiters(key, request.origin):
+            if waiter.request == request:
                 return self._queued_result(waiter)
         token = self.held.get(request.origin, {}).get(key)
         # A grant that several requests share names none of them, so it may be this one's.
@@ -768,6 +768,9 @@ class Leases(Part):
         return Rejected(reason=Reason.TOKEN_STALE, message=message, facts=facts)
 
     # ---- the queue -----------------------------------------------------------------------------------------------
+
+    def _list_waiters(self, key: LeaseKey, session: str) -> list[Waiter]:
+        return [self.waiters[(*key, each, name)] for _, _, each, name in self._queues.get(key, ()) if each == session]
 
     def _add_waiter(self, key: LeaseKey, waiter: Waiter) -> None:
         wait = (*key, waiter.session, waiter.waiter)
