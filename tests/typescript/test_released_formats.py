@@ -15,6 +15,7 @@ from chaos.sim import releases
 from tests.upgrade.cluster import NOW, Cluster, cluster
 from tests.upgrade.fleet import start
 from tests.upgrade.test_replay import SHOPPER, Worker, continue_all, list_occurrences, run_until_idle, trigger_all
+from tests.upgrade.test_reused_ids import assert_gets_the_freed_session
 
 pytestmark = pytest.mark.process
 
@@ -83,3 +84,11 @@ async def test_rolling_deploy_needs_no_hold(
         await continue_all(nodes)
         assert await work(nodes, continues, "second") == sorted(line for each in workers for line in each.second_half)
         assert await list_states(nodes) == {job_pb2.OCCURRENCE_STATE_SUCCEEDED}
+
+
+async def test_released_client_gets_the_freed_session(build: Build, tmp_path: Path) -> None:
+    script = f"""
+    const {{ Agent }} = require({str(build(releases.LATEST))!r});
+    new Agent("a", {{ address: process.argv[1], timeout: "60s" }}).lease("lock").then(() => console.log("held"));
+    """
+    await assert_gets_the_freed_session(tmp_path, [shutil.which("node") or "node", "-e", script], is_relayed=False)
