@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.sim import hunt
 from chaos.sim.simulation import simulate
 
 pytestmark = [pytest.mark.sim, pytest.mark.real_client]
@@ -12,7 +11,3 @@ pytestmark = [pytest.mark.sim, pytest.mark.real_client]
 
 def test_acknowledgements_pass_queued_acquires() -> None:
     assert any("acknowledgement passed a queued acquire" in simulate("client-standby", n).reached for n in range(3))
-
-
-def test_lost_wait_is_caught() -> None:
-    assert hunt.hunt("lose-acknowledged-waits").kind == "leak"

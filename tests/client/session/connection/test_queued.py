@@ -129,3 +129,12 @@ async def test_end_of_session_fails_waits_at_every_stage():
     receive(session, pushes=[{"queued_id": 1}])
     session.end("expired")
     assert all(isinstance(each.error, tenure.SessionLost) for each in waits)
+
+
+async def test_operation_whose_result_was_dropped_is_not_repeated():
+    session = new_session()
+    (call,) = submit(session, BEGIN)
+    sent(session)
+    detail = UNKNOWN["detail"] | {"facts": {"cause": "REQUEST_FORGOTTEN"}}
+    receive(session, results=[{"id": 1, "error": UNKNOWN | {"detail": detail}}])
+    assert isinstance(call.error, tenure.Indefinite)
