@@ -567,8 +567,11 @@ class SqliteLogStore:
         return self._failed
 
     def free_bytes(self) -> int:
-        """Return the free space of the store's file system. Raise StoreError if it cannot be read."""
-        return disk_space(self._folder).free_bytes
+        """Return the free space of the store's file system."""
+        try:
+            return disk_space(self._folder).free_bytes
+        except StoreError:  # A disk that cannot be measured counts as full. The sampler reports the error.
+            return 0
 
     # -- write (queued) ------------------------------------------------------------------------------------------------
 

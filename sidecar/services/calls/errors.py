@@ -179,7 +179,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
 # These rows apply to definite failures. An indefinite failure always uses the OUTCOME_UNKNOWN row.
 FAILURES: Mapping[Failure, ErrorRow] = {
     Failure.NO_LEADER: _row(Code.UNAVAILABLE, "No leader is known, or it cannot be reached. Elections take about a second.", retry_ms=500),
-    Failure.OVERLOADED: _row(Code.RESOURCE_EXHAUSTED, "The call waited too long for its turn, or the sidecar has too many requests in flight (`inflight_max`, `queue_max`, `rpcs_max`). Try again after the retry delay.", retry_ms=100),
+    Failure.OVERLOADED: _row(Code.RESOURCE_EXHAUSTED, "The call waited too long for its turn, or the sidecar has too many requests in flight (`inflight_max`, `queue_max`, `rpcs_max`) or too few open files for a new session. Try again after the retry delay.", retry_ms=100),
     Failure.DEADLINE: _row(Code.UNAVAILABLE, "The deadline passed before this try was sent to the cluster.", retry_ms=100),
     Failure.TOO_LARGE: _row(Code.INVALID_ARGUMENT, "The request does not fit into one Raft log entry (`entry_bytes_max`)."),
     Failure.OUTCOME_UNKNOWN: _row(Code.DEADLINE_EXCEEDED, "The deadline passed or the leader changed before the outcome was known, so the request may have been applied. Retry with the same request id to get the outcome.", definite=False),

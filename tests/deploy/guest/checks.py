@@ -63,7 +63,7 @@ def systemd(guest):
 
 def check_descriptor_limit(guest):
     limits = guest.run("grep 'open files' /proc/$(systemctl show -P MainPID tenure)/limits")
-    assert limits.split()[3] == "65536"
+    assert limits.split()[3] == "131072"
 
 
 def check_bad_setting_fails_restart(guest, file, line):

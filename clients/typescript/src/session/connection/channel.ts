@@ -174,7 +174,9 @@ export function sendUnary(
 
 function explainHandshake(address: Address, settings: Settings, state: connectivityState): Unreachable {
   if (state !== connectivityState.TRANSIENT_FAILURE) return unreachable(address, "connected, but got no answer");
-  if ("path" in address) return unreachable(address, "the connection broke; the sidecar is starting or stopping");
+  if ("path" in address) {
+    return unreachable(address, "the connection broke; the sidecar is starting, stopping or short of connections");
+  }
   const remedy = settings.tls
     ? `check that tls.ca signed the sidecar's certificate for ${address.host}, and that it accepts tls.cert`
     : "if the sidecar uses TLS, set the tls option";

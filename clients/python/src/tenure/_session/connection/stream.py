@@ -191,7 +191,8 @@ async def _wait_until_ready(address: addresses.Address, channel: grpc.aio.Channe
     while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
         if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
             raise errors.ConnectError(
-                f"{address}: the connection failed; the sidecar hangs or is starting, or something else listens there",
+                f"{address}: the connection failed; the sidecar hangs, is starting or is short of connections (see its "
+                "log), or something else listens there",
                 reason="DISCONNECTED",
             )
         await channel.wait_for_state_change(state)
