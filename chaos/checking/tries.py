@@ -24,8 +24,10 @@ NOT_FINAL = frozenset(
 )
 # These errors report that the request had an effect, which has ended.
 _USED_UP = ("ATTEMPT_STALE", "RUN_NOT_FOUND")
-# The tries of an acquire whose wait has timed out may name different causes.
-_NOT_GRANTED = {"LEASE_HELD", "LOCK_DELAY", "SWITCHED_OFF"}
+_ALIKE = (
+    {"LEASE_HELD", "LOCK_DELAY", "SWITCHED_OFF"},  # An acquire whose wait has timed out may name any of these causes.
+    {"", "RECORD_NOT_FOUND"},  # A begin repeats another attempt's outcome only while the record still has it.
+)
 
 
 def is_final(one: Try) -> bool:
@@ -59,7 +61,7 @@ def check_request(request: TriedRequest) -> Iterator[Finding]:
         yield _finding(request, "definite-but-happened", "other", "had an effect after only definite errors")
     elif len(effects) > 1:
         yield _finding(request, "applied-twice", "twice", f"had the effects {effects}")
-    elif denial and len(errors := {each.error for each in finals}) > 1 and not errors <= _NOT_GRANTED:
+    elif denial and not _agree(finals):
         yield _finding(request, "wrong-answer", "other", "got different final answers")
     elif done := next((each for each in finals if each.effect), None):
         kept = [look for look in looks if done.end_us <= look.start_us and look.end_us <= request.effect_ended_us]
@@ -77,6 +79,11 @@ def list_late_tries(request: TriedRequest) -> list[tuple[Try, Try]]:
 
 def list_untested(requests: list[TriedRequest]) -> list[str]:
     return sorted({each.case for each in requests} - {each.case for each in requests if list_late_tries(each)})
+
+
+def _agree(rejections: list[Try]) -> bool:
+    errors = {each.error for each in rejections}
+    return len(errors) == 1 or any(errors <= alike for alike in _ALIKE)
 
 
 def _are_all_denied(request: TriedRequest, until_us: int) -> bool:

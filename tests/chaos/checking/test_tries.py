@@ -26,7 +26,8 @@ def build_request(steps: str) -> TriedRequest:
             tries.append(Try(node="n1", outcome="done", effect=int(word), **times))
         else:
             outcome = "unknown" if word == "unknown" else "refused"
-            tries.append(Try(node="n1", outcome=outcome, error=word, is_lost=rest == ["lost"], **times))
+            error = "" if word == "FAILED" else word  # That is a response to a begin.
+            tries.append(Try(node="n1", outcome=outcome, error=error, is_lost=rest == ["lost"], **times))
     return TriedRequest(
         case="acquire",
         subject="x",
@@ -42,6 +43,7 @@ def build_request(steps: str) -> TriedRequest:
     [
         "LEASE_HELD, look, LEASE_HELD, unknown, NO_LEADER, look",
         "LEASE_HELD, look, LOCK_DELAY, look",
+        "FAILED, look, RECORD_NOT_FOUND, look",
         "NO_LEADER, look, OVERLOADED, DEADLINE, 7, look 7",
         "7, NO_LEADER, 7, look 7",
         "unknown, NO_LEADER, look 6, 7, look 7",  # the first grant reached nobody, and was undone

@@ -1,5 +1,6 @@
 about: Tries of unary calls arrive after their final answer, while leaders change and voters restart.
 duration: 20s
+mistake: acquire-again-after-a-rejection
 cluster: {network: proxies}
 workload: {rate_per_s: 10, jobs: 0}
 late_tries: 12
