@@ -904,7 +904,14 @@ PROFILES: dict[str, Profile] = {
         Shape(
             application="final-answers",
             programs=8,
-            faults=(*NET_FAULTS, *LIFE_FAULTS, ("power_all", 5), ("transfer", 25), ("snapshot", 15)),
+            faults=(
+                *NET_FAULTS,
+                *LIFE_FAULTS,
+                ("power_all", 5),
+                ("slow_disks", 20),
+                ("transfer", 25),
+                ("snapshot", 15),
+            ),
             gap_us=(500 * MILLISECOND, 2 * SECOND),
             compact_entries=100,
         ),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from chaos.checking import check_history
@@ -17,7 +19,7 @@ def build_request(steps: str) -> TriedRequest:
     effect_ended_us = 1_000
     for number, step in enumerate(steps.split(", ")):
         word, *rest = step.split()
-        times = {"start_us": 10 * number, "end_us": 10 * number + 5}
+        times: dict[str, Any] = {"start_us": 10 * number, "end_us": 10 * number + 5}
         if word == "look":
             looks.append(Look(effects=tuple(map(int, rest)), **times))
         elif word == "release":
@@ -25,7 +27,7 @@ def build_request(steps: str) -> TriedRequest:
         elif word.isdigit():
             tries.append(Try(node="n1", outcome="done", effect=int(word), **times))
         else:
-            outcome = "unknown" if word == "unknown" else "refused"
+            outcome: Any = "unknown" if word == "unknown" else "refused"
             error = "" if word == "FAILED" else word  # That is a response to a begin.
             tries.append(Try(node="n1", outcome=outcome, error=error, is_lost=rest == ["lost"], **times))
     return TriedRequest(
