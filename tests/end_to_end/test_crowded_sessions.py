@@ -95,16 +95,37 @@ async def test_session_is_renewed_while_its_operations_pause(tmp_path: Path, mon
 
 
 async def test_kills_and_renewals_pass_a_flood_of_releases(tmp_path: Path) -> None:
-    async with voter(tmp_path, rpcs_max=20, inflight_max=16) as node, node.channel() as channel:
+    async with voter(tmp_path, rpcs_max=4, inflight_max=16) as node, node.channel() as channel:
         opened = await call(channel, session_pb2.OpenSessionRequest(tenant="default", ttl_ms=600_000))
         session: dict[str, Any] = {"tenant": "default", "session_id": opened.session.session_id}
         kill = switch_pb2.SetSwitchRequest(scope="SWITCH_SCOPE_TENANT", mode="SWITCH_MODE_KILL", **BY)
         release = lease_pb2.ReleaseLeaseRequest(name="lock", token=1, **session)
-        releases = []
-        urgent = []
-        for _ in range(100):
-            releases += [call(channel, release) for _ in range(5)]
-            urgent += [call(channel, kill), call(channel, session_pb2.RenewSessionRequest(**session))]
-        failures = await asyncio.gather(*releases, return_exceptions=True)
-        await asyncio.gather(*urgent)
-        assert any("limit of 20 open calls" in str(each) for each in failures)
+
+        async def flood_fills_the_listener() -> bool:
+            releases = []
+            urgent = []
+            for _ in range(100):
+                releases += [call(channel, release) for _ in range(5)]
+                urgent += [call(channel, kill), call(channel, session_pb2.RenewSessionRequest(**session))]
+            failures = await asyncio.gather(*releases, return_exceptions=True)
+            await asyncio.gather(*urgent)
+            return any("RESOURCE_EXHAUSTED" in str(each) for each in failures)
+
+        await eventually(flood_fills_the_listener, TIMEOUT_S)
+
+
+async def test_session_resumes_on_a_full_listener(tmp_path: Path) -> None:
+    async with voter(tmp_path, rpcs_max=4) as node, node.channel() as channel:
+        streams = []
+
+        async def attach(**fields: Any) -> Any:
+            streams.append(sidecars.sessions(channel).Connect())
+            await streams[-1].write(session_pb2.ConnectRequest(attach=session_pb2.Attach(tenant="default", **fields)))
+            return await streams[-1].read()
+
+        opened = await call(channel, session_pb2.OpenSessionRequest(tenant="default", ttl_ms=600_000))
+        for _ in range(4):
+            await attach(open={"ttl_ms": 600_000})
+        with pytest.raises(grpc.aio.AioRpcError, match="limit of 4 open calls"):
+            await attach(open={"ttl_ms": 600_000})
+        assert (await attach(session_id=opened.session.session_id)).attached.resumed
