@@ -90,3 +90,20 @@ def test_shared_lease_is_undone_only_for_its_whole_request():
         assert world.do(c.CancelWait(**lease, waiter=waiter)).reason is Reason.WAIT_NOT_FOUND
     world.do(c.CancelWait(**lease, waiter="retry", request=key))
     assert world.machine.lease("t", "n") is None
+
+
+@pytest.mark.parametrize(("level", "connection", "is_final"), [(9, "", False), (10, "", True), (10, "c1", False)])
+def test_capacity_rejection_is_final_except_for_an_attach(level: int, connection: str, is_final: bool) -> None:
+    machine = Machine(Limits(sessions_max=1))
+
+    def apply(command: c.Command, key: RequestKey | None = None) -> object:
+        return machine.apply(Stamp(1, 1), c.Request(command=command, key=key))[0]
+
+    apply(c.SetLevel(level=level, release="test", actor="a"))
+    apply(OpenSession(tenant="t", suffix="a", ttl_ms=60_000))
+    late = OpenSession(tenant="t", suffix="b", ttl_ms=60_000, connection=connection, node="n1")
+    rejected = apply(late, RequestKey("t", "", "ask"))
+    assert isinstance(rejected, Rejected) and rejected.reason is Reason.SESSIONS_FULL
+    assert isinstance(apply(c.CloseSession(tenant="t", session="s1-a")), Done)
+    machine = restored(machine)
+    assert (apply(late, RequestKey("t", "", "ask")) == rejected) == is_final
