@@ -332,10 +332,8 @@ def _handle_error(pending: _PendingOperation, result: session_pb2.OperationResul
     error = result.error
     # Rule 2: after these errors, the copy of the operation that went to the previous voter may still have taken effect.
     # That includes SESSION_NOT_FOUND, because the cluster discards a session's results when the session ends.
-    only_about_this_copy = error.code in _RETRYABLE_CODES or error.detail.reason in (
-        *ABOUT_ONE_TRY,
-        "SESSION_NOT_FOUND",
-    )
+    reason = error.detail.reason
+    only_about_this_copy = error.code in _RETRYABLE_CODES or reason in ABOUT_ONE_TRY or reason == "SESSION_NOT_FOUND"
     only_reads = pending.body.startswith(("get_", "check_", "list_"))
     if pending.resent and only_about_this_copy and not only_reads:
         unknown = rejection(

@@ -1,8 +1,8 @@
 """Counts the open calls and agent streams of each listener by tenant.
 
 gRPC enforces its own maximum before it knows the caller, so one tenant's waiting calls could lock out all others.
-``rpcs_max`` is therefore enforced here, with a reserve for small tenants, endings and resumed streams. Stops and renewals
-are not counted, and gRPC's maximum leaves room for UNCOUNTED_MAX of them.
+``rpcs_max`` is therefore enforced here, with a reserve for small tenants, endings and resumed streams. Stops and
+renewals are not counted, and gRPC's maximum leaves room for UNCOUNTED_MAX of them.
 """
 
 from __future__ import annotations
