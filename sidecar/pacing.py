@@ -16,11 +16,11 @@ REST_S = 0.01
 # The cost of writing a message to a stream, in units of building one of its rows.
 WRITE_COST = 25
 # A time share is one part in so many. Delivering a message costs about as much again outside its turn, in gRPC.
-SHARE_PARTS = 16
-# Unused time is saved up for this long, so that one change reaches a thousand streams without a wait.
-SAVED_MAX_S = 4.0
+SHARE_PARTS = 24
+# Unused time is saved up for this long, so that one change reaches a thousand streams quickly.
+SAVED_MAX_S = 5.0
 TURN_S = 0.000_15  # the estimate for a turn that did not wait, and so is not measured
-SLICE_TURNS = 4
+SLICE_TURNS = 8
 SLICE_MAX_S = 0.03  # A slice that takes longer was interrupted.
 
 
@@ -71,22 +71,28 @@ class TimeShare:
         self._now_s = now_s
         self._used_until_s = -math.inf
         self._began_s = 0.0
-        self._is_used_up = False
+        self._unmeasured = 0  # the turns that have started at once in this iteration
+        self._has_queue = False
         self._groups: OrderedDict[Hashable, deque[asyncio.Future[None]]] = OrderedDict()
 
     def request_turn(self, group: Hashable) -> asyncio.Future[None]:
         """Return a future to await, which is already done if there is time. Resolve or cancel it to leave the queue."""
         loop = asyncio.get_running_loop()
         turn = loop.create_future()
-        if not self._is_used_up:
+        if not self._has_queue:
             rest_s = self._charge(TURN_S)
-            if rest_s <= 0:
+            if rest_s <= 0 and self._unmeasured < SLICE_TURNS:
+                self._unmeasured += 1
+                loop.call_soon(self._reset_count)
                 turn.set_result(None)
                 return turn
-            self._is_used_up = True
+            self._has_queue = True
             loop.call_later(rest_s, self._start_slice)
         self._groups.setdefault(group, deque()).append(turn)
         return turn
+
+    def _reset_count(self) -> None:
+        self._unmeasured = 0
 
     def _charge(self, spent_s: float) -> float:
         """Return the time until the next turn may start."""
@@ -113,7 +119,8 @@ class TimeShare:
         self._began_s = self._now_s()
 
     def _end_slice(self) -> None:
-        rest_s = self._charge(min(self._now_s() - self._began_s, SLICE_MAX_S))
-        self._is_used_up = bool(self._groups)
-        if self._is_used_up:
+        spent_s = min(self._now_s() - self._began_s, SLICE_MAX_S)
+        rest_s = max(spent_s, self._charge(spent_s))
+        self._has_queue = bool(self._groups)
+        if self._has_queue:
             asyncio.get_running_loop().call_later(rest_s, self._start_slice)

@@ -162,7 +162,7 @@ class WatchHub:
         self._idle: dict[str, dict[WatchFilter, set[_Watcher]]] = {}  # those that have read all events, by prefix
         self._prefix_lengths: set[int] = set()
         self._published = 0  # No event up to this revision concerns an idle watcher.
-        self._resume_revisions: deque[int] = deque(maxlen=2 * watchers_max)  # for rule 6
+        self._resume_revisions: deque[int] = deque(maxlen=watchers_max)  # for rule 6
         self._check: asyncio.TimerHandle | None = None
         self._now_s = now_s
         self.time_share = TimeShare(now_s)
@@ -197,14 +197,15 @@ class WatchHub:
             sent_s = -self._progress_s
             sent_revision = -1
             while not self._closed:
-                if not has_resumed and not watcher.cut:
+                if sent_revision >= 0 and not has_resumed and not watcher.cut:
                     watcher.turn = self.time_share.request_turn(watcher.wanted)
                     await watcher.turn
                     watcher.turn = None
                 if watcher.cut:
-                    # A client resumes after its last delivery, or at the revision in the error.
-                    self._resume_revisions += (max(start_revision, sent_revision + 1), watcher.next_revision)
                     await self._pace.admit(WRITE_COST)  # A thousand can be dropped at once.
+                    self._resume_revisions.append(watcher.next_revision)
+                    if watcher.next_revision - 1 > sent_revision:  # Clients resume after their last delivery.
+                        yield Delivery([], watcher.next_revision - 1)
                     raise SlowWatcherError(watcher.next_revision)
                 events = self._scan(watcher)
                 revision = watcher.next_revision - 1

@@ -309,3 +309,37 @@ async def test_many_watchers_get_every_event_in_slices() -> None:
     for reader in readers:
         assert reader.revisions == list(range(1, 301))
         await reader.end()
+
+
+@pytest.mark.parametrize("is_by_prefix", [True, False])
+async def test_idle_watchers_cost_nothing_per_event(monkeypatch: pytest.MonkeyPatch, is_by_prefix: bool) -> None:
+    source = Source()
+    hub = source.hub()
+    other_kind = WatchFilter(kinds=frozenset({Kind.LEASE_GRANTED}))
+    filters = [WatchFilter(subject_prefix=f"other-{number}") if is_by_prefix else other_kind for number in range(50)]
+    readers = [Reader(hub, 0, wanted) for wanted in filters]
+    await eventually(lambda: all(reader.deliveries for reader in readers))
+    compared: list[Event] = []
+    monkeypatch.setattr(WatchFilter, "matches", lambda _, event: compared.append(event))
+    source.write(10)
+    assert len(compared) <= 10
+    for reader in readers:
+        await reader.end()
+
+
+async def test_watcher_without_turns_resumes_and_needs_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = Source()
+    hub = source.hub(lag_max=100)
+    monkeypatch.setattr(hub.time_share, "request_turn", lambda _: asyncio.get_running_loop().create_future())
+    reader = Reader(hub, 0, WatchFilter(tenants=frozenset({"default"})))
+    await eventually(lambda: reader.deliveries)
+    source.write(5, "other")
+    source.write(200)
+    await eventually(lambda: reader.error)
+    assert isinstance(reader.error, SlowWatcherError)
+    assert (reader.deliveries[-1], reader.error.resume_revision) == (Delivery([], 5), 6)
+    resumed = Reader(hub, 6)
+    await eventually(lambda: resumed.revisions)
+    source.write(300)
+    await eventually(lambda: resumed.revisions == list(range(6, 506)))
+    await resumed.end()

@@ -18,8 +18,10 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 
+import grpc.aio
 import msgspec
 import tenure
+from tenure.v1 import lease_pb2, lease_pb2_grpc, watch_pb2, watch_pb2_grpc
 
 from chaos.live.overload.figures import TTL_S, Calls, Holders
 
@@ -31,7 +33,8 @@ CONNECTING_MAX = 24
 # A caller waits this long after an error that names no delay.
 PAUSE_S = 0.1
 WARM_UP_S = 1.0
-CALLS = {"locks": ("acquire", "release"), "triggers": ("trigger_job",)}
+HOT_LEASE = "hot"
+CALLS = {"locks": ("acquire", "release"), "hot lock": ("acquire", "release"), "triggers": ("trigger_job",)}
 
 
 class Clients:
@@ -44,6 +47,7 @@ class Clients:
         self._restarted: set[tuple[str, int]] = set()
         self._finished = 0
         self._callers = 0
+        self._unread: list[object] = []
 
     async def serve(self, path: str) -> None:
         requests: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
@@ -159,7 +163,7 @@ class Clients:
 
     async def flood(self, kind: str, callers: int, seconds: float) -> Calls:
         """Keep ``callers`` calls in flight for ``seconds``, and then wait for the outcomes of the last ones."""
-        operation = {"locks": _lock, "triggers": _trigger}[kind]
+        operation = {"locks": _lock, "hot lock": lambda client: _lock(client, HOT_LEASE), "triggers": _trigger}[kind]
         began_s = time.monotonic()
         confirmed_s: list[float] = []
         rejected, failed, unknown = Counter[str](), Counter[str](), Counter[str]()
@@ -189,14 +193,27 @@ class Clients:
             unknown=unknown,
         )
 
+    async def open_unread(self, address: str, watches: int, observers: int) -> None:
+        """Open streams that are never read again. Half of the watches match every event, and the others none."""
+        channel = grpc.aio.insecure_channel(address)
+        watch = watch_pb2_grpc.WatchServiceStub(channel).Watch
+        observe = lease_pb2_grpc.LeaseServiceStub(channel).ObserveLease
+        prefixes = [f"none-{number}" if number % 2 else "" for number in range(watches)]
+        streams = [
+            *(watch(watch_pb2.WatchRequest(tenant="default", subject_prefix=prefix)) for prefix in prefixes),
+            *(observe(lease_pb2.ObserveLeaseRequest(tenant="default", name=HOT_LEASE)) for _ in range(observers)),
+        ]
+        self._unread += (channel, streams)
+        await asyncio.gather(*(stream.read() for stream in streams))
+
     async def count_callers(self) -> int:
         """Return how many callers of the flood have not finished."""
         return self._callers
 
 
-async def _lock(client: tenure.Client) -> AsyncIterator[None]:
+async def _lock(client: tenure.Client, name: str = "") -> AsyncIterator[None]:
     """Yield after each confirmed call. Whole locks would come in waves, because all callers start together."""
-    lease = await client.acquire(f"lock-{uuid.uuid4().hex}")
+    lease = await client.acquire(name or f"lock-{uuid.uuid4().hex}")
     yield
     await lease.release()
     yield

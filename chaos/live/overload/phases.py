@@ -38,6 +38,8 @@ FLOOD_CLIENTS = 4
 REMAINDER_S = 10
 # The time that defining the due jobs may take.
 SCHEDULING_S = 2.0
+UNREAD_WATCHES = 1_000
+UNREAD_OBSERVERS = 3_000
 
 
 async def measure_capacity(deployment: Deployment) -> tuple[float, str]:
@@ -126,6 +128,33 @@ async def _run_flood(kind: str, deployment: Deployment, capacity: float) -> Figu
     return await observation.collect(kind, load, runs, flood=Flood(calm=calm, excess=excess, cpu=cpu, stored=stored))
 
 
+async def _take_locks(callers: ClientProcess, seconds: float) -> Calls:
+    """Take as many locks as in a calm, and meanwhile keep changing the observed lease."""
+    locks, _ = await asyncio.gather(
+        callers.ask(Calls, "flood", "locks", CALM_CALLERS["locks"], seconds),
+        callers.ask(Calls, "flood", "hot lock", 1, seconds),
+    )
+    return locks
+
+
+async def _run_watchers(name: str, deployment: Deployment, capacity: float) -> Figures:
+    """Measure the rate of locks before and after streams that nobody reads were opened on the same sidecar."""
+    fleet, _ = await _start_fleet(deployment, BYSTANDERS_PER_CAPACITY * capacity)
+    callers = await deployment.start_clients("callers", FLOOD_CLIENTS, deployment.addresses[:1])
+    observation = Observation(deployment, fleet)
+    with deployment.limit_voters():
+        await observation.measure_baseline()
+        calm = await _take_locks(callers, CALM_RATE_S)
+    await fleet.do("open_unread", deployment.addresses[0], UNREAD_WATCHES, UNREAD_OBSERVERS)
+    with deployment.limit_voters():
+        read_cpu = deployment.meter_cpu()
+        excess = await _take_locks(callers, FLOOD_S)
+        cpu = read_cpu()
+        await observation.wait_for_calm()
+    load = f"{UNREAD_WATCHES:,} watches and {UNREAD_OBSERVERS:,} observers that nobody reads"
+    return await observation.collect(name, load, 0, flood=Flood(calm=calm, excess=excess, cpu=cpu))
+
+
 async def _run_restart(name: str, deployment: Deployment, capacity: float, *, of_all: bool) -> Figures:
     """Kill voters just as one job for each worker is due. The excess ends when they are ready again."""
     nodes = deployment.cluster.nodes if of_all else [await deployment.promote_busiest_voter()]
@@ -158,6 +187,7 @@ PHASES = {
     "backlog": Phase(0, _run_backlog),
     "locks": Phase(0, _run_flood),
     "triggers": Phase(1, _run_flood),
+    "watchers": Phase(0, _run_watchers),
     "leader-restart": Phase(RELAYS, partial(_run_restart, of_all=False)),
     "full-restart": Phase(RELAYS, partial(_run_restart, of_all=True)),
 }
