@@ -151,9 +151,8 @@ class DashboardServer(HttpServer):
             async with asyncio.timeout(RESPONSE_MAX_S):
                 return Response(200, JSON, await self._call(operation, body, peer, local=LOCAL_READ in headers))
         except TimeoutError:
-            return _error_response(
-                outcome_unknown("this node is overloaded, and had no response in time. Try again", "OVERLOADED")
-            )
+            message = "this node is overloaded, and did not finish the call in time. Try again, or use another node"
+            return _error_response(outcome_unknown(message, "OVERLOADED"))
         except ApiError as error:
             return _error_response(error)
         except Exception:

@@ -154,3 +154,11 @@ async def test_concurrent_dashboards_share_one_encoding(cluster: Cluster, monkey
     calls = (server._respond_to_call("OverviewService.GetOverview", {}, b"{}", "test") for _ in range(10))
     assert [each.status for each in await asyncio.gather(*calls)] == [200] * 10
     assert len(encoded) == 1
+
+
+async def test_call_that_never_finishes_gets_a_response(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sidecar.web.server.RESPONSE_MAX_S", 0)
+    monkeypatch.setattr("sidecar.web.server.serve_unary", lambda *_: asyncio.Event().wait())
+    server = DashboardServer(cluster[0].api, "default", ())
+    response = await server._respond_to_call("OverviewService.GetOverview", {}, b"{}", "test")
+    assert b"overloaded" in response.body

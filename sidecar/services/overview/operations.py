@@ -101,6 +101,7 @@ class _Queue:
     visible: tuple[str, ...] = ()
     scans: dict[str, _Scan] | None = None
     began_s: float = 0.0
+    rests_until_s: float = 0.0
 
 
 class Overviews(Resource):
@@ -251,6 +252,7 @@ class Overviews(Resource):
             now_s = self._runtime.clock.monotonic_s()
             if now_s - queued_s > caller.timeout_ms / 2000:
                 raise overloaded(now_s - queued_s)
+            await asyncio.sleep(queue.rests_until_s - now_s)
             scans = self._scans
             tenants = [tenant for tenant in sorted(caller.tenants) if tenant in scans]
             is_shared = queue.began_s > arrived_s and queue.visible == visible and queue.scans is scans
@@ -259,11 +261,14 @@ class Overviews(Resource):
                 queue.visible = visible
                 queue.scans = scans
                 queue.began_s = now_s
+            listed_s = self._runtime.clock.monotonic_s()
             answer = overview_pb2.GetOverviewResponse()
             answer.CopyFrom(queue.totals)
             wanted = [health for tenant in tenants for health in _select_jobs(request, scans[tenant])]
             shown = await self._summarize(_jobs_after(wanted, page.after)[: page.limit])
-        answer.jobs.extend(page.fill(shown, lambda job: f"{job.tenant}/{job.name}", lambda job: job))
+            answer.jobs.extend(page.fill(shown, lambda job: f"{job.tenant}/{job.name}", lambda job: job))
+            # Like other listings, these take at most half of the time.
+            queue.rests_until_s = 2 * self._runtime.clock.monotonic_s() - listed_s
         answer.jobs_total = len(wanted)
         answer.next_page_token = page.next_token
         for job in answer.jobs:
