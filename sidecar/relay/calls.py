@@ -22,6 +22,7 @@ from sidecar.relay.rejections import Code, Context
 from sidecar.relay.stream import CONNECT, RelayedStream, read_first_message
 from sidecar.relay.voters import Voters
 from sidecar.services.calls.disconnects import OUTLIVE_S
+from sidecar.services.calls.message_memory import SMALL_BYTES, MessageMemory, drop_frames
 from sidecar.services.calls.rejection import ApiError
 from sidecar.services.calls.wire import FROM_CLI
 
@@ -53,6 +54,7 @@ class Calls(grpc.GenericRpcHandler):
         self._voters = voters
         self._pacing = Pacing()
         self._cli_pacing = Pacing()  # so that a person does not wait behind the agents
+        self._memory = MessageMemory()
         self._now = asyncio.get_running_loop().time
         self.streams: set[RelayedStream] = set()
         self.open_files = OpenFiles()
@@ -64,14 +66,15 @@ class Calls(grpc.GenericRpcHandler):
         self._busy_until_s = -math.inf
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
-        method = handler_call_details.method
+        return self.make_handler(handler_call_details.method)
+
+    def make_handler(self, method: str) -> grpc.RpcMethodHandler[Any, Any]:
         if method == CONNECT:
             return grpc.stream_stream_rpc_method_handler(self._connect)
         if method.startswith("/grpc.reflection."):
             return grpc.stream_stream_rpc_method_handler(partial(self._forward, "stream_stream", method))
-        # Serve a unary call with a streaming handler. On the wire, a unary response is the same as a stream with one
-        # message.
-        return grpc.unary_stream_rpc_method_handler(partial(self._forward, "unary_stream", method))
+        # Serve a unary call with a streaming handler. On the wire, one message is the same as a stream of one.
+        return grpc.stream_stream_rpc_method_handler(partial(self._forward_unary, method))
 
     def idle_for(self, seconds: float) -> bool:
         return not self.streams and self._now() - self._busy_until_s >= seconds
@@ -91,7 +94,7 @@ class Calls(grpc.GenericRpcHandler):
             first = await read_first_message(context)
             if self.draining and not first.attach.session_id:
                 raise rejections.draining()
-            stream = RelayedStream(self._voters, context, first, self.stopping, self.socket_id)
+            stream = RelayedStream(self._voters, context, first, self.stopping, self.socket_id, self._memory)
             stream.announce_drain(self._drain_ends_s)
             release = self.open_files.admit(self.socket_id, is_new_session=not first.attach.session_id)
             self.streams.add(stream)
@@ -108,9 +111,18 @@ class Calls(grpc.GenericRpcHandler):
         except (ApiError, grpc.aio.AioRpcError) as error:
             await rejections.abort(context, error)
 
+    async def _forward_unary(self, method: str, _: object, context: Context) -> None:
+        try:
+            await self._forward("unary_stream", method, await self._memory.read(context, method), context)
+        except grpc.aio.AbortError as error:
+            drop_frames(error)
+            raise
+
     async def _forward(self, kind: str, method: str, request: Any, context: Context) -> None:
         """Forward one call to the current voter, and pass its responses or its error back to the agent."""
         try:
+            if kind == "unary_stream":
+                self._memory.hold_for_call(("", method), len(request))
             if method == _OPEN and self.draining:
                 raise rejections.draining()
             if method in (_OPEN, _RENEW):
@@ -133,7 +145,10 @@ class Calls(grpc.GenericRpcHandler):
                     if method == _RENEW:
                         voter.note_renewal()
                     self._record_unary(method, request, response)
-                    await context.write(response)
+                    with contextlib.ExitStack() as unsent:
+                        if len(response) > SMALL_BYTES:
+                            unsent.callback(self._memory.hold(("", method), len(response), may_be_applied=True))
+                        await context.write(response)
         except ApiError as error:
             await rejections.abort(context, error)
         except grpc.aio.AioRpcError as error:

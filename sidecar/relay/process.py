@@ -30,7 +30,7 @@ from sidecar.relay.metrics import RelayMetrics
 from sidecar.relay.voters import Voters
 from sidecar.server.listeners import ListenError, UnixSocket
 from sidecar.server.systemd import notify_started
-from sidecar.services.calls.wire import SERVER_OPTIONS
+from sidecar.services.calls.wire import OWN_QUEUES, SERVER_OPTIONS
 from sidecar.tls.contexts import CertificateError
 from sidecar.version import VERSION
 from sidecar.web.health import Health, HealthServer
@@ -120,6 +120,9 @@ class Relay:
         socket = UnixSocket(settings.agent_socket, settings.socket_mode, settings.socket_group)
         options = (*SERVER_OPTIONS, *limit_connections(self._calls.open_files.clients_max))
         server = grpc.aio.server(handlers=[self._calls], options=options, maximum_concurrent_rpcs=settings.rpcs_max)
+        for service, names in OWN_QUEUES.items():
+            handlers = {name: self._calls.make_handler(f"/{service}/{name}") for name in names}
+            server.add_registered_method_handlers(service, handlers)
 
         async def close() -> None:
             self._calls.stopping.set()

@@ -141,4 +141,4 @@ def _find_operation(method: MethodDescriptor, resources: Sequence[object]) -> Ca
 def _register(server: grpc.aio.Server, handlers: Handlers, operations: Mapping[str, Operation]) -> None:
     for method in handlers.service.methods:
         handlers.add(operations[method.name])
-    server.add_generic_rpc_handlers((handlers.generic(),))
+    handlers.register(server)

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -64,10 +65,9 @@ async def answered_late(sidecar: Sidecar, method: str, request: Any, send: Any) 
     handlers.add(operation)
     path: Any = SimpleNamespace(method=f"/{handlers.service.full_name}/{method}")
     handler: Any = handlers.generic().service(path)
-    context = SimpleNamespace(
-        time_remaining=lambda: DEADLINE_S, peer=lambda: "unix:", invocation_metadata=lambda: None, write=send
-    )
-    await handler.unary_stream(request, context)
+    context = Mock(time_remaining=lambda: DEADLINE_S, peer=lambda: "unix:", invocation_metadata=lambda: None)
+    context.configure_mock(read=AsyncMock(return_value=request.SerializeToString()), write=send, code=lambda: None)
+    await handler.stream_stream(None, context)
 
 
 async def open_session(stubs: Stubs, tenant: str = "default", **fields: Any) -> str:

@@ -12,6 +12,7 @@ import pytest
 from tenure._session.connection import addresses
 from tenure.v1 import lease_pb2, lease_pb2_grpc
 
+from sidecar.services.calls.wire import WINDOW_BYTES
 from sidecar.services.registration import SERVER_OPTIONS
 
 SETTINGS = 4
@@ -67,7 +68,7 @@ async def test_frequent_client_pings_are_allowed() -> None:
             answered += (kind, flags) == (PING, ACKNOWLEDGED)
 
 
-async def test_flow_control_window_fits_largest_message() -> None:
+async def test_flow_control_window_is_fixed_and_small() -> None:
     options = dict(SERVER_OPTIONS)
     assert options["grpc.http2.bdp_probe"] == 0
     async with connected(options) as (reader, writer):
@@ -77,7 +78,7 @@ async def test_flow_control_window_fits_largest_message() -> None:
             while (found := await read(reader))[:2] != (PING, ACKNOWLEDGED):
                 if found[:2] == (SETTINGS, 0):
                     announced.update(struct.iter_unpack(">HI", found[2]))
-        assert announced[INITIAL_WINDOW_SIZE] == options["grpc.max_receive_message_length"]
+        assert announced[INITIAL_WINDOW_SIZE] == WINDOW_BYTES
 
 
 async def test_dead_client_is_detected() -> None:

@@ -50,6 +50,9 @@ class Server:
     def add_generic_rpc_handlers(self, handlers: Sequence[grpc.GenericRpcHandler]) -> None:
         self._handlers += handlers
 
+    def add_registered_method_handlers(self, service: str, handlers: object) -> None:
+        """Do nothing, because no call is queued here, and the generic handlers serve these methods too."""
+
     def find(self, path: str) -> Any:
         details = cast(Any, SimpleNamespace(method=path, invocation_metadata=()))
         return next(found for each in self._handlers if (found := each.service(details)) is not None)
@@ -337,12 +340,10 @@ class ServerCall:
     async def _serve(self) -> None:
         handler = self._handler
         try:
-            if handler.request_streaming:
+            if handler.response_streaming:
                 await handler.stream_stream(None, self)
-            elif handler.response_streaming:
-                await handler.unary_stream(await self.read(), self)
             else:
-                await self.write(await handler.unary_unary(await self.read(), self))
+                await self.write(await handler.stream_unary(None, self))
         except grpc.aio.AbortError:
             pass
         except (asyncio.CancelledError, grpc.aio.UsageError):
@@ -373,6 +374,9 @@ class ServerCall:
             self._connection.world.checkers.code_crashed(self._connection.host.name, error)
         self._status = (code, details, trailing)
         raise grpc.aio.AbortError("Locally aborted.")
+
+    def code(self) -> None:
+        return None
 
     def time_remaining(self) -> float | None:
         return None if self._timeout_s is None else max(0.0, self._began_s + self._timeout_s - self._loop.time())

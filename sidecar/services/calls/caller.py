@@ -35,6 +35,7 @@ from sidecar.observability.overload import Source
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access import authority, roles
 from sidecar.services.calls.errors import ApiError, Problem, problem, rejection
+from sidecar.services.calls.message_memory import MessageMemory
 from sidecar.services.calls.open_calls import OpenCalls
 from sidecar.services.calls.unicode import NameNormalizer, names_in
 from sidecar.services.calls.unknown_fields import ITEMS_MAX, reject_unknown_fields
@@ -273,6 +274,7 @@ class Admission:
         self._catch_up = catch_up
         self._find_session = find_session
         self.open_calls = OpenCalls(rpcs_max)
+        self.memory = MessageMemory()
         self._tenants = tuple(tenants)
         self._normalizer = normalizer
         self._token_of = token_of

@@ -3,6 +3,9 @@
 Handlers are registered by hand instead of through the generated servicers. That way, a message that cannot be parsed
 (truncated, or with invalid UTF-8) reaches the handler as ``Malformed`` and is rejected like any other bad input. With
 the default deserializer, gRPC would return UNKNOWN without a useful message.
+
+Every method is registered as a client stream, so that its handler decides when to read the request (message_memory.py).
+Clients see no difference on the wire.
 """
 
 from __future__ import annotations
@@ -28,10 +31,11 @@ from sidecar.services.calls.batching import Batcher
 from sidecar.services.calls.caller import Admission, Caller, Operation
 from sidecar.services.calls.errors import ApiError, Problem, problem
 from sidecar.services.calls.lanes import lane_of, run_in_thread
+from sidecar.services.calls.message_memory import drop_frames
 from sidecar.services.calls.queued_calls import QueuedCall
 from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.waiting import Running
-from sidecar.services.calls.wire import FROM_CLI
+from sidecar.services.calls.wire import FROM_CLI, OWN_QUEUES
 
 log = logging.getLogger("tenure.services")
 
@@ -132,10 +136,12 @@ class Handlers:
     ) -> None:
         self._runtime = runtime
         self._admission = admission
+        self._memory = admission.memory
         self._turns = turns
         self._authenticator = authenticator
         self._batcher = Batcher(lambda: runtime.proposer.in_flight > 0)
         self.service = service
+        self._parsers: dict[str, Callable[[bytes], Message | Malformed]] = {}
         self._by_name: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
 
     def add(self, operation: Operation) -> None:
@@ -152,50 +158,52 @@ class Handlers:
             self.unary(operation)
 
     def unary(self, operation: Operation) -> None:
-        async def handle(message: Any, context: Context) -> Any:
-            return await self._run_with_metrics(operation, context, self._run(operation, message, context))
+        async def handle(_: object, context: Context) -> Any:
+            return await self._run_with_metrics(operation, context, self._run(operation, context))
 
-        self._add(grpc.unary_unary_rpc_method_handler, operation, handle)
+        self._add(grpc.stream_unary_rpc_method_handler, operation, handle)
 
     def unary_undoable(self, operation: Operation) -> None:
         """Add a unary handler that cancels its operation if the response cannot be sent.
 
         A normal unary handler returns before its response is sent, so it would never learn that sending failed. This
-        handler is therefore registered as a stream with one response. Clients see no difference on the wire.
+        handler is therefore registered as a stream with one response.
         """
 
-        async def handle(message: Any, context: Context) -> None:
-            await self._run_with_metrics(operation, context, self._run(operation, message, context, context.write))
+        async def handle(_: object, context: Context) -> None:
+            await self._run_with_metrics(operation, context, self._run(operation, context))
 
-        self._add(grpc.unary_stream_rpc_method_handler, operation, handle)
+        self._add(grpc.stream_stream_rpc_method_handler, operation, handle)
 
     def probe(self, operation: Operation) -> None:
         """Add a handler for health probes. They need no deadline and are too frequent to be counted in metrics."""
 
-        async def handle(message: Any, context: Context) -> Any:
+        async def handle(_: object, context: Context) -> Any:
             try:
-                await self._admit(operation, require_parsed(message), context)
+                message, size = await self._read(operation, context)
+                await self._admit(operation, message, size, context)
             except ApiError as error:
                 return await abort(context, error)
             return await operation.serve(message, context)
 
-        self._add(grpc.unary_unary_rpc_method_handler, operation, handle)
+        self._add(grpc.stream_unary_rpc_method_handler, operation, handle)
 
     def server_stream(self, operation: Operation) -> None:
         """Add a handler for a server-streaming method. Such calls need no deadline."""
 
-        async def run(message: Any, context: Context) -> None:
-            caller = await self._admit(operation, require_parsed(message), context)
+        async def run(context: Context) -> None:
+            message, size = await self._read(operation, context)
+            caller = await self._admit(operation, message, size, context)
             release = self._admission.open_calls.acquire(caller.peer.socket_id, caller.tenants)
             try:
                 await operation.serve(message, caller, Writer(context, caller, self._admission))
             finally:
                 release()
 
-        async def handle(message: Any, context: Context) -> None:
-            await self._run_with_metrics(operation, context, run(message, context))
+        async def handle(_: object, context: Context) -> None:
+            await self._run_with_metrics(operation, context, run(context))
 
-        self._add(grpc.unary_stream_rpc_method_handler, operation, handle)
+        self._add(grpc.stream_stream_rpc_method_handler, operation, handle)
 
     def bidirectional(self, operation: Operation) -> None:
         """Add a handler for a bidirectional stream. Such calls need no deadline.
@@ -220,24 +228,34 @@ class Handlers:
         """Return all added handlers as one generic handler for the gRPC server."""
         return grpc.method_handlers_generic_handler(self._authenticator.prefix + self.service.full_name, self._by_name)
 
+    def register(self, server: grpc.aio.Server) -> None:
+        """Give all added handlers to a server that has not started."""
+        server.add_generic_rpc_handlers((self.generic(),))
+        for name in OWN_QUEUES.get(self.service.full_name, ()):
+            service = self._authenticator.prefix + self.service.full_name
+            server.add_registered_method_handlers(service, {name: self._by_name[name]})
+
     def _add(
         self, kind: Callable[..., grpc.RpcMethodHandler[Any, Any]], operation: Operation, handle: Callable[..., Any]
     ) -> None:
-        parse = parser(GetMessageClass(operation.method.input_type))
+        self._parsers[operation.name] = parser(GetMessageClass(operation.method.input_type))
+        parse = self._parsers[operation.name] if operation.method.client_streaming else None
         self._by_name[operation.name] = kind(handle, request_deserializer=parse, response_serializer=_serialize)
 
-    async def _run(
-        self,
-        operation: Operation,
-        message: Any,
-        context: Context,
-        send: Callable[[Message], Awaitable[None]] | None = None,
-    ) -> Message:
-        """Admit and serve a unary call. A write first joins a batch, so that it can share a log entry."""
+    async def _run(self, operation: Operation, context: Context) -> Message:
+        """Read, admit and serve a unary call. A write first joins a batch, so that it can share a log entry."""
+
+        async def send(response: Message) -> None:
+            owner = (caller.tenant, operation.name)
+            self._memory.hold_for_call(owner, response.ByteSize(), may_be_applied=operation.changes)
+            if operation.undoable:
+                await context.write(response)
+
+        message, size = await self._read(operation, context)
         try:
             if operation.changes:
                 await self._batcher.join()
-            caller = await self._admit(operation, require_parsed(message), context, timed=True)
+            caller = await self._admit(operation, message, size, context, timed=True)
             if operation.call_class in ("stop", "renewal"):  # These are not counted (open_calls.py).
                 return await serve_unary(operation, message, caller, send, self._turns)
             release = self._admission.open_calls.acquire(
@@ -251,12 +269,21 @@ class Handlers:
             if operation.changes:
                 self._batcher.leave()
 
-    async def _admit(self, operation: Operation, message: Any, context: Context, *, timed: bool = False) -> Caller:
+    async def _read(self, operation: Operation, context: Context) -> tuple[Message, int]:
+        """Return a call's only request and its size."""
+        data = await self._memory.read(context, operation.name)
+        return require_parsed(self._parsers[operation.name](data)), len(data)
+
+    async def _admit(
+        self, operation: Operation, message: Any, size: int, context: Context, *, timed: bool = False
+    ) -> Caller:
         peer = self._authenticator.peer(context)
         if FROM_CLI in tuple(context.invocation_metadata() or ()):
             peer = replace(peer, tool="the command line")
         await self._admission.wait_for_token(peer)
-        return self._admission.admit(operation, message, peer, self._timeout_ms(context) if timed else 0)
+        caller = self._admission.admit(operation, message, peer, self._timeout_ms(context) if timed else 0)
+        self._memory.hold_for_call((caller.tenant, operation.name), size)
+        return caller
 
     def _timeout_ms(self, context: Context) -> int:
         """Return the time that the sidecar may spend on a call, which leaves a margin for sending the response."""
@@ -278,9 +305,10 @@ class Handlers:
             return await work
         except ApiError as error:
             code = error.code
+            drop_frames(error)
             return await abort(context, error)
-        except (asyncio.CancelledError, grpc.aio.BaseError):  # the caller cancelled or disconnected
-            code = grpc.StatusCode.CANCELLED
+        except (asyncio.CancelledError, grpc.aio.BaseError):  # the caller left, or its read was rejected
+            code = context.code() or grpc.StatusCode.CANCELLED
             raise
         except Exception:
             code = grpc.StatusCode.INTERNAL

@@ -21,6 +21,10 @@ RELAY_REMEDY = (
 ATTACH_WAIT_S = 10.0
 SILENCE_MAX_S = 7.0  # a longer silence means a stalled client: keepalives come at least every five seconds
 MESSAGE_BYTES_MAX = 4 << 20
+# A client may send this much of a call before the sidecar reads it. gRPC widens the window for a read.
+WINDOW_BYTES = 32 << 10
+# gRPC hands over the calls of all other methods one by one, from one queue. Each further queue slows every call down.
+OWN_QUEUES = {"tenure.v1.SessionService": ("Connect", "RenewSession"), "tenure.v1.LeaseService": ("ReleaseLease",)}
 # The limit on calls queued inside gRPC. By default, gRPC starts to cancel calls at 1,000 and gives no reason.
 CALLS_WAITING_MAX = 20_000
 
@@ -42,7 +46,7 @@ SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
     # Use a fixed flow-control window. To size the window itself, gRPC would follow the keepalives of idle agents with
     # pings, which doubles the wakeups of its threads.
     ("grpc.http2.bdp_probe", 0),
-    ("grpc.http2.lookahead_bytes", MESSAGE_BYTES_MAX),
+    ("grpc.http2.lookahead_bytes", WINDOW_BYTES),
     ("grpc.so_reuseport", 0),
     ("grpc.server.max_pending_requests", CALLS_WAITING_MAX),
     ("grpc.server.max_pending_requests_hard_limit", CALLS_WAITING_MAX),

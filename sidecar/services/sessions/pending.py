@@ -16,6 +16,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from copy import deepcopy
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -29,9 +31,11 @@ from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Admission, Answer, Operation, Peer
 from sidecar.services.calls.errors import ApiError, Problem, outcome_unknown, problem
+from sidecar.services.calls.message_memory import SMALL_BYTES
 from sidecar.services.calls.queued_calls import QueuedCall
 from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.unknown_fields import reject_unknown_fields
+from sidecar.services.calls.wire import WINDOW_BYTES
 from sidecar.services.sessions.outbox import Outbox
 
 log = logging.getLogger("tenure.services")
@@ -73,6 +77,9 @@ class PendingOperations:
         self._waits: set[int] = set()
         self._unannounced: set[int] = set()
         self._reads: set[asyncio.Task[None]] = set()
+        # These free the memory that is counted for large requests, by id, and for the large responses in the outbox.
+        self._large: dict[int, Callable[[], None]] = {}
+        self.unsent = ExitStack()
         self._acknowledged = 0
         # Rule 3: the highest id that may have been started, and how many more operations may be resent ones.
         self._started_id = 0
@@ -89,7 +96,9 @@ class PendingOperations:
         if self._outbox.ended:
             return
         cancelled_ids = frozenset(request.cancelled_ids)
-        for operation in request.operations:
+        # An operation that waits would keep its whole message in memory.
+        is_shared = len(request.operations) > 1 and request.ByteSize() > WINDOW_BYTES
+        for operation in map(deepcopy, request.operations) if is_shared else request.operations:
             self._enqueue(operation, arrived_s, given_up=operation.id in cancelled_ids)
         for number in request.cancelled_ids:
             if number in self._pending:
@@ -112,6 +121,14 @@ class PendingOperations:
     def drop(self) -> None:
         for _, call in self._pending.values():
             call.drop()
+        for release in self._large.values():
+            release()
+        self._large.clear()
+        # Without cycles, an ended stream is freed at once (server/garbage.py).
+        self._pending.clear()
+        self._on_start = lambda *_: None
+        self._on_answer = lambda *_: None
+        self._outbox.end()
 
     def _enqueue(self, operation: session_pb2.Operation, arrived_s: float, *, given_up: bool) -> None:
         """Track an operation until its response, unless it is a duplicate."""
@@ -132,6 +149,8 @@ class PendingOperations:
             self._started_id = max(self._started_id, number)
         try:
             wanted = self._check(operation, body)
+            if (size := operation.ByteSize()) > SMALL_BYTES:
+                self._large[number] = self._hold(wanted, size, may_be_applied=may_be_repeat)
         except ApiError as error:
             answer(error)
             return
@@ -156,6 +175,10 @@ class PendingOperations:
             raise problem(Problem.DEADLINE_REQUIRED, "the operation has no timeout_ms", field="timeout_ms")
         check.number(operation.timeout_ms, "timeout_ms", 1, check.DEADLINE_MAX_MS)
         return wanted
+
+    def _hold(self, wanted: Operation, size: int, *, may_be_applied: bool) -> Callable[[], None]:
+        owner = (self._source.tenant, wanted.name)
+        return self._services.admission.memory.hold(owner, size, may_be_applied=may_be_applied and wanted.changes)
 
     def _begin(
         self,
@@ -205,6 +228,13 @@ class PendingOperations:
         if number in self._waits:
             self._waits.remove(number)
             self._unannounced.discard(number)
+        if number in self._large:
+            self._large.pop(number)()
+        if not isinstance(result, ApiError) and (size := result.ByteSize()) > SMALL_BYTES and not self._outbox.ended:
+            try:
+                self.unsent.callback(self._hold(self._services.by_body[body], size, may_be_applied=True))
+            except ApiError as full:
+                result = full.with_traceback(None)
         code = "OK"
         if isinstance(result, ApiError):
             if result.reason == "REQUEST_FORGOTTEN" and number > self._acknowledged:
