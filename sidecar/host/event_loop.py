@@ -14,7 +14,8 @@ from typing import Any
 
 import uvloop
 
-WAKEUPS_MAX = 1_024
+# Enough to unblock the thread. With more, thousands of calls that end together would hold up Raft's heartbeats.
+WAKEUPS_MAX = 256
 
 
 class EventLoop(uvloop.Loop):

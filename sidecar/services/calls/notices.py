@@ -67,7 +67,7 @@ class Registry(Generic[K]):
 
         return remove
 
-    def notify(self, key: K, event: Event) -> None:
+    def notify(self, key: K, event: Event | None) -> None:
         notices = self._by_key.get(key)
         if notices is not None:
             for notice in list(notices.values()):
@@ -85,7 +85,7 @@ class Registry(Generic[K]):
 
 class EventDispatcher:
     def __init__(self, proposer: AsyncProposer) -> None:
-        self.waiters: Registry[str] = Registry()  # the waits for a limit, by waiter name
+        self.waiters: Registry[str] = Registry()  # the waits for a lease or a limit, by waiter name
         self.lease_waits: Registry[tuple[str, str]] = Registry()  # by session and lease name
         self.records: Registry[NameKey] = Registry()
         self.leases: Registry[NameKey] = Registry()
@@ -98,12 +98,13 @@ class EventDispatcher:
 
     def _on_events(self, events: Sequence[Event]) -> None:
         self.ends.catch_up()
+        ended_waits: dict[tuple[str, str], None] = {}
         for event in events:
             # Do not wake a waiting call for LEASE_WAITING. That event only reports that the call joined the queue,
             # which the call already knows.
             if event.waiter and event.kind is not Kind.LEASE_WAITING:
                 self.waiters.notify(event.waiter, event)
-                self.lease_waits.notify((event.session, event.subject), event)
+                ended_waits[event.session, event.subject] = None
             if event.kind in _LEASE_EVENTS:
                 self.leases.notify((event.tenant, event.subject), event)
             elif event.kind in _RECORD_EVENTS:
@@ -113,6 +114,9 @@ class EventDispatcher:
             sink = self.streams.get(event.session)
             if sink is not None:
                 sink.on_event(event)
+        # Wake the session's other calls only once, or many waits that end together would take quadratic time.
+        for key in ended_waits:
+            self.lease_waits.notify(key, None)
 
     def _dispatch_job_event(self, event: Event) -> None:
         """Notify the listeners for switches and outcomes, and the ClaimRun calls that may now find work."""

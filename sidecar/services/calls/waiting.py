@@ -217,22 +217,19 @@ def propose_until_decided(
     """
     loop = asyncio.get_running_loop()
 
-    def propose() -> None:
-        if then is None:
-            proposer.submit(command, on_outcome, timeout_ms=RETRY_TIMEOUT_MS)
-        else:
-            second_command, second_key = then
-            proposer.submit(command, lambda _: None, timeout_ms=RETRY_TIMEOUT_MS)
-            proposer.submit(second_command, on_outcome, timeout_ms=RETRY_TIMEOUT_MS, key=second_key)
-
     def on_outcome(outcome: Outcome) -> None:
         if done is not None:
             done(outcome)
         may_retry = isinstance(outcome, Failed) and outcome.failure is not Failure.STOPPING
         if may_retry and proposer.machine.session(command.session) is not None:
-            loop.call_later(RETRY_PAUSE_S, propose)
+            loop.call_later(RETRY_PAUSE_S, propose_until_decided, proposer, command, done, then)
 
-    propose()
+    if then is None:
+        proposer.submit(command, on_outcome, timeout_ms=RETRY_TIMEOUT_MS)
+    else:
+        second_command, second_key = then
+        proposer.submit(command, lambda _: None, timeout_ms=RETRY_TIMEOUT_MS)
+        proposer.submit(second_command, on_outcome, timeout_ms=RETRY_TIMEOUT_MS, key=second_key)
 
 
 def derive_key(key: RequestKey, number: int) -> RequestKey:

@@ -67,6 +67,9 @@ class Keepalives:
             self._push(session_pb2.Push(jeopardy=warning))
 
     def stop(self) -> None:
+        """Stop the timer, and drop the references to the stream."""
+        self._acknowledge = lambda _: None
+        self._push = lambda _: None
         if self._timer is not None:
             self._timer.cancel()
 
