@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
@@ -14,7 +15,7 @@ class CallClasses:
 
     def __init__(self, descriptor_set: bytes) -> None:
         # A pool of its own, because the committed stubs may be outdated.
-        pool = descriptor_pool.DescriptorPool()
+        pool: Any = descriptor_pool.DescriptorPool()
         files = descriptor_pb2.FileDescriptorSet.FromString(descriptor_set).file
         for file in files:
             pool.Add(file)
