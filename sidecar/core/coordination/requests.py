@@ -189,8 +189,9 @@ class Requests(Part):
         limits = self._context.limits
         if key.origin and len(self._operations.get(key.origin, ())) >= (limit := limits.stream_requests_max):
             if not self._context.has(Feature.QUEUED_OPERATIONS):
-                what = "unacknowledged operations"
-                return reject_at_capacity(Reason.REQUESTS_FULL, what, "stream_requests_max", limit)
+                return reject_at_capacity(
+                    Reason.REQUESTS_FULL, "unacknowledged operations", "stream_requests_max", limit
+                )
             self._forget_oldest(key.origin)
 
         while (count := len(self._queue) + len(self.stream)) >= limits.requests_max:

@@ -11,6 +11,7 @@ import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from sidecar.core.commands import Limits, SetTzdata
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.duties import scheduler
+from sidecar.host import open_files
 from sidecar.scheduling.zones import tzdata_version
 from sidecar.server import memory_guard, process, sampler, scheduled_backups
 from sidecar.services.overview import operations
@@ -132,6 +134,24 @@ async def small_disk(site):
     await site.serve()
     with site.patch.context() as fault:
         fault.setattr(process, "disk_space", lambda *_: DiskSpace(1, 1 << 32, False))
+        yield
+
+
+@case("cannot check the load: no such counter")
+async def failing_check(site):
+    site.patch.setattr(sampler, "OVERLOAD_EVERY", 1)
+    await site.serve()
+    with site.patch.context() as fault:
+        fault.setattr(sampler, "read_busy_s", Mock(side_effect=OSError("no such counter")))
+        yield
+
+
+@case("short of connections")
+async def few_open_files(site):
+    site.patch.setattr(sampler, "OVERLOAD_EVERY", 1)
+    await site.serve()
+    with site.patch.context() as fault:
+        fault.setattr(open_files, "CROWDED", 0)
         yield
 
 
@@ -497,7 +517,7 @@ def test_every_warning_has_a_case():
     files = [file for directory in ("consensus", "duties", "server") for file in (root / directory).rglob("*.py")]
     files += (root / name for name in ("services/cluster.py", "services/members.py", "text/warnings.py"))
     sources = [text for text in map(Path.read_text, files) if "warn" in text]
-    assert len(re.findall(r"runtime\.warnings(?:\.append| \+=)", "".join(sources))) == 10, "add a case for a new check"
+    assert len(re.findall(r"runtime\.warnings(?:\.append| \+=)", "".join(sources))) == 11, "add a case for a new check"
 
     nodes = (node for text in sources if re.search(r"def \w*warn", text) for node in ast.walk(ast.parse(text)))
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef) and "warn" in node.name]

@@ -38,7 +38,7 @@ def test_status_code_distinguishes_definite_from_indefinite() -> None:
 
 def test_status_code_shows_retryability_without_error_details() -> None:
     """For clients that cannot get at the details."""
-    _, _, listed = (ROOT / "docs/reference/protocol.md").read_text().partition("These are final: ")
+    _, _, listed = (ROOT / "docs/reference/protocol.md").read_text().partition("Give up after ")
     final = set(re.findall(r"`([A-Z_]+)`", listed.partition(". After any other")[0]))
     of_operators = {"LEADERSHIP_NOT_TRANSFERRED", "SNAPSHOT_FAILED", "TOKEN_EXISTS"}
     for name, row in errors.table():

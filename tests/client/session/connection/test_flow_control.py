@@ -14,7 +14,7 @@ from tests.client.session_helpers import Clock, attached_session
 
 def save(session, *sizes):
     for size in sizes:
-        session.submit(Operation(SAVE_STEP, 60), job_pb2.SaveStepRequest(result=bytes(size)))
+        session.submit(Operation(SAVE_STEP, 60), job_pb2.SaveStepRequest(run_id="r1", result=bytes(size)))
 
 
 def submit(session, *wanted):
