@@ -60,6 +60,7 @@ class CoreProcess(NodeProcess):
         self._batch: list[Applied] = []
         self._applied_index = 0
         self._request_count = 0
+        self._rejected_probes = 0
         self.unanswered: dict[int, str] = {}
         # Event listeners by session. A listener receives None when events were skipped.
         self.listeners: dict[str, Callable[[Event | None], None]] = {}
@@ -212,8 +213,13 @@ class CoreProcess(NodeProcess):
 
     def propose(self, command: int, done: Callable[[str], None]) -> None:
         probe = OpenSession(tenant=PROBE_TENANT, suffix="probe", agent=f"probe-{command}", ttl_ms=3_600_000)
-        key = RequestKey(tenant=PROBE_TENANT, origin="", name=f"probe-{command}")
-        self.submit(probe, key, 2_000, lambda outcome: done("unknown" if isinstance(outcome, Failed) else "acked"))
+        key = RequestKey(tenant=PROBE_TENANT, origin="", name=f"probe-{command}-{self._rejected_probes}")
+
+        def on_outcome(outcome: Outcome) -> None:
+            self._rejected_probes += isinstance(outcome, Rejected)  # SESSIONS_FULL is final for its key.
+            done("unknown" if isinstance(outcome, Failed) else "acked")
+
+        self.submit(probe, key, 2_000, on_outcome)
 
     def read(self, done: Callable[[int | None], None]) -> None:
         self._node.read_barrier(lambda current: done(self.machine.revision if current else None))
