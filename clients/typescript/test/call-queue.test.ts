@@ -1,18 +1,21 @@
 /** Unary calls that bring new work are sent sixteen at a time, and overload slows retries down. */
 
 import assert from "node:assert/strict";
+import { setMaxListeners } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { type TestContext, test } from "node:test";
+import { setImmediate } from "node:timers/promises";
 import { promisify } from "node:util";
-import { ServerCredentials, type sendUnaryData } from "@grpc/grpc-js";
+import { Client, ServerCredentials, type sendUnaryData } from "@grpc/grpc-js";
 import * as clock from "../src/base/clock.js";
 import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
 import { CallQueue } from "../src/session/connection/call-queue.js";
+import * as channel from "../src/session/connection/channel.js";
 import { retryDelayMs } from "../src/session/connection/failures.js";
 import { connect } from "./support/connections.js";
 import { createServer } from "./support/scripted-server.js";
-import { eventually } from "./support/sidecar.js";
+import { eventually, startSidecar } from "./support/sidecar.js";
 
 /** Returns a queue whose turns are all taken, and a function that lets time pass. */
 async function busy(t: TestContext) {
@@ -91,4 +94,42 @@ test("only repeated overload outgrows the sidecar's delay", () => {
   assert.ok(retryDelayMs(failure, 9) >= 500);
   assert.ok(retryDelayMs({ ...failure, retryDelayMs: 7_000 }, 9) >= 7_000);
   assert.ok(retryDelayMs({ ...failure, reason: "NO_LEADER" }, 9) <= 120);
+});
+
+const CROWD = 1_000;
+
+test("a crowd of waits leaves the event loop time for other work", async (t) => {
+  const sidecar = await startSidecar();
+  t.after(() => sidecar.stop());
+  const { connection } = connect(t, sidecar.address);
+  const wait = () => connection.unary(JobService.method.getOccurrence, { job: "job", key: "key" }).catch(() => {});
+  await wait();
+  const { mock } = t.mock.method(Client.prototype, "makeUnaryRequest");
+  const waits = Array.from({ length: CROWD }, wait);
+  await setImmediate();
+  assert.ok(mock.callCount() < CROWD / 2, `${mock.callCount()} calls have started at once`);
+  await Promise.all(waits);
+  assert.equal(mock.callCount(), CROWD);
+});
+
+test("a crowd of waits shares its dials during an outage", async (t) => {
+  const { connection } = connect(t, `unix:${tmpdir()}/absent-${process.pid}/s`);
+  // Each dial ends when the test says so.
+  const dials: ((failure: channel.Unreachable) => void)[] = [];
+  t.mock.method(channel, "openChannel", () => new Promise((resolve) => dials.push(resolve)));
+  const stop = new AbortController();
+  setMaxListeners(0, stop.signal);
+  const options = { signal: stop.signal };
+  const waits = Array.from({ length: CROWD }, () => connection.unary(JobService.method.getOccurrence, {}, options));
+  const settle = async () => {
+    for (let iteration = 0; iteration < CROWD; iteration++) await setImmediate();
+  };
+  const refused: channel.Unreachable = { kind: "Unavailable", message: "", reason: "NO_SIDECAR", refused: true };
+  await settle();
+  dials[0]?.(refused);
+  await settle();
+  stop.abort();
+  for (const end of dials) end(refused);
+  await Promise.allSettled(waits);
+  assert.equal(dials.length, 2);
 });

@@ -272,6 +272,7 @@ async def _read_state(
     forks.keep_from_child(task=reading)
     try:
         while not (await asyncio.wait({reading}, timeout=options.timing.keep_alive_ms / 1000))[0]:
+            await connection.pace()
             connection.check_usable()
             await lease_pb2_grpc.LeaseServiceStub(channel).GetLease(probe, timeout=options.timeout)
         response = reading.result()

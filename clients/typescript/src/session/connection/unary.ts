@@ -2,7 +2,7 @@
 
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import {
   type DescMessage,
   type DescMethod,
@@ -37,6 +37,8 @@ import type { CallOptions, Session } from "./types.js";
 const AFTER_STREAM_MS = 500;
 /** An overloaded sidecar is left only after this many tries of a call, because a new connection is more work. */
 const OVERLOADED_TRIES = 4;
+/** The tries that start in one iteration of the event loop, so that thousands of waits leave time for releases. */
+const STARTS_MAX = 64;
 
 const isTransient = ({ kind }: Failure): boolean => kind === "Unavailable" || kind === "Indefinite";
 
@@ -46,6 +48,8 @@ const fitsStream = ({ localName }: DescMethod, { name, tenant }: Record<string, 
 
 export class UnaryCalls {
   private index = 0;
+  private starts = 0;
+  private turn = Promise.resolve();
   private client: Client | undefined;
   private dialing: Promise<Client | Failure> | undefined;
   private readonly running = new Set<AbortController>();
@@ -195,11 +199,13 @@ export class UnaryCalls {
   /** Makes one try, and returns the response or the failure. If the sidecar fails, later tries use the next address. */
   private async tryOnce(method: DescMethodUnary, request: Buffer, limits: Limits, tries: number) {
     const { signal } = limits;
+    if (++this.starts % STARTS_MAX === 0) this.turn = this.turn.then(() => setImmediate());
+    await this.turn;
     // Share a connection that is being opened. A thousand calls that start together would otherwise open one each.
-    if (this.dialing) {
+    for (let isFirst = true; this.dialing && !signal.aborted; isFirst = false) {
       const shared = await Promise.race([this.dialing, once(signal, "abort").then(() => undefined)]);
-      // If the sidecar has answered, they would all get the same answer.
-      if (shared && !(shared instanceof Client) && shared.reason !== "NO_SIDECAR") return shared;
+      // If the sidecar has answered, they would all get the same answer. Otherwise they share one more dial.
+      if (shared && !(shared instanceof Client) && !(isFirst && shared.reason === "NO_SIDECAR")) return shared;
     }
     const { index, settings } = this;
     // A channel that has lost its connection is replaced, so that a failure to connect is never in doubt.
