@@ -50,10 +50,10 @@ _TRACKED_CALLS: dict[str, tuple[str, Any, Any]] = {
 
 
 class Calls(grpc.GenericRpcHandler):
-    def __init__(self, voters: Voters) -> None:
+    def __init__(self, voters: Voters, rpcs_max: int) -> None:
         self._voters = voters
-        self._pacing = Pacing()
-        self._cli_pacing = Pacing()  # so that a person does not wait behind the agents
+        self._pacing = Pacing(rpcs_max)
+        self._cli_pacing = Pacing(rpcs_max)  # so that a person does not wait behind the agents
         self._memory = MessageMemory()
         self._now = asyncio.get_running_loop().time
         self.streams: set[RelayedStream] = set()

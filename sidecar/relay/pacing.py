@@ -2,6 +2,9 @@
 
 A voter accepts calls one at a time, and cannot see or reject those that wait inside gRPC. Attaches and health checks
 would wait behind them. Each client paces itself, but a relay can have many.
+
+Calls that wait in the cluster cannot be paced. They may fill only nine tenths of ``rpcs_max``, or they would lock out
+the streams and releases that end their waits.
 """
 
 from __future__ import annotations
@@ -17,11 +20,13 @@ from sidecar.relay.rejections import rejection
 FORWARDED_MAX = 64
 WAIT_MAX_S = 5.0
 PACED = [method for method, call_class in METHOD_CLASSES.items() if call_class in ("bulk", "listing")]
+WAITS = [method for method, call_class in METHOD_CLASSES.items() if call_class == "wait"]
 
 
 class Pacing:
-    def __init__(self) -> None:
-        self._slots = {name: asyncio.Semaphore(FORWARDED_MAX) for name in PACED}
+    def __init__(self, rpcs_max: int) -> None:
+        self._waits = asyncio.Semaphore(rpcs_max - rpcs_max // 10)
+        self._slots = {name: asyncio.Semaphore(FORWARDED_MAX) for name in PACED} | dict.fromkeys(WAITS, self._waits)
 
     @contextlib.asynccontextmanager
     async def take_turn(self, method: str, remaining_s: float) -> AsyncIterator[None]:
@@ -30,6 +35,8 @@ class Pacing:
         if slots is None:
             yield
             return
+        if slots is self._waits and slots.locked():
+            raise rejection("OVERLOADED", "this relay has too many waiting calls. Close some, or raise its rpcs_max")
         wait_s = min(WAIT_MAX_S, remaining_s / 2)
         try:
             async with asyncio.timeout(wait_s):

@@ -54,7 +54,7 @@ class Relay:
         self._settings = settings
         self._identity = Identity(settings)
         self.voters = Voters(settings.join, self._identity, self._warn)
-        self._calls = Calls(self.voters)
+        self._calls = Calls(self.voters, settings.rpcs_max)
         self._now = asyncio.get_running_loop().time
         self._stop_at_s = math.inf
         self._wakeup = asyncio.Event()

@@ -25,7 +25,7 @@ async def test_stopping_relay_keeps_listening_briefly_after_last_stream_ends(end
     async def wait_for_voter(_):
         return voter
 
-    calls = Calls(SimpleNamespace(current=voter, wait_for_voter=wait_for_voter))
+    calls = Calls(SimpleNamespace(current=voter, wait_for_voter=wait_for_voter), rpcs_max=1_000)
     now_s = 100.0
     monkeypatch.setattr(calls, "_now", lambda: now_s)
     agent = End(ConnectRequest(attach={"open": {}}).SerializeToString())
