@@ -20,7 +20,7 @@ from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Reason, Rejected, Result
 from sidecar.core.machine import Machine
-from sidecar.proposer import Done, Failed, Proposer
+from sidecar.proposer import Done, Failed, Outcome, Proposer
 from sidecar.proposer.batches import decode_batch
 
 TENANT = "sim"
