@@ -4,7 +4,7 @@ Rules
   * Each listener has a fixed maximum of connections. Together they leave a reserve for the log, snapshots, peers,
     backups and webhooks. The peer transport bounds its own connections.
   * gRPC closes a connection beyond that maximum without a message. So new sessions are rejected a little earlier, with
-    one. The remaining connections serve the existing sessions.
+    one. The remaining connections serve the existing sessions, each of which may yet open its second.
   * A connection that sends nothing is closed after HANDSHAKE_MS.
 """
 
@@ -30,10 +30,6 @@ CROWDED = 7 / 8
 HANDSHAKE_MS = 5_000
 RECOUNT_S_PER_FILE = 0.000_1  # Counting lists every file, so a larger count is reused for longer.
 LOG_EVERY_S = 60.0
-
-
-class FilesShortError(Exception):
-    """A listener has no connections to spare for a new session."""
 
 
 def raise_limit() -> None:
@@ -73,7 +69,8 @@ class OpenFiles:
         count = len(os.listdir("/dev/fd"))
         self._recount_s = now_s + count * RECOUNT_S_PER_FILE
         self.warnings = []
-        if count < CROWDED * self.clients_max:
+        agents = min(count, max(self._streams.values(), default=0))  # Streams can share a connection.
+        if max(count, 2 * agents) < CROWDED * self.clients_max:
             return
         self.warnings.append(
             f"the sidecar is short of connections: its limit of {self._limit:,} open files allows {self.clients_max:,} "
@@ -83,14 +80,17 @@ class OpenFiles:
             self._logged_s = now_s
             log.warning(self.warnings[0])
 
-    def admit(self, listener: str, *, is_new_session: bool) -> Callable[[], None]:
-        """Count an agent's stream, and return the function to call when it ends. May raise FilesShortError."""
+    def find_shortage(self, listener: str | None = None) -> str:
+        """Return why no new session fits, or "". ``listener`` is that of a session with a stream."""
         # gRPC does not report a listener's connections. An agent has at most two, so with fewer streams than this, the
-        # crowd is elsewhere or is no crowd of sessions.
-        if is_new_session and 2 * self._streams[listener] >= CROWDED * self.clients_max:
-            with contextlib.suppress(OSError):  # The maximum of connections still protects the reserve.
-                self.check()
-            if self.warnings:
-                raise FilesShortError(self.warnings[0])
+        # crowd is elsewhere or is no crowd of streams.
+        if listener is not None and 2 * self._streams[listener] < CROWDED * self.clients_max:
+            return ""
+        with contextlib.suppress(OSError):  # The maximum of connections still protects the reserve.
+            self.check()
+        return "".join(self.warnings)
+
+    def count_stream(self, listener: str) -> Callable[[], None]:
+        """Count an agent's stream, and return the function to call when it ends."""
         self._streams[listener] += 1
         return lambda: self._streams.subtract([listener])

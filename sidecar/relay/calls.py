@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 from tenure.v1 import job_pb2, lease_pb2
 
-from sidecar.host.open_files import FilesShortError, OpenFiles
+from sidecar.host.open_files import OpenFiles
 from sidecar.relay import lag, rejections
 from sidecar.relay.pacing import Pacing
 from sidecar.relay.rejections import Code, Context
@@ -92,11 +92,11 @@ class Calls(grpc.GenericRpcHandler):
         """Serve an agent's session stream. While draining, accept only streams of existing sessions."""
         try:
             first = await read_first_message(context)
-            if self.draining and not first.attach.session_id:
-                raise rejections.draining()
+            if not first.attach.session_id:
+                self._check_new_session(self.socket_id)
             stream = RelayedStream(self._voters, context, first, self.stopping, self.socket_id, self._memory)
             stream.announce_drain(self._drain_ends_s)
-            release = self.open_files.admit(self.socket_id, is_new_session=not first.attach.session_id)
+            release = self.open_files.count_stream(self.socket_id)
             self.streams.add(stream)
             try:
                 await stream.run()
@@ -106,10 +106,14 @@ class Calls(grpc.GenericRpcHandler):
                 self.had_agents |= bool(stream.session)
                 # Keep the socket a little longer. A client that finds it gone would rely on its full TTL.
                 self._mark_busy(STREAM_QUIET_S)
-        except FilesShortError as error:
-            await rejections.abort(context, rejections.rejection("OVERLOADED", str(error)))
         except (ApiError, grpc.aio.AioRpcError) as error:
             await rejections.abort(context, error)
+
+    def _check_new_session(self, listener: str | None = None) -> None:
+        if self.draining:
+            raise rejections.draining()
+        if shortage := self.open_files.find_shortage(listener):
+            raise rejections.rejection("OVERLOADED", shortage)
 
     async def _forward_unary(self, method: str, _: object, context: Context) -> None:
         try:
@@ -123,8 +127,8 @@ class Calls(grpc.GenericRpcHandler):
         try:
             if kind == "unary_stream":
                 self._memory.hold_for_call(("", method), len(request))
-            if method == _OPEN and self.draining:
-                raise rejections.draining()
+            if method == _OPEN:
+                self._check_new_session()
             if method in (_OPEN, _RENEW):
                 # An agent without a stream shows its presence only through these calls.
                 self.had_agents = True

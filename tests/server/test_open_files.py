@@ -100,11 +100,18 @@ async def test_crowd_of_sessions_is_rejected_with_the_remedy(tmp_path, kind):
 
             holder = await attach()
             await holder.acquire(1, "held")
+            admitted = 1
             with pytest.raises(AttachRefused, match=f"{SHORT}.*{FILES} open files.*ulimit -Hn"):
-                for _ in range(CROWD):
+                while admitted < CROWD:
                     await attach()
+                    admitted += 1
             with pytest.raises(tenure.TenureError, match=SHORT):
                 await tenure.connect(node.address, connect_timeout=2)
+            for _ in range(admitted):  # A client's unary calls have a connection of their own.
+                stubs = Stubs(node.address)
+                crowd.push_async_callback(stubs.channel.close)
+                await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=30)
+            assert SHORT in (await refused(open_session(stubs))).message
             resumed = await attach(holder.session)
             assert [each.name for each in resumed.attached.held] == ["held"]
         await (await tenure.connect(node.address, connect_timeout=30)).close()
