@@ -26,15 +26,17 @@ var final = map[codes.Code]bool{codes.OK: true, codes.InvalidArgument: true, cod
 	codes.AlreadyExists: true}
 
 func call(ctx context.Context, method string, ask, answer any, c *grpc.ClientConn, try grpc.UnaryInvoker, o ...grpc.CallOption) error {
-	for name, value := range map[string]string{"Tenant": "default", "SessionId": session, "RequestId": uuid.NewString()} { // 5
-		if field := reflect.ValueOf(ask).Elem().FieldByName(name); field.IsValid() {
-			field.SetString(value)
+	for inDoubt := false; ; time.Sleep(ttl / 10) {
+		for name, value := range map[string]string{"Tenant": "default", "SessionId": session, "RequestId": uuid.NewString()} { // 5
+			if field := reflect.ValueOf(ask).Elem().FieldByName(name); field.IsValid() && !inDoubt {
+				field.SetString(value)
+			}
 		}
-	}
-	for ; ; time.Sleep(ttl / 10) {
-		if err := try(ctx, method, ask, answer, c, o...); final[status.Code(err)] || ctx.Err() != nil {
+		err := try(ctx, method, ask, answer, c, o...)
+		if final[status.Code(err)] || ctx.Err() != nil {
 			return err
-		} // 4: otherwise, retry the same request
+		}
+		inDoubt = inDoubt || status.Code(err) != codes.ResourceExhausted // 4: then retry the same request
 	}
 }
 

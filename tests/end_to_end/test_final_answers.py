@@ -199,6 +199,15 @@ async def missing_job(caller: Caller) -> Steps:
     assert not await caller.occurrences()
 
 
+async def rollback_of_deleted_job(caller: Caller) -> Steps:
+    await caller.apply_job()
+    await caller.apply_job(description="second")
+    assert (await caller.call_twice(job_pb2.RollbackJobRequest(**TENANT, **BY, name=caller.name))).from_revision == 2
+    await caller.call(job_pb2.DeleteJobRequest(**TENANT, **BY, name=caller.name))
+    yield
+    assert getattr(await caller.late, "from_revision", None) == 2
+
+
 async def reached_limit(caller: Caller) -> Steps:
     limit = {**TENANT, "name": caller.name}
     await caller.call(limit_pb2.SetLimitRequest(**limit, **BY, bounds=limit_pb2.Bounds(requests_per_minute=100)))
@@ -241,6 +250,7 @@ CASES: list[Callable[[Caller], Steps]] = [
     empty_claim,
     empty_long_poll,
     missing_job,
+    rollback_of_deleted_job,
     reached_limit,
     granted_limit,
     resolved_attempt,

@@ -231,6 +231,8 @@ def _explain_limit(message: str, facts: Mapping[str, str]) -> str:
     if name.startswith("share of "):
         return f"{message}. An operator can raise that quota: see `tenure tenant share --help`"
     message = message.replace(f"the limit {name} of", "the limit of")
+    if name == "stream_requests_max":
+        return f"{message}. To lift it, run `tenure cluster upgrade --finish --reason upgraded`, or raise limits_{name}"
     if name in Limits.__struct_fields__:
         remedy = f"raise the setting limits_{name} on every node, or add memory if `tenure status` asks for it"
         return f"{message}. To allow more, {remedy}"

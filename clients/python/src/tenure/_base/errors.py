@@ -377,8 +377,8 @@ _BY_CODE: dict[int, type[TenureError]] = {
 
 # Like Unavailable and Overloaded, these are not final: they say nothing about another try of the request.
 _ABOUT_ONE_TRY = (
-    "DEADLINE_REQUIRED", "NOT_ALLOWED", "NOT_ENABLED_YET", "REQUEST_FORGOTTEN", "REQUEST_ID_REUSED", "TENANT_NOT_FOUND",
-    "TOKEN_INVALID", "TOO_LARGE", "UNIMPLEMENTED", "UNKNOWN_FIELD",
+    "DEADLINE_REQUIRED", "FIELD_INVALID", "NOT_ALLOWED", "NOT_ENABLED_YET", "REQUEST_FORGOTTEN", "REQUEST_ID_REUSED",
+    "TENANT_NOT_FOUND", "TOKEN_INVALID", "TOO_LARGE", "UNIMPLEMENTED", "UNKNOWN_FIELD", "VALUE_OUT_OF_RANGE",
 )  # fmt: skip
 
 

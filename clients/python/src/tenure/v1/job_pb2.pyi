@@ -2530,7 +2530,9 @@ class RollbackJobResponse(_message.Message):
     from_revision: _builtins.int
     revision: _builtins.int
     @_builtins.property
-    def job(self) -> Global___Job: ...
+    def job(self) -> Global___Job:
+        """Unset if the job has since been deleted."""
+
     def __init__(
         self,
         *,
@@ -3127,8 +3129,8 @@ class BackfillJobRequest(_message.Message):
     tenant: _builtins.str
     name: _builtins.str
     from_wall_ms: _builtins.int
-    """The range of due times to backfill. The start is inclusive and the end is exclusive. Both must be in the past, and
-    the range may contain at most 1,000 due times.
+    """The range of due times to backfill. The start is inclusive and the end is exclusive. Both must be in the past, but
+    an end within a clock's error counts as now. The range may contain at most 1,000 due times.
     """
     to_wall_ms: _builtins.int
     actor: _builtins.str

@@ -77,7 +77,7 @@ export class LatestFailures {
 
 /** Like the kind "Unavailable", these reasons are not final: they say nothing about another try of the request. */
 const ABOUT_ONE_TRY =
-  /^(DEADLINE_REQUIRED|NOT_ALLOWED|NOT_ENABLED_YET|REQUEST_(FORGOTTEN|ID_REUSED)|TENANT_NOT_FOUND|TOKEN_INVALID|TOO_LARGE|UNIMPLEMENTED|UNKNOWN_FIELD)$/;
+  /^(DEADLINE_REQUIRED|FIELD_INVALID|NOT_ALLOWED|NOT_ENABLED_YET|REQUEST_(FORGOTTEN|ID_REUSED)|TENANT_NOT_FOUND|TOKEN_INVALID|TOO_LARGE|UNIMPLEMENTED|UNKNOWN_FIELD|VALUE_OUT_OF_RANGE)$/;
 
 /** Returns the failure to report for a retry, if an earlier try may have taken effect (requirement 4). */
 export function afterDoubt(failure: Failure): Failure {

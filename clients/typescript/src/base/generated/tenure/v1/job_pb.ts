@@ -2398,6 +2398,8 @@ export const RollbackJobRequestSchema: GenMessage<RollbackJobRequest> = /*@__PUR
  */
 export type RollbackJobResponse = Message<"tenure.v1.RollbackJobResponse"> & {
   /**
+   * Unset if the job has since been deleted.
+   *
    * @generated from field: tenure.v1.Job job = 1;
    */
   job?: Job | undefined;
@@ -3082,8 +3084,8 @@ export type BackfillJobRequest = Message<"tenure.v1.BackfillJobRequest"> & {
   name: string;
 
   /**
-   * The range of due times to backfill. The start is inclusive and the end is exclusive. Both must be in the past, and
-   * the range may contain at most 1,000 due times.
+   * The range of due times to backfill. The start is inclusive and the end is exclusive. Both must be in the past, but
+   * an end within a clock's error counts as now. The range may contain at most 1,000 due times.
    *
    * @generated from field: int64 from_wall_ms = 3;
    */
