@@ -1,8 +1,7 @@
-"""Keeps the pauses of Python's collector short, because a collection stops all threads."""
+"""Frees a replaced state in small steps. Python's collector would do it in one call, which stops all threads."""
 
 from __future__ import annotations
 
-import asyncio
 import gc
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -10,20 +9,6 @@ from itertools import islice
 from sidecar.consensus import snapshots
 
 OBJECTS_PER_STEP = 5_000
-CROWD_TASKS = 4_000  # A unary call has two tasks, and an agent stream has four.
-# A full collection follows this many collections of the middle generation. The first is Python's default.
-FULL_AFTER = 10
-FULL_AFTER_IN_CROWD = 60
-
-
-def postpone_in_crowd() -> None:
-    """Make full collections rare while many calls are open, so that not even the largest crowd's arrival starts one.
-
-    A full collection scans over 100 objects for each call, which can outlast an election timeout. Calls that end leave
-    little for it to find, because they break their own cycles.
-    """
-    young, middle, _ = gc.get_threshold()
-    gc.set_threshold(young, middle, FULL_AFTER if len(asyncio.all_tasks()) < CROWD_TASKS else FULL_AFTER_IN_CROWD)
 
 
 def collect_gradually(give_way: Callable[[], object] = snapshots.give_way) -> None:

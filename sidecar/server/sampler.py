@@ -26,7 +26,6 @@ from sidecar.runtime import Runtime
 from sidecar.server.budget_metrics import BudgetMetrics
 from sidecar.server.cert_reload import CertReload, find_expiring
 from sidecar.server.election_metrics import ElectionMetrics
-from sidecar.server.garbage import postpone_in_crowd
 from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
 from sidecar.server.outcome_metrics import OutcomeMetrics
@@ -166,7 +165,6 @@ class Sampler:
             ("the disk", DISK_EVERY, self.check_disk),
             ("the open files", OVERLOAD_EVERY, self._runtime.open_files.check),
             ("the load", OVERLOAD_EVERY, lambda: self.check_overload(read_busy_s())),
-            ("the collector", OVERLOAD_EVERY, postpone_in_crowd),
             ("readiness", READY_EVERY, self.check_ready),
             ("the clocks", SKEW_EVERY, self.check_skew),
             ("the time-zone rules", SKEW_EVERY, self.check_rules),

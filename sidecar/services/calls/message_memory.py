@@ -41,7 +41,6 @@ class MessageMemory:
     def __init__(self) -> None:
         self._reads: dict[grpc.aio.ServicerContext[Any, Any], str] = {}  # the method of each call, oldest first
         self._rejections: dict[object, asyncio.Task[None]] = {}
-        self._parsing = asyncio.Lock()
         self._held: Counter[Owner] = Counter()
         self._trim: asyncio.TimerHandle | None = None
 
@@ -58,8 +57,6 @@ class MessageMemory:
                 raise asyncio.CancelledError
             if len(data) > WINDOW_BYTES:
                 self._trim_later()
-                async with self._parsing:  # Large reads tend to finish together. Pass on one for each loop iteration.
-                    await asyncio.sleep(0)
             return cast(bytes, data)
         finally:
             data = None  # gRPC keeps an AbortError, and with it this frame.

@@ -124,7 +124,7 @@ class PendingOperations:
         for release in self._large.values():
             release()
         self._large.clear()
-        # Without cycles, an ended stream is freed at once (server/garbage.py).
+        # Break the cycles, or the stream's messages would stay in memory, uncounted, until a full collection.
         self._pending.clear()
         self._on_start = lambda *_: None
         self._on_answer = lambda *_: None
