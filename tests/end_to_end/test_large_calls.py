@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,15 @@ async def send_results(stubs, count):
     return {each.reason for each in refusals}
 
 
+async def stream_results(stubs, count):
+    """Do the same on one agent stream."""
+    async with api.agent(stubs, ttl_ms=600_000) as agent:
+        for number in range(1, count + 1):
+            await agent.start(number, 600_000, complete_record={"key": "k", "attempt": 1, "result": RESULT})
+        await eventually(lambda: len(agent.results) == count, START_S)
+        return {each.error.detail.reason for each in agent.results.values()}
+
+
 @pytest.mark.parametrize("through_relay", [False, True])
 async def test_1500_large_calls_fit_under_a_cap(tmp_path, limit_file, through_relay):  # noqa: F811
     limit_file.write_text(str(1 << 30))
@@ -71,6 +81,8 @@ async def test_1500_large_calls_fit_under_a_cap(tmp_path, limit_file, through_re
 
         assert await send_results(stubs, 64) == {"RECORD_NOT_FOUND"}
         assert await send_results(stubs, 1_500) <= {"RECORD_NOT_FOUND", "OVERLOADED"}
+        reasons = await asyncio.gather(*(stream_results(stubs, 16) for _ in range(60)))
+        assert set().union(*reasons) <= {"RECORD_NOT_FOUND", "OVERLOADED"}
         assert max(read_memory(pid, "VmHWM") for pid in pids) < 700 * MB
         await eventually(lambda: all(read_memory(pid, "VmRSS") < 250 * MB for pid in pids), START_S)
         held = await stubs.lease.GetLease(lease_pb2.GetLeaseRequest(tenant="default", name="held"), timeout=START_S)
@@ -89,8 +101,10 @@ async def test_waiters_that_disconnect_cause_no_election(tmp_path):
         cleanup.push_async_callback(stubs.channel.close)
 
         async def wait_for_queue(length):
+            # Poll rarely and in a thread, because this loop sends the calls, and the leader is busy with them.
+            line = f"\ntenure_lease_waiters {length}.0\n"
             await eventually(
-                lambda: f"\ntenure_lease_waiters {length}.0\n" in (leader.get("metrics")[1] or ""), START_S
+                partial(asyncio.to_thread, lambda: line in (leader.get("metrics")[1] or "")), START_S, poll_s=0.5
             )
 
         await api.acquire(stubs, await api.open_session(stubs, ttl_ms=600_000), "lock")
