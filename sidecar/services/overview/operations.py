@@ -101,7 +101,6 @@ class _Queue:
     visible: tuple[str, ...] = ()
     scans: dict[str, _Scan] | None = None
     began_s: float = 0.0
-    rests_until_s: float = 0.0
 
 
 class Overviews(Resource):
@@ -252,7 +251,6 @@ class Overviews(Resource):
             now_s = self._runtime.clock.monotonic_s()
             if now_s - queued_s > caller.timeout_ms / 2000:
                 raise overloaded(now_s - queued_s)
-            await asyncio.sleep(queue.rests_until_s - now_s)
             scans = self._scans
             tenants = [tenant for tenant in sorted(caller.tenants) if tenant in scans]
             is_shared = queue.began_s > arrived_s and queue.visible == visible and queue.scans is scans
@@ -261,14 +259,12 @@ class Overviews(Resource):
                 queue.visible = visible
                 queue.scans = scans
                 queue.began_s = now_s
-            listed_s = self._runtime.clock.monotonic_s()
             answer = overview_pb2.GetOverviewResponse()
             answer.CopyFrom(queue.totals)
-            wanted = [health for tenant in tenants for health in _select_jobs(request, scans[tenant])]
-            shown = await self._summarize(_jobs_after(wanted, page.after)[: page.limit])
-            answer.jobs.extend(page.fill(shown, lambda job: f"{job.tenant}/{job.name}", lambda job: job))
-            # Like other listings, these take at most half of the time.
-            queue.rests_until_s = 2 * self._runtime.clock.monotonic_s() - listed_s
+            matches = (health for tenant in tenants for health in _select_jobs(request, scans[tenant]))
+            wanted = await self._reads.run_as_listing(caller, partial(list, matches))
+            shown = await self._summarize(_jobs_after(wanted, page.after)[: page.limit], caller)
+        answer.jobs.extend(page.fill(shown, lambda job: f"{job.tenant}/{job.name}", lambda job: job))
         answer.jobs_total = len(wanted)
         answer.next_page_token = page.next_token
         for job in answer.jobs:
@@ -277,8 +273,11 @@ class Overviews(Resource):
                 job.problem.CopyFrom(describe_group(alone, Shell()))
         return answer
 
-    async def _summarize(self, jobs: list[JobHealth]) -> list[overview_pb2.JobSummary]:
-        return [self._summary(health) async for batch in in_batches(jobs, SUMMARIES_STEP) for health in batch]
+    async def _summarize(self, jobs: list[JobHealth], caller: Caller) -> list[overview_pb2.JobSummary]:
+        summaries: list[overview_pb2.JobSummary] = []
+        async for batch in in_batches(jobs, SUMMARIES_STEP):
+            await self._reads.run_as_listing(caller, partial(summaries.extend, map(self._summary, batch)))
+        return summaries
 
     async def _build_totals(
         self, caller: Caller, tenants: list[str], scans: dict[str, _Scan]
@@ -289,8 +288,8 @@ class Overviews(Resource):
         scan = [health for tenant in tenants for health in scans[tenant].jobs]
         groups = [group for tenant in tenants for group in scans[tenant].groups]
         postponed = [health for health in scan if health.postponed]
-        shown_postponed = await self._summarize(postponed[:SHOWN_MAX])
-        costliest = await self._summarize(self._costliest(scan))
+        shown_postponed = await self._summarize(postponed[:SHOWN_MAX], caller)
+        costliest = await self._summarize(self._costliest(scan), caller)
         shown_groups = []
         for group in most_important(groups):
             await asyncio.sleep(0)
