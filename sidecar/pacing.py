@@ -20,6 +20,7 @@ SHARE_PARTS = 24
 # Unused time is saved up for this long, so that one change reaches a thousand streams quickly.
 SAVED_MAX_S = 5.0
 TURN_S = 0.000_15  # the estimate for a turn that did not wait, and so is not measured
+QUIET_S = 0.5  # without an event. Even a busy node has shorter gaps between its commits.
 SLICE_TURNS = 8
 SLICE_MAX_S = 0.03  # A slice that takes longer was interrupted.
 
@@ -62,13 +63,16 @@ class Pace:
 
 
 class TimeShare:
-    """Limits many streams together to a fixed part of the event loop's time.
+    """Limits many streams together to a small part of the event loop's time, or to half while the cluster is quiet.
 
     A turn lasts until its task next suspends. Groups of streams take turns, so a crowd mostly delays itself.
     """
 
-    def __init__(self, now_s: Callable[[], float]) -> None:
+    def __init__(self, now_s: Callable[[], float], read_revision: Callable[[], int]) -> None:
         self._now_s = now_s
+        self._read_revision = read_revision
+        self._revision = 0  # at the end of the last slice
+        self._quiet_from_s = 0.0
         self._used_until_s = -math.inf
         self._began_s = 0.0
         self._unmeasured = 0  # the turns that have started at once in this iteration
@@ -120,7 +124,10 @@ class TimeShare:
 
     def _end_slice(self) -> None:
         spent_s = min(self._now_s() - self._began_s, SLICE_MAX_S)
-        rest_s = max(spent_s, self._charge(spent_s))
+        if self._revision != self._read_revision():
+            self._revision = self._read_revision()
+            self._quiet_from_s = self._now_s() + QUIET_S
+        rest_s = spent_s if self._now_s() >= self._quiet_from_s else max(spent_s, self._charge(spent_s))
         self._has_queue = bool(self._groups)
         if self._has_queue:
             asyncio.get_running_loop().call_later(rest_s, self._start_slice)

@@ -13,8 +13,8 @@ Rules:
    from. If the revision advances but no event matches the filter, an empty delivery is sent every few seconds.
 5. Watchers and lease observers have one time share, so their number delays only themselves. Those that wait for it
    receive larger batches. An event costs nothing for the idle watchers that it does not match.
-6. gRPC buffers megabytes for each stream, so an unread watch looks healthy. A watcher that falls behind while it waits
-   for the time share therefore gets ``SlowWatcherError`` too. Only a reader resumes, and it needs no time share then.
+6. gRPC buffers megabytes for each stream, so an unread watch looks healthy. A watcher that waits long for the time
+   share therefore gets ``SlowWatcherError`` too. Only a reader resumes, and it needs no time share then.
 """
 
 from __future__ import annotations
@@ -110,24 +110,24 @@ class EventSource(Protocol):
 class _Watcher:
     """A cursor. Every event before ``next_revision`` was either delivered or filtered out."""
 
-    def __init__(self, next_revision: int, lag: int, wanted: WatchFilter, on_cut: Callable[[], None] | None) -> None:
+    def __init__(self, next_revision: int, wanted: WatchFilter, on_cut: Callable[[], None] | None) -> None:
         self.wanted = wanted
         self.owners = wanted.tenants - {""}  # fleet events count against no quota
         self.next_revision = next_revision
-        self.least_lag = lag
         self.on_cut = on_cut
         self.cut = False
         # The time at which the reader got the delivery that it is still processing. None while the reader is idle.
         self.busy_since_s: float | None = None
         self.turn: asyncio.Future[None] | None = None  # while it waits for the time share
+        self.queued_s = 0.0  # the start of that wait
         self.wakeup = asyncio.Event()
 
 
 class WatchHub:
     """Serves all watchers of one node. It must be used from a single event loop."""
 
-    # A watcher is dropped as slow only if its consumer has been busy with one delivery for this long. A burst of events
-    # alone therefore drops no watcher.
+    # A watcher is dropped as slow only if it has waited for its consumer, or for a turn, for this long. A burst of
+    # events alone therefore drops no watcher.
     SLOW_AFTER_S = 1.0
     CONFIRM_TIMEOUT_MS = 2_000  # for the check of whether a requested revision is in the future
     SLICE_EVENTS = 2_000
@@ -165,7 +165,7 @@ class WatchHub:
         self._resume_revisions: deque[int] = deque(maxlen=watchers_max)  # for rule 6
         self._check: asyncio.TimerHandle | None = None
         self._now_s = now_s
-        self.time_share = TimeShare(now_s)
+        self.time_share = TimeShare(now_s, lambda: machine.revision)
         self._pace = Pace(self.SLICE_EVENTS)
         self._unsubscribe = changes.subscribe(self._on_events, self._wake_all)
         self._closed = False
@@ -185,8 +185,7 @@ class WatchHub:
         consumer's next iteration then raises SlowWatcherError.
         """
         start_revision = from_revision or self._machine.revision + 1  # 0 means "from now on".
-        lag = max(0, self._machine.revision - start_revision)
-        watcher = _Watcher(start_revision, lag, wanted or WatchFilter(), on_cut)
+        watcher = _Watcher(start_revision, wanted or WatchFilter(), on_cut)
         has_resumed = from_revision in self._resume_revisions
         self.watches.acquire(watcher.owners)
         self._watchers.add(watcher)
@@ -198,9 +197,11 @@ class WatchHub:
             sent_revision = -1
             while not self._closed:
                 if sent_revision >= 0 and not has_resumed and not watcher.cut:
+                    watcher.queued_s = self._now_s()
                     watcher.turn = self.time_share.request_turn(watcher.wanted)
                     await watcher.turn
                     watcher.turn = None
+                self._wake(watcher)  # Until now, its cursor follows the events that do not match, which may be evicted.
                 if watcher.cut:
                     await self._pace.admit(WRITE_COST)  # A thousand can be dropped at once.
                     self._resume_revisions.append(watcher.next_revision)
@@ -260,12 +261,11 @@ class WatchHub:
         self._prefix_lengths.add(len(wanted.subject_prefix))
         self._idle.setdefault(wanted.subject_prefix, {}).setdefault(wanted, set()).add(watcher)
         watcher.wakeup.clear()
-        timer = asyncio.get_running_loop().call_later(self._progress_s, self._wake, watcher)
+        timer = asyncio.get_running_loop().call_later(self._progress_s, watcher.wakeup.set)
         try:
             await watcher.wakeup.wait()
         finally:
             timer.cancel()
-            self._wake(watcher)
 
     def _wake(self, watcher: _Watcher) -> None:
         """End a watcher's wait, if it is idle, and move its cursor past the events that did not match."""
@@ -306,16 +306,15 @@ class WatchHub:
         self._check = None
         now_s = self._now_s()
         for watcher in list(self._watchers):
-            lag = max(0, self._machine.revision - watcher.next_revision)
-            watcher.least_lag = min(watcher.least_lag, lag)
             is_stuck = watcher.busy_since_s is not None and now_s - watcher.busy_since_s >= self.SLOW_AFTER_S
-            if is_stuck and lag >= self._lag_max:
+            if is_stuck and self._machine.revision - watcher.next_revision >= self._lag_max:
                 self._drop(watcher)
-            elif watcher.turn is not None and not watcher.turn.done() and lag - watcher.least_lag >= self._lag_max:
+            elif watcher.turn is not None and not watcher.turn.done() and now_s - watcher.queued_s >= self.SLOW_AFTER_S:
                 self._drop(watcher)
                 watcher.turn.set_result(None)
 
     def _remove(self, watcher: _Watcher) -> None:
+        self._wake(watcher)
         if watcher in self._watchers:
             self._watchers.remove(watcher)
             self.watches.release(watcher.owners)

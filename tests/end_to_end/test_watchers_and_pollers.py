@@ -12,7 +12,7 @@ import sys
 import grpc
 import pytest
 import tenure
-from tenure.v1 import job_pb2, job_pb2_grpc, watch_pb2, watch_pb2_grpc
+from tenure.v1 import job_pb2, job_pb2_grpc, lease_pb2, watch_pb2, watch_pb2_grpc
 
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import base_environment
@@ -29,9 +29,15 @@ POLLERS = 150
 SLOW_PAGES = """
 import time
 from sidecar.services.calls.pages import Page
+from sidecar.services.overview import operations
+def slow(work):
+    return lambda *arguments: time.sleep(0.05) or work(*arguments)
 fill = Page.fill
-Page.fill = lambda *arguments: time.sleep(0.05) or fill(*arguments)
+Page.fill = lambda page, *rest: (fill if page._scope[0] == "overview" else slow(fill))(page, *rest)
+operations._select_jobs = slow(operations._select_jobs)
 """
+# Otherwise a fast machine could finish the locks before any watch has waited that long.
+SHORT_PATIENCE = "from sidecar.watch import WatchHub; WatchHub.SLOW_AFTER_S = 0.1"
 
 
 @contextlib.asynccontextmanager
@@ -46,7 +52,9 @@ async def serving(node):
 
 
 async def test_unread_watches_get_few_events_and_a_reader_all(tmp_path):
-    async with serving(sidecars.one(tmp_path, **sidecars.DEFAULT_TIMING)) as (client, channel):
+    node = sidecars.one(tmp_path, **sidecars.DEFAULT_TIMING)
+    node.use_prelude(SHORT_PATIENCE)
+    async with serving(node) as (client, channel):
         stub = watch_pb2_grpc.WatchServiceStub(channel)
         unread = [stub.Watch(watch_pb2.WatchRequest(tenant="default")) for _ in range(UNREAD)]
         first = 1 + max(each.revision for each in await asyncio.gather(*(stream.read() for stream in unread)))
@@ -76,6 +84,23 @@ async def test_unread_watches_get_few_events_and_a_reader_all(tmp_path):
         assert sum(sent) < UNREAD * events / 4
 
 
+async def test_unread_observers_end_and_a_reader_continues(tmp_path):
+    node = sidecars.one(tmp_path, **sidecars.DEFAULT_TIMING)
+    node.use_prelude(SHORT_PATIENCE)
+    async with serving(node) as (client, channel), contextlib.aclosing(client.observe("hot")) as states:
+        request = lease_pb2.ObserveLeaseRequest(tenant="default", name="hot")
+        unread = [sidecars.leases(channel).ObserveLease(request) for _ in range(UNREAD)]
+        await asyncio.gather(anext(states), *(stream.read() for stream in unread))
+        ended = 'code="RESOURCE_EXHAUSTED"'
+        async with asyncio.timeout(sidecars.START_S):
+            while ended not in node.get("metrics")[1]:
+                for _ in range(LOCKS_EACH):
+                    await (await client.acquire("hot")).release()
+            last = await client.acquire("hot")
+            while [holder.token for holder in (await anext(states)).holders] != [last.token]:
+                pass
+
+
 async def call_dashboard(port, method, request):
     """Return the HTTP status, or "" if there was no response."""
     body = json.dumps(request)
@@ -92,7 +117,7 @@ async def run_command(node, words):
     return await process.wait()
 
 
-@pytest.mark.parametrize("pollers", ["agents", "dashboards"])
+@pytest.mark.parametrize("pollers", ["agents", "dashboards", "both"])
 async def test_person_on_call_is_answered_beside_pollers(tmp_path, pollers):
     (port,) = free_ports(1)
     node = sidecars.one(tmp_path, **sidecars.DEFAULT_TIMING, page_listen=f"127.0.0.1:{port}")
@@ -102,15 +127,15 @@ async def test_person_on_call_is_answered_beside_pollers(tmp_path, pollers):
         statuses = []
         numbers = itertools.count()
 
-        async def poll():
-            while pollers == "dashboards":
+        async def poll(number):
+            while pollers == "dashboards" or (pollers == "both" and number < 12):
                 search = {"search": f"job-{next(numbers)}"}
                 statuses.append(await call_dashboard(port, "OverviewService.GetOverview", search))
             while True:
                 call = job_pb2_grpc.JobServiceStub(channel).ListJobs(job_pb2.ListJobsRequest(), timeout=60)
                 statuses.append(await call.code())
 
-        polling = [asyncio.create_task(poll()) for _ in range(POLLERS)]
+        polling = [asyncio.create_task(poll(number)) for number in range(POLLERS)]
         try:
             await eventually(lambda: len(statuses) > 10, sidecars.START_S)
             for words in ("job ls", "status --all", "pause digest --reason test", "kill digest --reason test"):

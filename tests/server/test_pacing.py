@@ -42,7 +42,7 @@ async def test_work_continues_after_all_waiters_have_left():
 
 
 async def test_small_group_overtakes_a_crowd():
-    share = TimeShare(lambda: 0.0)
+    share = TimeShare(lambda: 0.0, lambda: 0)
     crowd = [share.request_turn("crowd") for _ in range(5_000)]
     assert sum(turn.done() for turn in crowd) == SLICE_TURNS
     await asyncio.wait_for(share.request_turn("other"), 30)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 
@@ -327,10 +328,17 @@ async def test_idle_watchers_cost_nothing_per_event(monkeypatch: pytest.MonkeyPa
         await reader.end()
 
 
+def withhold_turns(hub: WatchHub, monkeypatch: pytest.MonkeyPatch) -> list[asyncio.Future[None]]:
+    """Return the list of requested turns, which only the test grants."""
+    turns: list[asyncio.Future[None]] = []
+    monkeypatch.setattr(hub.time_share, "request_turn", lambda _: turns.append(asyncio.Future()) or turns[-1])
+    return turns
+
+
 async def test_watcher_without_turns_resumes_and_needs_none(monkeypatch: pytest.MonkeyPatch) -> None:
     source = Source()
-    hub = source.hub(lag_max=100)
-    monkeypatch.setattr(hub.time_share, "request_turn", lambda _: asyncio.get_running_loop().create_future())
+    hub = source.hub(now_s=itertools.count(0, WatchHub.SLOW_AFTER_S).__next__)
+    withhold_turns(hub, monkeypatch)
     reader = Reader(hub, 0, WatchFilter(tenants=frozenset({"default"})))
     await eventually(lambda: reader.deliveries)
     source.write(5, "other")
@@ -343,3 +351,16 @@ async def test_watcher_without_turns_resumes_and_needs_none(monkeypatch: pytest.
     source.write(300)
     await eventually(lambda: resumed.revisions == list(range(6, 506)))
     await resumed.end()
+
+
+async def test_idle_watcher_outlives_compaction_while_it_waits_for_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = Source(events_max=10)
+    hub = source.hub(progress_s=0.01, now_s=itertools.count(0, 0.01).__next__)
+    turns = withhold_turns(hub, monkeypatch)
+    reader = Reader(hub, 0, WatchFilter(subject_prefix="other"))
+    await eventually(lambda: turns)
+    source.write(100)
+    turns[0].set_result(None)
+    await eventually(lambda: reader.error or len(reader.deliveries) > 1)
+    assert reader.deliveries[1:] == [Delivery([], source.machine.revision)]
+    await reader.end()
