@@ -17,6 +17,7 @@ import uuid
 from collections import Counter
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
+from typing import Any
 
 import grpc.aio
 import msgspec
@@ -199,7 +200,7 @@ class Clients:
         watch = watch_pb2_grpc.WatchServiceStub(channel).Watch
         observe = lease_pb2_grpc.LeaseServiceStub(channel).ObserveLease
         prefixes = [f"none-{number}" if number % 2 else "" for number in range(watches)]
-        streams = [
+        streams: list[grpc.aio.UnaryStreamCall[Any, Any]] = [
             *(watch(watch_pb2.WatchRequest(tenant="default", subject_prefix=prefix)) for prefix in prefixes),
             *(observe(lease_pb2.ObserveLeaseRequest(tenant="default", name=HOT_LEASE)) for _ in range(observers)),
         ]

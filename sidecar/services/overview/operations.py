@@ -262,7 +262,7 @@ class Overviews(Resource):
             answer = overview_pb2.GetOverviewResponse()
             answer.CopyFrom(queue.totals)
             matches = (health for tenant in tenants for health in _select_jobs(request, scans[tenant]))
-            wanted = await self._reads.run_as_listing(caller, partial(list, matches))
+            wanted: list[JobHealth] = await self._reads.run_as_listing(caller, partial(list, matches))
             shown = await self._summarize(_jobs_after(wanted, page.after)[: page.limit], caller)
         answer.jobs.extend(page.fill(shown, lambda job: f"{job.tenant}/{job.name}", lambda job: job))
         answer.jobs_total = len(wanted)
