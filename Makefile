@@ -216,7 +216,7 @@ test-paths: $(VENV)/.dev  ## the tests of all four tiers in some files or direct
 
 test-all:  ## every test; some need the programs that .ci/run installs
 	@$(MAKE) --no-print-directory --keep-going -j1 test test-gate test-slow test-sim test-frameworks test-dashboard \
-	  test-applications test-databases test-chart test-typescript test-go test-alerts
+	  test-applications test-databases test-chart test-typescript test-ageing test-go test-alerts
 
 test-frameworks: $(VENV)/.dev $(VENV)/recipes/.installed  ## the adapters for agent loops, the recipes and the metering of model calls, with the real packages
 	@$(call pytest_in,recipes) $(or $(TESTS),tests/recipes)
@@ -259,6 +259,10 @@ some_ts_tests = npm run --silent pretest && node --test --test-concurrency=2 --t
 
 test-typescript: test-typescript-client  ## that, and the packed tarball with its README and examples
 	@$(BIN)/python -m pytest -q -n 2 --dist loadfile --durations 5 $(or $(TESTS),tests/typescript)
+
+test-ageing: $(VENV)/.dev $(TS_PACKAGES)  ## a million operations in one session of each client, on the default limits
+	@cd $(TS) && npm run --silent build
+	@$(BIN)/python -m pytest -q -s -o faulthandler_timeout=3600 --durations 2 $(or $(TESTS),tests/ageing)
 
 test-dashboard: $(VENV)/.with-page  ## the dashboard and examples/tasks, in Chromium, which must be on PATH
 	@$(BIN)/python -m pytest -q $(or $(TESTS),tests/page)
