@@ -18,11 +18,11 @@ WRITE_COST = 25
 # A time share is one part in so many. Delivering a message costs about as much again outside its turn, in gRPC.
 SHARE_PARTS = 24
 # Unused time is saved up for this long, so that one change reaches a thousand streams quickly.
-SAVED_MAX_S = 5.0
+SAVED_MAX_S = 2.0
 TURN_S = 0.000_15  # the estimate for a turn that did not wait, and so is not measured
 QUIET_S = 0.5  # without an event. Even a busy node has shorter gaps between its commits.
 SLICE_TURNS = 8
-SLICE_MAX_S = 0.03  # A slice that takes longer was interrupted.
+SLICE_MAX_S = 0.1  # A CPU quota can pause a slice for this long, which must count. A longer pause has another cause.
 
 
 class Pace:
