@@ -12,6 +12,7 @@ from sidecar.config.settings import Settings
 from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
 from sidecar.host.clock import SystemClock
+from sidecar.host.open_files import OpenFiles
 from sidecar.observability.overload import Overload
 from sidecar.services.calls.caller import Access, Operation, Peer
 from sidecar.services.registration import Api
@@ -42,7 +43,13 @@ class Noting:
 def api_with(proposer: Noting, tenants: tuple[str, ...] = ("default", "other")) -> Api:
     settings = Settings(tenants=tenants, node_id="n1")
     runtime: Any = SimpleNamespace(
-        settings=settings, proposer=proposer, clock=SystemClock(), draining=False, levels=SimpleNamespace(), spans=None
+        settings=settings,
+        proposer=proposer,
+        clock=SystemClock(),
+        draining=False,
+        levels=SimpleNamespace(),
+        spans=None,
+        open_files=OpenFiles(),
     )
     runtime.overload = Overload()
     runtime.node = SimpleNamespace(describe_distrust=lambda: "")
