@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 from functools import partial
 from pathlib import Path
 
@@ -87,6 +88,19 @@ async def test_1500_large_calls_fit_under_a_cap(tmp_path, limit_file, through_re
         await eventually(lambda: all(read_memory(pid, "VmRSS") < 250 * MB for pid in pids), START_S)
         held = await stubs.lease.GetLease(lease_pb2.GetLeaseRequest(tenant="default", name="held"), timeout=START_S)
         assert [each.token for each in held.lease.holders] == [lease.token]
+
+
+async def test_many_large_results_at_once_do_not_end_the_stream(tmp_path):
+    node = one(tmp_path, **DEFAULT_TIMING)
+    async with contextlib.AsyncExitStack() as cleanup:
+        cleanup.callback(node.kill)
+        start(node)
+        client = await cleanup.enter_async_context(tenure.connect(node.address, timeout=START_S))
+        result = os.urandom(890_000)
+        await (await client.begin("large")).complete(result)
+        answers = await asyncio.gather(*(client.begin("large") for _ in range(12)))
+        assert [each.result for each in answers] == [result] * 12
+        assert 'method="Connect"' not in "".join(re.findall(".*RESOURCE_EXHAUSTED.*", node.get("metrics")[1]))
 
 
 async def test_waiters_that_disconnect_cause_no_election(tmp_path):

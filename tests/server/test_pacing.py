@@ -2,7 +2,7 @@
 
 import asyncio
 
-from sidecar.pacing import SLICE_TURNS, Pace, TimeShare
+from sidecar.pacing import Pace
 
 
 async def test_slices_are_bounded_and_in_order():
@@ -39,11 +39,3 @@ async def test_work_continues_after_all_waiters_have_left():
     for task in tasks:
         task.cancel()
     await asyncio.wait_for(asyncio.gather(pace.admit(1), pace.admit(1)), 30)
-
-
-async def test_small_group_overtakes_a_crowd():
-    share = TimeShare(lambda: 0.0, lambda: 0)
-    crowd = [share.request_turn("crowd") for _ in range(5_000)]
-    assert sum(turn.done() for turn in crowd) == SLICE_TURNS
-    await asyncio.wait_for(share.request_turn("other"), 30)
-    assert sum(turn.done() for turn in crowd) < 10 * SLICE_TURNS

@@ -66,7 +66,7 @@ class MessageMemory:
     def _reject(self, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         """End a call, which also ends its read. If the read were cancelled instead, gRPC could leak the message."""
         del self._reads[context]
-        error = ApiError("OVERLOADED", _OVERLOADED, _FULL)
+        error = overloaded(may_be_applied=False)
         ending = context.abort(error.code, error.message, error.trailing_metadata())
         self._rejections[context] = asyncio.create_task(ending)
 
@@ -75,9 +75,7 @@ class MessageMemory:
         if self._held[owner] + size <= HELD_BYTES_MAX - self._held.total() - size:
             self._held[owner] += size
             return partial(self._release, owner, size)
-        if may_be_applied:
-            raise ApiError("OUTCOME_UNKNOWN", _UNKNOWN, _FULL, {"cause": "OVERLOADED"})
-        raise ApiError("OVERLOADED", _OVERLOADED, _FULL)
+        raise overloaded(may_be_applied=may_be_applied)
 
     def hold_for_call(self, owner: Owner, size: int, *, may_be_applied: bool = False) -> None:
         """Count a message until the current call ends, unless the message is small."""
@@ -94,6 +92,12 @@ class MessageMemory:
         if self._trim is not None:
             self._trim.cancel()
         self._trim = asyncio.get_running_loop().call_later(TRIM_AFTER_S, _trim)
+
+
+def overloaded(*, may_be_applied: bool) -> ApiError:
+    if may_be_applied:
+        return ApiError("OUTCOME_UNKNOWN", _UNKNOWN, _FULL, {"cause": "OVERLOADED"})
+    return ApiError("OVERLOADED", _OVERLOADED, _FULL)
 
 
 def _trim() -> None:

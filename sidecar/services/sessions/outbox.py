@@ -46,6 +46,10 @@ class Outbox:
     def has_capacity(self) -> bool:
         return self._items < SOFT_ITEMS_MAX and self._bytes < SOFT_BYTES_MAX
 
+    def fits(self, size: int) -> bool:
+        """Return whether a large response leaves room for the small items that may follow it."""
+        return not self._bytes or self._bytes + size <= BYTES_MAX - MESSAGE_BYTES_MAX
+
     def reserve(self, item: Message) -> session_pb2.ConnectResponse:
         """Reserve space for ``item``, and return the message that the caller must add the item to.
 

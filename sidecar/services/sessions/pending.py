@@ -31,7 +31,7 @@ from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Admission, Answer, Operation, Peer
 from sidecar.services.calls.errors import ApiError, Problem, outcome_unknown, problem
-from sidecar.services.calls.message_memory import SMALL_BYTES
+from sidecar.services.calls.message_memory import SMALL_BYTES, overloaded
 from sidecar.services.calls.queued_calls import QueuedCall
 from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.unknown_fields import reject_unknown_fields
@@ -231,8 +231,11 @@ class PendingOperations:
         if number in self._large:
             self._large.pop(number)()
         if not isinstance(result, ApiError) and (size := result.ByteSize()) > SMALL_BYTES and not self._outbox.ended:
+            wanted = self._services.by_body[body]
             try:
-                self.unsent.callback(self._hold(self._services.by_body[body], size, may_be_applied=True))
+                if not self._outbox.fits(size):  # The agent repeats the operation. An overflow would end its stream.
+                    raise overloaded(may_be_applied=wanted.changes)
+                self.unsent.callback(self._hold(wanted, size, may_be_applied=True))
             except ApiError as full:
                 result = full.with_traceback(None)
         code = "OK"
