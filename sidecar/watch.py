@@ -11,17 +11,15 @@ Rules:
    ``FutureRevisionError``, after a read barrier has confirmed that no node can have reached it.
 4. The first delivery is sent immediately, even if it is empty. It confirms the watch and gives a revision to resume
    from. If the revision advances but no event matches the filter, an empty delivery is sent every few seconds.
-5. Watchers and lease observers have one time share, so their number delays only themselves. Those that wait for it
-   receive larger batches. An event costs nothing for the idle watchers that it does not match.
-6. gRPC buffers megabytes for each stream, so an unread watch looks healthy. A watcher that waits long for the time
-   share therefore gets ``SlowWatcherError`` too. Only a reader resumes, and it needs no time share then.
+5. The watchers share one pace, so their number delays only themselves. That wait does not count as being busy. An event
+   costs nothing for the idle watchers that it does not match.
+6. In a crowd, a watcher can also get ``SlowWatcherError`` as a test of whether anybody reads it (stream_readers.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from itertools import product
 from typing import NamedTuple, Protocol
@@ -31,9 +29,10 @@ import msgspec
 from sidecar.core.coordination.tenants import OBSERVERS, WATCHES
 from sidecar.core.kernel.event_history import EventHistory
 from sidecar.core.kernel.events import RECORD_KINDS, Event, Kind
-from sidecar.pacing import WRITE_COST, Pace, TimeShare
+from sidecar.pacing import WRITE_COST, Pace
 from sidecar.proposer import Failed, Subscriber
 from sidecar.stream_quotas import StreamQuota
+from sidecar.stream_readers import StreamReaders
 from sidecar.text.short_keys import hide_key
 
 
@@ -79,7 +78,7 @@ class FutureRevisionError(WatchError):
 
 class SlowWatcherError(WatchError):
     def __init__(self, resume_revision: int) -> None:
-        super().__init__(f"the watcher is too slow and was disconnected; resume from revision {resume_revision}")
+        super().__init__(f"the watcher is too slow, or is one of a crowd; resume from revision {resume_revision}")
         self.resume_revision = resume_revision
 
 
@@ -118,16 +117,14 @@ class _Watcher:
         self.cut = False
         # The time at which the reader got the delivery that it is still processing. None while the reader is idle.
         self.busy_since_s: float | None = None
-        self.turn: asyncio.Future[None] | None = None  # while it waits for the time share
-        self.queued_s = 0.0  # the start of that wait
         self.wakeup = asyncio.Event()
 
 
 class WatchHub:
     """Serves all watchers of one node. It must be used from a single event loop."""
 
-    # A watcher is dropped as slow only if it has waited for its consumer, or for a turn, for this long. A burst of
-    # events alone therefore drops no watcher.
+    # A watcher is dropped as slow only if its consumer has been busy with one delivery for this long. A burst of events
+    # alone therefore drops no watcher.
     SLOW_AFTER_S = 1.0
     CONFIRM_TIMEOUT_MS = 2_000  # for the check of whether a requested revision is in the future
     SLICE_EVENTS = 2_000
@@ -162,10 +159,9 @@ class WatchHub:
         self._idle: dict[str, dict[WatchFilter, set[_Watcher]]] = {}  # those that have read all events, by prefix
         self._prefix_lengths: set[int] = set()
         self._published = 0  # No event up to this revision concerns an idle watcher.
-        self._resume_revisions: deque[int] = deque(maxlen=watchers_max)  # for rule 6
         self._check: asyncio.TimerHandle | None = None
         self._now_s = now_s
-        self.time_share = TimeShare(now_s, lambda: machine.revision)
+        self.readers = StreamReaders(now_s, lambda: self.watches.total + self.observers.total)
         self._pace = Pace(self.SLICE_EVENTS)
         self._unsubscribe = changes.subscribe(self._on_events, self._wake_all)
         self._closed = False
@@ -186,7 +182,6 @@ class WatchHub:
         """
         start_revision = from_revision or self._machine.revision + 1  # 0 means "from now on".
         watcher = _Watcher(start_revision, wanted or WatchFilter(), on_cut)
-        has_resumed = from_revision in self._resume_revisions
         self.watches.acquire(watcher.owners)
         self._watchers.add(watcher)
         try:
@@ -196,27 +191,23 @@ class WatchHub:
             sent_s = -self._progress_s
             sent_revision = -1
             while not self._closed:
-                if sent_revision >= 0 and not has_resumed and not watcher.cut:
-                    watcher.queued_s = self._now_s()
-                    watcher.turn = self.time_share.request_turn(watcher.wanted)
-                    await watcher.turn
-                    watcher.turn = None
-                self._wake(watcher)  # Until now, its cursor follows the events that do not match, which may be evicted.
                 if watcher.cut:
-                    await self._pace.admit(WRITE_COST)  # A thousand can be dropped at once.
-                    self._resume_revisions.append(watcher.next_revision)
-                    if watcher.next_revision - 1 > sent_revision:  # Clients resume after their last delivery.
-                        yield Delivery([], watcher.next_revision - 1)
                     raise SlowWatcherError(watcher.next_revision)
                 events = self._scan(watcher)
                 revision = watcher.next_revision - 1
                 if events or (revision > sent_revision and self._now_s() >= sent_s + self._progress_s / 2):
+                    is_change = bool(events) and sent_revision >= 0
+                    is_current = revision >= self._machine.revision
                     await self._pace.admit(WRITE_COST + len(events))
                     sent_revision = revision
                     sent_s = self._now_s()
                     watcher.busy_since_s = sent_s
                     yield Delivery(events, revision)
                     watcher.busy_since_s = None
+                    if is_change and self.readers.should_end(watcher):
+                        raise SlowWatcherError(watcher.next_revision)
+                    if is_change and is_current:
+                        await self.readers.rest()
                 elif revision < self._machine.revision:
                     await asyncio.sleep(0)  # yield, so that skipping many events does not block the event loop
                 if self._machine.revision < watcher.next_revision and not self._closed:
@@ -266,6 +257,7 @@ class WatchHub:
             await watcher.wakeup.wait()
         finally:
             timer.cancel()
+            self._wake(watcher)
 
     def _wake(self, watcher: _Watcher) -> None:
         """End a watcher's wait, if it is idle, and move its cursor past the events that did not match."""
@@ -302,19 +294,15 @@ class WatchHub:
         return found
 
     def _drop_slow(self) -> None:
-        """Drop the watchers that are too slow (rules 2 and 6)."""
+        """Drop the watchers that are too slow (rule 2)."""
         self._check = None
         now_s = self._now_s()
         for watcher in list(self._watchers):
             is_stuck = watcher.busy_since_s is not None and now_s - watcher.busy_since_s >= self.SLOW_AFTER_S
             if is_stuck and self._machine.revision - watcher.next_revision >= self._lag_max:
                 self._drop(watcher)
-            elif watcher.turn is not None and not watcher.turn.done() and now_s - watcher.queued_s >= self.SLOW_AFTER_S:
-                self._drop(watcher)
-                watcher.turn.set_result(None)
 
     def _remove(self, watcher: _Watcher) -> None:
-        self._wake(watcher)
         if watcher in self._watchers:
             self._watchers.remove(watcher)
             self.watches.release(watcher.owners)

@@ -9,7 +9,6 @@ import json
 import re
 import sys
 
-import grpc
 import pytest
 import tenure
 from tenure.v1 import job_pb2, job_pb2_grpc, lease_pb2, watch_pb2, watch_pb2_grpc
@@ -22,8 +21,9 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.process
 
 UNREAD = 900
-LOCKERS = 50
-LOCKS_EACH = 30
+READERS = 200
+CROWD = 50  # so many busy streams are never ended
+LOCKS_EACH = 10
 POLLERS = 150
 # Each page takes as long as one of a large cluster on a slow machine.
 SLOW_PAGES = """
@@ -36,8 +36,6 @@ fill = Page.fill
 Page.fill = lambda page, *rest: (fill if page._scope[0] == "overview" else slow(fill))(page, *rest)
 operations._select_jobs = slow(operations._select_jobs)
 """
-# Otherwise a fast machine could finish the locks before any watch has waited that long.
-SHORT_PATIENCE = "from sidecar.watch import WatchHub; WatchHub.SLOW_AFTER_S = 0.1"
 
 
 @contextlib.asynccontextmanager
@@ -51,54 +49,58 @@ async def serving(node):
         node.kill()
 
 
-async def test_unread_watches_get_few_events_and_a_reader_all(tmp_path):
-    node = sidecars.one(tmp_path, **sidecars.DEFAULT_TIMING)
-    node.use_prelude(SHORT_PATIENCE)
-    async with serving(node) as (client, channel):
-        stub = watch_pb2_grpc.WatchServiceStub(channel)
-        unread = [stub.Watch(watch_pb2.WatchRequest(tenant="default")) for _ in range(UNREAD)]
-        first = 1 + max(each.revision for each in await asyncio.gather(*(stream.read() for stream in unread)))
-        events = 2 * LOCKERS * LOCKS_EACH
+def count_ended(node):
+    counts = re.findall(r'_total\{.*code="RESOURCE_EXHAUSTED".*\} (\S+)', node.get("metrics")[1])
+    return sum(map(float, counts))
 
-        async def lock(name):
-            for _ in range(LOCKS_EACH):
-                await (await client.acquire(name)).release()
+
+async def test_unread_streams_end_and_readers_continue(tmp_path):
+    node = sidecars.one(tmp_path, **sidecars.DEFAULT_TIMING)
+    async with serving(node) as (client, channel), contextlib.aclosing(client.observe("hot")) as states:
+        watch = watch_pb2_grpc.WatchServiceStub(channel).Watch
+        unread = [watch(watch_pb2.WatchRequest(tenant="default")) for _ in range(UNREAD)]
+        request = lease_pb2.ObserveLeaseRequest(tenant="default", name="hot")
+        unread += [sidecars.leases(channel).ObserveLease(request) for _ in range(UNREAD)]
+        first = 1 + max(each.revision for each in await asyncio.gather(*(stream.read() for stream in unread)))
+        await anext(states)
+        revisions = []
 
         async def read():
-            async with contextlib.aclosing(client.watch(first)) as watch:
-                return [(await anext(watch)).revision for _ in range(events)]
+            async with contextlib.aclosing(client.watch(first)) as events:
+                async for event in events:
+                    revisions.append(event.revision)
+                    if event.subject == "last":
+                        return
 
-        async def count_sent(stream):
-            sent = 0
-            with contextlib.suppress(grpc.aio.AioRpcError):
-                while sent < events:
-                    sent += len((await stream.read()).events)
-                return sent
-            assert re.search(rf"resume from revision {first + sent}\b", await stream.details())
-            return sent
-
-        async with asyncio.timeout(sidecars.START_S):
-            revisions, *_ = await asyncio.gather(read(), *(lock(f"lock-{number}") for number in range(LOCKERS)))
-            sent = await asyncio.gather(*map(count_sent, unread))
-        assert revisions == list(range(first, first + events))
-        assert sum(sent) < UNREAD * events / 4
-
-
-async def test_unread_observers_end_and_a_reader_continues(tmp_path):
-    node = sidecars.one(tmp_path, **sidecars.DEFAULT_TIMING)
-    node.use_prelude(SHORT_PATIENCE)
-    async with serving(node) as (client, channel), contextlib.aclosing(client.observe("hot")) as states:
-        request = lease_pb2.ObserveLeaseRequest(tenant="default", name="hot")
-        unread = [sidecars.leases(channel).ObserveLease(request) for _ in range(UNREAD)]
-        await asyncio.gather(anext(states), *(stream.read() for stream in unread))
-        ended = 'code="RESOURCE_EXHAUSTED"'
-        async with asyncio.timeout(sidecars.START_S):
-            while ended not in node.get("metrics")[1]:
+        async with asyncio.timeout(sidecars.START_S), asyncio.TaskGroup() as tasks:
+            tasks.create_task(read())
+            while count_ended(node) < len(unread) - CROWD:
                 for _ in range(LOCKS_EACH):
                     await (await client.acquire("hot")).release()
             last = await client.acquire("hot")
+            await client.acquire("last")
             while [holder.token for holder in (await anext(states)).holders] != [last.token]:
                 pass
+        assert revisions == list(range(first, revisions[-1] + 1))
+
+
+async def test_crowd_of_readers_sees_every_change(tmp_path):
+    node = sidecars.one(tmp_path, **sidecars.DEFAULT_TIMING)
+    async with serving(node) as (client, _), contextlib.AsyncExitStack() as streams:
+        crowd = [await streams.enter_async_context(contextlib.aclosing(client.observe("hot"))) for _ in range(READERS)]
+        await asyncio.gather(*map(anext, crowd))
+
+        async def see(states, tokens):
+            while [holder.token for holder in (await anext(states)).holders] != tokens:
+                pass
+
+        async with asyncio.timeout(sidecars.START_S):
+            changes_left = 5  # after the first sample
+            while changes_left:
+                changes_left -= count_ended(node) > 0
+                lease = await client.acquire("hot")
+                await asyncio.gather(*(see(states, [lease.token]) for states in crowd))
+                await lease.release()
 
 
 async def call_dashboard(port, method, request):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 
@@ -328,39 +327,11 @@ async def test_idle_watchers_cost_nothing_per_event(monkeypatch: pytest.MonkeyPa
         await reader.end()
 
 
-def withhold_turns(hub: WatchHub, monkeypatch: pytest.MonkeyPatch) -> list[asyncio.Future[None]]:
-    """Return the list of requested turns, which only the test grants."""
-    turns: list[asyncio.Future[None]] = []
-    monkeypatch.setattr(hub.time_share, "request_turn", lambda _: turns.append(asyncio.Future()) or turns[-1])
-    return turns
-
-
-async def test_watcher_without_turns_resumes_and_needs_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    source = Source()
-    hub = source.hub(now_s=itertools.count(0, WatchHub.SLOW_AFTER_S).__next__)
-    withhold_turns(hub, monkeypatch)
-    reader = Reader(hub, 0, WatchFilter(tenants=frozenset({"default"})))
-    await eventually(lambda: reader.deliveries)
-    source.write(5, "other")
-    source.write(200)
-    await eventually(lambda: reader.error)
-    assert isinstance(reader.error, SlowWatcherError)
-    assert (reader.deliveries[-1], reader.error.resume_revision) == (Delivery([], 5), 6)
-    resumed = Reader(hub, 6)
-    await eventually(lambda: resumed.revisions)
-    source.write(300)
-    await eventually(lambda: resumed.revisions == list(range(6, 506)))
-    await resumed.end()
-
-
-async def test_idle_watcher_outlives_compaction_while_it_waits_for_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_watcher_outlives_compaction() -> None:
     source = Source(events_max=10)
-    hub = source.hub(progress_s=0.01, now_s=itertools.count(0, 0.01).__next__)
-    turns = withhold_turns(hub, monkeypatch)
-    reader = Reader(hub, 0, WatchFilter(subject_prefix="other"))
-    await eventually(lambda: turns)
+    reader = Reader(source.hub(progress_s=0.01), 0, WatchFilter(subject_prefix="other"))
+    await eventually(lambda: reader.deliveries)
     source.write(100)
-    turns[0].set_result(None)
     await eventually(lambda: reader.error or len(reader.deliveries) > 1)
     assert reader.deliveries[1:] == [Delivery([], source.machine.revision)]
     await reader.end()

@@ -90,7 +90,7 @@ PROBLEMS: Mapping[Problem, ErrorRow] = {
     Problem.STREAM_PROTOCOL: _row(Code.INVALID_ARGUMENT, "The client violated the `Connect` protocol, and the stream ends. A stream must attach once, promptly, in its first message. Operation ids start at 1, and each id has one body."),
     Problem.STREAM_OPERATIONS_FULL: _row(Code.RESOURCE_EXHAUSTED, "This stream has reached its fixed limit of pending operations. Wait for results, then resend the operation.", retry_ms=50),
     Problem.STREAM_ENDED: _row(Code.UNAVAILABLE, "The sidecar is closing this stream. Reconnect and resume the session.", retry_ms=100),
-    Problem.SLOW_READER: _row(Code.RESOURCE_EXHAUSTED, "The client read too slowly, or its stream fell behind in a crowd. A watcher resumes from the fact `resume_revision`; an observer starts again; an agent reconnects and resumes its session.", retry_ms=100),
+    Problem.SLOW_READER: _row(Code.RESOURCE_EXHAUSTED, "The client read too slowly, or a sidecar with many busy streams checks whether this one is still read. A watcher resumes from the fact `resume_revision`; an observer starts again; an agent reconnects and resumes its session.", retry_ms=100),
     Problem.REVISION_COMPACTED: _row(Code.OUT_OF_RANGE, "The events at this revision have been compacted. List again, or watch from the fact `first_revision`."),
     Problem.REVISION_FUTURE: _row(Code.OUT_OF_RANGE, "The revision is beyond the cluster's next revision: it comes from another cluster, or from before a restore. List again."),
     Problem.WATCHERS_FULL: _row(Code.RESOURCE_EXHAUSTED, "This sidecar's limit (`watchers_max`, or `rpcs_max` for observers) or the tenant's quota of watches or lease observers is reached. Close some, or use another node.", retry_ms=5_000),
