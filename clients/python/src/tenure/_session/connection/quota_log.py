@@ -19,7 +19,7 @@ def log_if_exhausted(error: errors.TenureError) -> None:
     """Log a rejection for lack of capacity."""
     if not isinstance(error, errors.Overloaded | errors.LimitReached):
         return
-    if error.reason == "LIMIT_REACHED":  # Waiting for a shared rate limit is ordinary.
+    if error.reason in ("LIMIT_REACHED", "SLOW_READER"):  # Waiting for a rate limit, or resuming, is ordinary.
         return
     now = time.monotonic()
     if error.reason not in _logged_at or now - _logged_at[error.reason] >= INTERVAL_S:
