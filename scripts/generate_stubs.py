@@ -36,6 +36,7 @@ SERVICES = (
     r"GRPC_GENERATED_VERSION = .*?\n    \)\n",
     r",\s*_registered_method=True",
     r"    server\.add_registered_method_handlers\(.*?\)\n",
+    r"\n\n # This class is part of an EXPERIMENTAL API\..*",  # Nothing uses it, and every agent would load it.
 )
 
 

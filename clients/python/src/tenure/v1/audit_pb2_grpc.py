@@ -46,35 +46,3 @@ def add_AuditServiceServicer_to_server(servicer, server):
     generic_handler = grpc.method_handlers_generic_handler(
             'tenure.v1.AuditService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-
-
- # This class is part of an EXPERIMENTAL API.
-class AuditService:
-    """The audit log, which records who changed what.
-    """
-
-    @staticmethod
-    def ListChanges(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/tenure.v1.AuditService/ListChanges',
-            tenure_dot_v1_dot_audit__pb2.ListChangesRequest.SerializeToString,
-            tenure_dot_v1_dot_audit__pb2.ListChangesResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata)

@@ -46,35 +46,3 @@ def add_OverviewServiceServicer_to_server(servicer, server):
     generic_handler = grpc.method_handlers_generic_handler(
             'tenure.v1.OverviewService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-
-
- # This class is part of an EXPERIMENTAL API.
-class OverviewService:
-    """A summary of all jobs, for the dashboard and on-call engineers.
-    """
-
-    @staticmethod
-    def GetOverview(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/tenure.v1.OverviewService/GetOverview',
-            tenure_dot_v1_dot_overview__pb2.GetOverviewRequest.SerializeToString,
-            tenure_dot_v1_dot_overview__pb2.GetOverviewResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata)

@@ -28,8 +28,8 @@ class WatchServiceServicer:
 
     def Watch(self, request, context):
         """Streams events, starting at a given revision. If that revision is no longer retained, the call fails with
-        OUT_OF_RANGE and reports the oldest available revision. A reader that falls too far behind is disconnected with
-        RESOURCE_EXHAUSTED and the revision to resume from.
+        OUT_OF_RANGE and reports the oldest available revision. A reader that falls too far behind, or is one of a
+        crowd, is disconnected with RESOURCE_EXHAUSTED and the revision to resume from.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -47,35 +47,3 @@ def add_WatchServiceServicer_to_server(servicer, server):
     generic_handler = grpc.method_handlers_generic_handler(
             'tenure.v1.WatchService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-
-
- # This class is part of an EXPERIMENTAL API.
-class WatchService:
-    """The change stream. Every event has a revision. Revisions only increase and are the same on every node.
-    """
-
-    @staticmethod
-    def Watch(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/tenure.v1.WatchService/Watch',
-            tenure_dot_v1_dot_watch__pb2.WatchRequest.SerializeToString,
-            tenure_dot_v1_dot_watch__pb2.WatchResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata)

@@ -35,8 +35,8 @@ class WatchServiceStub:
     def __new__(cls, channel: _aio.Channel) -> WatchServiceAsyncStub: ...
     Watch: _grpc.UnaryStreamMultiCallable[_watch_pb2.WatchRequest, _watch_pb2.WatchResponse]
     """Streams events, starting at a given revision. If that revision is no longer retained, the call fails with
-    OUT_OF_RANGE and reports the oldest available revision. A reader that falls too far behind is disconnected with
-    RESOURCE_EXHAUSTED and the revision to resume from.
+    OUT_OF_RANGE and reports the oldest available revision. A reader that falls too far behind, or is one of a
+    crowd, is disconnected with RESOURCE_EXHAUSTED and the revision to resume from.
     """
 
 @_typing.type_check_only
@@ -46,8 +46,8 @@ class WatchServiceAsyncStub(WatchServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Watch: _aio.UnaryStreamMultiCallable[_watch_pb2.WatchRequest, _watch_pb2.WatchResponse]  # type: ignore[assignment]
     """Streams events, starting at a given revision. If that revision is no longer retained, the call fails with
-    OUT_OF_RANGE and reports the oldest available revision. A reader that falls too far behind is disconnected with
-    RESOURCE_EXHAUSTED and the revision to resume from.
+    OUT_OF_RANGE and reports the oldest available revision. A reader that falls too far behind, or is one of a
+    crowd, is disconnected with RESOURCE_EXHAUSTED and the revision to resume from.
     """
 
 class WatchServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -60,8 +60,8 @@ class WatchServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_watch_pb2.WatchResponse], _abc.AsyncIterator[_watch_pb2.WatchResponse]]:
         """Streams events, starting at a given revision. If that revision is no longer retained, the call fails with
-        OUT_OF_RANGE and reports the oldest available revision. A reader that falls too far behind is disconnected with
-        RESOURCE_EXHAUSTED and the revision to resume from.
+        OUT_OF_RANGE and reports the oldest available revision. A reader that falls too far behind, or is one of a
+        crowd, is disconnected with RESOURCE_EXHAUSTED and the revision to resume from.
         """
 
 def add_WatchServiceServicer_to_server(servicer: WatchServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -396,8 +396,8 @@ export const EventKindSchema: GenEnum<EventKind> = /*@__PURE__*/
 export const WatchService: GenService<{
   /**
    * Streams events, starting at a given revision. If that revision is no longer retained, the call fails with
-   * OUT_OF_RANGE and reports the oldest available revision. A reader that falls too far behind is disconnected with
-   * RESOURCE_EXHAUSTED and the revision to resume from.
+   * OUT_OF_RANGE and reports the oldest available revision. A reader that falls too far behind, or is one of a
+   * crowd, is disconnected with RESOURCE_EXHAUSTED and the revision to resume from.
    *
    * @generated from rpc tenure.v1.WatchService.Watch
    */
