@@ -4,8 +4,8 @@ gRPC buffers megabytes for each stream, so an unread one looks healthy for hours
 
 Rules:
 1. A stream rests after a delivery, for longer the more streams are busy. So up to CROWD of them cost little.
-2. While more are busy, a sample of them is ended after a delivery. If hardly any stream opens in that round, the next
-   sample is much larger. Otherwise the crowd has readers, and is left alone for TRUST_S or until it grows.
+2. While more are busy, an even sample of them is ended in each round. The fewer return, the larger is the next sample.
+3. If most return, the crowd has readers. It is left alone until it grows, or for a time that doubles with each sample.
 """
 
 from __future__ import annotations
@@ -13,12 +13,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-CROWD = 50
-REST_S_PER_STREAM = 0.002
-ROUND_S = 1.0
-GROWTH = 16  # the size of the first sample, and the factor for each further one
-READ_PART = 8  # A sample has readers if one part in so many returns.
-TRUST_S = 30.0
+CROWD = 32
+REST_S_PER_STREAM = 0.003
+ROUND_S = 0.7
+GROWTH = 16  # the size of the first sample, and the largest factor for each further one
+TRUST_MAX_S = 60.0
 
 
 class StreamReaders:
@@ -26,19 +25,23 @@ class StreamReaders:
         self._now_s = now_s
         self._count_streams = count_streams
         self._round_ends_s = 0.0
-        self._busy: set[int] = set()  # the ids of the streams that have had a delivery in this round
+        self._busy: set[int] = set()  # the ids of the streams that have had a change in this round
         self._streams_before = 0  # at the start of this round
         self._sample = 0
+        self._stride = 1
         self._ended = 0
         self._trusted_streams = 0
         self._trusted_until_s = 0.0
+        self._trust_s = ROUND_S
 
     def should_end(self, stream: object) -> bool:
-        """Note a delivery of a change, and return whether its stream belongs to the sample."""
+        """Note that a stream has a change to deliver, and return whether it belongs to the sample."""
         if self._now_s() >= self._round_ends_s:
             self._start_round()
+        if id(stream) in self._busy:
+            return False
         self._busy.add(id(stream))
-        is_picked = self._ended < self._sample
+        is_picked = self._ended < self._sample and len(self._busy) % self._stride == 0
         self._ended += is_picked
         return is_picked
 
@@ -49,14 +52,20 @@ class StreamReaders:
     def _start_round(self) -> None:
         now_s = self._now_s()
         streams = self._count_streams()
-        returned = streams - (self._streams_before - self._ended)
-        if self._ended and returned * READ_PART >= self._ended:
+        missing = min(max(0, self._streams_before - streams), self._ended)
+        self._sample = self._ended * min(GROWTH, missing // max(1, self._ended - missing))
+        if streams > self._trusted_streams + CROWD:
+            self._trust_s = ROUND_S
+            self._trusted_until_s = 0.0
+        if self._ended and not self._sample:
             self._trusted_streams = self._streams_before
-            self._trusted_until_s = now_s + TRUST_S
-            self._ended = 0
-        is_trusted = now_s < self._trusted_until_s and streams <= self._trusted_streams
-        is_crowded = len(self._busy) > CROWD and now_s < self._round_ends_s + ROUND_S
-        self._sample = GROWTH * max(1, self._ended) if is_crowded and not is_trusted else 0
+            self._trust_s = min(2 * self._trust_s, TRUST_MAX_S)
+            self._trusted_until_s = now_s + self._trust_s
+        elif now_s >= self._trusted_until_s:
+            self._sample = self._sample or GROWTH
+        if len(self._busy) <= CROWD or now_s >= self._round_ends_s + ROUND_S:
+            self._sample = 0
+        self._stride = max(1, len(self._busy) // max(1, self._sample))
         self._ended = 0
         self._busy.clear()
         self._streams_before = streams

@@ -11,7 +11,7 @@ Rules:
    ``FutureRevisionError``, after a read barrier has confirmed that no node can have reached it.
 4. The first delivery is sent immediately, even if it is empty. It confirms the watch and gives a revision to resume
    from. If the revision advances but no event matches the filter, an empty delivery is sent every few seconds.
-5. The watchers share one pace, so their number delays only themselves. That wait does not count as being busy. An event
+5. The watchers are paced, so their number delays only themselves. That wait does not count as being busy. An event
    costs nothing for the idle watchers that it does not match.
 6. In a crowd, a watcher can also get ``SlowWatcherError`` as a test of whether anybody reads it (stream_readers.py).
 """
@@ -163,6 +163,7 @@ class WatchHub:
         self._now_s = now_s
         self.readers = StreamReaders(now_s, lambda: self.watches.total + self.observers.total)
         self._pace = Pace(self.SLICE_EVENTS)
+        self._bulk_pace = Pace(self.SLICE_EVENTS)  # so that a watcher of a few events waits behind no large delivery
         self._unsubscribe = changes.subscribe(self._on_events, self._wake_all)
         self._closed = False
 
@@ -198,14 +199,15 @@ class WatchHub:
                 if events or (revision > sent_revision and self._now_s() >= sent_s + self._progress_s / 2):
                     is_change = bool(events) and sent_revision >= 0
                     is_current = revision >= self._machine.revision
-                    await self._pace.admit(WRITE_COST + len(events))
+                    await (self._bulk_pace if len(events) > WRITE_COST else self._pace).admit(WRITE_COST + len(events))
+                    if is_change and self.readers.should_end(watcher):
+                        yield Delivery(events[:1], events[0].revision)  # Clients resume after their last delivery.
+                        raise SlowWatcherError(events[0].revision + 1)
                     sent_revision = revision
                     sent_s = self._now_s()
                     watcher.busy_since_s = sent_s
                     yield Delivery(events, revision)
                     watcher.busy_since_s = None
-                    if is_change and self.readers.should_end(watcher):
-                        raise SlowWatcherError(watcher.next_revision)
                     if is_change and is_current:
                         await self.readers.rest()
                 elif revision < self._machine.revision:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 from typing import TypeVar
+from urllib.request import urlopen
 
 import grpc.aio
 import msgspec
@@ -212,6 +213,13 @@ class Deployment:
             await asyncio.wait_for(self.cluster.processes[node].until_ready(), TTL_S)
         assert self._limit is not None
         self._limit.add(self.cluster.pid(node))
+
+    async def count_ended_streams(self) -> int:
+        """Return how many watches and observers the first voter has ended."""
+        url = f"http://127.0.0.1:{self.cluster.processes[self.cluster.nodes[0]].http_port}/metrics"
+        page = await asyncio.to_thread(lambda: urlopen(url, timeout=TTL_S).read().decode())
+        rows = re.findall(r"^tenure_requests_total\{(.*)\} (.+)$", page, re.M)
+        return round(sum(float(count) for labels, count in rows if re.search('"(Watch|ObserveLease)"', labels)))
 
     async def count_relay_moves(self) -> int:
         pages = await asyncio.gather(*(each.get("/metrics") for each in self._relays))
