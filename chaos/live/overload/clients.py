@@ -194,12 +194,12 @@ class Clients:
             unknown=unknown,
         )
 
-    async def open_unread(self, address: str, watches: int, observers: int) -> None:
-        """Open streams that are never read again. Half of the watches match every event, and the others none."""
+    async def open_unread(self, address: str, watches: int, idle: int, observers: int) -> None:
+        """Open streams that are never read again. ``idle`` of the watches match no event, and the others all."""
         channel = grpc.aio.insecure_channel(address)
         watch = watch_pb2_grpc.WatchServiceStub(channel).Watch
         observe = lease_pb2_grpc.LeaseServiceStub(channel).ObserveLease
-        prefixes = [f"none-{number}" if number % 2 else "" for number in range(watches)]
+        prefixes = [f"none-{number}" if number < idle else "" for number in range(watches)]
         streams: list[grpc.aio.UnaryStreamCall[Any, Any]] = [
             *(watch(watch_pb2.WatchRequest(tenant="default", subject_prefix=prefix)) for prefix in prefixes),
             *(observe(lease_pb2.ObserveLeaseRequest(tenant="default", name=HOT_LEASE)) for _ in range(observers)),

@@ -40,8 +40,10 @@ REMAINDER_S = 10
 SCHEDULING_S = 2.0
 UNREAD_WATCHES = 1_000
 UNREAD_OBSERVERS = 3_000
+# Watches that match nothing are never ended, and only report progress. On a whole core, this is about watchers_max.
+IDLE_WATCHES_PER_CAPACITY = 0.2
+UNREAD_LEFT = 50
 # Ending so many streams costs about as much as opening them: a few seconds of a whole core, and far longer on a quota.
-UNREAD_ENDED = UNREAD_WATCHES // 2 + UNREAD_OBSERVERS - 50  # Half of the watches match nothing, and may stay.
 UNREAD_ENDING_S = 90
 
 
@@ -148,10 +150,12 @@ async def _run_watchers(name: str, deployment: Deployment, capacity: float) -> F
     with deployment.limit_voters():
         await observation.measure_baseline()
         calm = await _take_locks(callers, CALM_RATE_S)
-    await fleet.do("open_unread", deployment.addresses[0], UNREAD_WATCHES, UNREAD_OBSERVERS)
+    idle = min(round(IDLE_WATCHES_PER_CAPACITY * capacity), UNREAD_WATCHES)
+    busy = UNREAD_WATCHES - idle + UNREAD_OBSERVERS
+    await fleet.do("open_unread", deployment.addresses[0], UNREAD_WATCHES, idle, UNREAD_OBSERVERS)
     with deployment.limit_voters():
         late_s = time.monotonic() + UNREAD_ENDING_S
-        while time.monotonic() < late_s and await deployment.count_ended_streams() < UNREAD_ENDED:
+        while time.monotonic() < late_s and await deployment.count_ended_streams() < busy - UNREAD_LEFT:
             await _take_locks(callers, CALM_RATE_S)
         read_cpu = deployment.meter_cpu()
         excess = await _take_locks(callers, FLOOD_S)
