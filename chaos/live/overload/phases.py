@@ -115,7 +115,8 @@ async def _run_flood(kind: str, deployment: Deployment, capacity: float) -> Figu
     observation = Observation(deployment, fleet)
     with deployment.limit_voters():
         await observation.measure_baseline()
-        calm = await callers.ask(Calls, "flood", kind, CALM_CALLERS[kind], CALM_RATE_S)
+        # As long as the flood, because a few seconds hold only a few waves of triggers, and overstate their rate.
+        calm = await callers.ask(Calls, "flood", kind, CALM_CALLERS[kind], FLOOD_S)
         count = max(CALM_CALLERS[kind], math.ceil(IN_FLIGHT_S[kind] * calm.per_s))
         read_cpu = deployment.meter_cpu()
         flood = asyncio.create_task(callers.ask(Calls, "flood", kind, count, FLOOD_S))
