@@ -63,7 +63,8 @@ class StreamReaders:
             self._trusted_until_s = now_s + self._trust_s
         elif now_s >= self._trusted_until_s:
             self._sample = self._sample or GROWTH
-        if len(self._busy) <= CROWD or now_s >= self._round_ends_s + ROUND_S:
+        is_growing = streams > self._streams_before  # A reader that reconnects would queue behind the newcomers.
+        if is_growing or len(self._busy) <= CROWD or now_s >= self._round_ends_s + ROUND_S:
             self._sample = 0
         self._stride = max(1, len(self._busy) // max(1, self._sample))
         self._ended = 0

@@ -158,6 +158,8 @@ class WatchHub:
         self._watchers: set[_Watcher] = set()
         self._idle: dict[str, dict[WatchFilter, set[_Watcher]]] = {}  # those that have read all events, by prefix
         self._prefix_lengths: set[int] = set()
+        # The scans of this iteration, by filter and first revision. Equal watchers wake together, and share them.
+        self._scans: dict[tuple[WatchFilter, int], tuple[int, list[Event]]] = {}
         self._published = 0  # No event up to this revision concerns an idle watcher.
         self._check: asyncio.TimerHandle | None = None
         self._now_s = now_s
@@ -196,9 +198,10 @@ class WatchHub:
                     raise SlowWatcherError(watcher.next_revision)
                 events = self._scan(watcher)
                 revision = watcher.next_revision - 1
+                if is_current := revision >= self._machine.revision:
+                    self._add_idle(watcher)  # So the events during its delivery cost nothing, unless they match.
                 if events or (revision > sent_revision and self._now_s() >= sent_s + self._progress_s / 2):
                     is_change = bool(events) and sent_revision >= 0
-                    is_current = revision >= self._machine.revision
                     await (self._bulk_pace if len(events) > WRITE_COST else self._pace).admit(WRITE_COST + len(events))
                     if is_change and self.readers.should_end(watcher):
                         yield Delivery(events[:1], events[0].revision)  # Clients resume after their last delivery.
@@ -210,9 +213,9 @@ class WatchHub:
                     watcher.busy_since_s = None
                     if is_change and is_current:
                         await self.readers.rest()
-                elif revision < self._machine.revision:
+                elif not is_current:
                     await asyncio.sleep(0)  # yield, so that skipping many events does not block the event loop
-                if self._machine.revision < watcher.next_revision and not self._closed:
+                if is_current:
                     await self._wait(watcher)
         finally:
             self._remove(watcher)
@@ -243,17 +246,23 @@ class WatchHub:
             first_revision = history.first_revision_of(wanted.tenants)
             if watcher.next_revision < first_revision:
                 raise CompactedError(first_revision)
-        events = history.events_for(wanted.tenants, watcher.next_revision, self._delivery_max)
-        if events:
-            watcher.next_revision = events[-1].revision + 1
-        return [event for event in events if wanted.matches(event)]
+        if not self._scans:
+            asyncio.get_running_loop().call_soon(self._scans.clear)
+        if (key := (wanted, watcher.next_revision)) not in self._scans:
+            events = history.events_for(wanted.tenants, watcher.next_revision, self._delivery_max)
+            next_revision = events[-1].revision + 1 if events else watcher.next_revision
+            self._scans[key] = (next_revision, [event for event in events if wanted.matches(event)])
+        watcher.next_revision, matches = self._scans[key]
+        return matches
 
-    async def _wait(self, watcher: _Watcher) -> None:
-        """Wait for a matching event, or until it is time to report progress (rule 4)."""
+    def _add_idle(self, watcher: _Watcher) -> None:
         wanted = watcher.wanted
         self._prefix_lengths.add(len(wanted.subject_prefix))
         self._idle.setdefault(wanted.subject_prefix, {}).setdefault(wanted, set()).add(watcher)
         watcher.wakeup.clear()
+
+    async def _wait(self, watcher: _Watcher) -> None:
+        """Wait for a matching event, or until it is time to report progress (rule 4)."""
         timer = asyncio.get_running_loop().call_later(self._progress_s, watcher.wakeup.set)
         try:
             await watcher.wakeup.wait()
@@ -305,6 +314,7 @@ class WatchHub:
                 self._drop(watcher)
 
     def _remove(self, watcher: _Watcher) -> None:
+        self._wake(watcher)
         if watcher in self._watchers:
             self._watchers.remove(watcher)
             self.watches.release(watcher.owners)
@@ -319,3 +329,4 @@ class WatchHub:
         for watcher in self._watchers:
             self._wake(watcher)
         self._published = 0  # The state may have been replaced.
+        self._scans.clear()

@@ -47,6 +47,13 @@ def test_unread_crowd_that_joins_trusted_readers_is_sampled_at_once():
     assert node.streams == [["read"]] * 100
 
 
+def test_growing_crowd_is_not_sampled():
+    node = Node(read=10)
+    for _ in range(20):
+        node.streams += [["unread"] for _ in range(100)]
+        assert node.change() == 0
+
+
 @pytest.mark.parametrize(("unread", "after_s"), [(CROWD, 1.01 * ROUND_S), (4_200, 3 * ROUND_S)])
 def test_few_streams_or_rare_changes_end_none(unread, after_s):
     node = Node(unread=unread)

@@ -335,3 +335,24 @@ async def test_idle_watcher_outlives_compaction() -> None:
     await eventually(lambda: reader.error or len(reader.deliveries) > 1)
     assert reader.deliveries[1:] == [Delivery([], source.machine.revision)]
     await reader.end()
+
+
+async def test_events_during_a_delivery_do_not_compact_a_quiet_watcher() -> None:
+    source = Source(events_max=10)
+    async with aclosing(source.hub(progress_s=0.01).watch(0, WatchFilter(subject_prefix="other"))) as watch:
+        await anext(watch)  # The reader is still busy with this delivery.
+        source.write(100)
+        assert await anext(watch) == Delivery([], source.machine.revision)
+
+
+async def test_equal_watchers_share_their_scans(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = Source()
+    source.write(100)
+    compared: list[Event] = []
+    monkeypatch.setattr(WatchFilter, "matches", lambda _, event: compared.append(event))
+    hub = source.hub()
+    readers = [Reader(hub, 1) for _ in range(50)]
+    await eventually(lambda: all(reader.deliveries for reader in readers))
+    assert len(compared) == 100
+    for reader in readers:
+        await reader.end()
