@@ -6,6 +6,8 @@ Rules:
 1. A stream rests after a delivery, for longer the more streams are busy. So up to CROWD of them cost little.
 2. While more are busy, an even sample of them is ended in each round. The fewer return, the larger is the next sample.
 3. If most return, the crowd has readers. It is left alone until it grows, or for a time that doubles with each sample.
+4. gRPC accepts calls one by one, and only slowly beside deliveries. So while streams keep arriving, all rest longer,
+   and none is ended: its reconnect would queue behind them.
 """
 
 from __future__ import annotations
@@ -17,6 +19,9 @@ CROWD = 32
 REST_S_PER_STREAM = 0.003
 ROUND_S = 0.7
 GROWTH = 16  # the size of the first sample, and the largest factor for each further one
+ARRIVALS = 5  # in one round
+ARRIVAL_ROUNDS = 2
+ARRIVAL_REST_MAX_S = 2.0
 TRUST_MAX_S = 60.0
 
 
@@ -27,6 +32,7 @@ class StreamReaders:
         self._round_ends_s = 0.0
         self._busy: set[int] = set()  # the ids of the streams that have had a change in this round
         self._streams_before = 0  # at the start of this round
+        self._growing_rounds = 0
         self._sample = 0
         self._stride = 1
         self._ended = 0
@@ -46,7 +52,9 @@ class StreamReaders:
         return is_picked
 
     async def rest(self) -> None:
-        if len(self._busy) > 1:
+        if self._growing_rounds >= ARRIVAL_ROUNDS:
+            await asyncio.sleep(min(self._streams_before * REST_S_PER_STREAM, ARRIVAL_REST_MAX_S))
+        elif len(self._busy) > 1:
             await asyncio.sleep(min(len(self._busy), CROWD) * REST_S_PER_STREAM)
 
     def _start_round(self) -> None:
@@ -63,8 +71,8 @@ class StreamReaders:
             self._trusted_until_s = now_s + self._trust_s
         elif now_s >= self._trusted_until_s:
             self._sample = self._sample or GROWTH
-        is_growing = streams > self._streams_before  # A reader that reconnects would queue behind the newcomers.
-        if is_growing or len(self._busy) <= CROWD or now_s >= self._round_ends_s + ROUND_S:
+        self._growing_rounds = self._growing_rounds + 1 if streams >= self._streams_before + ARRIVALS else 0
+        if self._growing_rounds or len(self._busy) <= CROWD or now_s >= self._round_ends_s + ROUND_S:
             self._sample = 0
         self._stride = max(1, len(self._busy) // max(1, self._sample))
         self._ended = 0

@@ -1,5 +1,8 @@
 """Which streams are ended, in rounds of a fake clock."""
 
+import asyncio
+from unittest.mock import AsyncMock
+
 import pytest
 
 from sidecar.stream_readers import CROWD, GROWTH, ROUND_S, TRUST_MAX_S, StreamReaders
@@ -47,11 +50,17 @@ def test_unread_crowd_that_joins_trusted_readers_is_sampled_at_once():
     assert node.streams == [["read"]] * 100
 
 
-def test_growing_crowd_is_not_sampled():
+async def test_growing_crowd_rests_and_is_not_sampled(monkeypatch):
+    monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
     node = Node(read=10)
     for _ in range(20):
         node.streams += [["unread"] for _ in range(100)]
         assert node.change() == 0
+    await node.readers.rest()
+    node.change()
+    await node.readers.rest()
+    growing, steady = (call.args[0] for call in sleep.await_args_list)
+    assert growing > 10 * steady
 
 
 @pytest.mark.parametrize(("unread", "after_s"), [(CROWD, 1.01 * ROUND_S), (4_200, 3 * ROUND_S)])

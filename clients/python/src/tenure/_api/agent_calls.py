@@ -108,7 +108,7 @@ class AgentCalls:
     get_lease = _forward(Client.get_lease)
 
     async def observe(self, name: str, *, on_outage: Literal["retry", "raise"] = "raise") -> AsyncIterator[LeaseInfo]:
-        """Yield the current state of a lease, and then its state after every change. See `Client.observe`.
+        """Yield the current state of a lease, and then its latest state after each change. See `Client.observe`.
 
         An outage is logged. By default, it raises Unavailable after the session's TTL, or ConnectError if the agent has
         never connected. With ``on_outage="retry"``, the iterator yields nothing until a sidecar responds.

@@ -501,14 +501,14 @@ class Client(JobCalls):
         filter the events. ``all_tenants`` includes the events of other tenants.
 
         The stream resumes without a gap if the connection is lost, the client moves to another sidecar, or the sidecar
-        disconnects a slow reader. Raises Compacted if the cluster no longer has the events of the requested revision.
+        disconnects a slow reader. Raises Compacted if the next event is gone: the cluster keeps the last 10,000.
         """
         self._connection.check_usable()
         tenant = "" if all_tenants else self.tenant
         return Watch(self._connection, tenant, from_revision, tuple(kind.value for kind in kinds), subject_prefix)
 
     def observe(self, name: str, *, on_outage: Literal["retry", "raise"] = "retry") -> AsyncIterator[LeaseInfo]:
-        """Yield the current state of a lease, and then its state after every change.
+        """Yield the current state of a lease, and then its latest state after each change. Quick changes are merged.
 
         If its sidecar fails or is partitioned, the iterator reconnects, to the next address if there are several. If
         none responds, it logs the outage and yields nothing, so the last state may be outdated.
