@@ -8,8 +8,8 @@ import { create, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import * as clock from "../src/base/clock.js";
 import { Outcome } from "../src/base/generated/tenure/v1/error_pb.js";
 import { OperationResultSchema, OperationSchema } from "../src/base/generated/tenure/v1/session_pb.js";
-import { PENDING_MAX } from "../src/session/connection/backlog.js";
 import { Operations } from "../src/session/connection/operations.js";
+import { PENDING_MAX } from "../src/session/connection/requests.js";
 import { Elections, obey } from "./support/elections.js";
 
 const CASES: { pairs: string[][]; scripts: Record<string, string[]> } = JSON.parse(

@@ -13,7 +13,7 @@ import { CallKind, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { persistInRun, type RunContext } from "../jobs/context.js";
 import { awaitUserFunction } from "../jobs/races.js";
 import type { Invocation } from "../jobs/seen-stops.js";
-import { isUnanswered } from "../session/connection/resending.js";
+import { isUnanswered } from "../session/connection/requests.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 import { type Call, type RunUserCode, TakenNumbers } from "./calls.js";
 import { decideStep, decideStepResult } from "./decisions.js";

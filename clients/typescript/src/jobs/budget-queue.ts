@@ -8,7 +8,7 @@
 import { UNITS } from "../base/amounts.js";
 import { now } from "../base/clock.js";
 import type { ExtendShareResponse } from "../base/generated/tenure/v1/budget_pb.js";
-import { isUnanswered } from "../session/connection/resending.js";
+import { isUnanswered } from "../session/connection/requests.js";
 import type { Claim } from "./claims.js";
 
 const PAUSE_MIN_MS = 50;

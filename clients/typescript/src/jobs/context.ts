@@ -4,7 +4,7 @@ import type { EffectDurations } from "../base/effect-durations.js";
 import { AgentClosed, RunEnded, SessionLost } from "../base/errors.js";
 import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { Logger } from "../base/log.js";
-import { persist } from "../session/connection/resending.js";
+import { persist } from "../session/connection/requests.js";
 import type { Connection, Session } from "../session/connection/types.js";
 import type { Costs, Durable, ProviderErrors } from "./extensions.js";
 import type { OpenEffects } from "./open-effects.js";

@@ -10,7 +10,7 @@ import { NotFound } from "../base/errors.js";
 import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { SwitchesChanged } from "../base/generated/tenure/v1/session_pb.js";
 import { withStack } from "../base/stacks.js";
-import { persist } from "../session/connection/resending.js";
+import { persist } from "../session/connection/requests.js";
 import type { OperationRequest, Session, SessionEvent } from "../session/connection/types.js";
 import { FLUSH_MS, type Replica, type RunTaker, TIMER_MAX_MS } from "../session/replica.js";
 import { appliesTo, kills } from "../session/switches.js";

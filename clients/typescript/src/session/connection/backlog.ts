@@ -2,8 +2,8 @@
 
 import type { Operation } from "../../base/generated/tenure/v1/session_pb.js";
 import { CALL_CLASSES } from "./generated/classes.js";
+import { PENDING_MAX } from "./requests.js";
 
-export const PENDING_MAX = 1_000;
 /** Acquires can occupy every slot for hours, so calls that end work have extra slots. A sidecar accepts 1,024 in all. */
 const ENDING_RESERVE = 24;
 

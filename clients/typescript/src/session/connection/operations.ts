@@ -14,10 +14,11 @@ import {
   type OperationResult,
   OperationSchema,
 } from "../../base/generated/tenure/v1/session_pb.js";
-import { Backlog, classOf, goesFirst, PENDING_MAX } from "./backlog.js";
+import { Backlog, classOf, goesFirst } from "./backlog.js";
 import { afterDoubt, type Failure, fromDetail, isOverload, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
 import { FlowControl } from "./flow-control.js";
 import type { Answer, ToThread } from "./messages.js";
+import { PENDING_MAX } from "./requests.js";
 import { Saves } from "./saves.js";
 import { isCampaign, Waits } from "./waits.js";
 

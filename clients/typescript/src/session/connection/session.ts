@@ -11,14 +11,12 @@ import { BeginOutcome } from "../../base/generated/tenure/v1/dedup_pb.js";
 import type { Run } from "../../base/generated/tenure/v1/job_pb.js";
 import { OperationSchema, SwitchesChangedSchema } from "../../base/generated/tenure/v1/session_pb.js";
 import type { Logger } from "../../base/log.js";
-import { PENDING_MAX } from "./backlog.js";
 import { Begins } from "./begins.js";
 import { type Failure, isReadOnly, notConnected, toError } from "./failures.js";
 import { CALL_CLASSES } from "./generated/classes.js";
 import type { FromThread, ThreadData, ToThread } from "./messages.js";
 import type { Settings } from "./options.js";
-import { encodeRequest, timeoutOf } from "./requests.js";
-import { persist } from "./resending.js";
+import { encodeRequest, PENDING_MAX, persist, timeoutOf } from "./requests.js";
 import { StrayLeases } from "./strays.js";
 import type {
   CallOptions,

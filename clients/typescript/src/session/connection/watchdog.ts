@@ -9,7 +9,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../../base/clock.js";
 import { TermEnd } from "../../base/generated/tenure/v1/election_pb.js";
 import type { Post } from "./messages.js";
-import { isUnanswered } from "./resending.js";
+import { isUnanswered } from "./requests.js";
 import { listStalls } from "./stalls.js";
 import type { TermState } from "./term-state.js";
 import type { Session, Work } from "./types.js";

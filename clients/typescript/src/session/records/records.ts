@@ -17,7 +17,7 @@ import { BeginOutcome, type BeginRecordResponse, RecordState } from "../../base/
 import type { Logger } from "../../base/log.js";
 import { isMarkedAsDoubt } from "../../base/older-formats.js";
 import { explainUnfinished, findUnfinished } from "../../base/unfinished.js";
-import { persist } from "../connection/resending.js";
+import { persist } from "../connection/requests.js";
 import type { Session } from "../connection/types.js";
 import type { ErrorOutcome } from "./error-outcomes.js";
 import { failureIn, findEvidence, isFromApproval, ResponseError, raisesDoubt } from "./evidence.js";
