@@ -33,9 +33,8 @@ def read_memory(pid, field):
     return next(int(line.split()[1]) * 1_024 for line in lines if line.startswith(field))
 
 
-async def send_results(stubs, count):
+async def send_results(stubs, session, count):
     """Complete a key that does not exist, many times at once. Return the reasons of the errors."""
-    session = await api.open_session(stubs, ttl_ms=600_000)
     request = dedup_pb2.CompleteRecordRequest(tenant="default", key="k", session_id=session, attempt=1, result=RESULT)
     data = request.SerializeToString()
     complete = stubs.channel.unary_unary("/tenure.v1.DedupService/CompleteRecord")
@@ -44,13 +43,12 @@ async def send_results(stubs, count):
     return {each.reason for each in refusals}
 
 
-async def stream_results(stubs, count):
+async def stream_results(agent, count):
     """Do the same on one agent stream."""
-    async with api.agent(stubs, ttl_ms=600_000) as agent:
-        for number in range(1, count + 1):
-            await agent.start(number, 600_000, complete_record={"key": "k", "attempt": 1, "result": RESULT})
-        await eventually(lambda: len(agent.results) == count, START_S)
-        return {each.error.detail.reason for each in agent.results.values()}
+    for number in range(1, count + 1):
+        await agent.start(number, 600_000, complete_record={"key": "k", "attempt": 1, "result": RESULT})
+    await eventually(lambda: len(agent.results) == count, START_S)
+    return {each.error.detail.reason for each in agent.results.values()}
 
 
 @pytest.mark.parametrize("through_relay", [False, True])
@@ -80,9 +78,13 @@ async def test_1500_large_calls_fit_under_a_cap(tmp_path, limit_file, through_re
         stubs = Stubs(address)
         cleanup.push_async_callback(stubs.channel.close)
 
-        assert await send_results(stubs, 64) == {"RECORD_NOT_FOUND"}
-        assert await send_results(stubs, 1_500) <= {"RECORD_NOT_FOUND", "OVERLOADED"}
-        reasons = await asyncio.gather(*(stream_results(stubs, 16) for _ in range(60)))
+        # A node that is busy with the flood would reject new sessions.
+        session = await api.open_session(stubs, ttl_ms=600_000)
+        agents = [await cleanup.enter_async_context(api.agent(stubs, ttl_ms=600_000)) for _ in range(60)]
+
+        assert await send_results(stubs, session, 64) == {"RECORD_NOT_FOUND"}
+        assert await send_results(stubs, session, 1_500) <= {"RECORD_NOT_FOUND", "OVERLOADED"}
+        reasons = await asyncio.gather(*(stream_results(agent, 16) for agent in agents))
         assert set().union(*reasons) <= {"RECORD_NOT_FOUND", "OVERLOADED"}
         assert max(read_memory(pid, "VmHWM") for pid in pids) < 700 * MB
         await eventually(lambda: all(read_memory(pid, "VmRSS") < 250 * MB for pid in pids), START_S)
