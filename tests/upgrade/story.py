@@ -163,7 +163,8 @@ class Program:
         # The interval is long, because a due time between two views of the cluster would make them differ.
         await two.apply_job(
             "story-interval", **ABOUT, schedule=timedelta(days=365), delivery="at_most_once", misfire_policy="all",
-            catch_up_max=5, jitter=30.0, priority=3, canary={"percent": 10, "label": "track", "value": "new"},
+            catch_up_max=5, catch_up_window=2_678_400.0,  # Its default has changed.
+            jitter=30.0, priority=3, canary={"percent": 10, "label": "track", "value": "new"},
         )  # fmt: skip
         self.say("jobs", [await two.get_job(name) for name in ("story-work", "story-daily", "story-interval")])
         await two.trigger_job("story-work", payload="hang", reason="story", actor="someone")
