@@ -24,7 +24,7 @@ from sidecar.relay.voters import Voters
 from sidecar.services.calls.disconnects import OUTLIVE_S
 from sidecar.services.calls.message_memory import SMALL_BYTES, MessageMemory, drop_frames
 from sidecar.services.calls.rejection import ApiError
-from sidecar.services.calls.wire import FROM_CLI
+from sidecar.version import FROM_CLI
 
 VOTER_WAIT_S = 2.0
 # An agent that uses only unary calls has no stream to show that it is connected. The relay counts such an agent as

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any
 from sidecar.cli.terminal import failures
 from sidecar.cli.terminal.failures import UNREACHABLE, CliError, UsageError
 from sidecar.cli.terminal.stubs import cluster_pb2, find_rpc, lease_pb2
-from sidecar.services.calls.wire import FROM_CLI
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.version import FROM_CLI
 
 if TYPE_CHECKING:
     import grpc.aio

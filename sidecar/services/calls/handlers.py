@@ -35,7 +35,8 @@ from sidecar.services.calls.message_memory import drop_frames
 from sidecar.services.calls.queued_calls import QueuedCall
 from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.waiting import Running
-from sidecar.services.calls.wire import FROM_CLI, OWN_QUEUES
+from sidecar.services.calls.wire import OWN_QUEUES
+from sidecar.version import FROM_CLI
 
 log = logging.getLogger("tenure.services")
 

@@ -11,8 +11,6 @@ RELAYED_TENANT = "tenure-relayed-tenant"
 RELAY_DECLARATIONS = ("tenure-relay-checks-socket", "tenure-relay-reports-end")
 # The metadata key in which a relay names the identity of its cluster. A voter with another identity rejects the call.
 RELAYED_CLUSTER = "tenure-relayed-cluster"
-# The metadata with which the command line marks its calls (lanes.py).
-FROM_CLI = ("tenure-tool", "cli")
 RELAY_REMEDY = (
     "What to do: restart this relay if the cluster was replaced on purpose, or if the relay first used a second "
     "cluster that has since been removed; otherwise see 'tenure status' there"
