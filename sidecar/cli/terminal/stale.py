@@ -23,7 +23,6 @@ from sidecar.cli.terminal.failures import UNREACHABLE, CliError, UsageError
 from sidecar.cli.terminal.stubs import cluster_pb2, find_rpc, lease_pb2
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
-from sidecar.version import FROM_CLI
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -94,7 +93,7 @@ async def call(target: Target, channel: grpc.aio.Channel, request: Any) -> Any:
     """Call the RPC that takes ``request``. Fall back to a local read if the current command allows it."""
     import grpc
 
-    rpc = partial(find_rpc(channel, request), metadata=(FROM_CLI,))
+    rpc = _find_marked_rpc(channel, request)
     fallback = _fallback.get()
     if fallback is None:
         return await rpc(request, timeout=target.timeout)
@@ -120,17 +119,23 @@ async def call(target: Target, channel: grpc.aio.Channel, request: Any) -> Any:
     return await _read_locally(target, fallback, channel, request)
 
 
+def _find_marked_rpc(channel: grpc.aio.Channel, request: Any) -> Any:
+    from sidecar.version import FROM_CLI
+
+    return partial(find_rpc(channel, request), metadata=(FROM_CLI,))
+
+
 async def _read_locally(target: Target, fallback: _Fallback, channel: grpc.aio.Channel, request: Any) -> Any:
     """Read from the node's own state, without a majority. The first such read announces the age of that state."""
     local = type(request)()
     local.CopyFrom(request)
     local.consistency = lease_pb2.CONSISTENCY_LOCAL
     if fallback.announced:
-        return await find_rpc(channel, local)(local, timeout=target.timeout, metadata=(FROM_CLI,))
+        return await _find_marked_rpc(channel, local)(local, timeout=target.timeout)
 
     # If the status includes the age of the state, ``call`` announces it, and ``_announce`` below does nothing.
     status = await call(target, channel, cluster_pb2.GetStatusRequest())
-    response = await find_rpc(channel, local)(local, timeout=target.timeout, metadata=(FROM_CLI,))
+    response = await _find_marked_rpc(channel, local)(local, timeout=target.timeout)
     # The status may lack the age of the state, because the sidecar has only just lost its majority. In that case,
     # take the age from the read's response.
     age_ms = response.read.staleness_ms if hasattr(response, "read") else _UNKNOWN_AGE_MS
