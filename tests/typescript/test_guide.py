@@ -44,7 +44,7 @@ CHECKS = """
 let invoices = 0;
 agent.job("invoice", async () => ({ number: ++invoices }));
 agent.job("billing", async () => (await billing.generate({ prompt: "Refund order 7" })).text);
-const job = { owner: "team-a", runbookUrl: "https://wiki.example" };
+const job = { owner: "team-a", runbookUrl: "https://wiki.example", historyCount: 99 }; // From 100, a day is kept.
 for (const name of ["invoice", "billing", "support"]) await agent.applyJob(name, job);
 const result = async (name, payload) => agent.waitForResult(await agent.triggerJob(name, { key: "1", payload }));
 const post = (order) => POST(new Request("http://shop.example", { method: "POST", body: JSON.stringify({ order }) }));
