@@ -124,7 +124,7 @@ class EventDispatcher:
             self.switches.notify(event.tenant, event)
         elif event.kind is Kind.OCCURRENCE_ENDED:
             self.outcomes.notify((event.tenant, event.subject, event.due_ms, event.sequence), event)
-        if event.kind not in _WORK_EVENTS:
+        if event.kind not in _WORK_EVENTS or not self.work:
             return
         if event.tenant == FLEET:
             self.work.notify_all()
