@@ -211,7 +211,8 @@ class WatchHub:
                     watcher.busy_since_s = sent_s
                     yield Delivery(events, revision)
                     watcher.busy_since_s = None
-                    if is_change and is_current:
+                    retained = revision - self._machine.event_history.first_revision()
+                    if is_change and is_current and retained >= self._lag_max:  # A rest could outlast a short history.
                         await self.readers.rest()
                 elif not is_current:
                     await asyncio.sleep(0)  # yield, so that skipping many events does not block the event loop
