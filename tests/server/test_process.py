@@ -20,7 +20,16 @@ from typing import Any
 import grpc
 import pytest
 import tenure
-from tenure.v1 import dedup_pb2, dedup_pb2_grpc, job_pb2, job_pb2_grpc, lease_pb2, session_pb2
+from tenure.v1 import (
+    cluster_pb2,
+    cluster_pb2_grpc,
+    dedup_pb2,
+    dedup_pb2_grpc,
+    job_pb2,
+    job_pb2_grpc,
+    lease_pb2,
+    session_pb2,
+)
 
 from sidecar.config.settings import TWO_SOCKETS, Settings
 from sidecar.consensus.files import DiskSpace
@@ -108,6 +117,14 @@ async def test_restart_after_a_burst_starts_from_a_snapshot(folder: Path, starte
     def read_gauge(name: str) -> float:
         return float(node.get("metrics")[1].split(f"\ntenure_{name} ")[1].split()[0])
 
+    # A new feature level takes a snapshot, which must not split the burst.
+    async with node.channel() as channel:
+        get_status = cluster_pb2_grpc.ClusterServiceStub(channel).GetStatus
+
+        async def has_risen() -> bool:
+            return (await get_status(cluster_pb2.GetStatusRequest(), timeout=30)).feature_level.level == LEVEL
+
+        await eventually(has_risen)
     schedule = job_pb2.Schedule(once_wall_ms=4_000_000_000_000)
     spec = job_pb2.JobSpec(owner="me", runbook_url="https://example.org", schedule=schedule)
     async with node.channel() as channel:
