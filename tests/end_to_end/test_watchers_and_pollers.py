@@ -22,7 +22,7 @@ pytestmark = pytest.mark.process
 
 UNREAD = 900
 READERS = 200
-CROWD = 32  # so many busy streams are never ended
+CROWD = 32  # A voter ends no stream while at most this many are busy.
 LOCKS_EACH = 10
 POLLERS = 150
 # Each page takes as long as one of a large cluster on a slow machine.

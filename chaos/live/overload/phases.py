@@ -43,7 +43,7 @@ UNREAD_OBSERVERS = 3_000
 # Watches that match nothing are never ended, and only report progress. On a whole core, this is about watchers_max.
 IDLE_WATCHES_PER_CAPACITY = 0.2
 UNREAD_LEFT = 50
-# Ending so many streams costs about as much as opening them: a few seconds of a whole core, and far longer on a quota.
+# The voter needs a few seconds of CPU time to end these streams, which takes far longer under a quota.
 UNREAD_ENDING_S = 90
 
 
