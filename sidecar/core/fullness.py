@@ -14,7 +14,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from sidecar.core.coordination.elections import ELECTIONS_MAX, ELECTIONS_PER_TENANT_MAX, Elections
+from sidecar.core.coordination.election_checkpoints import BYTES_MAX, BYTES_PER_TENANT_MAX
+from sidecar.core.coordination.elections import Elections
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.tenants import Tenants, Usage
@@ -53,14 +54,21 @@ def measure(context: Context, wall_ms: int) -> Iterator[Fullness]:
         else:
             yield from _measure_store(context, usage, stored=usage.used, pinned=_count_pinned(context, usage))
 
-    # An abandoned election makes way only for one of its own tenant, so it still counts for the cluster.
-    elections = [row for row in context.part(Elections).table.values() if not row.is_outdated]
-    yield Fullness("elections", len(elections), ELECTIONS_MAX, "")
-    kept = Counter(row.tenant for row in elections if not row.is_abandoned)
-    yield from _fixed_quotas("elections", kept, ELECTIONS_PER_TENANT_MAX)
+    yield from _measure_elections(context.part(Elections))
     yield from _measure_budgets(context)
     shared_limits = Counter(tenant for tenant, _ in context.part(SharedLimits).table)
     yield from _fixed_quotas("shared_limits", shared_limits, SHARED_LIMITS_MAX)
+
+
+def _measure_elections(elections: Elections) -> Iterator[Fullness]:
+    # An abandoned election makes way only for one of its own tenant, so it still counts for the cluster.
+    replaceable = elections.replaceable.values()
+    outdated = sum(row.is_outdated for row in replaceable)
+    yield Fullness("elections", len(elections.table) - outdated, elections.limits.in_cluster, "")
+    kept = elections.count_by_tenant() - Counter(row.tenant for row in replaceable)
+    yield from _fixed_quotas("elections", kept, elections.limits.per_tenant)
+    yield Fullness("checkpoint_bytes", elections.checkpoint_bytes.total(), BYTES_MAX, "")
+    yield from _fixed_quotas("checkpoint_bytes", elections.checkpoint_bytes, BYTES_PER_TENANT_MAX)
 
 
 def _measure_budgets(context: Context) -> Iterator[Fullness]:

@@ -58,6 +58,7 @@ from sidecar.core.commands import (
     SwitchMode,
     Tick,
 )
+from sidecar.core.coordination.election_balance import ElectionBalance
 from sidecar.core.coordination.election_health import ElectionHealth
 from sidecar.core.coordination.requests import fingerprint_of
 from sidecar.core.coordination.switches import Switch
@@ -484,6 +485,8 @@ class Machine(Reads):
             blank_cached_arguments(context)
         if before < Feature.REMEMBERED_WAITS <= context.level:
             self._requests.index_expiries()
+        if before < Feature.FAMILIES <= context.level:
+            context.part(ElectionBalance).run_round()
         return self._done_result()
 
     def _attach(self, command: AttachSession) -> SessionAttached | Rejected:

@@ -10,7 +10,7 @@ from sidecar.core import commands as c
 # again. The limits on open calls and on a stream's operations bound their number.
 FOLLOW_UPS = frozenset((
     *(getattr(c, method) for method, call_class in METHOD_CLASSES.items() if call_class in ("stop", "ending")),
-    c.AttachSession, c.DetachSession, c.CancelWait, c.DeliverRun, c.LeaveLimit, c.CancelOccurrence,
+    c.AttachSession, c.DetachSession, c.CancelWait, c.CancelWaits, c.DeliverRun, c.LeaveLimit, c.CancelOccurrence,
 ))  # fmt: skip
 # Most new work waits for its turn before it is submitted (services/calls/turns.py). These commands can come without a
 # turn, from an attach or from a claim that has waited, so a slow node sheds them.

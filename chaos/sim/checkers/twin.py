@@ -89,7 +89,7 @@ UNORDERED = {
     "Switches._active", "Switches._kills", "Workers._busy", "Workers.outdated",
     "Elections._by_tenant", "Backoff.served", "Usage.evictable", "SpentEffects._unspent",
     "Budgets._spent_from", "Coverage._terms", "References._names", "References._users", "Notifications._by_topic",
-    "Occurrences._attached", "Requests._quoting",
+    "Occurrences._attached", "Requests._quoting", "Family._failures",
     # Commands sort or count their entries, or take an extreme without ties.
     "Backlog.groups", "CallLog._used", "Claims._by_scope[]", "Definitions._waiting", "EventHistory._evicted",
     "EventHistory._older", "JobIndex.counted", "JobIndex.special", "Leases._queues", "Leases.held[]",
@@ -99,6 +99,8 @@ UNORDERED = {
     "RecordSpace._results", "RecordSpace._hourly_bytes", "SpentEffects._succeeded",
     "LongHistories._bytes", "LongHistories._rows", "Usage.extra", "References._users[]",
     "Occurrences.shortenings", "Usage.in_history", "Usage.over_quota",
+    "Elections.families", "Elections.replaceable", "Elections.checkpoint_bytes", "Family.tokens", "Family.leads",
+    "Family.standbys",
     # Commands treat each entry independently of the others, and emit no event for it.
     "Definitions._of_session[]", "Notifications._repeated[]", "Records._effects[]", "Budgets._spent_from[]",
     "Notifications._by_topic[]",

@@ -276,6 +276,21 @@ class CancelWait(Command, frozen=True, tag=21):
     timed_out: Annotated[bool, Since(Feature.FINAL_ANSWERS)] = False
 
 
+class CancelWaits(Command, frozen=True, tag=120):
+    """Remove waiters of a session from their queues. It releases nothing, and their requests stay rejected."""
+
+    LEVEL = Feature.FAMILIES
+    REPEATABLE = True
+
+    tenant: Tenant
+    session: SessionId
+    waits: tuple[tuple[str, str], ...]  # the names of each lease and its waiter
+
+    def problem(self) -> str | None:
+        is_valid = len(self.waits) <= bounds.CANCELLED_WAITS_MAX
+        return None if is_valid else f"waits must be at most {bounds.CANCELLED_WAITS_MAX}"
+
+
 class ReleaseLease(Command, frozen=True, tag=22):
     tenant: Tenant
     name: Name

@@ -4,6 +4,8 @@ Rules
   * Only the holder of the current fencing token writes, also during a pause or a graceful transfer.
   * A holder numbers its writes. One that arrives after a later one is rejected, and a repeat changes nothing.
   * Only retiring the election deletes its checkpoint. Until then it is not forgotten, and keeps the capacity 1.
+  * The large checkpoints of a tenant and of the cluster have a total limit. A write that is small, or no larger than
+    the stored one, always fits, so one election's state cannot stop the others.
   * A write emits no event, because a busy leader would push everything else out of the history.
 """
 
@@ -12,11 +14,15 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import CheckpointLease
-from sidecar.core.coordination.elections import ELECTIONS_MAX, ELECTIONS_PER_TENANT_MAX, Checkpoint, Elections
+from sidecar.core.coordination.elections import SMALL_CHECKPOINT_BYTES, Checkpoint, Elections, count_bytes
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected, reject
+
+BYTES_MAX = 128 << 20
+BYTES_PER_TENANT_MAX = 64 << 20
 
 
 class ElectionCheckpoints(Part):
@@ -34,17 +40,30 @@ class ElectionCheckpoints(Part):
             return stale
         row = self._elections.table.get(key)
         if row is None:
+            limits = self._elections.limits
             message = (
                 f"{command.name} is a plain lease, and only an election has a checkpoint. Declare an election, or "
-                f"retire unused ones: a tenant can have {ELECTIONS_PER_TENANT_MAX}, and the cluster {ELECTIONS_MAX}"
+                f"retire unused ones: a tenant can have {limits.per_tenant}, and the cluster {limits.in_cluster}"
             )
             return reject(Reason.ELECTION_NOT_FOUND, message + self._context.fixed_note)
         checkpoint = Checkpoint(command.state, command.token, command.sequence)
         if row.checkpoint is not None and _supersedes(row.checkpoint, checkpoint):
             message = f"this holder has stored checkpoint {row.checkpoint.sequence}; a new one needs a higher sequence"
             return reject(Reason.CHECKPOINT_SUPERSEDED, message, sequence=row.checkpoint.sequence)
+        growth = count_bytes(checkpoint) - count_bytes(row.checkpoint)
+        if growth > 0 and not self._fits(command.tenant, growth):
+            message = (
+                f"checkpoints above {SMALL_CHECKPOINT_BYTES} bytes can total {BYTES_PER_TENANT_MAX} bytes in a tenant, "
+                f"and {BYTES_MAX} in the cluster (fixed limits); store only a position, or retire unused elections"
+            )
+            return reject(Reason.CHECKPOINTS_FULL, message)
         self._elections.put(replace(row, checkpoint=checkpoint))
         return Done(revision=self._context.revision)
+
+    def _fits(self, tenant: str, growth: int) -> bool:
+        used = self._elections.checkpoint_bytes
+        fits = used[tenant] + growth <= BYTES_PER_TENANT_MAX and used.total() + growth <= BYTES_MAX
+        return fits or not self._context.has(Feature.FAMILIES)
 
 
 def _supersedes(stored: Checkpoint, written: Checkpoint) -> bool:

@@ -19,6 +19,11 @@ class Transfer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     reason: str
     identity: str
 
+    @property
+    def is_offer(self) -> bool:
+        """True if the cluster asked for it, to balance a family. An operator's transfer always has an actor."""
+        return not self.actor
+
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     session: str
@@ -36,6 +41,8 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     kill_epoch: int = 0
     steps_down: Annotated[bool, Since(Feature.ELECTIONS)] = False
     transfer: Annotated[Transfer | None, Since(Feature.ELECTIONS)] = None
+    # True if a caller's transfer or a priority has chosen this leader, so that the balance leaves it alone.
+    is_pinned: Annotated[bool, Since(Feature.FAMILIES)] = False
 
 
 class Waiter(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):

@@ -6,6 +6,8 @@ Rules
   * A free slot goes to the first waiter in the queue (by priority, then arrival) whose session is live and whose wait
     has not timed out. Both conditions are checked against the batch's timestamp, so a caller that has stopped waiting
     is never granted the lease.
+  * A vacant election of a family (families.py) goes to the connected waiter of the highest priority that is not
+    failing and leads the fewest of that family.
   * A session holds at most one slot of a lease. Acquiring the lease again returns the same fencing token, or a new one
     after a kill. It replaces the metadata if the request has any.
   * A session may be queued more than once (by two tasks of one process), and is
@@ -18,6 +20,8 @@ Rules
   * An operator's transfer with a stop timeout lets a holder that steps down on request stop gracefully. The target then
     gets the slot when the hold ends, or at the timeout. If the target cannot get it then, or a lock delay applies, the
     lease continues as if there had been no transfer. A later transfer replaces a pending one.
+  * An *offer* is such a transfer for the balance (election_balance.py). It is dropped at its timeout instead of forced,
+    and its target must still be queued.
   * While an election (elections.py) is paused or draining, nothing is granted. Its holder stays, and callers can queue.
   * A fencing token is stale if no current holder has it. A token that is larger than any ever granted
     is reported as unknown.
@@ -35,14 +39,22 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left, insort
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from itertools import islice
 from typing import Any
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import AcquireLease, CancelWait, ReleaseLease, TermEnd, TransferLease
+from sidecar.core.coordination.commands import (
+    AcquireLease,
+    CancelWait,
+    CancelWaits,
+    ReleaseLease,
+    TermEnd,
+    TransferLease,
+)
 from sidecar.core.coordination.elections import FAILURES, Elections
+from sidecar.core.coordination.families import family_of
 from sidecar.core.coordination.lease_rows import Holder, Lease, Transfer, Waiter, WaiterRow
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions, not_found
@@ -70,6 +82,7 @@ from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 # The longest retry delay to suggest for a held lease. It is short because the holder may release at any moment.
 HELD_RETRY_DELAY_MAX_MS = 1_000
+OFFER_MS = 30_000
 _HOLD_ENDS = (Kind.LEASE_RELEASED, Kind.LEASE_EXPIRED)
 
 
@@ -134,11 +147,18 @@ class Leases(Part):
             self._queues.setdefault((tenant, name), []).append(_queue_entry(waiter))
             self._waits.setdefault(waiter.session, {})[waiter_key] = None
             self._wait_ends.arm(waiter_key, waiter.deadline_ms)
+            if waiter.steps_down:
+                self._elections.count_standby((tenant, name), waiter.session, 1)
         for queue in self._queues.values():
             queue.sort()
 
     def handlers(self) -> Handlers:
-        return {CancelWait: self.cancel, ReleaseLease: self.release, TransferLease: self.transfer}
+        return {
+            CancelWait: self.cancel,
+            CancelWaits: self.cancel_all,
+            ReleaseLease: self.release,
+            TransferLease: self.transfer,
+        }
 
     def collect_state(self) -> Saved:
         return {
@@ -234,6 +254,7 @@ class Leases(Part):
             command.metadata,
             request,
             steps_down=command.steps_down,
+            is_chosen=command.priority > 0,
         )
         return self._granted_result(session, new_token)
 
@@ -253,6 +274,7 @@ class Leases(Part):
             command.metadata,
             request,
             steps_down=command.steps_down,
+            is_chosen=command.priority > 0,
         )
         return self._granted_result(session, token)
 
@@ -313,6 +335,16 @@ class Leases(Part):
         self._end_hold(key, holder, Kind.LEASE_RELEASED, cause="cancelled")
         return Done(revision=self._context.revision)
 
+    def cancel_all(self, command: CancelWaits) -> Done:
+        for name, waiter_name in command.waits:
+            key = (command.tenant, name)
+            if waiter := self.waiters.get((*key, command.session, waiter_name)):
+                self._remove_waiter(key, waiter)
+                self._emit_wait_ended(key, waiter, "cancelled")
+                self._requests.amend(waiter.request, reject(Reason.LEASE_HELD, "the wait was cancelled"))
+                self._drop_if_unused(key)
+        return Done(revision=self._context.revision)
+
     def release(self, command: ReleaseLease) -> Done | Rejected:
         holder = self._authorized_holder(command.tenant, command.name, command.token, command.session)
         if isinstance(holder, Rejected):
@@ -361,8 +393,19 @@ class Leases(Part):
         """Return the target of the holder's graceful transfer, if it may be granted the slot now."""
         if holder.transfer is None:
             return None
+        if holder.transfer.is_offer and not self._is_standing_by(key, holder.transfer.to_session):
+            return None
         target = self._find_target(key, holder, holder.transfer.to_session)
         return target if isinstance(target, Session) and target.deadline_ms > self._context.now_ms else None
+
+    def _is_standing_by(self, key: LeaseKey, session: str) -> bool:
+        is_queued = any(waiter.session == session for waiter in self.list_eligible(key))
+        return is_queued and not self._sessions.is_disconnected(session)
+
+    def offer(self, key: LeaseKey, holder: Holder, to_session: str) -> None:
+        transfer = Transfer(to_session, self._context.now_ms + OFFER_MS, "", "", "")
+        self._transfer_ends.arm((key, holder.token), transfer.deadline_ms)
+        self._set_transfer(key, holder, transfer, cause="step_down", reason="to spread its family evenly")
 
     def _ask_to_step_down(self, key: LeaseKey, holder: Holder, command: TransferLease) -> LeaseTransferred:
         context = self._context
@@ -387,7 +430,7 @@ class Leases(Part):
         holder = _known_holder(self.table[key], token)
         transfer = holder.transfer
         assert transfer is not None
-        if target := self._find_successor(key, holder):
+        if not transfer.is_offer and (target := self._find_successor(key, holder)):
             author = {"actor": transfer.actor, "reason": transfer.reason, "identity": transfer.identity}
             self._move(key, holder, target, cause="operator", **author)
         else:
@@ -398,14 +441,14 @@ class Leases(Part):
         self._end_term(key, holder, TermEnd.TRANSFERRED)
         self._take_from(key, holder)
         self._context.emit(Kind.LEASE_TRANSFERRED, *key, session=holder.session, token=holder.token, **facts)
-        token = self._grant_to_target(key, target, holder.lock_delay_ms)
+        token = self._grant_to_target(key, target, holder.lock_delay_ms, is_chosen=True)
         revision = self._context.revision
         # The previous holder may also be waiting in the queue, where it was skipped while it held a slot. It can now be
         # granted another free slot.
         self._grant_free_slots(key)
         return LeaseTransferred(token=token, revision=revision)
 
-    def _grant_to_target(self, key: LeaseKey, target: Session, lock_delay_ms: int) -> int:
+    def _grant_to_target(self, key: LeaseKey, target: Session, lock_delay_ms: int, *, is_chosen: bool) -> int:
         """Grant a transferred slot to the target session.
 
         If the target is queued, its first wait is granted. Otherwise the target inherits the
@@ -414,7 +457,7 @@ class Leases(Part):
         waiters = self._list_waiters(key, target.session)
         if not waiters:
             return self._grant(self.table[key], target.session, "", lock_delay_ms, "", None, cause="transfer")
-        return self._grant_waiter(key, waiters[0], target, cause="transfer")
+        return self._grant_waiter(key, waiters[0], cause="transfer", is_chosen=is_chosen)
 
     # ---- expiry and cleanup --------------------------------------------------------------------------------------
 
@@ -647,6 +690,7 @@ class Leases(Part):
         request: RequestKey | None,
         cause: str = "",
         steps_down: bool = False,
+        is_chosen: bool = False,
     ) -> int:
         """Give a free slot to a session, and return its new fencing token."""
         assert _free_slots(lease), f"{lease.name} has no free slot"
@@ -662,6 +706,7 @@ class Leases(Part):
             request=request,
             kill_epoch=self._switches.kill_epoch,
             steps_down=steps_down,
+            is_pinned=is_chosen and self._context.has(Feature.FAMILIES),
         )
         self._put(key, replace(lease, holders=(*lease.holders, holder)))
         self._holders.add(lease.tenant, 1)
@@ -672,7 +717,7 @@ class Leases(Part):
         self._elections.start_term(key, session, token, holder.granted_ms)
         return token
 
-    def _grant_waiter(self, key: LeaseKey, waiter: Waiter, session: Session, cause: str = "") -> int:
+    def _grant_waiter(self, key: LeaseKey, waiter: Waiter, cause: str = "", *, is_chosen: bool = False) -> int:
         """Give a free slot to a waiter, cache the grant for its retries, and return the fencing token."""
         self._remove_waiter(key, waiter)
         token = self._grant(
@@ -684,26 +729,40 @@ class Leases(Part):
             waiter.request,
             cause,
             waiter.steps_down,
+            is_chosen or waiter.priority > 0,
         )
-        self._requests.amend(waiter.request, self._granted_result(session, token))
+        self._requests.amend(waiter.request, self._granted_result(self._sessions.table[waiter.session], token))
         return token
 
     def _grant_free_slots(self, key: LeaseKey) -> None:
         """Grant free slots to the first eligible waiters, then drop the lease if it is unused."""
         while key in self._queues and _free_slots(self.table[key]):
-            chosen = self._first_eligible(key)
+            chosen = self._choose_waiter(key)
             if chosen is None:
                 break
-            self._grant_waiter(key, *chosen)
+            self._grant_waiter(key, chosen)
         self._drop_if_unused(key)
 
-    def _first_eligible(self, key: LeaseKey) -> tuple[Waiter, Session] | None:
-        """Return the first waiter that may be granted a slot, with its session. Return None if a switch forbids it.
+    def _choose_waiter(self, key: LeaseKey) -> Waiter | None:
+        family_key = family_of(key) if key in self._elections.table and self._context.has(Feature.FAMILIES) else None
+        if family_key is None:
+            return next(self.list_eligible(key), None)
+        family = self._elections.families[family_key]
+
+        def rank(waiter: Waiter) -> tuple[int, ...]:
+            is_failing = family.is_failing(waiter.session, self._context.now_ms)
+            is_disconnected = self._sessions.is_disconnected(waiter.session)
+            return is_disconnected, -waiter.priority, is_failing, family.leads[waiter.session]
+
+        return min(self.list_eligible(key), key=rank, default=None)
+
+    def list_eligible(self, key: LeaseKey) -> Iterator[Waiter]:
+        """Yield the waiters that may be granted a slot, in the queue's order. Yield none if a switch forbids it.
 
         Skip a waiter if its session or its wait expires at the current timestamp, or if its session holds a slot.
         """
         if self._check_kill(key) or self._check_pause(key):
-            return None
+            return
         now_ms = self._context.now_ms
         for _, _, session_id, waiter_name in self._queues.get(key, ()):
             session = self._sessions.table.get(session_id)
@@ -711,8 +770,7 @@ class Leases(Part):
             if session is None or session.deadline_ms <= now_ms or waiter.deadline_ms <= now_ms:
                 continue
             if key not in self.held.get(session_id, {}):
-                return waiter, session
-        return None
+                yield waiter
 
     def _end_term(self, key: LeaseKey, holder: Holder, end: TermEnd, error: str = "") -> None:
         """Record why an election's term ends. A kill or a transfer explains it better than the holder's own report."""
@@ -733,8 +791,8 @@ class Leases(Part):
             delays = tuple(sorted((*lease.delays, delay_ends_ms)))
             self.table[key] = replace(lease, delays=delays)
             self._delay_ends.arm(key, delays[0])
-        elif successor := self._find_successor(key, holder):
-            self._grant_to_target(key, successor, holder.lock_delay_ms)
+        elif holder.transfer and (successor := self._find_successor(key, holder)):
+            self._grant_to_target(key, successor, holder.lock_delay_ms, is_chosen=not holder.transfer.is_offer)
         self._grant_free_slots(key)
 
     def _take_from(self, key: LeaseKey, holder: Holder) -> None:
@@ -781,6 +839,8 @@ class Leases(Part):
         insort(self._queues.setdefault(key, []), _queue_entry(waiter))
         self._waits.setdefault(waiter.session, {})[wait] = None
         self._wait_ends.arm(wait, waiter.deadline_ms)
+        if waiter.steps_down:
+            self._elections.count_standby(key, waiter.session, 1)
 
     def _remove_waiter(self, key: LeaseKey, waiter: Waiter) -> None:
         wait = (*key, waiter.session, waiter.waiter)
@@ -792,6 +852,8 @@ class Leases(Part):
             del self._queues[key]
         unindex(self._waits, waiter.session, wait)
         self._wait_ends.disarm(wait)
+        if waiter.steps_down:
+            self._elections.count_standby(key, waiter.session, -1)
 
     def _emit_wait_ended(self, key: LeaseKey, waiter: Waiter, cause: str) -> None:
         self._context.emit(Kind.LEASE_WAIT_ENDED, *key, session=waiter.session, waiter=waiter.waiter, cause=cause)

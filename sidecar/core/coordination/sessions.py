@@ -119,6 +119,10 @@ class Sessions(Part):
         row = self.table.get(session)
         return row is not None and row.has_open_stream and row.node not in self.nodes_away
 
+    def is_disconnected(self, session: str) -> bool:
+        """Return whether a live session has had a stream, and cannot be reached on one now."""
+        return self.table[session].generation > 0 and not self.can_be_given_work(session)
+
     def find(self, tenant: str, session: str) -> Session | Rejected:
         found = self.table.get(session)
         if found is None:

@@ -37,6 +37,7 @@ class Rank(IntEnum):
     LEASE_TRANSFER = 20
     ELECTION = 21
     ERASURE = 22
+    BALANCE = 23
 
 
 class _Kind(NamedTuple):

@@ -44,7 +44,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     request_retention_ms: int = 300_000
     request_retention_min_ms: int = 30_000
     events_max: int = 10_000
-    waiters_max: int = 200_000
+    waiters_max: Annotated[int, Becomes(Feature.FAMILIES, 500_000)] = 200_000
     # The most operations per stream whose results the client has not acknowledged.
     stream_requests_max: int = 10_000
     jobs_max: int = 20_000

@@ -90,6 +90,7 @@ class Reason(IntEnum):
     ELECTION_IN_USE = 100
     CHECKPOINT_SUPERSEDED = 101
     JOB_IN_DOUBT = 102
+    CHECKPOINTS_FULL = 103
 
 
 # Rejections with these reasons are not final, so they are not cached: a retry with the same key runs the command.

@@ -34,6 +34,7 @@ from msgspec.structs import replace
 from sidecar.core.commands import (
     BeginRecord,
     CancelWait,
+    CancelWaits,
     ClaimRun,
     Command,
     DeliverRun,
@@ -206,7 +207,7 @@ class PollingCall(WaitingCall[P]):
 
 def propose_until_decided(
     proposer: AsyncProposer,
-    command: CancelWait | DetachSession | DeliverRun | FailRun | FailRecord,
+    command: CancelWait | CancelWaits | DetachSession | DeliverRun | FailRun | FailRecord,
     done: Callable[[Outcome], None] | None = None,
     then: tuple[CancelWait, RequestKey] | None = None,
 ) -> None:

@@ -24,6 +24,7 @@ class _Unsent(msgspec.Struct):
     message: session_pb2.ConnectResponse
     items: int = 0
     size_bytes: int = 0
+    counted_bytes: int = 0
 
 
 class Outbox:
@@ -50,10 +51,11 @@ class Outbox:
         """Return whether a large response leaves room for the small items that may follow it."""
         return not self._bytes or self._bytes + size <= BYTES_MAX - MESSAGE_BYTES_MAX
 
-    def reserve(self, item: Message) -> session_pb2.ConnectResponse:
+    def reserve(self, item: Message, *, is_bounded: bool = False) -> session_pb2.ConnectResponse:
         """Reserve space for ``item``, and return the message that the caller must add the item to.
 
-        After ``end`` has been called, the returned message is never sent.
+        After ``end`` has been called, the returned message is never sent. ``is_bounded`` exempts the item's bytes from
+        the limits, because the cluster's limits on leases and checkpoints bound their total.
         """
         if self.ended:
             return session_pb2.ConnectResponse()
@@ -66,7 +68,9 @@ class Outbox:
         last.items += 1
         last.size_bytes += size
         self._items += 1
-        self._bytes += size
+        if not is_bounded:
+            last.counted_bytes += size
+            self._bytes += size
         return last.message
 
     def end(self) -> None:
@@ -84,5 +88,5 @@ class Outbox:
         """Remove and return the oldest message."""
         first = self._unsent.popleft()
         self._items -= first.items
-        self._bytes -= first.size_bytes
+        self._bytes -= first.counted_bytes
         return first.message

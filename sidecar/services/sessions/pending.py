@@ -225,6 +225,8 @@ class PendingOperations:
         """Queue an operation's response or error, and record its metrics."""
         number = operation.id
         self._pending.pop(number, None)
+        # One commit can grant or end all the waits of a stream.
+        was_campaign = number in self._waits and body == "acquire_lease"
         if number in self._waits:
             self._waits.remove(number)
             self._unannounced.discard(number)
@@ -244,9 +246,11 @@ class PendingOperations:
                 result = outcome_unknown(f"the result of operation {number} was dropped for newer ones", result.reason)
             code = result.code.name
             error = result.on_stream()
-            self._outbox.reserve(error).results.add(id=number, error=error)
+            self._outbox.reserve(error, is_bounded=was_campaign).results.add(id=number, error=error)
         else:
-            self._outbox.reserve(result).results.add(id=number, **{body: result})
+            self._outbox.reserve(result, is_bounded=was_campaign and size <= SMALL_BYTES).results.add(
+                id=number, **{body: result}
+            )
         seconds = self._loop.time() - arrived_s
         self._services.runtime.observe_request("tenure.v1.SessionService", f"Connect/{body}", code, seconds)
         self._on_answer(body, operation, result)

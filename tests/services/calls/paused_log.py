@@ -18,6 +18,7 @@ from sidecar.services.calls.errors import ApiError
 from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.leases import AcquireCall
 from sidecar.services.records import BeginCall
+from sidecar.services.sessions.withdrawals import Withdrawals
 from tests.support.waiting import eventually
 
 DOUBT = Failed(failure=Failure.DEADLINE, definite=False, message="not known")
@@ -97,6 +98,7 @@ class Calls:
     def __init__(self, log: Any) -> None:
         self.log = log
         self.notices = EventDispatcher(self.log)
+        self._withdrawals = Withdrawals(self.log)
         self._number = 0
 
     def acquire(
@@ -107,7 +109,8 @@ class Calls:
             tenant="default", name="job", session=session, wait_ms=wait_ms, waiter=f"w{self._number}"
         )
         answers: list[Any] = []
-        return AcquireCall(self.log, self.notices, command, key, 60_000, answers.append, given_up=given_up), answers
+        shared = (self.log, self.notices, self._withdrawals)
+        return AcquireCall(*shared, command, key, 60_000, answers.append, given_up=given_up), answers
 
     def begin(
         self, session: str, key: RequestKey, *, wait_ms: int = 0, repeatable: bool = True

@@ -51,7 +51,6 @@ async def in_line(cluster: Cluster, name: str, count: int = 1) -> None:
 
 async def test_attach_truncates_long_list_of_held_leases(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream_module, "HELD_BYTES_MAX", 1_000)
-    monkeypatch.setattr(stream_module, "HELD_LONG_MAX", 3)
     async with agent(shared.stubs(), ttl_ms=30_000) as one:
         for number in range(1, 6):
             await one.acquire(number, f"much/{number}" + "x" * 240)

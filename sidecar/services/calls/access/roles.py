@@ -41,6 +41,7 @@ _TABLE: Mapping[Role, str] = {
         SessionService.Connect SessionService.OpenSession SessionService.RenewSession SessionService.CloseSession
         SessionService.ReportStalls
         LeaseService.AcquireLease LeaseService.ReleaseLease LeaseService.TransferLease LeaseService.CheckpointLease
+        LeaseService.RetireElection
         DedupService.BeginRecord DedupService.CompleteRecord DedupService.FailRecord
         JobService.ApplyJobs JobService.DeleteJob JobService.TriggerJob JobService.RetryOccurrence
         JobService.TriggerJobOnce JobService.GetOccurrence
@@ -52,7 +53,7 @@ _TABLE: Mapping[Role, str] = {
     """,
     Role.OPERATOR: """
         AccessService.CreateToken AccessService.RevokeToken AccessService.ListTokens
-        DedupService.ResolveRecord StoryService.GetStoredValue LeaseService.RetireElection
+        DedupService.ResolveRecord StoryService.GetStoredValue
         LimitService.SetLimit
         BudgetService.SetBudget BudgetService.RaiseBudget BudgetService.ApplyFile
         ApprovalService.DecideApproval ApprovalService.CreateApprovalLink ApprovalService.TrustApprovalTarget

@@ -343,6 +343,7 @@ _BY_REASON: dict[str, type[TenureError]] = {
     "WAITERS_FULL": LimitReached,
     "RECORDS_FULL": LimitReached,
     "STEPS_FULL": LimitReached,
+    "CHECKPOINTS_FULL": LimitReached,
     "REQUESTS_FULL": Overloaded,
     "JOB_NOT_FOUND": NotFound,
     "JOB_REVISION_GONE": NotFound,
