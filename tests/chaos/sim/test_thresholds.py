@@ -45,7 +45,7 @@ NOT_DRAWN = {
         *.BACKOFF_MIN_MS *.BACKOFF_MAX_MS *.deferrals.DELAY_MIN_MS *.deferrals.POLL_MIN_MS *.STEP_MS *.WINDOW_STEPS
         *.RAMP_UP_MS *.REPORT_WAIT_MAX_MS *.NOT_NOW_SPREAD_MAX_MS *.DISTURBED_WAIT_MS *.RECORD_BUSY_MS
         *.backoff.DELAY_M??_MS *.sweeps.SLICE_MS machine._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
-        *.backoff.START_SLACK_MS *.jobs.AHEAD_MS *.webhooks.DROPS_SHOWN_MS
+        *.backoff.START_SLACK_MS *.jobs.AHEAD_MS *.webhooks.DROPS_SHOWN_MS *.shared_limits.AHEAD_MS *.BEAT_MS
     """,
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
     "a part of each profile's shape": "starts_per_second_max",

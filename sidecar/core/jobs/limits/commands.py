@@ -55,9 +55,11 @@ class TakeFromLimit(Command, frozen=True, tag=92):
     priority: Annotated[int, Bound(bounds.PRIORITY_MIN, bounds.PRIORITY_MAX)] = 0
     # The run that makes the request, if any. While that run exists, its job's priority is used instead of ``priority``.
     run: Name = ""
+    # The first try could wait long enough to be spaced. Otherwise requests that time out together would pass together.
+    stays_spaced: Annotated[bool, Since(Feature.EVEN_REQUESTS)] = False
 
     def normalized(self) -> Self:
-        return replace(self, wait_max_ms=0)
+        return replace(self, wait_max_ms=0, stays_spaced=False)
 
 
 class LeaveLimit(Command, frozen=True, tag=110):

@@ -7,6 +7,8 @@ Rules
     any tenant limit of the same name.
   * The per-minute maximums hold for every sliding minute. Each 5-second step admits a twelfth of the maximum, or a
     single item of any size.
+  * Within a step, requests are *spaced* at the step's rate. So no second gets more than 1.25 times the maximum's rate,
+    plus one grant. A caller that waits for at most a step is not spaced, but its requests delay those that are.
   * Application code takes requests and model tokens explicitly, and waits for them in the queues of limit_queues.py.
   * A caller that receives "too many requests" (HTTP 429) puts a *hold* on the limit, which blocks everything that needs
     the limit for the given time. A run that is deferred for a given time also puts a hold on its limit, if its job
@@ -49,6 +51,9 @@ from sidecar.core.kernel.snapshot import Saved, Table
 
 MINUTE_MS = 60_000
 STEP_MS = 5_000
+# A spaced request is granted less than AHEAD_MS early. Queued ones are granted on a beat, so that they need few ticks.
+AHEAD_MS = 200
+BEAT_MS = 100
 # Usage is counted in intervals of ``STEP_MS``. Any period of one minute overlaps at most this many intervals.
 WINDOW_STEPS = MINUTE_MS // STEP_MS + 1
 # After a hold ends, the number of starts and requests that a limit admits doubles every second. This ramp-up ends after
@@ -95,6 +100,8 @@ class SharedLimit(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     held_identity: Annotated[str, Since(Feature.AUTHORS)] = ""  # authenticated, unlike ``held_by``
     # The one that ends last; it may have ended.
     operator_hold: Annotated[OperatorHold | None, Since(Feature.OPERATOR_RIGHTS)] = None
+    # The cluster time of the next request, if all were evenly spaced. It is at most a step ahead.
+    next_request_us: Annotated[int, Since(Feature.EVEN_REQUESTS)] = 0
 
     @property
     def is_configured(self) -> bool:
@@ -280,6 +287,9 @@ class SharedLimits(Part):
             return now_ms
         requests_ms = _fits_ms(row.requested, row.requests_max, wants.requests, now_ms)
         tokens_ms = _fits_ms(row.spent, row.tokens_max, wants.tokens, now_ms)
+        if wants.requests and (wants.wait_max_ms > STEP_MS or wants.stays_spaced):
+            beats = (row.next_request_us // 1_000 - AHEAD_MS) // BEAT_MS + 1
+            requests_ms = max(requests_ms, beats * BEAT_MS)
         return max(_ramp_admits_ms(row), requests_ms, tokens_ms)
 
     def take(self, wants: TakeFromLimit) -> None:
@@ -295,7 +305,15 @@ class SharedLimits(Part):
                 spent=_add_usage(row.spent, step, wants.tokens) if row.tokens_max else (),
                 returned=row.returned + 1 if is_ramping_up else 0,
                 taken_by=_taken_with(row, wants, step) if is_fleet_limit else (),
+                next_request_us=self._next_request_us(row, wants.requests),
             )
+
+    def _next_request_us(self, row: SharedLimit, requests: int) -> int:
+        if not row.requests_max or not self._context.has(Feature.EVEN_REQUESTS):
+            return 0
+        now_us = self._context.now_ms * 1_000
+        spacing_us = requests * STEP_MS * 1_000 // _step_max(row.requests_max)
+        return min(max(row.next_request_us, now_us) + spacing_us, now_us + STEP_MS * 1_000)
 
     def taken_by_tenants(self, name: str) -> dict[str, int]:
         """Return each tenant's usage of a fleet limit in the last minute."""
