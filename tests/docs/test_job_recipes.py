@@ -33,6 +33,12 @@ def address():
         yield sidecar.address
 
 
+async def create_budgets(address, *customers):
+    async with tenure.connect(address) as client:
+        for customer in customers:
+            await client.set_budget(f"customer:{customer}", usd="50/month")
+
+
 async def test_debouncing_merges_edits_and_loses_none(address):
     agent = tenure.Agent("indexer", address, slots=2)
     saved = {"version": 0}
@@ -49,12 +55,13 @@ async def test_debouncing_merges_edits_and_loses_none(address):
     async def edit(delay):
         saved["version"] += 1
         program.delay[0] = delay
-        await program.on_edit("d7")
+        await program.on_edit("ann", "d7")
 
     async def count(*states):
         return len(await agent.occurrences("index:d7", state=states))
 
     async with agent.lifespan():
+        await create_budgets(address, "ann")
         for delay in ("1h", "1h", "1h", "1h", "1s"):
             await edit(delay)
         await eventually(lambda: indexed, TIMEOUT_S)
@@ -67,6 +74,31 @@ async def test_debouncing_merges_edits_and_loses_none(address):
 
         await eventually(has_run_twice, TIMEOUT_S)
     assert indexed == [("d7", 5), ("d7", 6)]
+
+
+async def test_debounced_edit_overtakes_another_customers_import(address):
+    agent = tenure.Agent("indexer", address, slots=1)
+    documents = [f"import-{number}" for number in range(120)]  # more than a budget pays for without the estimate
+    indexed = []
+    may_finish = asyncio.Event()
+
+    async def index_document(document):
+        indexed.append(document)
+        await may_finish.wait()
+
+    source = block("guide/jobs.md", "async def on_edit").replace('after="30s"', "after=0")
+    program = await execute(source, tenure=tenure, agent=agent, index_document=index_document)
+    async with agent.lifespan():
+        await create_budgets(address, "cy", "bob")
+        await asyncio.gather(*(program.on_edit("cy", document) for document in documents))
+        await eventually(lambda: indexed, TIMEOUT_S)
+        await program.on_edit("bob", "edit")
+        await eventually(lambda: agent.occurrences("index:edit"), TIMEOUT_S)
+        async with tenure.connect(address) as client:
+            assert "behind the turn of budget customer:cy" in (await client.explain("index:edit"))[1]
+        may_finish.set()
+        await eventually(lambda: len(indexed) > len(documents), TIMEOUT_S)
+    assert indexed.index("edit") == 2
 
 
 async def test_staged_command_outlasts_twelve_deploys(address, tmp_path, monkeypatch):

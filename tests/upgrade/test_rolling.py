@@ -66,6 +66,7 @@ async def raise_level(nodes: Cluster, load: Load) -> None:
     assert await try_twice(nodes, "before") == dedup_pb2.Placement(arguments="second")
     assert not await can_give_up(nodes, "failed-before")
     assert await edit_with_blank(nodes, "edited-before") == ("UTC", "pending")
+    assert await order_starts(nodes, "turns-before") == ["a1", "a2", "b1"]
 
     status, output = await command(nodes, *FINISH)
     assert status == 0, output
@@ -75,6 +76,7 @@ async def raise_level(nodes: Cluster, load: Load) -> None:
     assert await try_twice(nodes, "after") == dedup_pb2.Placement(arguments="first", inputs="first")
     assert await can_give_up(nodes, "failed-after")
     assert await edit_with_blank(nodes, "edited-after") == ("Asia/Tokyo", "cancelled")
+    assert await order_starts(nodes, "turns-after") == ["a1", "b1", "a2"]
     await load.goes_on()
 
 
@@ -92,6 +94,25 @@ async def edit_with_blank(nodes: Cluster, job: str) -> tuple[str, str]:
         found = options["zone"], (await client.occurrences(job))[0].state
         await client.delete_job(job)
     return found
+
+
+async def order_starts(nodes: Cluster, prefix: str) -> list[str]:
+    """Queue two jobs of one budget and then one of another, and return the order of their starts."""
+    started: list[str] = []
+    async with tenure.connect(nodes.address("n1"), timeout=STOP_S, connect_timeout=STOP_S) as client:
+        for name in ("a1", "a2", "b1"):
+            await client.set_budget(name[0], usd="5/day")
+            await client.apply_job(f"{prefix}:{name}", budget=name[0], owner="a", runbook_url="https://a.test")
+            await client.trigger_job(f"{prefix}:{name}")
+    worker = tenure.Agent("turns", nodes.address("n1"))
+
+    @worker.job(f"{prefix}:*")
+    async def note(run: tenure.Run) -> None:
+        started.append(run.job.partition(":")[2])
+
+    async with worker.lifespan():
+        await eventually(lambda: len(started) == 3, STOP_S)
+    return started
 
 
 async def can_give_up(nodes: Cluster, job: str) -> bool:

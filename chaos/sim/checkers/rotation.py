@@ -1,7 +1,8 @@
 """The checker for the rotation of the jobs of one tenant (feature level 5).
 
 A start is unfair if the same job has already started a run while another job was waiting, and that job could take the
-slot now. The checker judges only waits that nothing but a lack of slots explains.
+slot now. The checker judges only waits that nothing but a lack of slots explains. From feature level 10, a start
+may send back every job of its budget, so only the jobs of that budget are sure to keep their order.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ class RotationChecker:
     def __init__(self, jobs: Queues) -> None:
         self._jobs = jobs
         self._started_ms: dict[tuple[str, str], int] = {}
+        self._budget_started_ms: dict[tuple[str, str], int] = {}
 
     def on_job_deleted(self, job: tuple[str, str]) -> None:
         self._started_ms.pop(job, None)
@@ -31,8 +33,12 @@ class RotationChecker:
     def on_run_assigned(self, host: str, key: OccurrenceKey, event: Event, *, claimed: bool) -> None:
         previous_ms = self._started_ms.get(key[:2], 0)
         self._started_ms[key[:2]] = event.cluster_ms
-        if claimed:  # A claim sends its job to the back, but takes no slot.
-            return
+        budget = self._jobs.jobs[key[:2]].spec.budget
+        if not claimed:  # A claim sends its job to the back, but takes no slot.
+            self._check_order(host, key, event, budget, previous_ms)
+        self._budget_started_ms[key[0], budget] = event.cluster_ms
+
+    def _check_order(self, host: str, key: OccurrenceKey, event: Event, budget: str, previous_ms: int) -> None:
         for job in self._jobs.jobs:
             if job[0] != key[0] or job == key[:2] or not self._jobs.has_slot(event.session, job[1]):
                 continue
@@ -42,6 +48,8 @@ class RotationChecker:
             self._jobs.reach("a job waited in the rotation")
             rows = [self._jobs.occurrences[each] for each in waiting]
             ready_ms = max(row.waits_since_ms + row.spec.jitter_ms for row in rows)
+            if (other := self._jobs.jobs[job].spec.budget) not in ("", budget):
+                ready_ms = max(ready_ms, self._budget_started_ms.get((job[0], other), 0))
             if max(ready_ms, self._started_ms.get(job, 0)) < previous_ms:
                 self._jobs.violation("job-rotation", host, f"{key[1]} starts a second run while {job[1]} waits")
 

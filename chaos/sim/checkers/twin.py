@@ -87,7 +87,7 @@ UNORDERED = {
     "RunCosts._rankings", "Runs._by_job", "ScopeIndex._borrowers", "ScopeIndex._borrowers[]", "ScopeIndex._by_scope",
     "ScopeIndex._scopes", "SharedLimits._runs", "StepSpace._by_age", "StepSpace._cohorts", "StepSpace._sizes",
     "Switches._active", "Switches._kills", "Workers._busy", "Workers.outdated",
-    "Elections._by_tenant", "Backoff.served", "Usage.evictable", "SpentEffects._unspent",
+    "Turns._jobs", "Elections._by_tenant", "Backoff.served", "Usage.evictable", "SpentEffects._unspent",
     "Budgets._spent_from", "Coverage._terms", "References._names", "References._users", "Notifications._by_topic",
     "Occurrences._attached", "Requests._quoting", "Family._failures",
     # Commands sort or count their entries, or take an extreme without ties.

@@ -43,4 +43,4 @@ def stay_held_after_a_late_outcome() -> Patches:
 @register_mutant("jobs-deploys", breaks="job-rotation")
 def serve_a_backlog_first() -> Patches:
     """Start occurrences in the order of their arrival, so that one job's backlog starves the others."""
-    yield Jobs, "record_start", lambda self, key, token: None
+    yield Jobs, "record_start", lambda self, key, ready_ms, token: None

@@ -64,6 +64,7 @@ from sidecar.core.jobs.commands import (
     older_forms,
 )
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Mode, Schedule, ScheduleKind, notify_of
+from sidecar.core.jobs.turns import TURNS, QueueTime, Turns
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Author
@@ -138,9 +139,12 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     trusted_notify: Annotated[str, Since(Feature.STRICT_APPROVALS)] = ""
     # If an agent has shortened ``approval.within``, the earlier value. Requests to exceed a budget still use it.
     within_floor_ms: Annotated[int, Since(Feature.STRICT_APPROVALS)] = 0
-    # The cluster time and the fencing token of the job's latest run. They decide its queue time (runs/starts.py).
+    # The cluster time and the fencing token of the job's latest run. They decide its queue time (turns.py).
     last_start: Annotated[tuple[int, int], Since(Feature.JOB_ROTATION)] = (0, 0)
     cap_setters: Annotated[kept_caps.Setters, Since(Feature.KEPT_CAPS)] = ()
+
+    def queue_time(self, ready_ms: int) -> QueueTime:
+        return max((ready_ms, 0), self.last_start)
 
     def is_settled_ahead(self, wall_ms: int) -> bool:
         return self.settled_ms > wall_ms + AHEAD_MS
@@ -276,6 +280,7 @@ class Jobs(Part):
                 # A snapshot stores the current specification only once, in the job's own row.
                 revision = replace(revision, spec=job.spec)
             self.revisions[key] = (*self.revisions.get(key, ()), revision)
+        self.turns = Turns(context.stored.rows(TURNS), ((row.tenant, row.spec.budget) for row in self.table.values()))
 
         # The remaining attributes are derived from the tables.
         self.erasing: dict[Key, None] = {}  # the queue of erasure.py
@@ -314,6 +319,7 @@ class Jobs(Part):
             JOBS: list(self.table.values()),
             REVISIONS: RevisionRows(self.revisions, repeat_spec=not self._context.has(Feature.JOB_POLICIES)),
             TZDATA: self.tzdata,
+            TURNS: list(self.turns.table.items()),
         }
 
     # ---- commands ------------------------------------------------------------------------------------------------
@@ -511,6 +517,7 @@ class Jobs(Part):
             job = _start_expecting(job)
         self._order.add((job.tenant, job.name))
         self._rows.add(job.tenant, 1)
+        self.turns.count_job((job.tenant, job.spec.budget), 1)
         self.put(job)
         return job
 
@@ -560,6 +567,8 @@ class Jobs(Part):
         was_already_expected = job.spec.is_expected and not rescheduled
         if spec.is_expected and not was_already_expected:
             updated = _start_expecting(updated)
+        self.turns.count_job((job.tenant, spec.budget), 1)
+        self.turns.count_job((job.tenant, job.spec.budget), -1)
         self.put(updated)
         return updated
 
@@ -634,6 +643,7 @@ class Jobs(Part):
             self._over.remove((job.changed_wall_ms, *key))
             self._rows.add_evictable(job.tenant, -job.is_evictable)
         self._rows.add(job.tenant, -1)
+        self.turns.count_job((job.tenant, job.spec.budget), -1)
         self._bytes.add(job.tenant, -sum(size_of(each.spec) for each in self.revisions.pop(key)))
         del self.table[key]
 
@@ -743,9 +753,13 @@ class Jobs(Part):
             self.expected.pop(key, None)
         self.table[key] = job
 
-    def record_start(self, key: Key, token: int) -> None:
+    def record_start(self, key: Key, ready_ms: int, token: int) -> None:
+        job = self.table[key]
+        start = (self._context.now_ms, token)
+        if job.spec.budget and self._context.has(Feature.BUDGET_TURNS):
+            self.turns.record_start((job.tenant, job.spec.budget), job.queue_time(ready_ms), start)
         if self._context.has(Feature.JOB_ROTATION):
-            self.table[key] = replace(self.table[key], last_start=(self._context.now_ms, token))
+            self.table[key] = replace(job, last_start=start)
 
     def count(self, key: Key, outcome: str, count: int) -> None:
         """Add ``count`` to the job's counter for an outcome. Withdrawing an outcome passes a negative count."""

@@ -83,7 +83,6 @@ COLLECTING_COUNT_MIN = 100
 Position = tuple[int, int, int, int]  # negated priority, ready_ms, due_ms, sequence; the smallest starts first
 # Each job has four queues of ready occurrences, called lanes. A lane is identified by (is a retry, is a canary).
 Lane = tuple[bool, bool]
-LANES: tuple[Lane, ...] = ((False, False), (False, True), (True, False), (True, True))
 
 
 class JobIndex:

@@ -1,9 +1,11 @@
 """Feature level 9, of release 0.9.0.
 
 Features that level 9 lacks
+  * BUDGET_TURNS: no start is recorded for a budget, so an occurrence's turn is its queue time.
   * EDITED_REMINDERS: a change of a one-shot job leaves its existing occurrences alone, and each new time is queued.
   * ERASED_KEYS: an erasure leaves keys in events, in the audit log and in cached results, and blanks the events' errors
     in one apply. A retry from an unnamed step records that step's key in the timeline and the audit log.
+  * EVEN_REQUESTS: a shared limit does not space requests, so it grants a whole step's part at once.
   * FINAL_ANSWERS: no rejection in ``CAPACITY_REASONS`` is cached. A wait that ends with its caller's deadline is
     forgotten like a cancelled one. No round of a begin or a claim is marked as the last.
   * FIRST_TRIES: an effect's placement has no ``inputs``. Each attempt stores its own ``arguments``, even if an earlier

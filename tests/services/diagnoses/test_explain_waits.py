@@ -4,6 +4,7 @@ from unittest import mock
 
 import pytest
 
+from sidecar.core import commands as c
 from sidecar.core.jobs.reasons import WaitCause
 from sidecar.core.jobs.specification import Overlap, Retry
 from sidecar.core.kernel.levels import LEVEL
@@ -11,9 +12,10 @@ from sidecar.services.diagnoses.explain import Explainer
 from sidecar.services.diagnoses.health import HealthCheck
 from sidecar.services.overview.sentences import state_problem
 from sidecar.text.durations import utc
-from tests.core.job_world import EPOCH_MS
+from tests.core.job_world import EPOCH_MS, WHO
 from tests.core.jobs.fleet import Fleet
 from tests.core.jobs.test_repeats import History
+from tests.core.jobs.test_turns import Customers
 
 
 def explainer(fleet):
@@ -70,3 +72,38 @@ def test_only_an_occurrence_without_a_slot_waits_for_one():
         world.trigger()
         about = (world.machine.job("t", "j"), world.row)
         assert explain.waits_for_slot(*about) == ("free slot" in explain.explain_occurrence(*about).full) == waits
+
+
+def describe_turns(world):
+    """Return the clause on the turn of each job that has one."""
+    found = {}
+    for job in world.machine.jobs("t", "task:", "", 99):
+        (row,) = world.machine.occurrences("t", job.name, None, 1)
+        if turn := explainer(world).explain_occurrence(job, row).brief.partition("it is behind ")[2]:
+            found[job.name] = turn
+    return found
+
+
+def test_waiting_occurrence_names_the_next_turn():
+    world = Customers("a0 a1 b0 b1 -0")
+    world.open()
+    assert describe_turns(world) == {
+        "task:-0": "the turn of budget b, with job task:b0",
+        "task:a1": "the turn of budget b, with job task:b0",
+        "task:b1": "the turn of its own budget b, with job task:b0",
+    }
+    assert world.finish() == "a0"
+    assert describe_turns(world) == dict.fromkeys(("task:a1", "task:b1"), "the turn of job task:-0")
+    world.queue("c0", priority=1)
+    assert describe_turns(world)["task:a1"] == "job task:c0, which has a higher priority"
+    assert world.finish(3) == "b0 c0 -0"
+
+
+def test_turn_is_named_only_for_the_same_workers():
+    world = Customers("a0")
+    world.open()
+    world.queue("a1", handler="sync")
+    world.queue("a2", selector=(("host", ("elsewhere",)),))
+    world.queue("b0 b1")
+    world.do(c.SetSwitch(mode=c.SwitchMode.PAUSE, tenant="t", job="task:b1", **WHO))
+    assert not describe_turns(world)

@@ -1,7 +1,11 @@
-"""Which workers can run an occurrence: groups and demands, as assignment.py defines them."""
+"""Which workers can run an occurrence: groups, demands and queues, as assignment.py defines them."""
 
 from __future__ import annotations
 
+import heapq
+from collections import defaultdict
+from collections.abc import Callable
+from itertools import chain
 from typing import NamedTuple
 
 import msgspec
@@ -10,6 +14,7 @@ from sidecar.core.coordination.sessions import Session
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.runs.backoff import AttemptKind
 from sidecar.core.jobs.specification import Canary, Mode
+from sidecar.core.jobs.turns import QueueTime
 from sidecar.core.kernel.ordering import Key, unindex
 
 Selector = tuple[tuple[str, tuple[str, ...]], ...]
@@ -19,12 +24,14 @@ class Head(NamedTuple):
     """The sort key of a ready occurrence."""
 
     negated_priority: int
-    queue_time: tuple[int, int]
+    turn: QueueTime  # equals the queue time until ``Assignment._in_turn`` has looked it up
+    queue_time: QueueTime
     ready_ms: int
     due_ms: int
     tenant: str
     job: str
     sequence: int
+    budget: str
 
 
 class Demand(msgspec.Struct, frozen=True, gc=False):
@@ -39,6 +46,71 @@ class Demand(msgspec.Struct, frozen=True, gc=False):
     side: tuple[str, AttemptKind] | None = None  # the handler and the attempt kind of a side queue
 
 
+IsCurrent = Callable[[Head, Demand], object]
+
+
+class Queue:
+    """A heap of heads, in which one entry stands for all heads of a budget. So a start sends them back in one move."""
+
+    def __init__(self) -> None:
+        self._heap: list[Head] = []
+        self._budgets: dict[str, list[Head]] = {}  # a heap for each
+        # Each budget's valid entry in ``_heap``. It may be too early, but is never too late.
+        self._entry_of: dict[str, Head] = {}
+        self._in_budgets = 0
+        self._kept = 0  # the heads that the last rebuild has kept
+
+    def push(self, head: Head) -> None:
+        if head.budget:
+            heapq.heappush(self._budgets.setdefault(head.budget, []), head)
+            self._in_budgets += 1
+            if head.budget in self._entry_of and self._entry_of[head.budget] <= head:
+                return
+            self._entry_of[head.budget] = head
+        heapq.heappush(self._heap, head)
+
+    def first(self, demand: Demand, is_current: IsCurrent, in_turn: Callable[[Head], Head]) -> Head | None:
+        """Return the first valid head, and discard the stale entries before it."""
+        while self._heap:
+            entry = self._heap[0]
+            if entry.budget and not self._refresh(entry, in_turn):
+                continue
+            if is_current(entry, demand):
+                return entry
+            self.pop()
+        return None
+
+    def _refresh(self, entry: Head, in_turn: Callable[[Head], Head]) -> bool:
+        """Return whether the first entry is its budget's first head. Otherwise move it back, or remove it."""
+        budget = entry.budget
+        if self._entry_of.get(budget) != entry:
+            heapq.heappop(self._heap)
+        elif not self._budgets[budget]:
+            del self._budgets[budget], self._entry_of[budget]
+        elif (head := in_turn(self._budgets[budget][0])) != entry:
+            self._entry_of[budget] = head
+            heapq.heapreplace(self._heap, head)
+        else:
+            return True
+        return False
+
+    def pop(self) -> Head:
+        """Remove the first head. The first entry must be up to date, as after ``first``."""
+        if budget := self._heap[0].budget:
+            self._in_budgets -= 1
+        return heapq.heappop(self._budgets[budget] if budget else self._heap)
+
+    def clear_stale(self, demand: Demand, is_current: IsCurrent, slack: int) -> None:
+        """Rebuild the queue without its stale and duplicate entries, once it has doubled since the last rebuild."""
+        if len(self._heap) - len(self._entry_of) + self._in_budgets > 2 * self._kept + slack:
+            heads = chain((head for head in self._heap if not head.budget), *self._budgets.values())
+            current = [head for head in dict.fromkeys(heads) if is_current(head, demand)]
+            self._heap, self._budgets, self._entry_of, self._in_budgets = [], {}, {}, 0
+            self._kept = len(current)
+            for head in current:
+                self.push(head)
+
+
 # The sort key of a worker with a free slot: its load, the revision of its last assignment, and its session id. The
 # worker with the smallest key gets the next run.
 Free = tuple[int, int, str]
@@ -48,7 +120,7 @@ GroupKey = tuple[str, tuple[str, ...]]  # tenant, job names and prefixes
 class Group:
     """The workers that serve the same jobs, and the occurrences that are queued for them."""
 
-    __slots__ = ("free", "handlers", "key", "members", "patterns", "queues", "queues_max")
+    __slots__ = ("free", "handlers", "key", "members", "patterns", "queues")
 
     def __init__(self, key: GroupKey) -> None:
         self.key = key
@@ -56,9 +128,7 @@ class Group:
         self.patterns = sorted((name for name in key[1] if name.endswith("*")), key=len, reverse=True)
         self.members: dict[str, None] = {}
         self.free: list[Free] = []
-        self.queues: dict[Demand, list[Head]] = {}
-        # When a queue grows to its length in this dict, the stale entries are removed from that queue.
-        self.queues_max: dict[Demand, int] = {}
+        self.queues: dict[Demand, Queue] = defaultdict(Queue)
 
     def handler_of(self, job: str) -> str:
         """Return the name or pattern under which the group serves a job. Clients choose the handler in the same way."""
@@ -127,8 +197,7 @@ class Groups:
 
 def needed_limits(job: Job) -> tuple[str, ...]:
     """Return the shared limits that the job's runs use. A shadow job uses none, because it never runs."""
-    limits: tuple[str, ...] = job.spec.limits
-    return () if limits and job.spec.mode is Mode.SHADOW else limits
+    return () if job.spec.limits and job.spec.mode is Mode.SHADOW else job.spec.limits
 
 
 def demand_of(job: Job, canary: bool, plain_keys: bool = False, paths: bool = False) -> Demand:

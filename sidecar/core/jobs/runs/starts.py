@@ -8,11 +8,8 @@ Rules
     clock, the job's shared limits, and the conditions of extensions (``StartChecks``).
   * The worker must match the job's selector and canary. workers.py says which of several workers is chosen.
   * If the idempotency record is already completed, no run starts. If its outcome is unknown, the occurrence is held.
-  * Occurrences start in order of priority, queue time, ready time, due time, tenant, job and sequence. An occurrence
-    that cannot start does not block other jobs.
-  * An occurrence's *queue time* is its ready time or its job's latest start, whichever is later. So each start sends a
-    job to the back of the queue, and neither a backlog nor a stream of new jobs can starve another job of equal
-    priority.
+  * Occurrences start in order of priority, turn and queue time (turns.py), ready time, due time, tenant, job and
+    sequence. An occurrence that cannot start does not block other jobs.
   * A session that polls for runs follows the same rules, but has no slots.
   * An occurrence of a shadow job is matched with a worker and then ends without a run.
   * An at-most-once run is marked as delivered before it is sent to its holder. If the holder is lost before that, the
@@ -215,7 +212,7 @@ class RunStarts(Part):
         token = self._leases.next_token()
         self._start_rate.count_start()
         self._tenants.record_start(row.tenant)
-        self._jobs.record_start((row.tenant, row.job), token)
+        self._jobs.record_start((row.tenant, row.job), row.ready_ms, token)
         tracks_delivery = job.spec.delivery is Delivery.AT_MOST_ONCE and context.has(Feature.LOST_WORKERS)
         tracks_health = context.has(Feature.REPLICA_BACKOFF)
         run = Run(
