@@ -78,7 +78,7 @@ async def test_wait_takes_no_slot_and_is_acknowledged_also_while_it_is_resent(ki
     assert wait.answered and not session.queued.by_id and not session.queued.unconfirmed
 
 
-async def test_campaigns_their_resends_and_their_withdrawals_are_paced():
+async def test_campaigns_and_resends_are_paced_but_withdrawals_go_together():
     session = new_session()
     waits = submit(session, ACQUIRE, COUNT)
     paced = [UNCONFIRMED_MAX, UNCONFIRMED_MAX, 5]
@@ -89,11 +89,20 @@ async def test_campaigns_their_resends_and_their_withdrawals_are_paced():
     assert confirm_all(session) == paced
     for wait in waits:
         session.abandon(wait)
-    for size in paced:
-        cancelled = sent(session).cancelled_ids
-        assert len(cancelled) == size
-        receive(session, results=[{"id": each, "error": CANCELLED} for each in cancelled])
+    cancelled = session.outgoing(0.0).cancelled_ids
+    assert len(cancelled) == COUNT
+    receive(session, results=[{"id": each, "error": CANCELLED} for each in cancelled])
     assert not session.queued.by_id and not session.queued.unconfirmed and not session.in_flight
+
+
+async def test_sessions_campaign_in_different_orders():
+    orders = []
+    for session in (new_session(), new_session()):
+        waits = submit(session, ACQUIRE, COUNT)
+        session.abandon(waits.pop())
+        assert sum(confirm_all(session)) == COUNT - 1
+        orders.append([each.id for each in waits])
+    assert orders[0] != orders[1] and sorted(orders[0]) == sorted(orders[1])
 
 
 async def test_other_work_overtakes_campaigns():

@@ -42,6 +42,7 @@ from tenure._base.names import job_name, normalize_name
 from tenure._base.runtime import forks
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.scopes import wait_uninterrupted
+from tenure._base.text import shorten
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import REACHABLE_POLL_S, Connection, Options
 from tenure._session.leases.lease import Lease, LeaseContext
@@ -64,6 +65,7 @@ FOREVER = 1e9
 WARN_AFTER_S = 1.0
 WARN_AGAIN_S = 60.0
 # Seconds before `lifespan` retries after the sidecar rejected the agent, for example because of its tenant.
+NAMES_BYTES_MAX = 1_000
 RETRY_REJECTED_S = 10.0
 # The longest time, in seconds, that a fork waits for an idle client to close.
 FORK_TIMEOUT_S = 3.0
@@ -246,6 +248,7 @@ class Agent(AgentCalls):
         self._leaders: dict[str, wiring.leaders.Leader] = {}
         # The leader that was removed last, and earlier ones whose campaigns were then still ending.
         self._removed_leaders: dict[str, wiring.leaders.Leader] = {}
+        self._removed_max = 0
         self._opened: dict[asyncio.AbstractEventLoop | None, _LazyClient] = {}
         self._lifespans: dict[asyncio.AbstractEventLoop, _Lifespan] = {}
         _agents.add(self)
@@ -531,6 +534,9 @@ class Agent(AgentCalls):
         reported after a TTL, or after ``heartbeat_timeout`` if that is longer.
 
         Operators see ``owner`` and ``runbook_url``. With an owner, the election's problems reach alerts and webhooks.
+
+        Names with the same text before their first colon, such as ``connector:ann``, are a family. The cluster spreads
+        a family of ten or more evenly over its replicas, and stops a function gracefully to move it.
         """
         name = wiring.leaders.leader_name(name)
         election = election_spec(owner, runbook_url)
@@ -546,7 +552,7 @@ class Agent(AgentCalls):
                 if name in self._removed_leaders:
                     self._leaders[name] = self._removed_leaders.pop(name)
                 leader = self._leaders.setdefault(name, wiring.leaders.Leader(name, function, _make_lease_handle))
-                leader.function = function
+                leader.set_function(function)
                 leader.election = election
                 leader.heartbeat_timeout_s = heartbeat_timeout_s
                 for loop, opened in list(self._opened.items()):
@@ -565,18 +571,19 @@ class Agent(AgentCalls):
         An async function that removes itself should wait for its cancellation, which could otherwise hit its cleanup.
 
         Raises ValueError for a name that is not registered, unless its campaign is still ending. The cluster remembers
-        the election, so use ``tenure lease retire`` once every replica has removed it.
+        the election, so call `retire_election` too if the name is gone for good.
         """
         name = normalize_name(name)
         with _opening_lock:
-            ending = {each.name: each for each in self._removed_leaders.values() if each.is_active}
-            if name in ending:
+            if name in self._removed_leaders and self._removed_leaders[name].is_active:
                 return
             if name not in self._leaders:
-                known = ", ".join(map(repr, sorted(self._leaders))) or "none"
+                known = shorten(", ".join(map(repr, sorted(self._leaders))), NAMES_BYTES_MAX) or "none"
                 raise ValueError(f"cannot remove leader {name!r}, which is not registered. This agent has: {known}")
-            leader = self._leaders.pop(name)
-            self._removed_leaders = {**ending, name: leader}
+            if len(self._removed_leaders) >= self._removed_max:  # Doubling the limit keeps many removals cheap.
+                self._removed_leaders = {each.name: each for each in self._removed_leaders.values() if each.is_active}
+                self._removed_max = 2 * len(self._removed_leaders)
+            leader = self._removed_leaders[name] = self._leaders.pop(name)
             for loop, opened in list(self._opened.items()):
                 if loop is not None and opened.open:
                     opened.state.leaders.remove(leader)

@@ -106,6 +106,7 @@ class AgentCalls:
     list_approvals = _forward(Client.list_approvals)
     decide_approval = _forward(Client.decide_approval)
     get_lease = _forward(Client.get_lease)
+    retire_election = _forward(Client.retire_election)
 
     async def observe(self, name: str, *, on_outage: Literal["retry", "raise"] = "raise") -> AsyncIterator[LeaseInfo]:
         """Yield the current state of a lease, and then its latest state after each change. See `Client.observe`.

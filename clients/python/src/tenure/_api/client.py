@@ -62,6 +62,7 @@ T = TypeVar("T")
 TTL_DEFAULT_MS = 15_000
 TIMEOUT_DEFAULT = 10.0
 IN_FLIGHT_MAX = 1_000
+RETIRE_REASON = "retired by a program"
 PAGE_SIZE = 500
 STALENESS_MIN = 1.0
 STALENESS_MAX = 3_600.0
@@ -467,6 +468,27 @@ class Client(JobCalls):
         request = lease_pb2.GetLeaseRequest(tenant=self.tenant, name=normalize_name(name))
         response = await self._read_lease(GET_LEASE, request, timeout)
         return lease_info(response.lease, response.read.revision)
+
+    async def retire_election(
+        self, name: str, *, reason: str = RETIRE_REASON, actor: str | None = None, timeout: Seconds | None = None
+    ) -> bool:
+        """Forget an election and delete its checkpoint. Return True once it is gone, also if there was none.
+
+        Return False while it has a candidate: a replica that has not removed the leader, or whose term has failed in
+        the last 45 seconds. The call first waits up to ``timeout`` for this replica's own function to stop.
+        """
+        request = lease_pb2.RetireElectionRequest(name=normalize_name(name), **self._attribute(actor, reason))
+        if self._state.campaigns_for(request.name):
+            return False
+        if not await self._state.leases.wait_until_unused(request.name, self._state.timeout(timeout)):
+            return False
+        try:
+            await self._ask(lease_pb2_grpc.LeaseServiceStub, request, timeout, read_only=False)
+        except errors.Definite as error:
+            if error.reason not in ("ELECTION_NOT_FOUND", "ELECTION_IN_USE"):
+                raise
+            return error.reason == "ELECTION_NOT_FOUND"
+        return True
 
     async def _read_lease(self, kind: Kind[Any, Any], request: Any, timeout: Seconds | None) -> Any:
         """Send a read over the session's stream, or as a unary call if the client has no session."""

@@ -59,6 +59,9 @@ class ClientState:
                 self.serving.parts = (self._leaders, *self.serving.parts)
         return self._leaders
 
+    def campaigns_for(self, name: str) -> bool:
+        return self._leaders is not None and name in self._leaders.registered
+
     @property
     def worker(self) -> wiring.worker.Worker:
         from tenure._api.run import Run  # It needs jobs, and uses the wiring itself.

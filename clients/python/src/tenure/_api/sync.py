@@ -410,6 +410,7 @@ class SyncClient:
     check = _blocking(Client.check)
     revoke_lease = _blocking(Client.revoke_lease)
     get_lease = _blocking(Client.get_lease)
+    retire_election = _blocking(Client.retire_election)
     list_leases = _blocking_iterator(Client.list_leases)
 
     def watch(

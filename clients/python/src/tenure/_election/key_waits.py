@@ -70,7 +70,7 @@ class KeyWait:
         """End the delays once the function's cleanup seems to wait for them."""
         started_at = busy_at = self._now()
         while self._now() < min(busy_at + IDLE_CLEANUP_S, started_at + KEYS_TIMEOUT_S):
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_S if self.keys.has_delayed else IDLE_CLEANUP_S / 4)
             if not self.keys.has_drained:
                 busy_at = self._now()
         if self._may_act:

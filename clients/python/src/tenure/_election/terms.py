@@ -26,6 +26,8 @@ from tenure.v1 import election_pb2, lease_pb2
 log = logging.getLogger("tenure")
 
 POLL_S = 0.25
+# The healthy terms of one session together check themselves about this often, apart from their deadlines.
+CHECKS_PER_S = 100
 LEFTOVERS_POLL_S = 0.05
 STANDBY_POLL_S = 1.0
 # Seconds after which the log reports a function that was asked to stop.
@@ -72,6 +74,8 @@ class Term:
         self._passing_on: asyncio.Task[None] | None = None
         self.has_passed_on = False
         self.call = HandlerCall(asyncio.get_running_loop().create_future(), caller)
+        self._disturbed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.may_stall = False  # True once it was asked to stop, or has ended
         self._key_wait = KeyWait(lease, self.call.context)
         self._stop_step: asyncio.Task[None] | None = None  # waits for open keys, or later watches the cleanup
 
@@ -124,8 +128,15 @@ class Term:
             return False
         log.info("leader %s must stop: %s", self._lease.name, why)
         self._is_stopping = True
+        self._disturb()
         self._lease.term_end = end
         return True
+
+    def _disturb(self, _cause: object = None) -> None:
+        """Check the term now, and often from now on."""
+        if not self.may_stall:
+            self.may_stall = True
+            self._disturbed.set_result(None)
 
     async def _dismiss_after_keys(self) -> None:
         await self._key_wait.finish()
@@ -165,12 +176,17 @@ class Term:
         """Call the function. Return when its work has ended, or when a closing client can wait no longer."""
         self._start(function, handle)
         outcome = self.call.outcome
+        outcome.add_done_callback(self._disturb)
+        self._lease.on_end = self._disturb
         while not outcome.done():
             self._check_start()
             self._check_progress()
             if self._connection.too_late():
                 break
-            await asyncio.wait({outcome}, timeout=POLL_S)
+            if self.may_stall:
+                await asyncio.wait({outcome}, timeout=POLL_S)
+            else:
+                await asyncio.wait({self._disturbed}, timeout=self._compute_rest_s())
             # A task in a closed event loop would never report its end.
             self.call.check_loop_closed()
             if not self._lease.valid:  # No loss is reported if the function itself releases or transfers the lease.
@@ -189,11 +205,18 @@ class Term:
                 "leader %s is still running at close, and loses its lease when the session expires", self._lease.name
             )
 
+    def _compute_rest_s(self) -> float:
+        """Return the time to the next check of an undisturbed term. A long one ends on a second, with the others."""
+        rest_s = min(
+            len(self._lease.session.leases) / CHECKS_PER_S, self._heartbeat_timeout_s - self._lease.since_heartbeat_s
+        )
+        if not self._has_begun:
+            rest_s = min(rest_s, self._waits_to_start_since + self._tolerated_block_s - self._now())
+        return rest_s - (self._now() + rest_s) % 1 if rest_s > 2 else max(rest_s, POLL_S)
+
     def _check_start(self) -> None:
         limit_s = self._tolerated_block_s
-        if self._has_begun:  # A plain wrapper may yet return a coroutine, which has to start too.
-            self._waits_to_start_since = self._now()
-        elif self._now() >= self._waits_to_start_since + limit_s:
+        if not self._has_begun and self._now() >= self._waits_to_start_since + limit_s:
             log.error("leader %s could not start within %g s, so its lease passes on", self._lease.name, limit_s)
             self.stop("it has not started", election_pb2.TERM_END_NOT_STARTED)
 
@@ -361,6 +384,7 @@ class Term:
     def _may_continue(self) -> bool:
         """Record that the function waits for its start again, now in the event loop."""
         with self._start_lock:
+            self._waits_to_start_since = self._now()
             self._has_begun = False
             return self._lease.dismissal is None
 

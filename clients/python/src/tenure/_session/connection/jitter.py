@@ -14,6 +14,10 @@ def positive_jitter(delay: float, factor_max: float = 1.2) -> float:
     return delay * _random.uniform(1, factor_max)
 
 
+def random_index(length: int) -> int:
+    return int(_random.uniform(0, length)) % length
+
+
 def negative_jitter(delay: float) -> float:
     """Return ``delay`` minus up to 50%."""
     return delay * _random.uniform(0.5, 1)

@@ -36,6 +36,10 @@ _STRENGTH = {"pause": 1, "drain": 2}
 _KILL_STRENGTH = 3
 
 
+def _strength(switch: SwitchInfo) -> int:
+    return _STRENGTH.get(switch.mode, _KILL_STRENGTH)
+
+
 class Switches:
     """The cached switches of one client. The module docstring lists the rules."""
 
@@ -47,7 +51,7 @@ class Switches:
         self.has_level_10 = False
         self.on_change: Callable[[], None] = lambda: None
         self._clock = clock
-        self._known: list[SwitchInfo] = []
+        self._strongest: dict[str | None, SwitchInfo] = {}  # by job, and under None for the wider scopes
         # The session that delivered the cached switches. Its confirmed keepalives keep the cache fresh.
         self._session: Session | None = None
         self._warned_at = float("-inf")
@@ -56,7 +60,11 @@ class Switches:
     def update(self, session: Session, message: session_pb2.SwitchesChanged) -> None:
         """Replace the cached switches."""
         self._session = session
-        self._known = [switch_info(each) for each in message.switches]
+        strongest: dict[str | None, SwitchInfo] = {}
+        for switch in map(switch_info, message.switches):
+            job = switch.job if switch.scope == "job" else None
+            strongest[job] = max(strongest.get(job, switch), switch, key=_strength)
+        self._strongest = strongest
         self.has_level_10 = has_level_10(message)
         self.on_change()
 
@@ -92,8 +100,7 @@ class Switches:
 
     def strongest(self, job: str | None) -> SwitchInfo | None:
         """Return the strongest switch that applies to ``job``, or to the whole tenant if ``job`` is None."""
-        found = [each for each in self._known if each.scope != "job" or each.job == job]
-        return max(found, key=lambda each: _STRENGTH.get(each.mode, _KILL_STRENGTH), default=None)
+        return max(filter(None, map(self._strongest.get, (None, job))), key=_strength, default=None)
 
     def state(self, job: str | None) -> SwitchState:
         if self._is_stale():
@@ -103,7 +110,7 @@ class Switches:
 
     def none_in_force(self, now: float) -> bool:
         """Return whether the cache is fresh and empty. This is a fast path for the usual case."""
-        return not self._known and now < self.stale_at()
+        return not self._strongest and now < self.stale_at()
 
     def forbids_starting(self, job: str | None) -> errors.TenureError | None:
         return self._build_error(job, self.strongest(job))

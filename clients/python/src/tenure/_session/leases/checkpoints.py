@@ -27,7 +27,8 @@ def read(lease: LeaseState) -> bytes | None:
     if checkpoint is None:
         message = (
             f"the checkpoint of {lease.name!r} is unknown, because it did not arrive with the lease. Read it in a "
-            "function with @agent.leader. If this is one, see whether `tenure status` reports too many elections"
+            "function with @agent.leader. If this is one, there are too many elections, as `tenure status` shows: "
+            "finish the upgrade to feature level 10, which allows 20,000 instead of 200, or retire unused ones"
         )
         raise errors.NotFound(message, reason="ELECTION_NOT_FOUND")
     return checkpoint.state or None

@@ -147,6 +147,12 @@ class Leases:
                 if not waits_longer:
                     raise
 
+    async def wait_until_unused(self, name: str, timeout: float) -> bool:
+        """Wait until this client's hold or wait for a lease is confirmed to have ended. Return whether it has."""
+        if is_unused := await self._queue.enter(name, timeout):
+            self._queue.leave(name)
+        return is_unused
+
     def _new_lease(
         self, session: Session, name: str, token: int, already_held: bool, stop_block: Callable[[], None] | None = None
     ) -> LeaseState:

@@ -80,6 +80,7 @@ class LeaseState:
         # This event is set when the lease's ``with`` block has ended. It is None if there is no block.
         self.block_done = None if stop_block is None else asyncio.Event()
         self._stop_block = stop_block
+        self.on_end: Callable[[], None] | None = None  # called once the lease is released or lost
         self.cancel_event = threading.Event()  # set once the holder must stop, for a thread to wait on
         self.dismissal: errors.LeaseLost | None = None  # set by `dismiss`
         # The release of an election's lease reports these two.
@@ -199,6 +200,9 @@ class LeaseState:
         self.phase = phase
         self.cancel_event.set()
         self.session.drop(self)
+        if (on_end := self.on_end) is not None:
+            self.on_end = None
+            on_end()
         # While a ``with`` block runs, no other task of this client may get the name. See `_mark_block_done`.
         if self.block_done is None:
             self._free_name()

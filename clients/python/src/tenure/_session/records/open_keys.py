@@ -50,6 +50,7 @@ class OpenKeys:
         self._delays = False
         self._delays_threads = False
         self._has_drained = False
+        self.has_delayed = False
         self._verdict: Future[Exception | None] = Future()
         context.run(_scope.set, _Scope(self))
 
@@ -85,6 +86,7 @@ class OpenKeys:
             enclosing = [each for each in scope.enclosing if (outer := each()) is not None and outer.is_open]
             if self._delays and not enclosing:
                 if not blocks or (self._delays_threads and asyncio._get_running_loop() is None):
+                    self.has_delayed = True
                     return self._verdict
                 self._has_drained |= self._is_idle()  # A series of such calls must not prolong the delay.
             key = OpenKey()

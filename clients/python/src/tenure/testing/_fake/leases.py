@@ -258,6 +258,12 @@ class FakeLeases(FakeSwitches):
     async def _call_get_lease(self, request: lease_pb2.GetLeaseRequest, context: Any) -> Any:
         return lease_pb2.GetLeaseResponse(lease=self._lease(request.tenant, request.name))
 
+    async def _call_retire_election(self, request: lease_pb2.RetireElectionRequest, context: Any) -> Any:
+        if request.name in self.elections and self._lease(request.tenant, request.name).holders:
+            raise conflict("ELECTION_IN_USE", f"election {request.name} still has a leader")
+        self.elections.pop(request.name, None)
+        return lease_pb2.RetireElectionResponse()
+
     async def _call_list_leases(self, request: lease_pb2.ListLeasesRequest, context: Any) -> Any:
         names = [name for name in sorted(self.leases) if name.startswith(request.prefix)]
         names = [name for name in names if self._is_visible(request.tenant, "lease", name)]
