@@ -96,6 +96,7 @@ CONSTANTS = {
     "jobs.runs.assignment._SLACK": 3,
     "jobs.runs.backoff.UNPROVEN_MAX_MS": 5_000,
     "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 4_500,
+    "jobs.runs.crashes.TRIALS_MAX": 2,
     "jobs.runs.deaths.AGENTS_MAX": 3,
     "jobs.runs.deaths.GAP_MS": 20_000,
     "jobs.runs.doubtful_successes.JOBS_MAX": 3,

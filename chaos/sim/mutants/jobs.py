@@ -97,7 +97,7 @@ def lose_a_run_before_its_session() -> Patches:
         result = checkpoint(self, command)
         for run in self._runs.of_session(command.session):
             if run.run != command.run and not run.interrupt_cause:
-                self._context.part(RunEnds)._lose(run)
+                self._context.part(RunEnds)._lose(run, is_culprit=False)
         return result
 
     yield Progress, "checkpoint", lose_others

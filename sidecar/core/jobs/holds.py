@@ -147,6 +147,8 @@ class Holds(Part):
         ready_ms = self._context.now_ms
         if row.reason == Why.IN_DOUBT:
             ready_ms = max(ready_ms, row.ready_ms)  # The delay of a deferral before the hold still applies.
+        elif row.reason == reasons.CRASHED:
+            row = replace(row, disturbed_before_progress=row.disturbed)  # Its crashes no longer count.
         again = replace(row, state=OccurrenceState.RETRYING, canary=canary, reason="", ready_ms=ready_ms)
         self._occurrences.queue(replace(again, ended_ms=0, ended_wall_ms=0, expires_ms=0))
 

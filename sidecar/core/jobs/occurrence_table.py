@@ -72,8 +72,8 @@ from sidecar.core.kernel.snapshot import Saved, Table, Value
 EVICTIONS_MAX = 100
 # Results of at least this size can be dropped without their rows (eviction.py).
 LARGE_BYTES = 4_096
-# An occurrence needs attention once it has lost this many replicas in a row.
-LOSSES_SHOWN = 5
+# An occurrence needs attention once it has lost this many replicas in a row. runs/crashes.py decides by it too.
+LOSSES_SHOWN = 4
 COLLECTION_MS = 86_400_000
 # The default ``history_count``. A lower one asks for few rows, so it is enforced at once.
 COLLECTING_COUNT_MIN = 100

@@ -52,6 +52,7 @@ class Why(StrEnum):
     AT_MOST_ONCE = "at most once"
     DESPITE_PAUSE = "triggered despite a pause"
     WORKERS_LOST = "workers lost too often"
+    CRASHES = "crashes its replicas"
     ATTEMPTS_USED = "attempts used up"
     OVER_CAP = auto()
     NOT_ASKED = "approval_not_requested"  # the detail has the cause and the remedy
@@ -124,6 +125,7 @@ def write(keyword: str, detail: str = "", *, subject: str = "") -> str:
 # The reasons of held occurrences whose detail decides what happens next.
 IN_DOUBT_CANCELLED = write(Why.IN_DOUBT, "cancelled")
 LOST_TOO_MANY = write(Why.HOLDER_LOST, Why.WORKERS_LOST)
+CRASHED = write(Why.HOLDER_LOST, Why.CRASHES)
 SETTLED_AT_MOST_ONCE = write(Why.SETTLED, Why.AT_MOST_ONCE)
 SETTLED_KILLED = write(Why.SETTLED, Why.KILLED)
 DEFERRED_AT_MOST_ONCE = write(Why.AT_MOST_ONCE, "deferred")

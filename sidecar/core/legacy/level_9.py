@@ -2,6 +2,7 @@
 
 Features that level 9 lacks
   * BUDGET_TURNS: no start is recorded for a budget, so an occurrence's turn is its queue time.
+  * CRASHES: an occurrence that keeps losing its replica starts on any worker, and is not held for that.
   * EDITED_REMINDERS: a change of a one-shot job leaves its existing occurrences alone, and each new time is queued.
   * ERASED_KEYS: an erasure leaves keys in events, in the audit log and in cached results, and blanks the events' errors
     in one apply. A retry from an unnamed step records that step's key in the timeline and the audit log.

@@ -32,7 +32,10 @@ NOT_DRAWN = {
         *.snapshot._DIGEST_BYTES *.requests._FINGERPRINT_BYTES *.occurrence_rows.KEY_NAME_MAX *.restored._STEP
         *.levels.OLDEST_SERVED *.assignment._STILL_WORKS *.actions._CALL_KIND_EFFECT *.record_space._HOUR_MS
     """,
-    "a documented count, which small states reach": "*.replica_health.FAILURES_MIN *.deaths.DEATHS_MIN *.LOSSES_SHOWN",
+    "a documented count, which small states reach": """
+        *.replica_health.FAILURES_MIN *.deaths.DEATHS_MIN *.LOSSES_SHOWN *.crashes.SPARING *.crashes.BATCHED
+        *.crashes.ALONE
+    """,
     "a guard against overflow": "*.costs.SUM_MAX *.restored._NUMBER_MAX *DOUBLINGS_MAX",
     "a weight or a fraction, which applies at every size": """
         *_OVERHEAD_BYTES *.ROW_BYTES *.records.OUTCOME_RESERVE_BYTES *.step_space.HEADROOM_PART *.tenants.RESERVE_PART
@@ -46,6 +49,7 @@ NOT_DRAWN = {
         *.RAMP_UP_MS *.REPORT_WAIT_MAX_MS *.NOT_NOW_SPREAD_MAX_MS *.DISTURBED_WAIT_MS *.RECORD_BUSY_MS
         *.backoff.DELAY_M??_MS *.sweeps.SLICE_MS machine._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
         *.backoff.START_SLACK_MS *.jobs.AHEAD_MS *.webhooks.DROPS_SHOWN_MS *.shared_limits.AHEAD_MS *.BEAT_MS
+        *.crashes.*_MS *.CRASH_BEAT_MS
     """,
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
     "a part of each profile's shape": "starts_per_second_max",
@@ -176,6 +180,7 @@ NAMED = {
     "core/coordination/test_record_space.py::test_large_run_is_shortened_in_batches": [
         "jobs.runs.spent_effects.SHORTENED_PER_APPLY_MAX"
     ],
+    "core/jobs/test_crashes.py::test_five_poisons_are_all_held": ["jobs.runs.crashes.TRIALS_MAX"],
     "core/jobs/test_long_histories.py::test_lowered_count_applies_in_steps": [
         "jobs.long_histories.ORDINARY_ROWS",
         "jobs.long_histories.REMOVED_PER_REQUEST_MAX",

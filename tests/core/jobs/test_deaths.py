@@ -81,8 +81,8 @@ def test_level_6_counts_no_deaths():
 @pytest.mark.parametrize(
     "relief", [World.complete, World.fail, World.restore, lambda world: world.step("a", b"")], ids=lambda f: f.__name__
 )
-def test_fifth_loss_names_the_occurrence_until_it_moves_on(relief):
-    world = Crashes().crash(4)
+def test_fourth_loss_names_the_occurrence_until_it_moves_on(relief):
+    world = Crashes().crash(3)
     assert not world.losing
     world.crash(1).start()
     assert world.losing

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import pytest
 
-from sidecar.core.kernel.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL, Feature
 from tests.core.jobs.workload import DIES, HANGS, Workload
 from tests.core.jobs.workload import Situation as S
 
@@ -132,12 +132,12 @@ SITUATIONS = {
     "dies, same host, once (40)": (Worst(12, 0, dying_s=20), S(one(40), dies, once=True)),
     "dies, new host, once (40)": (Worst(12, 0, dying_s=20), S(one(40), dies, once=True, hosts="new")),
     "dies, one host, once (40)": (Worst(12, 0, dying_s=20), S(one(40), dies, once=True, hosts="one")),
-    "dies, retried (40)": (Worst(1, 0, dying_s=20), S(one(40), dies)),
-    "dies, others busy 10m (3)": (Worst(3, 0, dying_s=20), S(one(3), dies, busy_s=600)),
-    "dies, new host, busy 10m (3)": (Worst(3, 0, dying_s=20), S(one(3), dies, busy_s=600, hosts="new")),
-    "poison, 2x4 slots (6)": (
-        Worst(0, 0, dying_s=20), S(one(1, job="poison") + one(6, 120), poison, replicas=2, slots=4)),
-    "poison, lone (3)": (Worst(1, 0, dying_s=20), S(one(1, job="poison") + one(3, 120), poison, replicas=1, slots=4)),
+    "dies, retried (40)": (Worst(0, 0, dying_s=20), S(one(40), dies)),
+    "dies, others busy 10m (3)": (Worst(0, 0, dying_s=20), S(one(3), dies, busy_s=600)),
+    "dies, new host, busy 10m (3)": (Worst(0, 0, dying_s=20), S(one(3), dies, busy_s=600, hosts="new")),
+    "poison, 2x4 slots (6)": (  # The last trials wait for a slot on the old replica.
+        Worst(0, 142, dying_s=20), S(one(1, job="poison") + one(6, 120), poison, replicas=2, slots=4)),
+    "poison, lone (3)": (Worst(0, 0, dying_s=20), S(one(1, job="poison") + one(3, 120), poison, replicas=1, slots=4)),
     "SIGKILL deploy of 10 (20)": (
         Worst(0, 0), S(one(20, 600), fine, replicas=10, slots=4, warm=False, kills=deploy(10))),
     "SIGKILL deploy of 3 (9)": (Worst(0, 0), S(one(9, 600), fine, slots=4, warm=False, kills=deploy(3))),
@@ -210,7 +210,7 @@ def test_situation_stays_within_its_price(name, seeds):
             assert round(run.signs["sick"]) <= worst.blamed_s
         if worst.dying_s:
             assert round(run.signs["dying"]) <= worst.dying_s
-            assert run.done == plain.done, "deaths change no assignment"
+            assert Workload(situation, Feature.CRASHES - 1, seed).done == plain.done, "deaths change no assignment"
         else:
             assert set(run.signs) <= {"sick", "healthy"}
         assert ("losing poison" in run.signs) == (situation.fault is poison)

@@ -15,7 +15,8 @@ Rules
   * An attempt that timed out is not retried if the job's next occurrence is due and the overlap policy is SKIP. So a
     run that hangs does not also make the job skip its next occurrence.
   * An attempt whose worker was stopped or lost does not count against ``attempts_max``. Such attempts are called
-    disturbed, and have their own limit (``DISTURBED_MAX``).
+    disturbed, and have their own limit (``DISTURBED_MAX``). An occurrence that is proven to crash its replicas is held
+    before that (crashes.py).
   * A hand-over counts against no limit, and the occurrence keeps its place in the queue. If
     the worker still takes runs, it could get the same one back forever, so the attempt is merely disturbed. An
     at-most-once run is never handed over.
@@ -78,6 +79,7 @@ from sidecar.core.jobs.runs.commands import (
     FailRun,
     InterruptRun,
 )
+from sidecar.core.jobs.runs.crashes import Crashes
 from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.replica_health import ReplicaHealth
 from sidecar.core.jobs.runs.rows import Run, RunEnd
@@ -124,6 +126,7 @@ class RunEnds(JobListener):
         self._workers = context.part(Workers)
         self._health = context.part(ReplicaHealth)
         self._backoff = context.part(Backoff)
+        self._crashes = context.part(Crashes)
         # The deadlines of runs, keyed by each run's fencing token.
         self._deadlines = context.agenda.kind(Rank.RUN, self._due_ms, self._on_deadline)
         for run in self._runs.table.values():
@@ -595,13 +598,14 @@ class RunEnds(JobListener):
         return run.deadline_ms + grace_ms if times_out else 0
 
     def end_session(self, ended: EndedSession) -> None:
+        culprit = self._crashes.find_culprit(ended.session) if ended.expired else None
         for run in self._runs.of_session(ended.session):
             if run.interrupt_cause:
                 self._end_interrupted(run, acknowledged=False)
             else:
-                self._lose(run)
+                self._lose(run, is_culprit=run is culprit)
 
-    def _lose(self, run: Run) -> None:
+    def _lose(self, run: Run, *, is_culprit: bool) -> None:
         """End a run whose session has ended. The job's policy decides between a retry and an unknown outcome."""
         self._runs.end(run, RunEnd(EndCause.LOST, acknowledged=False))
         row = self._runs.occurrence_of(run)
@@ -613,6 +617,9 @@ class RunEnds(JobListener):
         if run.undelivered and row.disturbed_in_a_row < DISTURBED_MAX:
             # The worker never received the run, so even an at-most-once occurrence can safely start again.
             self._retry(row, run, EndCause.NOT_DELIVERED, 0)
+            return
+        if is_culprit:
+            self._end_occurrence(run, row, OccurrenceState.UNKNOWN, reasons.CRASHED, held=True)
             return
         why_not = ""
         if policy is HolderLoss.RETRY:

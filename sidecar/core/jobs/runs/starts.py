@@ -7,6 +7,7 @@ Rules
   * The checks cover the switches, the overlap policy, the start rate, the occurrence's idempotency record, the wall
     clock, the job's shared limits, and the conditions of extensions (``StartChecks``).
   * The worker must match the job's selector and canary. workers.py says which of several workers is chosen.
+    crashes.py restricts that choice for an occurrence that keeps losing its replica.
   * If the idempotency record is already completed, no run starts. If its outcome is unknown, the occurrence is held.
   * Occurrences start in order of priority, turn and queue time (turns.py), ready time, due time, tenant, job and
     sequence. An occurrence that cannot start does not block other jobs.
@@ -40,7 +41,8 @@ from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, Origi
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import WaitCause, Waiting, Why
 from sidecar.core.jobs.runs.commands import ClaimRun, DeliverRun
-from sidecar.core.jobs.runs.groups import needed_limits
+from sidecar.core.jobs.runs.crashes import LAST_TRIAL, Crashes, Full
+from sidecar.core.jobs.runs.groups import demand_of, needed_limits
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.runs.workers import Workers
@@ -55,6 +57,9 @@ from sidecar.core.kernel.results import Done, Rejected, RunClaimed
 # An occurrence cannot start while another caller has an attempt in progress on the same idempotency key. The occurrence
 # checks the key again after this delay.
 RECORD_BUSY_MS = 1_000
+# An occurrence whose crashes keep it from every free worker is checked again on this beat, so that one tick serves
+# all such occurrences.
+CRASH_BEAT_MS = 1_000
 
 
 class RunStarts(Part):
@@ -71,6 +76,7 @@ class RunStarts(Part):
         self._runs = context.part(Runs)
         self._workers = context.part(Workers)
         self._tenants = context.part(Tenants)
+        self._crashes = context.part(Crashes)
         self._old_keys = context.seam(OldKeys)
         self._assignment = self._workers.assignment
         # True if the start rate is keeping an occurrence from starting.
@@ -88,6 +94,7 @@ class RunStarts(Part):
         if self._assignment.is_idle():
             return
         self._assignment.begin_pass()
+        full: Full = {}
         # Each pass starts, delays or ends its occurrence, so ``next`` moves on to another one.
         while True:
             pair = self._assignment.next()
@@ -99,7 +106,21 @@ class RunStarts(Part):
             if job.spec.mode is not Mode.SHADOW and not self._start_rate.allowance(row.tenant):
                 self.held_back = True
                 return
-            self._try_start(row, job, session)
+            if worker := self._avoid_crashes(row, job, session, full):
+                self._try_start(row, job, worker)
+
+    def _avoid_crashes(
+        self, row: Occurrence, job: Job, session: Session, full: Full, *, is_claim: bool = False
+    ) -> Session | None:
+        """Return this session or another free worker that the occurrence's crashes allow. Without one, delay it."""
+        is_barred = self._crashes.find_barred(row, job, full)
+        if is_barred is None or not is_barred(session.session):
+            return session
+        demand = demand_of(job, row.canary, row.needs_plain_keys, row.needs_paths)
+        other = None if is_claim else self._assignment.worker_for(row, demand, is_barred)
+        if other is None:
+            self._occurrences.put(replace(row, ready_ms=(self._context.now_ms // CRASH_BEAT_MS + 1) * CRASH_BEAT_MS))
+        return other
 
     def _try_start(self, row: Occurrence, job: Job, session: Session) -> None:
         """Start the occurrence on a worker, or record a shadow run. A failed check delays or ends the occurrence."""
@@ -118,6 +139,7 @@ class RunStarts(Part):
         session = self._sessions.find(command.tenant, command.session)
         if isinstance(session, Rejected):
             return session
+        full: Full = {}
         # An occurrence that gets no run has ended or been delayed, so the next poll does not offer it again.
         while True:
             row = self._assignment.poll(session, command.jobs)
@@ -130,6 +152,8 @@ class RunStarts(Part):
             shadow = job.spec.mode is Mode.SHADOW
             if not shadow and not self._start_rate.allowance(row.tenant):
                 return RunClaimed(run="", token=0, revision=self._context.revision)
+            if not self._avoid_crashes(row, job, session, full, is_claim=True):
+                continue
             if not self._check_before_start(row, job):
                 continue
             if shadow:
@@ -247,6 +271,8 @@ class RunStarts(Part):
         entry = self._occurrences.new_timeline_entry("assigned", row.attempt, run=run.run, **replica)
         if row.disturbed and context.has(Feature.DEATHS):
             entry = replace(entry, session_opened_ms=session.opened_ms)
+        if self._crashes.is_last_trial(row, job, session):
+            entry = replace(entry, cause=LAST_TRIAL)
         self._occurrences.put(replace(row, steps=append_to_timeline(row.steps, entry)))
         self._runs.start(run)
         return run
