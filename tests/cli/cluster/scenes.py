@@ -12,7 +12,7 @@ import pytest
 from tenure.v1 import budget_pb2, budget_pb2_grpc, dedup_pb2, job_pb2
 
 from sidecar.cli.app import run
-from sidecar.core.jobs.runs import ends
+from sidecar.core.jobs.runs import crashes, ends
 from sidecar.core.jobs.runs.progress import UNRECORDED
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.services.diagnoses import health
@@ -334,6 +334,7 @@ class Scene:
 
     async def losing(self, times=5):
         self.patch.setattr(ends, "DISTURBED_WAIT_MS", 0)
+        self.patch.setattr(crashes, "WAIT_MAX_MS", 0)
         await self.define(retry={"initial_ms": 1, "max_ms": 1})
         await self.queue()
         for _ in range(times):
