@@ -159,3 +159,26 @@ async def test_bots_messages_outlive_its_process(tmp_path, monkeypatch):
             await eventually(lambda: answer.await_count >= 3, 30)
             assert len(await successor["agent"].occurrences("reply")) == 3
         assert sorted(call.args[0]["text"] for call in answer.await_args_list) == ["a", "b", "c"]
+
+
+@pytest.mark.process
+async def test_connectors_follow_the_customers(tmp_path, monkeypatch):
+    async with running(tmp_path) as node, tenure.connect(node.address) as client:
+        monkeypatch.setenv("TENURE_ADDRESS", node.address)
+        customers, indexed = {"ann", "bob"}, []
+        names = {"__name__": "connectors", "print": lambda _, document: indexed.append(document)}
+        exec(block("guide/leader-election.md", "follow_customers").replace("sleep(5)", "sleep(0.05)"), names)
+        names["list_customers"] = AsyncMock(side_effect=customers.copy)
+
+        async def has_elections(*wanted):
+            return [lease.name async for lease in client.list_leases("connector:")] == list(wanted)
+
+        serving = asyncio.create_task(names["main"]())
+        await eventually(lambda: len(indexed) == 2, 30)
+        customers ^= {"bob", "cid"}
+        await eventually(lambda: has_elections("connector:ann", "connector:cid"), 30)
+        await eventually(lambda: len(indexed) == 3, 30)
+        serving.cancel()
+        await asyncio.wait([serving])
+        await names["agent"].close()
+    assert sorted(indexed) == [["ann", 1], ["bob", 1], ["cid", 1]]

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from sidecar.core.coordination.elections import Election, ElectionListener, Elections
+from sidecar.core.coordination.elections import FAILURES, Election, ElectionListener, Elections
 from sidecar.core.coordination.families import FAMILY_MIN, Family, family_of
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.sessions import Sessions
@@ -80,8 +80,7 @@ class ElectionBalance(ElectionListener):
             is_settled = self._context.now_ms >= holder.granted_ms + SETTLED_MS
             if not is_settled or not takers or moving >= max(len(keys) // 25, 1):
                 break
-            row = self._elections.table[key]
-            if holder.transfer or holder.is_pinned or not holder.steps_down or row.problem or row.failed_terms:
+            if holder.transfer or holder.is_pinned or not holder.steps_down or _is_troubled(self._elections.table[key]):
                 continue
             standbys = (each.session for each in self._leases.list_eligible(key) if each.priority >= 0)
             taker = min(filter(takers.__contains__, standbys), key=load.__getitem__, default=None)
@@ -97,6 +96,11 @@ class ElectionBalance(ElectionListener):
         now_ms = self._context.now_ms
         is_settled = now_ms >= self._sessions.table[session].opened_ms + SETTLED_MS
         return is_settled and not self._sessions.is_disconnected(session) and not family.is_failing(session, now_ms)
+
+
+def _is_troubled(row: Election) -> bool:
+    """Return whether an election has a problem or a recent failure. A lost replica says nothing about the election."""
+    return bool(row.problem) or (row.last_failure is not None and row.last_failure.end in FAILURES)
 
 
 def _is_uneven(load: Counter[str], takers: set[str]) -> bool:

@@ -146,3 +146,11 @@ async def test_fake_retires_an_election(server):
         replica.agent.remove_leader("connector:0")
         assert await replica.agent.retire_election("connector:0")
     assert not server.elections
+
+
+async def test_first_customer_can_arrive_after_the_start(server):
+    replica = Connectors(server.address, 0)
+    async with replica.agent.lifespan():
+        await asyncio.to_thread(replica.agent.leader("connector:0"), replica.lead)
+        await replica.until_leading(1)
+    assert not replica.leases

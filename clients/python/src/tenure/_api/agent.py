@@ -14,6 +14,7 @@ and no leaders.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import functools
 import logging
 import math
@@ -205,6 +206,7 @@ class _Lifespan:
         self.finish_timeout = finish_timeout
         self.finish_s = durations.seconds(finish_timeout, "finish_timeout")
         self.applications = 0
+        self.context = contextvars.copy_context()
         self.stop = asyncio.Event()
         self.serving: asyncio.Task[None] | None = None
 
@@ -469,9 +471,7 @@ class Agent(AgentCalls):
         # Applications on one event loop share the work. The first one starts it, and the last one ends it.
         lifespan = self._lifespans.setdefault(loop, _Lifespan(finish_timeout))
         lifespan.applications += 1
-        has_work = bool(self._jobs or self._leaders or self._removed_leaders)
-        if lifespan.serving is None and has_work:
-            lifespan.serving = asyncio.create_task(self._work_with_retries(lifespan.stop, lifespan.finish_timeout))
+        self._start_serving(lifespan)
         try:
             yield
         finally:
@@ -479,6 +479,12 @@ class Agent(AgentCalls):
             if not lifespan.applications:
                 del self._lifespans[loop]
                 await self._end(lifespan)
+
+    def _start_serving(self, lifespan: _Lifespan) -> None:
+        has_work = bool(self._jobs or self._leaders or self._removed_leaders)
+        if lifespan.serving is None and has_work and lifespan.applications:
+            work = self._work_with_retries(lifespan.stop, lifespan.finish_timeout)
+            lifespan.serving = asyncio.create_task(work, context=lifespan.context)
 
     async def _end(self, lifespan: _Lifespan) -> None:
         """Shut down as after a signal, wait for the end, and close. A cancellation is raised only after that."""
@@ -559,6 +565,9 @@ class Agent(AgentCalls):
                     is_for_plain_threads = loop is None  # That client serves no leaders.
                     if not is_for_plain_threads and opened.usable:
                         opened.state.leaders.add(leader)
+            for loop, lifespan in list(self._lifespans.items()):
+                if lifespan.serving is None and not loop.is_closed():  # It began without any job or leader.
+                    loop.call_soon_threadsafe(self._start_serving, lifespan)
             wiring.declarations.remember(function, name, self._tenant, heartbeat_timeout_s)
 
         return JobDecorator(register)
