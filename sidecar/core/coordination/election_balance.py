@@ -16,11 +16,13 @@ from collections import Counter
 
 from sidecar.core.coordination.elections import FAILURES, Election, ElectionListener, Elections
 from sidecar.core.coordination.families import FAMILY_MIN, Family, family_of
+from sidecar.core.coordination.lease_rows import Holder
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.kernel.agenda import Alarms, Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.snapshot import Saved, Value
 
 SETTLED_MS = 30_000
@@ -60,37 +62,44 @@ class ElectionBalance(ElectionListener):
     def run_round(self) -> None:
         families = self._elections.families
         keys = sorted(key for key, family in families.items() if self._is_balanced(family))
-        moving = sum(self._spread(key[0], families[key]) for key in keys)
+        moving = sum(self._spread(key, families[key]) for key in keys)
         self._schedule(self._context.now_ms + (ROUND_MS if moving else IDLE_MS) if keys else 0)
 
-    def _spread(self, tenant: str, family: Family) -> int:
+    def _spread(self, family_key: Key, family: Family) -> int:
         """Ask leaders of a family to step down. Return how many were asked, or are still stopping."""
         takers = {session for session in family.standbys if self._may_take(family, session)}
-        load = family.leads.copy()
-        if not _is_uneven(load, takers):
+        if not _list_givers(family.leads, takers):
             return 0
-        keys = [(tenant, name) for name in sorted(family.tokens, key=family.tokens.__getitem__)]
-        holders = [self._leases.table[key].holders[0] for key in keys]
-        pending = [(holder.session, holder.transfer.to_session) for holder in holders if holder.transfer]
+        pending = [sessions for (key, _), sessions in self._leases.transfers.items() if family_of(key) == family_key]
+        load = family.leads.copy()
         load.subtract(giver for giver, _ in pending)
         load.update(taker for _, taker in pending)
         moving = len(pending)
         takers = {taker for taker in takers if load[taker] < max(2 * family.leads[taker], 1)}
-        for key, holder in zip(keys, holders, strict=True):
+        givers = _list_givers(load, takers)
+        for name in sorted(family.tokens, key=family.tokens.__getitem__):
+            key = (family_key[0], name)
+            (holder,) = self._leases.table[key].holders
             is_settled = self._context.now_ms >= holder.granted_ms + SETTLED_MS
-            if not is_settled or not takers or moving >= max(len(keys) // 25, 1):
+            if not is_settled or not givers or moving >= max(len(family.tokens) // 25, 1):
                 break
-            if holder.transfer or holder.is_pinned or not holder.steps_down or _is_troubled(self._elections.table[key]):
-                continue
-            standbys = (each.session for each in self._leases.list_eligible(key) if each.priority >= 0)
-            taker = min(filter(takers.__contains__, standbys), key=load.__getitem__, default=None)
-            if taker and _leads_more(load[holder.session], load[taker]) and not self._leases.killed_by(key, holder):
+            taker = self._choose_taker(key, holder, takers, load) if holder.session in givers else None
+            if taker:
                 self._leases.offer(key, holder, taker)
                 load.update({holder.session: -1, taker: 1})
                 moving += 1
                 if load[taker] >= 2 * family.leads[taker]:
                     takers.remove(taker)
+                givers = _list_givers(load, takers)
         return moving
+
+    def _choose_taker(self, key: Key, holder: Holder, takers: set[str], load: Counter[str]) -> str | None:
+        if holder.transfer or holder.is_pinned or not holder.steps_down or _is_troubled(self._elections.table[key]):
+            return None
+        standbys = (each.session for each in self._leases.list_eligible(key) if each.priority >= 0)
+        taker = min(filter(takers.__contains__, standbys), key=load.__getitem__, default=None)
+        is_due = taker and _leads_more(load[holder.session], load[taker]) and not self._leases.killed_by(key, holder)
+        return taker if is_due else None
 
     def _may_take(self, family: Family, session: str) -> bool:
         now_ms = self._context.now_ms
@@ -103,8 +112,9 @@ def _is_troubled(row: Election) -> bool:
     return bool(row.problem) or (row.last_failure is not None and row.last_failure.end in FAILURES)
 
 
-def _is_uneven(load: Counter[str], takers: set[str]) -> bool:
-    return bool(takers) and _leads_more(max(load.values()), min(load[taker] for taker in takers))
+def _list_givers(load: Counter[str], takers: set[str]) -> set[str]:
+    fewest = min((load[taker] for taker in takers), default=None)
+    return {session for session, count in load.items() if fewest is not None and _leads_more(count, fewest)}
 
 
 def _leads_more(giver: int, taker: int) -> bool:

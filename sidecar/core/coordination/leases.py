@@ -130,6 +130,7 @@ class Leases(Part):
         # For each session: the leases that it holds, with their fencing tokens, and its waits.
         self.held: dict[str, dict[LeaseKey, int]] = {}
         self._waits: dict[str, dict[WaiterKey, None]] = {}
+        self.transfers: dict[HoldKey, tuple[str, str]] = {}  # the two sessions of each pending transfer
 
         for key, lease in self.table.items():
             self._names.add(lease.tenant, 1)
@@ -137,6 +138,7 @@ class Leases(Part):
             for holder in lease.holders:
                 self.held.setdefault(holder.session, {})[key] = holder.token
                 if holder.transfer is not None:
+                    self.transfers[key, holder.token] = (holder.session, holder.transfer.to_session)
                     self._transfer_ends.arm((key, holder.token), holder.transfer.deadline_ms)
             if lease.delays:
                 self._delay_ends.arm(key, lease.delayed_until_ms)
@@ -417,6 +419,10 @@ class Leases(Part):
 
     def _set_transfer(self, key: LeaseKey, holder: Holder, transfer: Transfer | None, **facts: Any) -> None:
         self._rewrite(key, self.table[key], holder, replace(holder, transfer=transfer))
+        if transfer is None:
+            del self.transfers[key, holder.token]
+        else:
+            self.transfers[key, holder.token] = (holder.session, transfer.to_session)
         self._context.emit(Kind.LEASE_CHANGED, *key, session=holder.session, token=holder.token, **facts)
 
     def _transfer_due_ms(self, hold: HoldKey) -> int | None:
@@ -802,6 +808,8 @@ class Leases(Part):
         self.table[key] = replace(lease, holders=lease.holders[:index] + lease.holders[index + 1 :])
         self._holders.add(lease.tenant, -1)
         unindex(self.held, holder.session, key)
+        if holder.transfer:
+            del self.transfers[key, holder.token]
 
     def _authorized_holder(self, tenant: str, name: str, token: int, session: str) -> Holder | Rejected:
         """Return the holder of a fencing token if ``session`` may release or transfer it. Session "" is an operator."""
