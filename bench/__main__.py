@@ -38,6 +38,7 @@ from bench.commits import command as commits
 from bench.cost import eviction, history, kill
 from bench.cost import timing as cost
 from bench.durable import soak
+from bench.elections import command as elections
 from bench.etcd_cluster import CLUSTERS
 from bench.figures import HOW_TO_READ, Results, format_plain, table
 from bench.fleet import command as fleet_command
@@ -55,6 +56,7 @@ STANDALONE = {
     "commits": commits.main,
     "cost": cost.main,
     "disk": disk_writes.main,
+    "elections": elections.main,
     "fleet": fleet_command.main,
     "jobs": jobs.main,
     "history": history.main,
@@ -76,6 +78,7 @@ jobs         scheduled jobs, steps, takeover, agent loops and replays, compared 
 morning      10,000 customers' tasks that are due together, plain and with budgets, compared with DBOS
 neighbours   the effect of a noisy tenant on another tenant
 fleet        the largest fleet that survives a restart of the Raft leader, beside etcd
+elections    a leader for each of 10,000 customers: cold start, failover, rolling deploy and rest, beside etcd
 snapshot     how long a large snapshot blocks the event loop of each node
 commits      a lock, a step, an effect and a job in syncs and round trips, and what an idle voter writes
 disk         the bytes that a node writes for each byte of step results
