@@ -17,16 +17,24 @@ _UINT64 = _Field.TYPE_UINT64
 _BOOL = _Field.TYPE_BOOL
 # Maps each message to its fields as (number, type). A string type names another message, and "*" marks it as repeated.
 _MESSAGES: dict[str, dict[str, tuple[int, int | str]]] = {
-    "Header": {"member_id": (2, _UINT64)},
+    "Header": {"member_id": (2, _UINT64), "revision": (3, _INT64)},
     "Put": {"key": (1, _BYTES), "value": (2, _BYTES), "lease": (3, _INT64)},
     "Delete": {"key": (1, _BYTES)},
-    "Operation": {"put": (2, "Put")},
+    "Range": {"key": (1, _BYTES), "range_end": (2, _BYTES), "keys_only": (8, _BOOL)},
+    "KeyValue": {"key": (1, _BYTES), "value": (5, _BYTES)},
+    "Ranged": {"header": (1, "Header"), "kvs": (2, "KeyValue*")},
+    "Operation": {"range": (1, "Range"), "put": (2, "Put"), "txn": (4, "Txn")},
+    "Result": {"range": (1, "Ranged"), "txn": (4, "TxnDone")},
     # With ``target`` set to 1, etcd compares the revision at which the key was created. That revision is 0 if the key
     # does not exist.
     "Compare": {"target": (2, _INT64), "key": (3, _BYTES), "create_revision": (5, _INT64)},
     "Txn": {"compare": (1, "Compare*"), "success": (2, "Operation*")},
-    "TxnDone": {"succeeded": (2, _BOOL)},
-    "Grant": {"ttl": (1, _INT64)},
+    "TxnDone": {"succeeded": (2, _BOOL), "results": (3, "Result*")},
+    "NewWatch": {"key": (1, _BYTES), "range_end": (2, _BYTES), "start_revision": (3, _INT64)},
+    "Watch": {"create": (1, "NewWatch")},
+    "Event": {"type": (1, _INT64), "kv": (2, "KeyValue")},
+    "Watched": {"created": (3, _BOOL), "canceled": (4, _BOOL), "events": (11, "Event*")},
+    "Grant": {"ttl": (1, _INT64), "id": (2, _INT64)},
     "Granted": {"id": (2, _INT64), "ttl": (3, _INT64)},
     "Lease": {"id": (1, _INT64)},
     "Lock": {"name": (1, _BYTES), "lease": (2, _INT64)},

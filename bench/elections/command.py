@@ -5,7 +5,7 @@ heartbeat every 20 s. A trial has these phases:
 
 cold start   all replicas start together; its CPU time counts until all of them stand by for everything
 rest         nothing changes; it is repeated if a term starts or ends
-kill         the replica with the most average share gets SIGKILL
+kill         the replica whose share is closest to the mean gets SIGKILL
 return       its replacement starts; the shares are even once the largest is within 15 % of the smallest
 deploy       each replica in turn gets SIGTERM, exits, and is replaced by one that then stands by for everything
 
@@ -40,7 +40,7 @@ from bench.schedulers import NotMeasured
 from sidecar.dev.errors import DevError
 from sidecar.dev.state_dir import StateDir
 
-TRIALS: dict[str, type[trials.Trial]] = {"tenure": trials.TenureTrial}
+TRIALS: dict[str, type[trials.Trial]] = {"tenure": trials.TenureTrial, "etcd": trials.EtcdTrial}
 AIMS = {
     trials.COLD_START: "10",
     trials.FAILOVER: "half of etcd's",

@@ -16,9 +16,12 @@ from dataclasses import dataclass
 import grpc.aio
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc, lease_pb2, lease_pb2_grpc, watch_pb2, watch_pb2_grpc
 
+from bench import etcd_api
 from bench.clients import CHANNEL_OPTIONS, TENANT, TIMEOUT_S
 from bench.clusters import NO_DASHBOARD, Cluster, Tenure
+from bench.elections.etcd_replica import RENEWING, TTL_S, WATCHING, choose_lease_id
 from bench.elections.terms import KILLED, Recorder, Terms
+from bench.etcd_cluster import Etcd
 from bench.load import read_cpu_s
 from bench.resource_usage import ResourceUsage
 from bench.schedulers import NotMeasured
@@ -33,6 +36,7 @@ WITHIN_S = 300.0
 POLL_S = 0.1
 STANDBY_POLL_S = 0.25
 RESTS_MAX = 5
+REVOKE_EARLY_S = 0.1
 
 COLD_START = "cold start: all are led, s"
 FAILOVER = "kill: led again after the session's end, s"
@@ -318,3 +322,33 @@ class TenureTrial(Trial):
         finally:
             stream.cancel()
         raise NotMeasured("the watch ended before the killed replica's session")
+
+
+class EtcdTrial(Trial):
+    program = "bench.elections.etcd_replica"
+    rebalances = False
+
+    def __init__(self, folder: StateDir, plan: Plan, cleanup: contextlib.AsyncExitStack) -> None:
+        super().__init__(folder, plan, cleanup)
+        self.cluster = Etcd(folder)
+        self.notes.append("nothing rebalances, so a replica that returns leads no name until another one stops")
+        if plan.is_quick:
+            self.notes.append("the lease was revoked right after the kill, so the time from the kill lacks the TTL")
+
+    async def _prepare(self, channel: grpc.aio.Channel) -> None:
+        self._etcd = etcd_api.Api(channel)
+
+    async def _all_stand_by(self) -> bool:
+        return all((WATCHING, each.name) in self.terms.latest_s for each in self._replicas.values())
+
+    async def _end_session(self, replica: Process) -> float:
+        # etcd reports no time of expiry, and its deletions arrive only after it has applied them all. So revoke the
+        # lease just before it is due, which starts the clock before the commit, as in Tenure.
+        await self._kill(replica)
+        self.terms.read()
+        if not self._plan.is_quick:
+            await asyncio.sleep(self.terms.latest_s[RENEWING, replica.name] + TTL_S - REVOKE_EARLY_S - time.time())
+        revoked_s = time.time()
+        lease = etcd_api.M["Lease"](id=choose_lease_id(replica.name))
+        await self._etcd("Lease/LeaseRevoke", lease, "Nothing", TIMEOUT_S)
+        return revoked_s

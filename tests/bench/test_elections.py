@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 
 from bench.elections import command, trials
 from bench.elections.terms import Terms
+
+NEEDS_ETCD = pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed")
 
 
 def read_terms(folder: Path, *lines: str) -> Terms:
@@ -50,7 +53,9 @@ def test_evenness_compares_largest_and_smallest_share(shares, is_even) -> None:
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("options", ["--products=tenure", "--products=tenure --relays"])
+@pytest.mark.parametrize(
+    "options", ["--products=tenure", "--products=tenure --relays", pytest.param("--products=etcd", marks=NEEDS_ETCD)]
+)
 def test_small_trial_reports_every_phase(options, monkeypatch, capsys) -> None:
     monkeypatch.setattr("bench.command.require_disk", lambda _: None)
     status = command.main(["--elections=12", "--replicas=2", "--rest=0", "--quick", *options.split()])
