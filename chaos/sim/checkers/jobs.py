@@ -636,7 +636,7 @@ class JobChecker:
             self.violation("wrong-worker", host, f"{event.run} of {key} goes to {event.session}")
         self.progress.on_run_assigned(host, key, event)
         if self._level >= 5:
-            self._rotation.on_run_assigned(host, key, event, claimed=claimed)
+            self._rotation.on_run_assigned(host, key, event, self._level, claimed=claimed)
         self._check_start_rate(host, event)
         self._limits.on_run_started(host, event, self.jobs[key[:2]].spec.limits)
         if event.token <= self._last_token:

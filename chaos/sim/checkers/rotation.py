@@ -30,13 +30,14 @@ class RotationChecker:
     def on_job_deleted(self, job: tuple[str, str]) -> None:
         self._started_ms.pop(job, None)
 
-    def on_run_assigned(self, host: str, key: OccurrenceKey, event: Event, *, claimed: bool) -> None:
+    def on_run_assigned(self, host: str, key: OccurrenceKey, event: Event, level: int, *, claimed: bool) -> None:
         previous_ms = self._started_ms.get(key[:2], 0)
         self._started_ms[key[:2]] = event.cluster_ms
         budget = self._jobs.jobs[key[:2]].spec.budget
         if not claimed:  # A claim sends its job to the back, but takes no slot.
             self._check_order(host, key, event, budget, previous_ms)
-        self._budget_started_ms[key[0], budget] = event.cluster_ms
+        if level >= 10:
+            self._budget_started_ms[key[0], budget] = event.cluster_ms
 
     def _check_order(self, host: str, key: OccurrenceKey, event: Event, budget: str, previous_ms: int) -> None:
         for job in self._jobs.jobs:

@@ -102,7 +102,7 @@ _JOBS = {
     "checkpoint": "the next attempt receives the latest checkpoint",
     "run-of-the-dead": "a run ends when its session ends",
     "rotation": "tenants start runs in round-robin order",
-    "job-rotation": "no job starts two runs while a job of equal priority waits for the same slot",
+    "job-rotation": "no job starts two runs while a job of equal priority, or its budget, waits for the same slot",
     "hand-over": "a stopping worker can hand over any run that is neither interrupted nor at-most-once",
     "share": "no tenant exceeds its quota",
     "anothers-switch": "a switch affects only occurrences within its scope",
