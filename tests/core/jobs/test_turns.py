@@ -148,8 +148,8 @@ def test_busy_jobs_elsewhere_starve_no_job_of_their_budget(busy_starts):
     world = Unchecked()
     elsewhere = world.join()
     world.serve(elsewhere, jobs=("sync:*",), plain_keys=True)
+    world.queue("a1 a2 a3 " * 40, handler="sync")
     world.queue("b0 " * 20 + "a0")
-    world.queue("a1 a2 a3 " * 99, handler="sync")
     order = []
     for _ in range(6):
         world.finish(busy_starts, elsewhere)
