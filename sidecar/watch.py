@@ -14,6 +14,8 @@ Rules:
 5. The watchers are paced, so their number delays only themselves. That wait does not count as being busy. An event
    costs nothing for the idle watchers that it does not match.
 6. In a crowd, a watcher can also get ``SlowWatcherError`` as a test of whether anybody reads it (stream_readers.py).
+7. One commit can emit more events than the history retains, as when a replica that leads thousands of elections dies.
+   The hub keeps such a *burst* for a while, so that watchers which were up to date continue.
 """
 
 from __future__ import annotations
@@ -128,6 +130,7 @@ class WatchHub:
     SLOW_AFTER_S = 1.0
     CONFIRM_TIMEOUT_MS = 2_000  # for the check of whether a requested revision is in the future
     SLICE_EVENTS = 2_000
+    BURST_KEPT_S = 30.0
     CHECK_S = 0.1  # from an event to the search for slow watchers
 
     def __init__(
@@ -161,6 +164,7 @@ class WatchHub:
         # The scans of this iteration, by filter and first revision. Equal watchers wake together, and share them.
         self._scans: dict[tuple[WatchFilter, int], tuple[int, list[Event]]] = {}
         self._published = 0  # No event up to this revision concerns an idle watcher.
+        self._burst: list[Event] = []
         self._check: asyncio.TimerHandle | None = None
         self._now_s = now_s
         self.readers = StreamReaders(now_s, lambda: self.watches.total + self.observers.total)
@@ -242,15 +246,17 @@ class WatchHub:
         """Advance the cursor by up to ``delivery_max`` events, and return those that match the filter."""
         history = self._machine.event_history
         wanted = watcher.wanted
+        start = watcher.next_revision - self._burst[0].revision if self._burst else -1
+        burst = self._burst[start : start + self._delivery_max] if start >= 0 else []
         # Evicted events fail the watch only if they belonged to a watched tenant (rule 2).
-        if watcher.next_revision < history.first_revision():
+        if not burst and watcher.next_revision < history.first_revision():
             first_revision = history.first_revision_of(wanted.tenants)
             if watcher.next_revision < first_revision:
                 raise CompactedError(first_revision)
         if not self._scans:
             asyncio.get_running_loop().call_soon(self._scans.clear)
         if (key := (wanted, watcher.next_revision)) not in self._scans:
-            events = history.events_for(wanted.tenants, watcher.next_revision, self._delivery_max)
+            events = burst or history.events_for(wanted.tenants, watcher.next_revision, self._delivery_max)
             next_revision = events[-1].revision + 1 if events else watcher.next_revision
             self._scans[key] = (next_revision, [event for event in events if wanted.matches(event)])
         watcher.next_revision, matches = self._scans[key]
@@ -286,6 +292,10 @@ class WatchHub:
         watcher.wakeup.set()
 
     def _on_events(self, events: Sequence[Event]) -> None:
+        is_contiguous = events[-1].revision - events[0].revision < len(events)  # A restore skips revisions.
+        if len(events) > self._lag_max and self._watchers and is_contiguous:
+            self._burst = list(events)
+            asyncio.get_running_loop().call_later(self.BURST_KEPT_S, self._burst.clear)
         for event in events:
             if not self._idle:
                 break

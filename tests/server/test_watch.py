@@ -356,3 +356,22 @@ async def test_equal_watchers_share_their_scans(monkeypatch: pytest.MonkeyPatch)
     assert len(compared) == 100
     for reader in readers:
         await reader.end()
+
+
+async def test_watchers_outlast_a_commit_that_is_larger_than_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = Source(events_max=100)
+    hub = source.hub(lag_max=50, delivery_max=16)
+    everything, other_tenant = Reader(hub, 0), Reader(hub, 0, WatchFilter(tenants=frozenset({"other"})))
+    await eventually(lambda: everything.deliveries and other_tenant.deliveries)
+    source.write(300)
+    source.write(1, "other")
+    await eventually(lambda: everything.deliveries[-1].revision == other_tenant.deliveries[-1].revision == 301)
+    assert [event.revision for each in everything.deliveries for event in each.events] == list(range(1, 302))
+    assert [event.revision for each in other_tenant.deliveries for event in each.events] == [301]
+
+    monkeypatch.setattr(WatchHub, "BURST_KEPT_S", 0)
+    source.write(300)
+    await eventually(lambda: not hub._burst)
+    late = Reader(hub, 302)
+    await eventually(lambda: isinstance(late.error, CompactedError))
+    hub.close()
