@@ -96,6 +96,10 @@ async def test_debounced_edit_overtakes_another_customers_import(address):
         await eventually(lambda: agent.occurrences("index:edit"), TIMEOUT_S)
         async with tenure.connect(address) as client:
             assert "behind the turn of budget customer:cy" in (await client.explain("index:edit"))[1]
+            (waiting,) = await client.occurrences("index:edit")
+            with pytest.raises(tenure.ResultTimeout, match="slot") as timeout:
+                await client.wait_for_result(waiting, timeout=0.1)
+            assert "cy" not in str(timeout.value)
         may_finish.set()
         await eventually(lambda: len(indexed) > len(documents), TIMEOUT_S)
     assert indexed.index("edit") == 2
