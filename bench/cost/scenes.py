@@ -210,6 +210,8 @@ async def sessions_and_leases(agent: Agent) -> None:
     await agent.call("GetLease", name="lock")
     node.apply(c.AcquireLease(tenant=tenant, name="lock", session=other, waiter="w", wait_ms=1_000))
     await node.command(c.CancelWait(tenant=tenant, name="lock", session=other, waiter="w"))
+    node.apply(c.AcquireLease(tenant=tenant, name="lock", session=other, waiter="w", wait_ms=1_000))
+    await node.command(c.CancelWaits(tenant=tenant, session=other, waits=(("lock", "w"),)))
     await agent.work("TransferLease", name="lock", token=token, to_session_id=other)
     token = node.machine.session_leases(other)[0][1]
     await agent.call("ReleaseLease", name="lock", token=token, session_id=other)
