@@ -66,7 +66,7 @@ class LeaseServiceServicer:
 
     def AcquireLease(self, request, context):
         """Acquires a lease, or waits for it in a FIFO queue. A session that already holds the lease gets the same fencing
-        token again.
+        token again. An election whose name has a colon goes to the waiter that leads the fewest with that prefix.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -39,7 +39,7 @@ class LeaseServiceStub:
     def __new__(cls, channel: _aio.Channel) -> LeaseServiceAsyncStub: ...
     AcquireLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.AcquireLeaseRequest, _lease_pb2.AcquireLeaseResponse]
     """Acquires a lease, or waits for it in a FIFO queue. A session that already holds the lease gets the same fencing
-    token again.
+    token again. An election whose name has a colon goes to the waiter that leads the fewest with that prefix.
     """
     ReleaseLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.ReleaseLeaseRequest, _lease_pb2.ReleaseLeaseResponse]
     """Releases a lease. Requires the grant's fencing token, so a delayed release never frees a later holder's lease."""
@@ -76,7 +76,7 @@ class LeaseServiceAsyncStub(LeaseServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     AcquireLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.AcquireLeaseRequest, _lease_pb2.AcquireLeaseResponse]  # type: ignore[assignment]
     """Acquires a lease, or waits for it in a FIFO queue. A session that already holds the lease gets the same fencing
-    token again.
+    token again. An election whose name has a colon goes to the waiter that leads the fewest with that prefix.
     """
     ReleaseLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.ReleaseLeaseRequest, _lease_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
     """Releases a lease. Requires the grant's fencing token, so a delayed release never frees a later holder's lease."""
@@ -116,7 +116,7 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_lease_pb2.AcquireLeaseResponse, _abc.Awaitable[_lease_pb2.AcquireLeaseResponse]]:
         """Acquires a lease, or waits for it in a FIFO queue. A session that already holds the lease gets the same fencing
-        token again.
+        token again. An election whose name has a colon goes to the waiter that leads the fewest with that prefix.
         """
 
     @_abc_1.abstractmethod

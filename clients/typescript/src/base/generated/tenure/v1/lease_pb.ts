@@ -1024,7 +1024,7 @@ export const TokenStateSchema: GenEnum<TokenState> = /*@__PURE__*/
 export const LeaseService: GenService<{
   /**
    * Acquires a lease, or waits for it in a FIFO queue. A session that already holds the lease gets the same fencing
-   * token again.
+   * token again. An election whose name has a colon goes to the waiter that leads the fewest with that prefix.
    *
    * @generated from rpc tenure.v1.LeaseService.AcquireLease
    */
