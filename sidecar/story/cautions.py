@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from sidecar.core.jobs import reasons
 from sidecar.story import facts
 from sidecar.text import display
 
@@ -19,6 +20,7 @@ AT_MOST_ONCE = f"This job is at_most_once. {REPEAT}"
 FALLBACK = (
     "A call whose error the handler caught may be tried again. If a fallback has already done its work, both happen."
 )
+CRASHES = "An occurrence that is held for crashing its replicas will crash five more, unless the cause is fixed."
 CHANGES_MISSING = "Any change that it makes to its arguments or to an agent's state is missing, even with a result."
 AFTER_BACKUP = "may have run after the backup that this cluster was restored from."
 RESTORED = (
@@ -42,7 +44,8 @@ def list_warnings(occurrence: Occurrence, job: Job) -> list[str]:
 def list_notes(occurrences: Sequence[Occurrence]) -> list[str]:
     """Return the lesser risks, which only a preview shows."""
     has_effects = any(each.progress.effects for each in occurrences)
-    return loss_lines(occurrences) + ([FALLBACK] if has_effects else [])
+    has_crashed = any(each.reason == reasons.CRASHED for each in occurrences)
+    return loss_lines(occurrences) + ([FALLBACK] if has_effects else []) + ([CRASHES] if has_crashed else [])
 
 
 def loss_lines(items: Iterable[Occurrence | BackfilledDueTime]) -> list[str]:

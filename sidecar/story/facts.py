@@ -10,6 +10,11 @@ from sidecar.text import display
 
 if TYPE_CHECKING:
     from tenure.v1.job_pb2 import Job, Occurrence, Progress, ProgressEntry
+    from tenure.v1.story_pb2 import Story
+
+# As in core/jobs/runs/crashes.py, which would take the CLI too long to load.
+_LOSSES_MIN = 3
+_SOON_MS = 65_000
 
 
 def is_resolved(occurrence: Occurrence) -> bool:
@@ -24,6 +29,16 @@ def count_not_done(occurrence: Occurrence) -> int:
         return 0
     _, count = reasons.split_not_done(occurrence.reason)
     return count
+
+
+def keeps_losing_replicas(occurrence: Occurrence, story: Story) -> bool:
+    """Return whether the latest attempts have each soon lost their replica, and no run has lasted longer since."""
+    if occurrence.run_id and any(each.open and each.duration_ms > _SOON_MS for each in story.periods):
+        return False
+    started = {step.run_id: step.cluster_ms for step in occurrence.steps if step.what == "assigned"}
+    ends = [step for step in occurrence.steps if step.what in ("run_ended", "ended")][-_LOSSES_MIN:]
+    lost = [step for step in ends if step.cause == reasons.EndCause.LOST and step.run_id in started]
+    return sum(step.cluster_ms <= started[step.run_id] + _SOON_MS for step in lost) == _LOSSES_MIN
 
 
 def count_doubts(progress: Progress) -> int:

@@ -71,6 +71,8 @@ _DETAILS: Mapping[tuple[Why | None, str], str] = {
 
 def describe(reason: ParsedReason) -> str:
     """Return the reason as a clause, such as "its run timed out"."""
+    if (reason.why, reason.detail) == (Why.HOLDER_LOST, Why.CRASHES):
+        return WORDS[Why.CRASHES]
     text = WORDS.get(reason.why) or reason.head
     if reason.why is Why.EFFECTS_NOT_DONE:
         return f"{text} ({reason.detail})"

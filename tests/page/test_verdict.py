@@ -164,3 +164,30 @@ async def test_clock_jump_is_a_problem(scene, browser, server, token):
     await expect(page.locator("h1")).to_have_text("2 problems need attention")
     await expect(page.locator(".attention")).to_contain_text("No agent serves mail")  # The scene has no worker.
     await expect(page.locator(".attention")).to_contain_text("A clock was ahead, so mail is not due")
+
+
+@pytest.mark.parametrize("view", ["overview", "occurrence"])
+async def test_crashing_occurrence_is_offered_a_pause(scene, browser, server, token, view):
+    await scene.losing()
+    await scene.advice("may be crashing")
+    page = await open_dashboard(browser, server, token)
+    if view == "occurrence":
+        [row] = json.loads(await do("explain mail --json"))["occurrences"]
+        await page.goto(
+            f"http://127.0.0.1:{server.port}/#/occurrence/default/mail/{row['due_wall_ms']}/{row['sequence']}"
+        )
+        await expect(page.locator(".advice")).to_contain_text("It may be crashing its replicas.")
+    await page.get_by_role("button", name="Pause…").click()
+    await page.get_by_role("dialog").get_by_role("button", name="Stop").click()
+    await expect(page.get_by_text("mail is stopped.")).to_be_visible()
+    assert [each["mode_text"] for each in json.loads(await do("switch ls --json"))] == ["pause"]
+
+
+async def test_occurrence_held_for_crashes_is_offered_no_retry(scene, browser, server, token):
+    await scene.crashed()
+    await scene.advice("it crashes each replica")
+    page = await open_dashboard(browser, server, token)
+    await expect(page.locator(".attention > li").first).to_contain_text("it crashes each replica that runs it")
+    await expect(page.get_by_role("button", name="Retry")).to_have_count(0)
+    await page.get_by_role("button", name="Settle…").click()
+    await expect(page.locator(".advice button")).to_have_text(["Give up…"])

@@ -116,7 +116,8 @@ def _other_lines(occurrences: Iterable[job_pb2.Occurrence], flags: str) -> list[
     groups = defaultdict(list)
     for each in occurrences:
         if not each.progress.effects_in_doubt:
-            groups[each.tenant, reasons.parse(each.reason).head].append(each)
+            reason = each.reason if each.reason == reasons.CRASHED else reasons.parse(each.reason).head
+            groups[each.tenant, reason].append(each)
     lines = ["", "Held for other reasons. Each command explains one of them:"] if groups else []
     for (_, reason), members in groups.items():
         lines.append(f"{len(members):>5}  in {_name_jobs(members)}: {in_words(reason)}")

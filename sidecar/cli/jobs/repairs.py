@@ -14,13 +14,14 @@ from sidecar.cli.terminal.job_helpers import format_outcome, format_utc
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.core.jobs.reasons import CRASHED
 from sidecar.story import facts
 from sidecar.text import display
 
 
 def list_footer(occurrences: Sequence[job_pb2.Occurrence], selection: Selection, state: str, flags: str) -> list[str]:
     """Return the commands that retry the listed occurrences, one for each tenant. ``state`` is the list's filter."""
-    retryable = [each for each in occurrences if each.can_retry and not each.rejected]
+    retryable = [each for each in occurrences if each.can_retry and not each.rejected and each.reason != CRASHED]
     if not state:
         retryable = [each for each in retryable if has_outcome(each, DEFAULT_OUTCOMES)]
     if not retryable:

@@ -110,6 +110,8 @@ def command(action: story_pb2.Action, occurrence: job_pb2.Occurrence, flags: str
             return _backfill_command(action.backfill_job, flags)
         case "trigger":
             return f"tenure job trigger {_job(occurrence)} --reason '...'{flags}"
+        case "pause":
+            return f"tenure pause {_job(occurrence)} --reason 'it crashes replicas'{flags}"
         case "end_switch":
             return f"tenure switch clear {action.subject} --reason '...'{flags}"
         case "interrupt":

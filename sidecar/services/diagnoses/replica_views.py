@@ -13,6 +13,7 @@ from sidecar.core.coordination.stalls import Stall
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import WAITING, Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrence_table import LOSSES_SHOWN
+from sidecar.core.jobs.runs.crashes import SPARING
 from sidecar.core.jobs.runs.deaths import DeathSeries
 from sidecar.core.jobs.runs.ends import DISTURBED_MAX
 from sidecar.core.jobs.runs.replica_health import HandlerHealth
@@ -79,10 +80,13 @@ def _describe_deaths(row: DeathSeries, wall_ms_of: Callable[[int], int]) -> elec
     )
 
 
-def explain_losses(row: Occurrence) -> list[str]:
-    if row.ended_ms or row.lost_in_a_row < LOSSES_SHOWN:
+def explain_losses(machine: Machine, row: Occurrence) -> list[str]:
+    if row.ended_ms:
         return []
-    return [f"it has lost {row.lost_in_a_row} replicas in a row, and gives up at {DISTURBED_MAX}"]
+    lost = f"it has lost {row.lost_in_a_row} replicas in a row"
+    if machine.count_crashes(row) >= SPARING:
+        return [f"{lost}, so it starts only on a suitable one, and is held for review if it proves to crash them"]
+    return [f"{lost}, and gives up at {DISTURBED_MAX}"] if row.lost_in_a_row >= LOSSES_SHOWN else []
 
 
 def describe_backoff(machine: Machine, job: Job) -> str:

@@ -25,13 +25,13 @@ const MODES = {
 };
 
 // Open the dialog that stops a job. If `job` is null, the user chooses a tenant or the whole fleet.
-export async function stop(job, reload) {
+export async function stop(job, reload, modes = MODES) {
   const { teams = [] } = await call("OverviewService.GetOverview", { tenant: job?.tenant ?? "" });
   const scopes = {
     "": "The whole fleet",
     ...Object.fromEntries(teams.map((team) => [team.tenant, `All jobs of ${team.tenant}`])),
   };
-  const fields = [!job && field("Scope", choice("tenant", scopes)), field("Mode", choice("mode", MODES))].filter(
+  const fields = [!job && field("Scope", choice("tenant", scopes)), field("Mode", choice("mode", modes))].filter(
     Boolean,
   );
   confirmAction({
@@ -64,6 +64,8 @@ export async function stop(job, reload) {
     },
   });
 }
+
+export const pause = (job, reload) => stop(job, reload, { PAUSE: MODES.PAUSE });
 
 // Set a switch, and return the undo, which ends only that switch.
 async function setSwitch(request) {

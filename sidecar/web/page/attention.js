@@ -1,6 +1,6 @@
 // Renders the overview's problems. Their order, wording and repairs are decided in sidecar/story/problems.
 
-import { backfill, releaseLease, resume, retireElection, rollBack, stopButton } from "./actions.js";
+import { backfill, pause, releaseLease, resume, retireElection, rollBack, stopButton } from "./actions.js";
 import { call, canAct } from "./api.js";
 import { describeUsage, raise } from "./budgets.js";
 import { button, confirmAction } from "./dialog.js";
@@ -30,6 +30,7 @@ const HANDLERS = {
   retry_all: ({ group }, reload) => retryGroup(group, reload),
   settle: ({ job }) => location.assign(occurrenceUrl({ ...job, job: job.name })),
   review: ({ group }, reload) => settleGroup(group, reload),
+  pause: ({ job }, reload) => pause(job, reload),
   resume: ({ job }, reload) =>
     resume({ ...job, job: job.name, scope: "SWITCH_SCOPE_JOB", mode: "SWITCH_MODE_PAUSE" }, reload),
   resume_all: ({ group }, reload) => resumeGroup(group, reload),

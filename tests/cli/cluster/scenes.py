@@ -68,8 +68,9 @@ CASES = {
     "failing_replica": ("keeps failing", "disk full", "ATTENTION_KIND_REPLICAS"),
     "unproven_replica": ("all 2 failures were on one replica, inbox on web-1 (pid 4711).", "disk full", ""),
     "dying_agent": ("(pid 4711) was lost while running mail; that agent's replicas keep dying", "DYING", ""),
-    "losing": ("An occurrence of mail has lost 5 replicas in a row", "Its replica was lost 5 times", ""),
-    "lost_for_good": ("1 occurrence of mail may or may not have finished", "Its replica was lost", ""),
+    "losing": ("An occurrence of mail has lost 5 replicas in a row", GONE, ""),
+    "crashed": ("is held for review: it crashes each replica that runs it", "It would crash another replica", ""),
+    "lost_for_good": ("1 occurrence of mail may or may not have finished", "Do not run it again before", ""),
     "stuck_handler": ("is stuck", "is stuck", ""),
     "stuck_loop": ("is stuck", "mail.py:7", ""),
     "stuck_standby": ("is stuck", "mail.py:7", ""),
@@ -340,6 +341,13 @@ class Scene:
         for _ in range(times):
             async with polling_agent(self.cluster.leader.address) as lost:
                 await lost.claim("mail")
+
+    async def crashed(self):
+        self.patch.setattr(crashes, "_proof_ms", lambda _: 0)
+        await self.losing(0)
+        for _ in range(5):
+            await sickness.die_in_a_run(self.cluster, "mail")
+        await self.succeed()
 
     async def lost_for_good(self):
         await self.losing(ends.DISTURBED_MAX)

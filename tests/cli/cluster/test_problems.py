@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import shlex
 import sys
@@ -10,7 +11,11 @@ import sys
 import pytest
 from tenure.v1 import election_pb2, job_pb2, overview_pb2, switch_pb2
 
+from sidecar.core.extensions.notifications.notifications import NEEDS_REVIEW, Notification
+from sidecar.duties.formats import Sender, render
+from sidecar.services.diagnoses.notifications import diagnose
 from sidecar.services.overview import operations
+from sidecar.services.stories import StoryReader
 from sidecar.story.problems.jobs import describe_group
 from sidecar.text.shell import Shell
 from tests.cli.cluster.scenes import CASES, GONE, list_commands, paste, paste_all
@@ -199,3 +204,18 @@ async def test_chain_of_commands_repairs_a_clock_jump(scene, tmp_path):
     shell = await asyncio.create_subprocess_shell(script, cwd=tmp_path)
     assert await shell.wait() == 0
     assert "A clock was ahead" not in (await paste("tenure status")).text
+
+
+@pytest.mark.gate
+async def test_notification_of_crashes_advises_no_retry(scene):
+    await scene.crashed()
+    runtime = scene.cluster.leader.runtime
+    [row] = runtime.proposer.machine.held("default", 2)
+    held = Notification(
+        number=1, target="https://hooks.example", what=NEEDS_REVIEW, tenant=row.tenant, job=row.job, owner="",
+        runbook_url="", wall_ms=0, since_ms=0, due_ms=row.due_ms, sequence=row.sequence, attempt=row.attempt,
+        reason=row.reason,
+    )  # fmt: skip
+    diagnosed = diagnose(runtime.proposer.machine, StoryReader(runtime).tell, [held])
+    text = json.loads(render(diagnosed, Sender(0)).body)["text"]
+    assert "it crashes each replica" in text and "Actions: Give up." in text and "retry" not in text.lower()

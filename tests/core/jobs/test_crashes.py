@@ -245,6 +245,15 @@ def test_sign_of_life_resets_the_count(relief):
 
 
 @pytest.mark.gate
+def test_suspect_is_named_until_it_outlives_its_trial():
+    world = Suspect().on_last_trial()
+    job = world.machine.job("t", "j")
+    assert world.machine.crashing(job) == world.row
+    world.wait(crashes.TRIAL_MIN_MS)
+    assert world.machine.crashing(job) is None
+
+
+@pytest.mark.gate
 def test_closed_session_proves_nothing():
     world = Suspect().on_last_trial()
     world.leave()

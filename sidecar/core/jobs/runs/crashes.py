@@ -72,7 +72,7 @@ class Crashes(Part):
 
     def find_barred(self, row: Occurrence, job: Job, full: Full) -> Skips | None:
         """Return a test for the replicas on which the occurrence may not start now, or None if it has no crashes."""
-        crashes = self._list_crashes(row)
+        crashes = self.list_crashes(row)
         if not crashes:
             return None
         replicas = self._list_replicas(row, job) if len(crashes) >= SPARING else []
@@ -100,7 +100,7 @@ class Crashes(Part):
 
     def is_last_trial(self, row: Occurrence, job: Job, session: Session) -> bool:
         """Return whether a start on this replica can prove that the occurrence crashes it."""
-        crashes = self._list_crashes(row)
+        crashes = self.list_crashes(row)
         if len(crashes) < ALONE:
             return False
         is_fit = session.opened_ms in self._choose_generation(crashes, self._list_replicas(row, job))
@@ -116,7 +116,13 @@ class Crashes(Part):
         steps = self._runs.occurrence_of(run).steps
         return run if any((entry.run, entry.cause) == (run.run, LAST_TRIAL) for entry in steps) else None
 
-    def _list_crashes(self, row: Occurrence) -> list[Crash]:
+    def is_cleared(self, row: Occurrence) -> bool:
+        """Return whether the occurrence's current run has outlived its trial."""
+        run = self._runs.table.get(row.run)
+        crashes = self.list_crashes(row)
+        return run is not None and bool(crashes) and self._context.now_ms > run.started_ms + _trial_ms(crashes)
+
+    def list_crashes(self, row: Occurrence) -> list[Crash]:
         """Return the crashes that count against the occurrence, oldest first."""
         if not row.disturbed_in_a_row or not self._context.has(Feature.CRASHES):
             return []
@@ -137,7 +143,7 @@ class Crashes(Part):
         """Yield a replica's runs that are on trial after at least this many crashes, each with its number of them."""
         for run in reversed(self._runs.of_session(session)):  # The newest are the likeliest.
             if run.attempt > crashes_min:
-                crashes = self._list_crashes(self._runs.occurrence_of(run))
+                crashes = self.list_crashes(self._runs.occurrence_of(run))
                 if len(crashes) >= crashes_min and self._context.now_ms <= run.started_ms + _trial_ms(crashes):
                     yield run, len(crashes)
 

@@ -1,6 +1,6 @@
 // The occurrence view: what happened, the call that failed, the next action, and the timeline.
 
-import { backfill, interrupt, resume, trigger } from "../actions.js";
+import { backfill, interrupt, pause, resume, trigger } from "../actions.js";
 import { call, canAct, listAll } from "../api.js";
 import { decide, renderFacts } from "../approvals.js";
 import { budgetsOf, isSpent, raise } from "../budgets.js";
@@ -199,7 +199,7 @@ function nextActions(view) {
   ];
 }
 
-const dialogFor = (action) => DIALOGS[action.kind.replace("NEXT_ACTION_", "")];
+const dialogFor = (action) => DIALOGS[action.kind?.replace("NEXT_ACTION_", "") ?? action.name];
 const DIALOGS = {
   SETTLE_OCCURRENCE: ({ row, reload }, action) => confirmAnswer(row, action, reload),
   DECIDE_APPROVAL: ({ approval, reload }, action) =>
@@ -210,6 +210,7 @@ const DIALOGS = {
     backfill(job, reload, { ...row, firstDueWallMs: action.backfillJob.fromWallMs }),
   TRIGGER: ({ job, reload }) => trigger(job, reload),
   INTERRUPT: ({ row, reload }) => interrupt(row, reload),
+  pause: ({ job, reload }) => pause(job, reload),
   SETTLE_COST: () => location.assign("#/budgets"),
   END_SWITCH: async ({ reload }, action) => {
     const active = (await listAll("SwitchService.ListSwitches", {}, "switches")).find(

@@ -3448,7 +3448,7 @@ class ExplainOccurrenceRequest(_message.Message):
     tenant: _builtins.str
     job: _builtins.str
     due_wall_ms: _builtins.int
-    """The due time to explain. 0 means the most recent one."""
+    """The due time to explain. 0 means an occurrence that crashes its replicas, or else the most recent one."""
     consistency: _lease_pb2.Consistency.ValueType
     def __init__(
         self,

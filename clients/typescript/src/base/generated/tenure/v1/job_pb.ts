@@ -3480,7 +3480,7 @@ export type ExplainOccurrenceRequest = Message<"tenure.v1.ExplainOccurrenceReque
   job: string;
 
   /**
-   * The due time to explain. 0 means the most recent one.
+   * The due time to explain. 0 means an occurrence that crashes its replicas, or else the most recent one.
    *
    * @generated from field: int64 due_wall_ms = 3;
    */
