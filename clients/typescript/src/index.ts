@@ -10,6 +10,7 @@ export type { IdempotentOptions } from "./api/idempotent.js";
 export { logFields } from "./api/log-fields.js";
 export type { Handler, Run } from "./api/run.js";
 export type { Cost } from "./base/amounts.js";
+export type { ChangeOptions } from "./base/audit.js";
 export type { Duration } from "./base/durations.js";
 export * from "./base/errors.js";
 export type { Logger } from "./base/log.js";
@@ -21,7 +22,6 @@ export type { ApprovalRequest, DecideOptions } from "./jobs/client/approvals.js"
 export type { BudgetInfo, BudgetOptions } from "./jobs/client/budgets.js";
 export type {
   ApplyOptions,
-  ChangeOptions,
   DeleteOptions,
   EditOptions,
   RetryOptions as RetryJobOptions,

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";
 import { create, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import { now } from "../src/base/clock.js";
+import { Outcome } from "../src/base/generated/tenure/v1/error_pb.js";
 import { OperationResultSchema, OperationSchema } from "../src/base/generated/tenure/v1/session_pb.js";
 import { FlowControl } from "../src/session/connection/flow-control.js";
 import { Operations } from "../src/session/connection/operations.js";
@@ -180,12 +181,15 @@ test("a new stream gets the waits last, 128 at a time", (t) => {
   assert.deepEqual(confirmAll(), [128, 44]);
 });
 
-for (const isResent of [false, true])
-  test(`waits are withdrawn 128 at a time, ${isResent ? "with their repeats" : "on their stream"}`, (t) => {
+for (const [isResent, counts] of [
+  [false, [300, 0]],
+  [true, [128, 128, 44, 0]],
+] as const)
+  test(`waits are withdrawn ${isResent ? "with their repeats" : "in one message"}`, (t) => {
     const { operations, answer } = standBy(t, 300);
     if (isResent) operations.resend();
     for (let call = 0; call < 300; call++) operations.abandon(call);
-    for (const count of [128, 128, 44, 0]) {
+    for (const count of counts) {
       const { cancelledIds, operations: repeats } = operations.nextMessage();
       assert.deepEqual([cancelledIds.length, repeats.length], [count, isResent ? count : 0]);
       for (const id of cancelledIds) operations.noteQueued(id);
@@ -213,4 +217,34 @@ test("a wait with an unknown outcome is repeated with its id", (t) => {
   t.mock.timers.tick(5_000);
   assert.deepEqual(confirmAll(), [128, 72]);
   assert.equal(operations.acknowledgedId(), 200n);
+});
+
+const rejection = (reason: string, outcome: Outcome) =>
+  ({ case: "error", value: { code: 8, detail: { reason, outcome } } }) as const;
+
+test("grants that overflow the outbox are requested again with their ids, before further campaigns", (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const { operations, sent, submit } = standBy(t, 0);
+  for (let n = 0; n < 300; n++) submit(campaign);
+  const first = sent();
+  const outcome = rejection("OVERLOADED", Outcome.INDEFINITE);
+  for (let id = 1n; id <= 128n; id++) operations.receive(create(OperationResultSchema, { id, outcome }));
+  assert.deepEqual([first.length, sent()], [128, []]);
+  t.mock.timers.tick(1_000);
+  assert.deepEqual(sent(), first);
+});
+
+test("a campaign backs off while the cluster's requests are full", (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const { operations, sent, submit } = standBy(t, 0);
+  submit(campaign, 3_600_000);
+  sent();
+  const outcome = rejection("REQUESTS_FULL", Outcome.DEFINITE);
+  const delays = [1n, 2n, 3n, 4n, 5n, 6n, 7n].map((id) => {
+    operations.receive(create(OperationResultSchema, { id, outcome }));
+    let seconds = 0;
+    for (; seconds < 60 && !sent().length; seconds++) t.mock.timers.tick(1_000);
+    return seconds;
+  });
+  assert.deepEqual(delays, [1, 2, 4, 8, 16, 30, 30]);
 });

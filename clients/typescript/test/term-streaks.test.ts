@@ -19,6 +19,18 @@ test("failures back off up to 30 s, until a term goes well", (t) => {
   assert.equal(secondsAfter(TermEnd.RETURNED), 1);
 });
 
+test("rejected campaigns back off up to 30 s, until a term starts", (t) => {
+  t.mock.method(Math, "random", () => 0);
+  const streaks = new TermStreaks();
+  const seconds = Array.from({ length: 7 }, () => {
+    streaks.addRejection();
+    return streaks.backoffMs() / 1_000;
+  });
+  assert.deepEqual(seconds, [1, 2, 4, 8, 16, 30, 30]);
+  streaks.add(TermEnd.TRANSFERRED, 0);
+  assert.equal(streaks.backoffMs(), 1_000);
+});
+
 test("the backoff subtracts the term's length, down to a second", (t) => {
   t.mock.method(Math, "random", () => 0);
   const streaks = new TermStreaks();

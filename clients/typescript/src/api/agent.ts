@@ -1,6 +1,7 @@
 /** The entry point of the client. */
 
 import { checkOptions, jobName, type OptionType } from "../base/arguments.js";
+import type { ChangeOptions } from "../base/audit.js";
 import { type Duration, toMs } from "../base/durations.js";
 import { AgentClosed, InvalidArgument } from "../base/errors.js";
 import { type Logger, neverThrowing, standardError } from "../base/log.js";
@@ -26,9 +27,10 @@ import { type Guard, type GuardOptions, openGuard } from "../session/switches.js
 import { acceptCalls, finishCalls, type IdempotentOptions, idempotent } from "./idempotent.js";
 import { registered, registeredLeaders } from "./registry.js";
 import type { Handler } from "./run.js";
-import { currentContext, currentTerm, election, jobs, serveJobs } from "./wiring.js";
+import { currentContext, currentTerm, election, jobs, retirement, serveJobs } from "./wiring.js";
 
 const SLOTS_MAX = 1_000;
+const NAMES_SHOWN_MAX = 10;
 /** `close` aborts handlers without first letting them finish, so they get longer to clean up than in a shutdown. */
 const CLOSE_CLEAN_UP_MS = 25_000;
 const AGENT_OPTIONS: Record<keyof AgentOptions, OptionType> = {
@@ -150,6 +152,10 @@ export class Agent implements AsyncDisposable {
    * At a shutdown or a transfer, its running `idempotent` calls first get up to 5 s. New ones then reject without
    * starting, unless they are nested. Calls after the abort count as cleanup and start, so check the signal before each.
    * Once the agent serves, another call for the same name stops and replaces the function, as a hot reload needs.
+   *
+   * Names with the same text before their first colon, such as "connector:ann", are a family, which the cluster spreads
+   * over the replicas. A shutdown stops more than 64 leaders in waves, within half of `finishTimeout` and at most 10 s.
+   * Each kind of log message names at most ten leaders of a family, or ten without a colon, in a minute.
    */
   leader<F extends (lease: Lease) => unknown>(name: string, fn: F): F;
   leader<F extends (lease: Lease) => unknown>(name: string, options: LeaderOptions, fn: F): F;
@@ -189,19 +195,37 @@ export class Agent implements AsyncDisposable {
    * Ends this replica's campaign for a name, and stops its function as a shutdown does. The agent keeps serving.
    *
    * It does not wait, so the function itself can call it. The name can be registered again at once. The election and
-   * its checkpoint stay until `tenure lease retire`. Throws `InvalidArgument` for an unknown name.
+   * its checkpoint stay until `retireElection`. Throws `InvalidArgument` for an unknown name.
    */
   removeLeader(name: string): void {
     const key = election().leaderName(name);
     if (this.#removedLeaders.has(key)) return;
     const leader = this.#leaders.get(key);
     if (!leader) {
-      const known = [...this.#leaders.keys()].map((each) => JSON.stringify(each)).join(", ") || "none";
-      throw new InvalidArgument(`this agent has no leader ${JSON.stringify(key)}. Its leaders are: ${known}`);
+      const { size } = this.#leaders;
+      const names =
+        size > NAMES_SHOWN_MAX
+          ? `${size} others`
+          : [...this.#leaders.keys()].map((each) => JSON.stringify(each)).join(", ");
+      throw new InvalidArgument(`this agent has no leader ${JSON.stringify(key)}. Its leaders are: ${names || "none"}`);
     }
     this.#leaders.delete(key);
     this.#removedLeaders.set(key, leader);
-    leader.remove(() => this.#removedLeaders.delete(key));
+    leader.remove(() => void this.#removedLeaders.delete(key));
+  }
+
+  /**
+   * Deletes an election with its checkpoint and its history. Returns true once it is gone, also if there was none, and
+   * false while any replica, including this one, still leads it or campaigns for it.
+   *
+   * It first waits until a campaign that `removeLeader` has ended here has left the cluster. So if every replica makes
+   * both calls, the last one retires the election. That wait includes the leader's function, which therefore must not
+   * await this call. `timeout` defaults to the agent's. Below feature level 10, it needs the operator role.
+   */
+  async retireElection(name: string, options: ChangeOptions & { timeout?: Duration } = {}): Promise<boolean> {
+    const key = election().leaderName(name);
+    const removed = this.#removedLeaders.get(key)?.removed;
+    return retirement().retireElection(this.#connection, key, options, () => this.#leaders.has(key), removed);
   }
 
   /**
@@ -364,10 +388,7 @@ export class Agent implements AsyncDisposable {
    * A running one stays "running" until its handler stops, and a started effect may finish within `interruptGrace`.
    * With an effect in doubt, it is held, and ends cancelled once that is settled. A finished one is returned as it is.
    */
-  cancelOccurrence(
-    occurrence: listing.Occurrence | string,
-    options?: calls.ChangeOptions,
-  ): Promise<listing.Occurrence> {
+  cancelOccurrence(occurrence: listing.Occurrence | string, options?: ChangeOptions): Promise<listing.Occurrence> {
     return jobs().cancelOccurrence(this.#connection, occurrence, options);
   }
 
@@ -418,7 +439,7 @@ export class Agent implements AsyncDisposable {
   }
 
   /** Deletes a budget. It needs the operator role. Rejects with `NotFound`, or BUDGET_IN_USE while a job names it. */
-  deleteBudget(name: string, options?: calls.ChangeOptions): Promise<void> {
+  deleteBudget(name: string, options?: ChangeOptions): Promise<void> {
     return jobs().deleteBudget(this.#connection, name, options);
   }
 

@@ -12,6 +12,7 @@ import type { Job } from "../jobs/worker.js";
 import type { Replica } from "../session/replica.js";
 
 export const election = part<typeof import("../election/index.js")>(() => require("../election/index.js"));
+export const retirement = part<typeof import("../election/retirement.js")>(() => require("../election/retirement.js"));
 export const jobs = part<typeof import("../jobs/index.js") & typeof import("./run.js")>(() => ({
   ...require("../jobs/index.js"),
   ...require("./run.js"),

@@ -1,5 +1,7 @@
 /** The destination of the client's messages. */
 
+import { now } from "./clock.js";
+
 /** `console`, pino and winston all fit. */
 export interface Logger {
   info(message: string): void;
@@ -24,6 +26,27 @@ export function warnOnce(log: Logger, topic: string, message: string): void {
   topics.add(topic);
   warned.set(log, topics);
   if (topics.size > TOPICS_MAX) topics.delete(topics.values().next().value as string);
+}
+
+const FAMILY_NAMES_MAX = 10;
+const FAMILY_WINDOW_MS = 60_000;
+/** The leaders that each logger has named within the window, by family and cause. */
+const named = new WeakMap<Logger, { since: number; byTopic: Map<string, Set<string>> }>();
+
+/**
+ * Logs a message about a leader, unless ten others of its family have had the same cause within a minute.
+ * Here, all names without a colon count as one family.
+ */
+export function logByFamily(log: Logger, level: keyof Logger, name: string, cause: string, message: string): void {
+  let window = named.get(log);
+  if (!window || now() - window.since >= FAMILY_WINDOW_MS) window = { since: now(), byTopic: new Map() };
+  named.set(log, window);
+  const topic = `${name.slice(0, name.indexOf(":") + 1)} ${cause}`;
+  const names = window.byTopic.get(topic) ?? new Set();
+  window.byTopic.set(topic, names);
+  if (!names.has(name) && names.size >= FAMILY_NAMES_MAX) return;
+  const isLast = !names.has(name) && names.add(name).size === FAMILY_NAMES_MAX;
+  log[level](isLast ? `${message} (omitted for further leaders like it, for up to a minute)` : message);
 }
 
 const wrappers = new WeakMap<Logger, Logger>();

@@ -9,14 +9,15 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { now } from "../base/clock.js";
 import { describe } from "../base/descriptions.js";
-import { type LeaseLost, SwitchedOff } from "../base/errors.js";
+import { type LeaseLost, SwitchedOff, TenureError } from "../base/errors.js";
 import { TermEnd } from "../base/generated/tenure/v1/election_pb.js";
-import { type Logger, warnOnce } from "../base/log.js";
+import { type Logger, logByFamily, warnOnce } from "../base/log.js";
+import { pause, unlessAborted, withAny } from "../base/signals.js";
 import { withStack } from "../base/stacks.js";
 import type { Connection, Session } from "../session/connection/types.js";
 import type { Declaration, HeldLease, Lease } from "../session/leases/lease.js";
-import { acquireLease, isOutage } from "../session/leases/leases.js";
-import { pause, withAny } from "../session/leases/signals.js";
+import { acquireLease, isOutage, releaseTerm } from "../session/leases/leases.js";
+import type { Turns } from "../session/replica.js";
 import { kills, switchedOff, watchSwitches } from "../session/switches.js";
 import type { LeaderSettings } from "./leader-options.js";
 import { KEYS_WAIT_MS, OpenKeys } from "./open-keys.js";
@@ -56,7 +57,9 @@ export class Leader {
   #term: Term | undefined;
   #isServing = false;
   #removal = new AbortController();
-  #onRemoved: (() => void) | undefined;
+  /** Resolves when the latest removal is complete, or has been undone. */
+  removed: Promise<void> | undefined;
+  #endRemoval: (() => void) | undefined;
   readonly #logged = new Set<string>();
   /** The latest message about waiting or a switch since the last term. */
   #status = "";
@@ -84,22 +87,25 @@ export class Leader {
     this.settings = settings;
     this.#streaks = new TermStreaks();
     if (this.#removal.signal.aborted) this.#removal = new AbortController();
-    this.#onRemoved = undefined;
+    this.#endRemoval?.();
     if (this.#isServing) this.#setTerm(this.#term);
     this.#stopTerm("closing");
   }
 
-  /** Stops the function gracefully, and leaves the queue. Calls `onRemoved` when the campaign has ended. */
-  remove(onRemoved: () => void): void {
-    if (this.#isServing) this.#onRemoved = onRemoved;
-    else onRemoved();
+  /** Stops the function gracefully, and leaves the queue. Calls `onEnd` as `removed` resolves. */
+  remove(onEnd: () => void): void {
+    this.removed = new Promise((resolve) => {
+      this.#endRemoval = () => resolve(onEnd());
+    });
+    if (!this.#isServing) this.#endRemoval?.();
     this.#removal.abort();
     this.#stopTerm("removed");
   }
 
-  /** Ends a shutdown's wait for open keys. */
-  abort(): void {
-    this.#term?.keys.stop("closing", 0);
+  /** Stops the function for a shutdown. `finishMs` limits the wait for open keys. */
+  close(finishMs: number): void {
+    this.#term?.lease.setHeartbeatTimeout(0); // A shutdown has its own deadline for the cleanup.
+    this.#term?.keys.stop("closing", finishMs);
   }
 
   #stopTerm(cause: string, waitMs = KEYS_WAIT_MS): void {
@@ -114,43 +120,50 @@ export class Leader {
   /**
    * Campaigns until a shutdown or a removal, and until the function has ended. Never rejects.
    *
-   * `stop` starts the shutdown, and `finishMs` limits its wait for open keys.
+   * `stop` ends the campaign, but a running function continues until `close`.
    */
-  async serve(stop: AbortSignal, finishMs = KEYS_WAIT_MS): Promise<void> {
-    const close = (): void => {
-      this.#term?.lease.setHeartbeatTimeout(0); // A shutdown has its own deadline for the cleanup.
-      this.#term?.keys.stop("closing", finishMs);
-    };
-    stop.addEventListener("abort", close);
+  async serve(stop: AbortSignal, turns?: Turns): Promise<void> {
     this.#isServing = true;
     this.#setTerm(undefined);
     while (!stop.aborted && !this.#removal.signal.aborted) {
-      const ends = [stop, this.#removal.signal];
+      const removal = this.#removal.signal;
+      const ends = [stop, removal];
+      const takeTurn = () => turns && unlessAborted(turns.take(), removal);
       let delayMs = RETRY_MS;
       try {
-        const session = await withAny(ends, ({ signal }) => this.connection.session({ signal }));
+        await takeTurn();
+        removal.throwIfAborted();
+        const session = await this.connection.session({ signal: stop });
         const lease = await withAny([...ends, session.signal], (over) => this.#campaign(session, over));
-        if (lease) delayMs = await this.#lead(session, lease, stop);
+        if (lease) {
+          await takeTurn();
+          delayMs = await this.#lead(session, lease, stop);
+        }
       } catch (error) {
         if (ends.some((each) => each.aborted)) continue;
         // The replica reports an outage, and the next campaign reports a switch.
         if (!isOutage(error) && !(error instanceof SwitchedOff)) {
+          this.#streaks.addRejection();
           delayMs = this.#streaks.backoffMs();
-          this.#warnOnce(`${this.#label} cannot campaign, retrying: ${describe(error)}`);
+          this.#warnOfRejection(error);
         }
       }
-      await withAny([stop, this.#removal.signal], ({ signal }) => pause(delayMs, signal));
+      await pause(delayMs, stop, this.#removal.signal);
     }
-    stop.removeEventListener("abort", close);
     this.#isServing = false;
-    this.connection.watch?.(this, undefined);
-    this.#onRemoved?.();
+    this.connection.watch?.(this.name, undefined);
+    this.#endRemoval?.();
   }
 
   #setTerm(term: Term | undefined): void {
     this.#term = term;
     const { heartbeatMs } = term ?? this.settings;
-    this.connection.watch?.(this, { kind: "leader", lease: this.name, heartbeatMs, term: term?.lease.term?.shared });
+    const { name } = this;
+    this.connection.watch?.(name, { kind: "leader", lease: name, heartbeatMs, term: term?.lease.term?.shared });
+  }
+
+  #report(level: keyof Logger, cause: string, message: string): void {
+    logByFamily(this.log, level, this.name, cause, message);
   }
 
   /** Waits for the lease. During a switch, it stays out of the queue, and returns nothing once the switch has ended. */
@@ -161,7 +174,7 @@ export class Leader {
       const first = applying.find(kills) ?? applying[0];
       const error = first && switchedOff(this.#label, first);
       const status = error?.message ?? `${this.#label} waits for its lease`;
-      if (status !== this.#status) this.log[error ? "warn" : "info"](status);
+      if (status !== this.#status) this.#report(error ? "warn" : "info", first?.switchId ?? "waits", status);
       this.#status = status;
       // The first call sets the state in which the campaign starts. A change in either direction ends it.
       wasOffAtStart ??= Boolean(error);
@@ -199,10 +212,10 @@ export class Leader {
     lease.term?.end();
     unsubscribe();
     lease.ending = ending;
-    // The name stays taken in this agent until the release is confirmed, so a shutdown need not wait for a sidecar.
-    void lease[Symbol.asyncDispose]();
+    releaseTerm(this.connection, lease);
     const isByChoice = causeOf(lease) === "released";
-    this.log.info(`${this.#label} steps down: ${isByChoice ? "its function has ended" : causeOf(lease)}`);
+    const status = `steps down: ${isByChoice ? "its function has ended" : causeOf(lease)}`;
+    this.#report("info", status, `${this.#label} ${status}`);
     const termMs = now() - startedAt;
     this.#streaks.add(ending.end, termMs);
     if (this.#streaks.keepsReturning) this.#warnOfReturns();
@@ -216,12 +229,14 @@ export class Leader {
     let timer: NodeJS.Timeout | undefined;
     const expectEnd = (): void => {
       if (!stop.aborted) lease.term?.noteStop();
+      this.#setTerm(term); // The watchdog now follows the term.
       if (causeOf(lease) === "stalled") {
-        this.log.warn(`${this.#label} must stop: it has not called lease.heartbeat() for ${heartbeatMs / 1_000} s`);
+        const why = `it has not called lease.heartbeat() for ${heartbeatMs / 1_000} s`;
+        this.#report("warn", "stalled", `${this.#label} must stop: ${why}`);
       }
       const problem = `the function of ${this.#label} has not stopped (${causeOf(lease)}), so this replica cannot lead again`;
       const remedy = "Pass lease.signal to the calls that it waits for";
-      timer = setTimeout(() => this.log.error(`${problem}. ${remedy}`), STUCK_MS).unref();
+      timer = setTimeout(() => this.#report("error", "stuck", `${problem}. ${remedy}`), STUCK_MS).unref();
     };
     lease.signal.addEventListener("abort", expectEnd);
     const term = {
@@ -237,7 +252,7 @@ export class Leader {
       if (term.isRunning) this.#stopTerm("transferring", leftMs / 2);
     };
     lease.setHeartbeatTimeout(heartbeatMs);
-    this.log.info(`${this.#label} leads with fencing token ${lease.token}`);
+    this.#report("info", "leads", `${this.#label} leads with fencing token ${lease.token}`);
     const unlessStopped = (own: Ending) =>
       lease.valid || causeOf(lease) === "released" ? own : endingAfterStop(lease);
     try {
@@ -246,7 +261,7 @@ export class Leader {
       return unlessStopped({ end: TermEnd.RETURNED });
     } catch (error) {
       if (isStop(error, lease.signal)) return endingAfterStop(lease);
-      this.log.error(`the function of ${this.#label} has failed: ${withStack(error)}`);
+      this.#report("error", `fails ${kindOf(error)}`, `the function of ${this.#label} has failed: ${withStack(error)}`);
       return unlessStopped({ end: TermEnd.FAILED, error: summarize(error) });
     } finally {
       term.isRunning = false;
@@ -260,13 +275,15 @@ export class Leader {
     const problem = `the function of ${this.#label} keeps returning at once, and each return passes the lease on`;
     const risk = "Timers and promises that it has started continue without the lease, so they may run on every replica";
     const remedy = "Let the function last as long as its work, and stop that work when lease.signal aborts";
-    warnOnce(this.log, `returns ${this.name}`, `${problem}. ${risk}. ${remedy}`);
+    warnOnce(this.log, `returns ${this.name.split(":")[0]}`, `${problem}. ${risk}. ${remedy}`);
   }
 
-  /** Logs each message once between two terms, because a rejected campaign is repeated every second. */
-  #warnOnce(message: string): void {
-    if (!this.#logged.has(message)) this.log.warn(message);
-    this.#logged.add(message);
+  /** Logs each kind of rejection once between two terms. */
+  #warnOfRejection(error: unknown): void {
+    const kind = kindOf(error);
+    if (this.#logged.has(kind)) return;
+    this.#logged.add(kind);
+    this.#report("warn", kind, `${this.#label} cannot campaign, retrying: ${describe(error)}`);
   }
 }
 
@@ -281,6 +298,10 @@ function summarize(error: unknown): string {
     .normalize();
   return line.slice(0, new TextEncoder().encodeInto(line, new Uint8Array(ERROR_BYTES_MAX)).read);
 }
+
+/** Returns what errors with the same cause have in common. Their messages may differ by the leader's name. */
+const kindOf = (error: unknown): string =>
+  (error instanceof TenureError && error.reason) || describe(error).replace(/:.*/s, "");
 
 const causeOf = (lease: Lease): string | undefined => (lease.signal.reason as LeaseLost).facts.cause;
 

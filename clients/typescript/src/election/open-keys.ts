@@ -9,7 +9,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { now } from "../base/clock.js";
-import type { Logger } from "../base/log.js";
+import { type Logger, logByFamily } from "../base/log.js";
 import type { HeldLease } from "../session/leases/lease.js";
 
 export const KEYS_WAIT_MS = 5_000;
@@ -47,9 +47,8 @@ export class OpenKeys {
       return;
     }
     if (!this.#timer && this.#open.size) {
-      this.log.info(
-        `leader ${JSON.stringify(lease.name)} lets its idempotent calls (${this.#open.size}) finish before it stops`,
-      );
+      const message = `leader ${JSON.stringify(lease.name)} lets its idempotent calls (${this.#open.size}) finish before it stops`;
+      logByFamily(this.log, "info", lease.name, "open keys", message);
     }
     clearTimeout(this.#timer);
     this.#timer = setTimeout(() => this.#abort(), Math.max(this.#deadline - now(), 0));

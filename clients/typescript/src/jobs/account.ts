@@ -24,7 +24,7 @@ import {
 } from "../base/errors.js";
 import { BudgetService, type ExtendShareResponse } from "../base/generated/tenure/v1/budget_pb.js";
 import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from "../base/generated/tenure/v1/job_pb.js";
-import { withAny } from "../session/leases/signals.js";
+import { withAny } from "../base/signals.js";
 import { beforeRequest } from "../session/records/observed-requests.js";
 import { BudgetQueue } from "./budget-queue.js";
 import { Claim } from "./claims.js";

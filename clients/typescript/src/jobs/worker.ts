@@ -122,7 +122,7 @@ export class Worker implements RunTaker {
   #updateWatchdog(): void {
     const announcement = this.#announcement;
     this.replica.connection.watch?.(
-      this,
+      "",
       announcement && { kind: "jobs", announcement, stuck: this.#slots.listStuckJobs() },
     );
   }

@@ -1,12 +1,14 @@
 /** Keeps a session open while an agent serves, and shuts its leaders and runs down gracefully. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import { setMaxListeners } from "node:events";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setImmediate as nextIteration, setTimeout as sleep } from "node:timers/promises";
+import { now } from "../base/clock.js";
 import { AgentClosed, Indefinite, SessionLost, Unavailable } from "../base/errors.js";
 import type { Logger } from "../base/log.js";
+import { pause, shareListener } from "../base/signals.js";
 import { isTooOld } from "./connection/failures.js";
 import type { Connection, Session } from "./connection/types.js";
+import { countUnconfirmed } from "./leases/leases.js";
 
 const RETRY_MS = 200;
 const FINISH_MS = 20_000;
@@ -15,12 +17,17 @@ const WARN_AGAIN_MS = 60_000;
 const CLEAN_UP_MS = 5_000;
 export const FLUSH_MS = 2_000;
 export const TIMER_MAX_MS = 2 ** 31 - 1;
+/** The number of terms that a shutdown stops at once, and the number of unconfirmed releases that delays the next. */
+const WAVE_SIZE = 64;
+const WAVE_POLL_MS = 2;
+/** The time for which leaders take turns before the event loop gets to its other work. */
+const SLICE_MS = 10;
 
 /** A `Leader` (election/leaders.ts). */
 interface Candidate {
   readonly working: boolean;
-  serve(stop: AbortSignal, finishMs?: number): Promise<void>;
-  abort(): void;
+  serve(stop: AbortSignal, turns: Turns): Promise<void>;
+  close(finishMs: number): void;
 }
 
 /** An `Attempt` (jobs/attempt.ts). */
@@ -41,6 +48,49 @@ export interface RunTaker {
   close(): void;
 }
 
+/**
+ * Paces the campaigns of a replica and the starts of its terms, so that thousands of them do not block the event loop.
+ * Their order is random, so replicas that start together are each first for an equal part of the elections.
+ */
+export class Turns {
+  readonly #waiting: (() => void)[] = [];
+  #isGiving = false;
+
+  constructor(
+    private readonly connection: Connection,
+    private readonly stop: AbortSignal,
+  ) {}
+
+  /** Resolves at the caller's turn. Until the replica stops, nobody gets one without a session. */
+  take(): Promise<void> {
+    return new Promise((resolve) => {
+      const waiting = this.#waiting;
+      const at = Math.floor(Math.random() * (waiting.length + 1));
+      waiting.push(waiting[at] ?? resolve);
+      waiting[at] = resolve;
+      if (!this.#isGiving) void this.#give();
+    });
+  }
+
+  async #give(): Promise<void> {
+    this.#isGiving = true;
+    while (this.#waiting.length) {
+      await this.#untilConnected();
+      const endsAt = now() + SLICE_MS;
+      // The `await` lets the callers continue, so that their work counts against the slice.
+      do await this.#waiting.pop()?.();
+      while (this.#waiting.length && now() < endsAt);
+      await nextIteration();
+    }
+    this.#isGiving = false;
+  }
+
+  async #untilConnected(): Promise<void> {
+    const { stop: signal } = this;
+    while (!signal.aborted && !(await this.connection.session({ signal }).catch(() => pause(RETRY_MS, signal))));
+  }
+}
+
 /** Serves once. */
 export class Replica {
   /** True once newer code serves instead. */
@@ -53,6 +103,8 @@ export class Replica {
   readonly #stopping = new AbortController();
   /** Aborts when the shutdown starts. */
   readonly signal: AbortSignal = this.#stopping.signal;
+  readonly #turns: Turns;
+  #waking: NodeJS.Immediate | undefined;
   readonly #waiters = new Set<() => void>();
   /** Gives handlers the context of the code that serves, and not that of the call which opened the session. */
   readonly inCallersContext = AsyncLocalStorage.snapshot();
@@ -65,7 +117,8 @@ export class Replica {
     readonly connection: Connection,
     readonly log: Logger,
   ) {
-    setMaxListeners(0, this.signal);
+    shareListener(this.signal);
+    this.#turns = new Turns(connection, this.signal);
   }
 
   /** True while a handler or a leader's function is running. */
@@ -102,16 +155,38 @@ export class Replica {
   /** Lets a leader campaign until `stop`, or until it is removed. */
   addLeader(leader: Candidate): void {
     this.#leaders.add(leader);
-    void this.inCallersContext(() => leader.serve(this.signal, this.#finishMs)).finally(() => {
+    void this.inCallersContext(() => leader.serve(this.signal, this.#turns)).finally(() => {
       this.#leaders.delete(leader);
-      this.wake();
+      // A check scans the leaders, so all those that end together share one.
+      clearImmediate(this.#waking);
+      this.#waking = setImmediate(this.wake);
     });
   }
 
-  /** Takes no further runs, stops the leaders, and lets the handlers finish. */
+  /** Takes no further runs, withdraws all campaigns, stops the leaders, and lets the handlers finish. */
   stop(): void {
+    const isFirst = !this.signal.aborted;
     this.#stopping.abort();
+    if (isFirst) void this.#stopTerms();
     this.wake();
+  }
+
+  /**
+   * Stops many terms in waves. Stopped at once, they would all be without a leader until the cluster had worked through
+   * their releases. The second half of the shutdown's time is left for the cleanup.
+   */
+  async #stopTerms(): Promise<void> {
+    const finishMs = this.#finishMs ?? FINISH_MS;
+    const startedAt = now();
+    const pacedMs = this.#leaders.size > WAVE_SIZE ? Math.min(finishMs, FINISH_MS) / 2 : 0;
+    const leaders = [...this.#leaders].filter((each) => each.working);
+    while (leaders.length) {
+      while (now() < startedAt + pacedMs && !this.connection.problem) {
+        await sleep(WAVE_POLL_MS, undefined, { ref: false });
+        if (countUnconfirmed(this.connection) < WAVE_SIZE) break;
+      }
+      for (const leader of leaders.splice(0, WAVE_SIZE)) leader.close(startedAt + finishMs - now());
+    }
   }
 
   /** Lets other replicas continue the runs that do not finish in time. Call `stop` too. */
@@ -119,10 +194,10 @@ export class Replica {
     this.worker?.handOver(this.#finishMs);
   }
 
-  /** Like `abortRuns`, but does not let the leaders' open keys finish either. */
+  /** Like `abortRuns`, but also stops all terms at once, and does not let their open keys finish. */
   abortAll(cleanUpMs = CLEAN_UP_MS): void {
     this.abortRuns(cleanUpMs);
-    for (const leader of this.#leaders) leader.abort();
+    for (const leader of this.#leaders) leader.close(0);
   }
 
   /** Stops, and aborts the handlers, which must end within `cleanUpMs`. */

@@ -32,7 +32,7 @@ export function watchSwitches(session: Session, name: string | undefined, listen
   return session.subscribe((event) => {
     if (event.case === "switches") notify(event.value);
     else if (event.case === "attached" && event.value.switches) notify(event.value.switches);
-  });
+  }, name);
 }
 
 export function switchedOff(subject: string, { switchId, mode: number, actor, reason }: Switch): SwitchedOff {

@@ -10,6 +10,7 @@ import { LeaseLostSchema, SwitchesChangedSchema } from "../../base/generated/ten
 import { type Logger, silent } from "../../base/log.js";
 import { toLeaderSettings } from "../../election/leader-options.js";
 import { currentTerm, isStop, Leader } from "../../election/leaders.js";
+import { KEYS_WAIT_MS } from "../../election/open-keys.js";
 import type { Connection, Session, SessionEvent } from "../../session/connection/types.js";
 import { encodeState } from "../../session/leases/checkpoints.js";
 import type { Lease } from "../../session/leases/lease.js";
@@ -63,11 +64,13 @@ export async function runLeader(fn: (lease: Lease) => unknown, options: RunLeade
     } finally {
       void lease.valid; // This notices a missed heartbeat.
       stop.abort();
+      leader.close(KEYS_WAIT_MS);
     }
   };
 
   const timers = watchTimers(connection);
-  const serving = new Leader(connection, name, watched, settings, logger).serve(stop.signal);
+  const leader = new Leader(connection, name, watched, settings, logger);
+  const serving = leader.serve(stop.signal);
   let isMet = false;
   let isInTime: boolean;
   try {

@@ -1,12 +1,11 @@
 /** Listing and deciding approval requests. */
 
 import { checkOptions, flag, jobName, text } from "../../base/arguments.js";
+import { CHANGE_OPTIONS, type ChangeOptions, defaultActor } from "../../base/audit.js";
 import { NotFound } from "../../base/errors.js";
 import { type Approval, ApprovalCause, ApprovalService } from "../../base/generated/tenure/v1/approval_pb.js";
 import { Decision } from "../../base/generated/tenure/v1/job_pb.js";
 import type { Connection } from "../../session/connection/types.js";
-import { defaultActor } from "../definitions/definitions.js";
-import { CHANGE_OPTIONS, type ChangeOptions } from "./calls.js";
 import { matches } from "./listing.js";
 import { pages } from "./pages.js";
 

@@ -3,10 +3,10 @@
 import { create } from "@bufbuild/protobuf";
 import { AMOUNT_MAX } from "../../base/amounts.js";
 import { checkOptions, invalid, text, wrongValue } from "../../base/arguments.js";
+import { audit, CHANGE_OPTIONS, type ChangeOptions } from "../../base/audit.js";
 import { NotFound } from "../../base/errors.js";
 import * as pb from "../../base/generated/tenure/v1/budget_pb.js";
 import type { Connection } from "../../session/connection/types.js";
-import { audit, CHANGE_OPTIONS, type ChangeOptions } from "./calls.js";
 
 /** A budget's current window. Each unit shows its first cap, or 0 in all three amounts if it has none. */
 export interface BudgetInfo {

@@ -1,6 +1,7 @@
 /** Applying, editing, triggering and deleting jobs, and retrying and cancelling their occurrences. */
 
 import { checkOptions, entries, jobName, text, time, whole } from "../../base/arguments.js";
+import { audit, CHANGE_OPTIONS, type ChangeOptions, defaultActor } from "../../base/audit.js";
 import { now } from "../../base/clock.js";
 import { encodeJobValue } from "../../base/codec/values.js";
 import { type Duration, toMs } from "../../base/durations.js";
@@ -9,19 +10,12 @@ import { JobService, type Occurrence as OccurrenceMessage } from "../../base/gen
 import { type Logger, standardError } from "../../base/log.js";
 import { fetchHasLevel10 } from "../../session/connection/level.js";
 import type { Connection } from "../../session/connection/types.js";
-import { applyDefinition, defaultActor } from "../definitions/definitions.js";
+import { applyDefinition } from "../definitions/definitions.js";
 import { editSpec } from "../definitions/edits.js";
 import type { AppliedOptions } from "../definitions/options.js";
 import { buildSpec, texts } from "../definitions/spec.js";
 import { fetchJob, type Occurrence, occurrences, toOccurrence } from "./listing.js";
 import { select } from "./results.js";
-
-export interface ChangeOptions {
-  /** The name in the audit log. Defaults to the user of the process. */
-  actor?: string;
-  reason?: string;
-  signal?: AbortSignal;
-}
 
 export interface ApplyOptions extends AppliedOptions, Omit<ChangeOptions, "reason"> {
   /** Fails with the reason JOB_REVISION_MISMATCH unless the job has this revision. 0 requires that it does not exist. */
@@ -80,12 +74,6 @@ export interface RetryOptions extends ChangeOptions {
   repeatAtMostOnce?: boolean;
   /** Confirms that the occurrence did nothing after the backup that was restored. It needs the operator role. */
   nothingSinceBackup?: boolean;
-}
-
-export const CHANGE_OPTIONS = { actor: "string", reason: "string", signal: "signal" } as const;
-
-export function audit(options: ChangeOptions, verb: string): { actor: string; reason: string } {
-  return { actor: options.actor ?? defaultActor(), reason: options.reason ?? `${verb} by a program` };
 }
 
 /** Creates or updates a job, and returns its revision. A job that runs once removes itself with its history. */

@@ -1,7 +1,7 @@
 /** Jobs that are defined in code. Among the agents that serve a job, the newest definition applies. */
 
-import { userInfo } from "node:os";
 import { entries, flag, jobName } from "../../base/arguments.js";
+import { defaultActor } from "../../base/audit.js";
 import { InvalidArgument, LimitReached, PermissionDenied, TenureError } from "../../base/errors.js";
 import type { AppliedJob, JobSpec } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, warnOnce } from "../../base/log.js";
@@ -31,14 +31,6 @@ export function toJobSpec(name: string, options: JobOptions): JobSpec {
     throw new InvalidArgument("code cannot protect its own job: an operator does that in a job file or with applyJob");
   }
   return buildSpec(rest);
-}
-
-export function defaultActor(): string {
-  try {
-    return userInfo().username;
-  } catch {
-    return "unknown"; // In a container, the user ID may have no name.
-  }
 }
 
 /** Applies one definition, and logs each warning once. Skips a warning that a job among `others` is missing. */

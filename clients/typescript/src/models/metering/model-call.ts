@@ -4,10 +4,10 @@ import { AMOUNT_MAX, type Amount, nothingOf, perUnit, UNITS } from "../../base/a
 import { shorten } from "../../base/descriptions.js";
 import { InvalidArgument } from "../../base/errors.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
+import { withAny } from "../../base/signals.js";
 import { Claim } from "../../jobs/claims.js";
 import { acquireLimit, LIMIT_WAIT_MS } from "../../jobs/limits.js";
 import type { CallLog, Entry } from "../../jobs/reporting/call-log.js";
-import { withAny } from "../../session/leases/signals.js";
 import { classifyError, outcomeOfStatus } from "../../session/records/error-outcomes.js";
 import { beforeRequest } from "../../session/records/observed-requests.js";
 import type { MeteredRun } from "../current.js";

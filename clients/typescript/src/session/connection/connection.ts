@@ -25,7 +25,7 @@ export class SidecarConnection implements Connection, SessionHost {
   readonly tenant: string;
   readonly lateOutcomes: LateOutcomes;
   addressIndex: number | undefined;
-  readonly work = new Map<object, Work>();
+  readonly work = new Map<string, Work>();
   readonly calls: UnaryCalls;
   private current: ThreadSession | undefined;
   /** The sessions that have ended here, but that the cluster may still keep, and whether each has expired. */
@@ -46,10 +46,10 @@ export class SidecarConnection implements Connection, SessionHost {
     return this.current?.problem;
   }
 
-  watch(owner: object, work: Work | undefined): void {
-    if (work) this.work.set(owner, work);
-    else this.work.delete(owner);
-    this.current?.sendWork();
+  watch(name: string, work: Work | undefined): void {
+    if (work) this.work.set(name, work);
+    else this.work.delete(name);
+    this.current?.watch(name, work);
   }
 
   async session(options: CallOptions = {}): Promise<Session> {

@@ -19,7 +19,7 @@ export interface ThreadData {
 
 export type ToThread =
   | { type: "call"; call: number; operation: Uint8Array; timeoutMs: number; expiresAt: number; term?: BigInt64Array }
-  | { type: "watch"; work: Work[] }
+  | { type: "watch"; name: string; work: Work | undefined }
   | { type: "pong" }
   | { type: "abandon"; call: number };
 

@@ -29,6 +29,7 @@ const UNDO_TIMEOUT_MS = 10_000;
 /** Under overload, a call is not sent in this last part of its timeout. That would only make its outcome unknown. */
 const LATE_PART = 0.5;
 const LATE_MAX_MS = 5_000;
+const CAMPAIGN_BACKOFF_MAX_MS = 30_000;
 
 const BACKLOGGED: Failure = {
   kind: "Unavailable",
@@ -36,6 +37,8 @@ const BACKLOGGED: Failure = {
   reason: "CLIENT_IN_FLIGHT",
   retryDelayMs: 50,
 };
+
+const NEVER_SENT: Failure = { kind: "TenureError", message: "the acquire was not sent", reason: "WAIT_CANCELLED" };
 
 interface Call {
   readonly number: number;
@@ -121,7 +124,7 @@ export class Operations {
     (this.learnsOfWaits && isCampaign(call.body) ? this.waits.campaigns : this.unsent).add(call);
   }
 
-  /** Stops a call whose caller has left. An acquire that was already sent is cancelled at the sidecar. */
+  /** Stops a call whose caller has left. An acquire is cancelled, and then still gets an answer. */
   abandon(number: number): void {
     const call = this.awaited.get(number);
     if (!call) return;
@@ -129,8 +132,11 @@ export class Operations {
     call.abandoned = true;
     this.unsent.delete(call);
     this.waits.campaigns.delete(call);
-    const isCancelled = call.operationId && call.body.case === "acquireLease";
-    if (isCancelled && !this.waits.withdraw(call)) this.cancelled.add(call.operationId);
+    if (call.body.case === "acquireLease") {
+      if (!call.operationId) this.post({ type: "failure", call: number, failure: NEVER_SENT });
+      // A wait that is yet to be sent again brings its cancellation along.
+      else if (!this.waits.repeats.has(call)) this.cancelled.add(call.operationId);
+    }
     this.wake();
   }
 
@@ -158,7 +164,7 @@ export class Operations {
       const call = this.nextCall() ?? this.nextWait();
       if (!call) {
         // Cancellations go last. One that overtakes a waiting repeat is ignored, and is sent again with that repeat.
-        message.cancelledIds = [...this.cancelled, ...this.waits.takeWithdrawals()];
+        message.cancelledIds = [...this.cancelled];
         this.cancelled.clear();
         break;
       }
@@ -193,7 +199,6 @@ export class Operations {
     this.overtaking.release(id);
     const call = this.pending.get(id) ?? this.waits.byId.get(id);
     if (!call) return true;
-    this.waits.forget(call);
     if (outcome.case !== "error") {
       this.endOperation(call);
       this.stopWaiting(call);
@@ -218,7 +223,10 @@ export class Operations {
 
     call.rejections += 1;
     const mayHaveHappened = failure.kind === "Indefinite";
-    const delayMs = Math.max(retryDelayMs(failure, call.rejections), mayHaveHappened ? REPEAT_MS : 0);
+    // Thousands of campaigns would otherwise keep asking a full cluster.
+    const backsOff = failure.reason === "REQUESTS_FULL" && isCampaign(call.body);
+    const backoffMs = backsOff ? Math.min(500 * 2 ** call.rejections, CAMPAIGN_BACKOFF_MAX_MS) : 0;
+    const delayMs = Math.max(retryDelayMs(failure, call.rejections), backoffMs, mayHaveHappened ? REPEAT_MS : 0);
     const inTime =
       !call.abandoned && now() + delayMs < (isOverload(failure) && !mayHaveHappened ? call.sendBy : call.expiresAt);
     // A repeat keeps the operation's id, so that it takes effect only once. A retry is a new operation.
@@ -330,7 +338,7 @@ export class Operations {
   /** Ends the call's present operation. A further try gets a new id. */
   private endOperation(call: Call): void {
     this.pending.delete(call.operationId);
-    this.waits.byId.delete(call.operationId);
+    this.waits.delete(call);
     this.repeats.delete(call);
     call.operationId = 0n;
     call.timesSent = 0;

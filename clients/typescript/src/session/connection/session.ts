@@ -1,23 +1,24 @@
 /** The main thread's side of a session. A thread of its own keeps the session alive, also while this one is blocked. */
 
-import { setMaxListeners } from "node:events";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { MessageChannel, type MessagePort, Worker } from "node:worker_threads";
-import { create, type MessageInitShape } from "@bufbuild/protobuf";
+import type { MessageInitShape } from "@bufbuild/protobuf";
 import { now } from "../../base/clock.js";
 import { AgentClosed, Indefinite, SessionLost, TenureError } from "../../base/errors.js";
 import { BeginOutcome } from "../../base/generated/tenure/v1/dedup_pb.js";
 import type { Run } from "../../base/generated/tenure/v1/job_pb.js";
-import { OperationSchema, SwitchesChangedSchema } from "../../base/generated/tenure/v1/session_pb.js";
+import { OperationSchema } from "../../base/generated/tenure/v1/session_pb.js";
 import type { Logger } from "../../base/log.js";
+import { shareListener } from "../../base/signals.js";
 import { Begins } from "./begins.js";
 import { type Failure, isReadOnly, notConnected, toError } from "./failures.js";
 import { CALL_CLASSES } from "./generated/classes.js";
+import { Listeners } from "./listeners.js";
 import type { FromThread, ThreadData, ToThread } from "./messages.js";
 import type { Settings } from "./options.js";
 import { encodeRequest, PENDING_MAX, persist, timeoutOf } from "./requests.js";
-import { StrayLeases } from "./strays.js";
+import { StrayLeases, Withdrawals } from "./strays.js";
 import type {
   CallOptions,
   LateOutcome,
@@ -50,7 +51,7 @@ export interface SessionHost {
   readonly log: Logger;
   /** The index of the address that last carried a session. */
   readonly addressIndex: number | undefined;
-  readonly work: ReadonlyMap<object, Work>;
+  readonly work: ReadonlyMap<string, Work>;
   attached(addressIndex: number): void;
   reportLate(outcome: LateOutcome): void;
   sendLate(): void;
@@ -60,7 +61,6 @@ export interface SessionHost {
 
 export class ThreadSession implements Session {
   id = "";
-  private switches = create(SwitchesChangedSchema);
   private readonly ending = new AbortController();
   readonly signal: AbortSignal = this.ending.signal;
   private readonly safeUntil = new BigInt64Array(new SharedArrayBuffer(8));
@@ -69,7 +69,9 @@ export class ThreadSession implements Session {
   private readonly callers = new Map<number, Caller>();
   /** The number of callers that wait for each lease. */
   private readonly acquiring = new Map<string, number>();
-  private readonly listeners = new Set<(event: SessionEvent) => void>();
+  private readonly withdrawals = new Withdrawals();
+  private readonly unsent: ToThread[] = [];
+  private readonly listeners: Listeners;
   private readonly leases = new StrayLeases(
     (name) => this.acquiring.has(name),
     (name, token) => void this.undo("releaseLease", { name, token }),
@@ -83,7 +85,8 @@ export class ThreadSession implements Session {
   private closing: Promise<void> | undefined;
 
   constructor(private readonly host: SessionHost) {
-    setMaxListeners(0, this.signal);
+    shareListener(this.signal);
+    this.listeners = new Listeners(host.log);
     const { port1, port2: port } = new MessageChannel();
     const { settings, addressIndex = 0 } = host;
     const hasHadSession = host.addressIndex !== undefined;
@@ -95,11 +98,11 @@ export class ThreadSession implements Session {
     this.thread.unref();
     this.port = port1.on("message", (message: FromThread) => this.receive(message));
     this.port.unref();
-    this.sendWork();
+    for (const [name, work] of host.work) this.watch(name, work);
   }
 
-  sendWork(): void {
-    this.send({ type: "watch", work: [...this.host.work.values()] });
+  watch(name: string, work: Work | undefined): void {
+    this.send({ type: "watch", name, work }, { mayWait: work?.kind !== "jobs" && !work?.term });
   }
 
   /** Waits until the session is open. */
@@ -145,7 +148,8 @@ export class ThreadSession implements Session {
     if (name === "releaseLease") this.leases.disown(lease.normalize("NFC"), token);
     const timeoutMs = timeoutOf(options, this.host.settings);
     const call = ++this.lastCall;
-    this.send({ type: "call", call, operation, timeoutMs, expiresAt: now() + timeoutMs, term: options.term });
+    const { term } = options;
+    this.send({ type: "call", call, operation, timeoutMs, expiresAt: now() + timeoutMs, term }, { mayWait: !!term });
     const caller = { name, lease: name === "acquireLease" ? lease.normalize("NFC") : undefined };
 
     // Track the records whose work may never start. With `lostSessionId`, a record is that of an earlier session.
@@ -166,10 +170,12 @@ export class ThreadSession implements Session {
     this.host.reportLate(outcome);
   }
 
-  subscribe(listener: (event: SessionEvent) => void): () => void {
-    if (!this.signal.aborted) this.listeners.add(listener);
-    listener({ case: "switches", value: this.switches });
-    return () => void this.listeners.delete(listener);
+  subscribe(listener: (event: SessionEvent) => void, name?: string): () => void {
+    return this.listeners.add(listener, name);
+  }
+
+  withdrawal(lease: string): Promise<boolean> | undefined {
+    return this.withdrawals.find(lease);
   }
 
   async close({ releases = true } = {}): Promise<void> {
@@ -182,8 +188,18 @@ export class ThreadSession implements Session {
     return this.closing;
   }
 
-  private send(message: ToThread): void {
-    this.port.postMessage(message);
+  /**
+   * With `mayWait`, the message joins those that follow in this tick. That saves waking the thread for each campaign,
+   * and lets one command withdraw all waits. Other messages go at once, because the loop may be blocked next.
+   */
+  private send(message: ToThread, { mayWait = false } = {}): void {
+    const isFirst = this.unsent.push(message) === 1;
+    if (!mayWait) this.flush();
+    else if (isFirst) process.nextTick(() => this.flush());
+  }
+
+  private flush(): void {
+    if (this.unsent.length) this.port.postMessage(this.unsent.splice(0));
   }
 
   /** Registers a caller. The process stays alive for as long as there is one. */
@@ -193,7 +209,7 @@ export class ThreadSession implements Session {
     signal: AbortSignal | undefined,
   ): Promise<unknown> {
     const abort = () => {
-      this.send({ type: "abandon", call });
+      this.send({ type: "abandon", call }, { mayWait: !!caller.lease });
       this.rejectCaller(call, signal?.reason);
     };
     signal?.addEventListener("abort", abort);
@@ -215,7 +231,9 @@ export class ThreadSession implements Session {
   private rejectCaller(call: number, reason: unknown): void {
     const caller = this.takeCaller(call);
     caller?.reject(reason);
-    if (caller?.lease) this.leases.sweep(caller.lease);
+    if (!caller?.lease) return;
+    this.withdrawals.expect(call, caller.lease);
+    this.leases.sweep(caller.lease);
   }
 
   private countAcquires(lease: string | undefined, change: number): void {
@@ -248,11 +266,13 @@ export class ThreadSession implements Session {
         break;
       case "result":
         this.deliver(message);
+        this.withdrawals.receive(message);
         break;
       case "failure":
         // Only a definite failure shows that the call has begun no record.
         if (!["Indefinite", "SessionLost"].includes(message.failure.kind)) this.begins.forget(message.call);
-        this.rejectCaller(message.call, toError(message.failure));
+        if (this.callers.has(message.call)) this.rejectCaller(message.call, toError(message.failure));
+        this.withdrawals.receive(message);
         break;
       case "log":
         this.host.log[message.level](message.message);
@@ -264,16 +284,8 @@ export class ThreadSession implements Session {
 
   private dispatch({ event, baton }: FromThread & { type: "event" }): void {
     if (baton && event.case === "runAssigned" && event.value.run) this.batons.set(event.value.run, baton);
-    if (event.case === "switches") this.switches = event.value;
-    if (event.case === "attached") this.switches = event.value.switches ?? this.switches;
     this.leases.observe(event);
-    for (const listener of [...this.listeners]) {
-      try {
-        if (this.listeners.has(listener)) listener(event);
-      } catch (error) {
-        this.host.log.error(`the event ${event.case} could not be handled: ${error}`);
-      }
-    }
+    this.listeners.dispatch(event);
   }
 
   /** Gives a result to its caller. If that has left, undoes the lease or the record that the call has obtained. */
@@ -322,7 +334,7 @@ export class ThreadSession implements Session {
 
     this.ending.abort(error);
     this.rejectCallers(error, unsent);
-    this.listeners.clear();
+    this.withdrawals.end();
     this.port.close();
 
     const isLost = this.id && !closed;

@@ -15,7 +15,7 @@ export interface Stall {
 }
 
 /** Returns the stalls of an agent's work. `blockedSince` is set once its loop has been blocked for a TTL. */
-export function listStalls(all: Work[], blockedSince: number | undefined, ttlMs: number): Stall[] {
+export function listStalls(all: Iterable<Work>, blockedSince: number | undefined, ttlMs: number): Stall[] {
   // A longer heartbeat timeout replaces the TTL. A block that exceeds a shorter one shows as a missed heartbeat.
   const blocked = (lease?: string, heartbeatMs = 0): Stall[] =>
     blockedSince === undefined || now() - blockedSince < heartbeatMs

@@ -1,5 +1,6 @@
-/** Releases the leases of a session that no caller has received (requirements 9 and 14). */
+/** Follows abandoned acquires, and releases the leases that no caller has received (requirements 9 and 14). */
 
+import type { Answer } from "./messages.js";
 import type { SessionEvent } from "./types.js";
 
 export class StrayLeases {
@@ -40,5 +41,33 @@ export class StrayLeases {
     if (token === undefined || this.isAwaited(name)) return;
     this.strays.delete(name);
     if (this.owned.get(name) !== token) this.release(name, token);
+  }
+}
+
+/** The outcomes of acquires whose callers have left. A confirmed cancellation saves a read of the lease. */
+export class Withdrawals {
+  readonly #byLease = new Map<string, Promise<boolean>>();
+  readonly #byCall = new Map<number, (isCancelled: boolean) => void>();
+
+  expect(call: number, lease: string): void {
+    const outcome = new Promise<boolean>((resolve) => this.#byCall.set(call, resolve));
+    this.#byLease.set(lease, outcome);
+    void outcome.then(() => this.#byLease.delete(lease));
+  }
+
+  find(lease: string): Promise<boolean> | undefined {
+    return this.#byLease.get(lease);
+  }
+
+  receive(answer: Answer): void {
+    const reason = answer.type === "failure" && answer.failure.reason;
+    if (reason === "CLIENT_TIMEOUT") return; // The thread cancels the acquire next, and reports that too.
+    this.#byCall.get(answer.call)?.(reason === "WAIT_CANCELLED");
+    this.#byCall.delete(answer.call);
+  }
+
+  /** The end of the session undoes every acquire. */
+  end(): void {
+    for (const resolve of this.#byCall.values()) resolve(true);
   }
 }

@@ -91,20 +91,24 @@ class Keeper {
   private immediate: NodeJS.Immediate | undefined;
 
   start(): void {
-    port.on("message", (message: ToThread) => {
-      if (message.type === "call") {
-        if (message.term) this.campaigns.set(message.call, new TermState(message.term));
-        this.operations.submit(message);
-      } else if (message.type === "abandon") {
-        this.campaigns.delete(message.call);
-        this.operations.abandon(message.call);
-      } else if (message.type === "watch") {
-        this.watchdog.watch(message.work);
-      } else {
-        this.watchdog.onPong();
-      }
+    port.on("message", (messages: ToThread[]) => {
+      for (const message of messages) this.handle(message);
     });
     this.tick();
+  }
+
+  private handle(message: ToThread): void {
+    if (message.type === "call") {
+      if (message.term) this.campaigns.set(message.call, new TermState(message.term));
+      this.operations.submit(message);
+    } else if (message.type === "abandon") {
+      this.campaigns.delete(message.call);
+      this.operations.abandon(message.call);
+    } else if (message.type === "watch") {
+      this.watchdog.watch(message.name, message.work);
+    } else {
+      this.watchdog.onPong();
+    }
   }
 
   /** Passes an answer to the thread that has made the call, and a leader's grant to the watchdog too. */
@@ -113,7 +117,7 @@ class Keeper {
     const term = this.campaigns.get(answer.call);
     this.campaigns.delete(answer.call);
     if (term && answer.type === "result" && answer.outcome.case === "acquireLease") {
-      void this.watchdog.followGrant(answer.lease ?? "", answer.outcome.value.token, term);
+      this.watchdog.followGrant(answer.lease ?? "", answer.outcome.value.token, term);
     }
     post(answer);
   }
@@ -122,8 +126,8 @@ class Keeper {
   private leaveQueues(): void {
     const failure: Failure = { kind: "Indefinite", message: "the event loop was blocked", reason: "CLIENT_TIMEOUT" };
     for (const call of this.campaigns.keys()) {
-      this.operations.abandon(call);
       post({ type: "failure", call, failure });
+      this.operations.abandon(call);
       // A grant may already be on its way, and the watchdog must then pass it on.
       setTimeout(() => this.campaigns.delete(call), ttlMs);
     }

@@ -57,8 +57,13 @@ export interface Session {
     request: OperationRequest<N>,
     options?: CallOptions,
   ): Promise<OperationResponse<N>>;
-  /** Calls `listener` with the latest list of switches at once, and then with each event. Returns an unsubscribe. */
-  subscribe(listener: (event: SessionEvent) => void): () => void;
+  /**
+   * Calls `listener` with the latest list of switches at once, and then with each event. Returns an unsubscribe.
+   * With a `name`, it may leave out everything but the switches and the lease of that name.
+   */
+  subscribe(listener: (event: SessionEvent) => void, name?: string): () => void;
+  /** Waits for the outcome of an abandoned acquire. Resolves to true if that has certainly left nothing behind. */
+  withdrawal?(lease: string): Promise<boolean> | undefined;
   /** Call this once, right before a handler starts. Returns false if the watchdog has handed the run back. */
   takeRun?(run: Run): boolean;
   /** Leaves an outcome to the agent's next session. The test helper has none. */
@@ -77,8 +82,8 @@ export interface Connection {
   readonly lateOutcomes?: { ended(): Promise<void> };
   /** The reason why no sidecar is connected, once a try to connect has failed. */
   readonly problem?: { readonly message: string; readonly reason: string };
-  /** Sets or removes the work of `owner`, which this session and later ones watch. The test helper watches nothing. */
-  watch?(owner: object, work: Work | undefined): void;
+  /** Sets or removes a leader's work, or with "" the worker's, for this session and later ones to watch. */
+  watch?(name: string, work: Work | undefined): void;
   /** Returns the current session, or opens one. Rejects with `Unavailable` if no sidecar answers in time. */
   session(options?: CallOptions): Promise<Session>;
   /** Makes a unary call, and repeats it while that is safe. An empty `tenant` and `requestId` are filled in. */

@@ -3,6 +3,7 @@
  *
  * A *wait* is an acquire or a begin that the sidecar has reported as queued. It may last for months, so it takes no slot,
  * and acknowledgements pass it. Only a few of them travel at once, because keepalives and releases queue behind them.
+ * Their cancellations are not paced, because the sidecar withdraws all those of one message with one command.
  */
 
 import type { Operation } from "../../base/generated/tenure/v1/session_pb.js";
@@ -19,23 +20,16 @@ export class Waits<Call extends { readonly operationId: bigint }> {
   readonly campaigns = new Set<Call>();
   /** The waits to send again with their ids. */
   readonly repeats = new Set<Call>();
-  /** The waits to cancel. */
-  readonly #withdrawals = new Set<Call>();
-  /** The calls that were taken from these three, until the sidecar responds. */
+  /** The calls that were taken from these two, until they wait or have ended. */
   readonly #unconfirmed = new Set<Call>();
 
-  /** Takes the first call of a queue to send it, unless too many are unconfirmed. Withdrawals go first. */
+  /** Takes the first call of a queue to send it, unless too many are unconfirmed. */
   take(queue: Set<Call>): Call | undefined {
-    const isNext = queue === this.#withdrawals || !this.#withdrawals.size;
-    const [call] = isNext && this.#unconfirmed.size < UNCONFIRMED_MAX ? queue : [];
+    const [call] = this.#unconfirmed.size < UNCONFIRMED_MAX ? queue : [];
     if (!call) return undefined;
     queue.delete(call);
     this.#unconfirmed.add(call);
     return call;
-  }
-
-  *takeWithdrawals(): Generator<bigint> {
-    for (let call = this.take(this.#withdrawals); call; call = this.take(this.#withdrawals)) yield call.operationId;
   }
 
   /** Notes that the call waits. A cancelled one stays unconfirmed until its result. */
@@ -44,15 +38,8 @@ export class Waits<Call extends { readonly operationId: bigint }> {
     if (!isCancelled) this.#unconfirmed.delete(call);
   }
 
-  /** Paces the cancellation of an acquire. Returns false if the caller is to send it at once instead. */
-  withdraw(call: Call): boolean {
-    if (!this.byId.has(call.operationId) || this.#unconfirmed.has(call)) return false;
-    if (!this.repeats.has(call)) this.#withdrawals.add(call); // A repeat brings its cancellation along.
-    return true;
-  }
-
   repeat(call: Call): void {
-    this.forget(call);
+    this.#unconfirmed.delete(call);
     this.repeats.add(call);
   }
 
@@ -61,8 +48,9 @@ export class Waits<Call extends { readonly operationId: bigint }> {
     for (const call of this.byId.values()) this.repeat(call);
   }
 
-  /** Drops what remains to be sent or confirmed for a call. */
-  forget(call: Call): void {
-    for (const each of [this.repeats, this.#withdrawals, this.#unconfirmed]) each.delete(call);
+  delete(call: Call): void {
+    this.byId.delete(call.operationId);
+    this.repeats.delete(call);
+    this.#unconfirmed.delete(call);
   }
 }

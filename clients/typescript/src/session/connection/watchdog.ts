@@ -1,17 +1,19 @@
 /**
  * Watches an agent's leaders and jobs from the session's thread, which runs even while the main loop is blocked.
  *
- * It reports stalls, takes no work for a blocked loop, and releases the leases of stalled or unstarted terms.
+ * It reports stalls, takes no work for a blocked loop, and releases the leases of stalled or unstarted terms. The main
+ * thread reports each term that has to stop, so the other terms are only checked while that thread does not respond.
  */
 
 import { writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../../base/clock.js";
 import { TermEnd } from "../../base/generated/tenure/v1/election_pb.js";
+import { logByFamily, silent } from "../../base/log.js";
 import type { Post } from "./messages.js";
 import { isUnanswered } from "./requests.js";
 import { listStalls } from "./stalls.js";
-import type { TermState } from "./term-state.js";
+import { TermState } from "./term-state.js";
 import type { Session, Work } from "./types.js";
 import { WaitingRuns } from "./waiting-runs.js";
 
@@ -32,7 +34,12 @@ const formatSince = (time: number): string => `${((now() - time) / 1_000).toFixe
 
 export class Watchdog {
   readonly runs = new WaitingRuns();
-  #work: Work[] = [];
+  readonly #work = new Map<string, Work>();
+  /** The work that can stall while the loop runs: the jobs, and the terms that have to stop. */
+  readonly #suspects = new Map<string, Work>();
+  /** The latest grant of each leader, unless it is being passed on. */
+  readonly #grants = new Map<string, { token: bigint; term: TermState; grantedAt: number }>();
+  readonly #log = { ...silent, warn: (message: string) => this.#warn(message) };
   #isStarted = false;
   /** The ping that the main thread has not answered yet. */
   #ping: { sentAt: number; isLogged?: true; hasLeftQueues?: true } | undefined;
@@ -48,9 +55,16 @@ export class Watchdog {
     private readonly leaveQueues: () => void,
   ) {}
 
-  watch(work: Work[]): void {
-    this.#work = work;
-    if (this.#isStarted || !work.length) return;
+  watch(name: string, work: Work | undefined): void {
+    this.#suspects.delete(name);
+    if (!work) {
+      this.#work.delete(name);
+      this.#grants.delete(name);
+      return;
+    }
+    this.#work.set(name, work);
+    this.#inspect(name, work);
+    if (this.#isStarted) return;
     this.#isStarted = true;
     setInterval(() => this.#checkLoop(), CHECK_MS);
     void repeat(() => this.#reportStalls());
@@ -64,27 +78,39 @@ export class Watchdog {
   }
 
   /** Follows a leader's grant until its function has ended or the lease has passed on. */
-  async followGrant(name: string, token: bigint, term: TermState): Promise<void> {
-    const label = `leader ${JSON.stringify(name)}`;
-    const leader = this.#work.filter((each) => each.kind === "leader").find((each) => each.lease === name);
-    const limitMs = Math.max(this.ttlMs, leader?.heartbeatMs ?? 0);
-    const startBy = now() + limitMs;
-    while (term.phase === "granted" && now() < startBy) await sleep(CHECK_MS);
-    if (term.advance("granted", "not_started")) {
-      this.#warn(`${label} could not start within ${limitMs / 1_000} s, so its lease passes on`);
-      return this.#release(name, token, TermEnd.NOT_STARTED);
-    }
+  followGrant(name: string, token: bigint, term: TermState): void {
+    this.#grants.set(name, { token, term, grantedAt: now() });
+  }
 
-    while (term.phase === "running") await sleep(CHECK_MS);
+  #inspect(name: string, work: Work): void {
+    const running = work.kind === "leader" && work.term ? new TermState(work.term) : undefined;
+    if (work.kind === "jobs" || running?.stoppedAt || running?.phase === "stalled") this.#suspects.set(name, work);
+    const grant = this.#grants.get(name);
+    if (!grant || work.kind === "jobs") return;
+    const { token, term, grantedAt } = grant;
+    const limitMs = Math.max(this.ttlMs, work.heartbeatMs);
+    // While the loop runs, a term that has not started only waits for its turn.
+    if (this.#blockedSince(limitMs) && now() - grantedAt >= limitMs && term.advance("granted", "not_started")) {
+      const message = `leader ${JSON.stringify(name)} could not start within ${limitMs / 1_000} s, so its lease passes on`;
+      logByFamily(this.#log, "warn", name, "not started", message);
+      void this.#release(name, token, TermEnd.NOT_STARTED);
+    } else if (term.phase === "stalled") {
+      this.#grants.delete(name);
+      void this.#passOnStalled(name, token, term);
+    }
+  }
+
+  /** Releases the lease once a standby waits, unless the function ends within a TTL. */
+  async #passOnStalled(name: string, token: bigint, term: TermState): Promise<void> {
     const isStalled = (): boolean => term.phase === "stalled";
-    const passOnAt = now() + this.ttlMs;
-    while (isStalled() && now() < passOnAt) await sleep(CHECK_MS);
+    await sleep(this.ttlMs);
     for (; isStalled(); await sleep(POLL_MS)) {
       const lease = (await this.call("getLease", { name }).catch(() => undefined))?.lease;
       if (lease && !lease.holders.some((each) => each.token === token)) return;
       if (!lease?.waiterCount || !isStalled()) continue;
       const risk = "Only its fencing token protects against its writes now";
-      this.#warn(`${label} has missed its heartbeat and has not stopped, so its lease passes on. ${risk}`);
+      const problem = `leader ${JSON.stringify(name)} has missed its heartbeat and has not stopped`;
+      logByFamily(this.#log, "warn", name, "stalled", `${problem}, so its lease passes on. ${risk}`);
       return this.#release(name, token, TermEnd.STALLED);
     }
   }
@@ -95,6 +121,7 @@ export class Watchdog {
 
   #checkLoop(): void {
     const ping = this.#ping;
+    for (const [name, work] of ping ? this.#work : this.#suspects) this.#inspect(name, work);
     if (!ping) {
       this.#ping = { sentAt: now() };
       this.post({ type: "ping" });
@@ -114,7 +141,8 @@ export class Watchdog {
   }
 
   async #reportStalls(): Promise<void> {
-    const found = listStalls(this.#work, this.#blockedSince(this.ttlMs), this.ttlMs);
+    const blockedSince = this.#blockedSince(this.ttlMs);
+    const found = listStalls((blockedSince ? this.#work : this.#suspects).values(), blockedSince, this.ttlMs);
     const text = JSON.stringify(found);
     if (text === this.#reported) return;
     const stalls = found.map(({ since, ...stall }) => ({
@@ -128,7 +156,8 @@ export class Watchdog {
 
   /** Announces 0 slots while the loop is blocked, and afterwards repeats the worker's latest announcement. */
   async #announceSlots(): Promise<void> {
-    const own = this.#work.find((each) => each.kind === "jobs")?.announcement;
+    const worker = this.#work.get("");
+    const own = worker?.kind === "jobs" && worker.announcement;
     const isBlocked = this.#blockedSince(this.ttlMs) !== undefined;
     if (!own || (!isBlocked && this.#announced === undefined)) return;
     const request = isBlocked ? { ...own, slots: 0 } : own;

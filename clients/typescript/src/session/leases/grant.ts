@@ -1,6 +1,6 @@
 /** One request for a lease, and the events that end its grant. The session releases the grants that nobody receives. */
 
-import { setTimeout as sleep } from "node:timers/promises";
+import { pause } from "../../base/signals.js";
 import { TermState } from "../connection/term-state.js";
 import type { CallOptions, OperationRequest, Session } from "../connection/types.js";
 import { appliesTo, kills } from "../switches.js";
@@ -35,7 +35,7 @@ export async function requestLease(
       const isKilled = all.some((each) => kills(each) && appliesTo(each, name));
       lease?.lose(isKilled ? "killed" : "lost");
     }
-  });
+  }, name);
 
   let term: TermState | undefined;
   const fields: object = { ...request, ...leader };
@@ -71,13 +71,14 @@ export async function requestLease(
 
 /** Waits until an abandoned request is undone. Before that, its cancellation could end the grant of the next one. */
 export async function untilUndone(session: Session, name: string): Promise<void> {
+  if (await session.withdrawal?.(name)) return;
   await retryOrGiveUp(session, async () => {
     // A slow cluster times out many acquires at once, and each of them then polls.
     for (let pauseMs = POLL_MS; ; pauseMs = Math.min(2 * pauseMs, POLL_MAX_MS)) {
       const { lease } = await session.call("getLease", { name });
       const parties = [...(lease?.holders ?? []), ...(lease?.waiters ?? [])];
       if (!parties.some((each) => each.sessionId === session.id)) return;
-      await sleep(pauseMs, undefined, { signal: session.signal });
+      await pause(pauseMs, session.signal);
     }
   });
 }

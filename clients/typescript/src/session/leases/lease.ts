@@ -2,10 +2,10 @@
 
 import { now } from "../../base/clock.js";
 import { Indefinite, LeaseLost, SessionLost, SwitchedOff, TenureError, Unavailable } from "../../base/errors.js";
+import { pause } from "../../base/signals.js";
 import type { TermState } from "../connection/term-state.js";
 import type { OperationRequest, Session } from "../connection/types.js";
 import { Checkpoints, encodeState } from "./checkpoints.js";
-import { pause } from "./signals.js";
 
 /** A lease that this agent holds or has held. `agent.lease` and `agent.leader` create it. */
 export interface Lease extends AsyncDisposable {
@@ -49,6 +49,7 @@ export const MARGIN_MAX_MS = 2_000;
 /** A disconnect can cut the session to a grace period of a second. Half of that is left for reconnecting. */
 const MARGIN_AFTER_CUT_MS = 500;
 const CHECK_MS = 200;
+const CHECK_MAX_MS = 60_000;
 const RETRY_DELAY_MS = 200;
 
 /** Repeats `call` until it has an answer. Returns undefined after a final rejection, or when the session has ended. */
@@ -67,10 +68,58 @@ export async function retryOrGiveUp<T>(session: Session, call: () => Promise<T>,
   return undefined;
 }
 
+const expiries = new WeakMap<Session, Expiry>();
+
+/** Stops the holders of a session's leases a margin before its TTL or a grace period ends. They share one timer. */
+class Expiry {
+  readonly #holders = new Set<HeldLease>();
+  #renewedUntil = 0;
+  #timer: NodeJS.Timeout | undefined;
+
+  static of(session: Session, ttlMs: number): Expiry {
+    const expiry = expiries.get(session) ?? new Expiry(session, Math.min(ttlMs / 5, MARGIN_MAX_MS));
+    expiries.set(session, expiry);
+    return expiry;
+  }
+
+  private constructor(
+    private readonly session: Session,
+    private readonly marginMs: number,
+  ) {
+    session.signal.addEventListener("abort", () => this.#loseAll("session_ended"));
+  }
+
+  add(holder: HeldLease): void {
+    this.#holders.add(holder);
+    this.#check();
+  }
+
+  delete(holder: HeldLease): void {
+    this.#holders.delete(holder);
+    if (!this.#holders.size) clearTimeout(this.#timer);
+  }
+
+  #check(): void {
+    clearTimeout(this.#timer);
+    const remainingMs = this.session.remainingMs();
+    // A disconnect lowers `remainingMs` to the grace period, so the end of the TTL is the latest end seen so far.
+    this.#renewedUntil = Math.max(this.#renewedUntil, now() + remainingMs);
+    const leftOfGraceMs = remainingMs - Math.min(this.marginMs, MARGIN_AFTER_CUT_MS);
+    const leftOfTtlMs = this.#renewedUntil - this.marginMs - now();
+    const leftMs = Math.min(leftOfTtlMs, leftOfGraceMs);
+    if (leftMs <= 0) this.#loseAll("expiring");
+    else this.#timer = setTimeout(() => this.#check(), Math.min(leftMs, CHECK_MS)).unref();
+  }
+
+  #loseAll(cause: string): void {
+    for (const holder of this.#holders) holder.lose(cause);
+  }
+}
+
 export class HeldLease implements Lease {
   readonly #session: Session;
   readonly #stopped = new AbortController();
-  readonly #marginMs: number;
+  readonly #expiry: Expiry;
   readonly #onReleased: () => void;
   /** The fields that tell the cluster why a leader releases the lease. */
   ending: Pick<OperationRequest<"releaseLease">, "end" | "error"> = {};
@@ -81,11 +130,9 @@ export class HeldLease implements Lease {
   #lostBy: string | undefined;
   #heartbeatMs = 0;
   #declaring: Promise<unknown> = Promise.resolve();
-  #renewedUntil = 0;
   #timer: NodeJS.Timeout | undefined;
   #release: Promise<boolean> | undefined;
   readonly signal: AbortSignal = this.#stopped.signal;
-  readonly #onSessionEnd = (): void => this.lose("session_ended");
 
   constructor(
     readonly name: string,
@@ -98,14 +145,13 @@ export class HeldLease implements Lease {
   ) {
     this.#session = session;
     this.checkpoints = new Checkpoints(session, name, token);
-    this.#marginMs = Math.min(ttlMs / 5, MARGIN_MAX_MS);
     this.#onReleased = onReleased;
-    session.signal.addEventListener("abort", this.#onSessionEnd);
-    this.#watchExpiry();
+    this.#expiry = Expiry.of(session, ttlMs);
+    this.#expiry.add(this);
   }
 
   get valid(): boolean {
-    if (this.#session.remainingMs() <= 0) this.#onSessionEnd();
+    if (this.#session.remainingMs() <= 0) this.lose("session_ended");
     if (this.term?.phase === "stalled") this.lose("stalled");
     return !this.signal.aborted;
   }
@@ -118,11 +164,11 @@ export class HeldLease implements Lease {
 
   readonly checkpoint = async (state: unknown): Promise<void> => {
     const data = encodeState(state);
-    if (this.#session.remainingMs() <= 0) this.#onSessionEnd();
+    if (this.#session.remainingMs() <= 0) this.lose("session_ended");
     try {
       if (!this.#lostBy) return await this.checkpoints.write(data);
     } catch (error) {
-      if (error instanceof SessionLost) this.#onSessionEnd();
+      if (error instanceof SessionLost) this.lose("session_ended");
       else if (error instanceof SwitchedOff) this.lose("killed");
       else if (error instanceof LeaseLost) this.lose("lost");
       else throw error;
@@ -139,6 +185,7 @@ export class HeldLease implements Lease {
   setHeartbeatTimeout(ms: number): void {
     this.#heartbeatMs = ms;
     this.heartbeat();
+    this.#watchHeartbeat();
   }
 
   /** Declares an election by acquiring again. */
@@ -157,25 +204,22 @@ export class HeldLease implements Lease {
     });
   }
 
-  /** Polls the session's remaining time, and stops the holder a margin before the TTL or a grace period ends. */
-  #watchExpiry(): void {
-    const remainingMs = this.#session.remainingMs();
-    // A disconnect lowers `remainingMs` to the grace period, so the end of the TTL is the latest end seen so far.
-    this.#renewedUntil = Math.max(this.#renewedUntil, now() + remainingMs);
-    const leftOfGraceMs = remainingMs - Math.min(this.#marginMs, MARGIN_AFTER_CUT_MS);
-    const leftOfTtlMs = this.#renewedUntil - this.#marginMs - now();
-    const leftMs = Math.min(leftOfTtlMs, leftOfGraceMs);
-    if (leftMs <= 0) this.lose("expiring");
-    else if (this.term?.phase === "stalled") this.lose("stalled");
-    else this.#timer = setTimeout(() => this.#watchExpiry(), Math.min(leftMs, CHECK_MS)).unref();
+  /** Stops the holder if its heartbeat is overdue, and otherwise checks again when the next one is due. */
+  #watchHeartbeat(): void {
+    clearTimeout(this.#timer);
+    const dueAt = this.term?.heartbeatDueAt;
+    if (!this.valid || !dueAt) return;
+    // The time is rounded up, so that the checks of many terms wake the process only once.
+    const leftMs = Math.ceil(dueAt / CHECK_MS) * CHECK_MS - now();
+    this.#timer = setTimeout(() => this.#watchHeartbeat(), Math.min(Math.max(leftMs, 1), CHECK_MAX_MS)).unref();
   }
 
   /** Signals the holder to stop. The handle never becomes valid again. */
   lose(cause: string): void {
     clearTimeout(this.#timer);
-    this.#session.signal.removeEventListener("abort", this.#onSessionEnd);
+    this.#expiry.delete(this);
     if (cause === "released" || !STILL_HELD.includes(cause)) this.#lostBy ??= cause;
-    this.#stopped.abort(this.#toError(cause));
+    if (!this.signal.aborted) this.#stopped.abort(this.#toError(cause));
   }
 
   #toError(cause: string, options: ErrorOptions = {}): LeaseLost {

@@ -6,12 +6,11 @@ import { now } from "../../base/clock.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import { AgentClosed, Indefinite, LeaseHeld, LeaseLost, SessionLost, Unavailable } from "../../base/errors.js";
 import type { Logger } from "../../base/log.js";
+import { pause, withAny } from "../../base/signals.js";
 import { notConnected } from "../connection/failures.js";
 import type { Connection, OperationRequest, Session } from "../connection/types.js";
 import { requestLease, untilUndone } from "./grant.js";
 import { type Declaration, type HeldLease, type Lease, MARGIN_MAX_MS } from "./lease.js";
-import { LocalQueue } from "./queue.js";
-import { pause, withAny } from "./signals.js";
 
 export type { Lease };
 
@@ -37,10 +36,44 @@ const POLL_MS = 10;
 const RETRY_MS = 200;
 const WARN_AGAIN_MS = 60_000;
 
+/** The queue in which the callers of one agent wait for a lease name. The cluster sees them all as one session. */
+class LocalQueue {
+  /** The waiters for each name that is in use. */
+  readonly #waiting = new Map<string, Set<() => void>>();
+
+  /** Takes the name if it is free. The caller must then call `leave`. */
+  take(name: string): boolean {
+    return !this.#waiting.has(name) && !!this.#waiting.set(name, new Set());
+  }
+
+  /** Like `take`, but waits until the caller is first, or `signal` aborts. */
+  enter(name: string, signal: AbortSignal): Promise<boolean> {
+    const line = this.#waiting.get(name);
+    if (!line) return Promise.resolve(this.take(name));
+    if (signal.aborted) return Promise.resolve(false);
+    return new Promise((resolve) => {
+      const finish = (): void => {
+        line.delete(finish);
+        signal.removeEventListener("abort", finish);
+        resolve(!signal.aborted);
+      };
+      line.add(finish);
+      signal.addEventListener("abort", finish);
+    });
+  }
+
+  leave(name: string): void {
+    const [next] = this.#waiting.get(name) ?? [];
+    if (next) next();
+    else this.#waiting.delete(name);
+  }
+}
+
 /** The leases of one agent. They outlive a session, because the holder of a lost lease may still be at work. */
 class State {
   readonly queue = new LocalQueue();
   readonly held = new Set<HeldLease>();
+  /** The names that are only taken until the cluster confirms a withdrawal or a leader's release. */
   readonly undoing = new Set<string>();
   readonly waits = new Set<AbortController>();
   isStopping = false;
@@ -71,6 +104,21 @@ export async function stopLeases(connection: Connection): Promise<void> {
     await sleep(POLL_MS);
   }
   state.isStopping = false;
+}
+
+/** Releases a leader's lease in the background. Its name stays taken in this agent until that is confirmed. */
+export function releaseTerm(connection: Connection, lease: HeldLease): void {
+  const { held, undoing } = stateOf(connection);
+  if (held.has(lease)) undoing.add(lease.name);
+  void lease[Symbol.asyncDispose]();
+}
+
+export const countUnconfirmed = (connection: Connection): number => stateOf(connection).undoing.size;
+
+/** Waits until the present users of a name in this agent are done with it, also in the cluster, or `signal` aborts. */
+export async function untilUnused(connection: Connection, name: string, signal: AbortSignal): Promise<void> {
+  const { queue } = stateOf(connection);
+  if (await queue.enter(name, signal)) queue.leave(name);
 }
 
 /** Implements `agent.lease`. `log` receives a warning while the wait finds no sidecar. A campaign sets `leader`. */
@@ -163,13 +211,14 @@ async function acquireIn(session: Session, state: State, wanted: Wanted): Promis
   const { queue, held, undoing } = state;
   const { request, signal } = wanted;
   const { name } = request;
-  await waitInQueue(session, state, wanted);
+  if (!queue.take(name)) await waitInQueue(session, state, wanted);
   const waitMs = waitLeftMs(wanted);
   const call = { timeoutMs: waitMs + RESPONSE_TIMEOUT_MS, signal, leader: wanted.leader };
   let lease: HeldLease;
   try {
     lease = await requestLease(session, { ...request, waitMs: BigInt(waitMs) }, call, (released) => {
       held.delete(released);
+      undoing.delete(name);
       queue.leave(name);
     });
     held.add(lease);

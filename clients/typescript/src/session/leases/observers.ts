@@ -6,8 +6,8 @@ import { describe } from "../../base/descriptions.js";
 import { Unavailable } from "../../base/errors.js";
 import { type Lease, LeaseService } from "../../base/generated/tenure/v1/lease_pb.js";
 import type { Logger } from "../../base/log.js";
+import { pause } from "../../base/signals.js";
 import type { SidecarConnection } from "../connection/connection.js";
-import { pause, withAny } from "./signals.js";
 
 const CONFIRM_EVERY_MS = 5_000;
 const RETRY_MS = 500;
@@ -60,7 +60,7 @@ async function confirm(connection: SidecarConnection, name: string, log: Logger,
         throw error;
       }
       if (!hasFailed) log.warn(`cannot observe ${lease}, so its holders may change unnoticed: ${describe(error)}`);
-      await withAny([signal], (any) => pause(RETRY_MS, any.signal));
+      await pause(RETRY_MS, signal);
     }
   }
 }
