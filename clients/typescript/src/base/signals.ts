@@ -49,16 +49,3 @@ export async function pause(ms: number, ...signals: (AbortSignal | undefined)[])
   if (signals.some((each) => each?.aborted)) return;
   await withAny(signals, ({ signal }) => sleep(ms, undefined, { signal })).catch(() => {});
 }
-
-/** Waits for `work`, but no longer than until `signal` aborts. */
-export function unlessAborted(work: Promise<unknown>, signal: AbortSignal): Promise<void> {
-  return new Promise((resolve) => {
-    const finish = (): void => {
-      remove();
-      resolve();
-    };
-    const remove = onAbort(signal, finish);
-    if (signal.aborted) finish();
-    work.then(finish, finish);
-  });
-}

@@ -12,11 +12,11 @@ import { describe } from "../base/descriptions.js";
 import { type LeaseLost, SwitchedOff, TenureError } from "../base/errors.js";
 import { TermEnd } from "../base/generated/tenure/v1/election_pb.js";
 import { type Logger, logByFamily, warnOnce } from "../base/log.js";
-import { pause, unlessAborted, withAny } from "../base/signals.js";
+import { pause, withAny } from "../base/signals.js";
 import { withStack } from "../base/stacks.js";
 import type { Connection, Session } from "../session/connection/types.js";
 import type { Declaration, HeldLease, Lease } from "../session/leases/lease.js";
-import { acquireLease, isOutage, releaseTerm } from "../session/leases/leases.js";
+import { campaign, isTransient, releaseTerm } from "../session/leases/leases.js";
 import type { Turns } from "../session/replica.js";
 import { kills, switchedOff, watchSwitches } from "../session/switches.js";
 import type { LeaderSettings } from "./leader-options.js";
@@ -56,7 +56,9 @@ export class Leader {
   /** Set while the function is running. */
   #term: Term | undefined;
   #isServing = false;
-  #removal = new AbortController();
+  #isRemoved = false;
+  /** Ends the present campaign, or the delay before the next. */
+  #wait: AbortController | undefined;
   /** Resolves when the latest removal is complete, or has been undone. */
   removed: Promise<void> | undefined;
   #endRemoval: (() => void) | undefined;
@@ -86,7 +88,7 @@ export class Leader {
     this.fn = fn;
     this.settings = settings;
     this.#streaks = new TermStreaks();
-    if (this.#removal.signal.aborted) this.#removal = new AbortController();
+    this.#isRemoved = false;
     this.#endRemoval?.();
     if (this.#isServing) this.#setTerm(this.#term);
     this.#stopTerm("closing");
@@ -98,7 +100,8 @@ export class Leader {
       this.#endRemoval = () => resolve(onEnd());
     });
     if (!this.#isServing) this.#endRemoval?.();
-    this.#removal.abort();
+    this.#isRemoved = true;
+    this.#wait?.abort();
     this.#stopTerm("removed");
   }
 
@@ -125,30 +128,29 @@ export class Leader {
   async serve(stop: AbortSignal, turns?: Turns): Promise<void> {
     this.#isServing = true;
     this.#setTerm(undefined);
-    while (!stop.aborted && !this.#removal.signal.aborted) {
-      const removal = this.#removal.signal;
-      const ends = [stop, removal];
-      const takeTurn = () => turns && unlessAborted(turns.take(), removal);
+    const isOver = (): boolean => stop.aborted || this.#isRemoved;
+    while (!isOver()) {
       let delayMs = RETRY_MS;
       try {
-        await takeTurn();
-        removal.throwIfAborted();
+        await turns?.take();
         const session = await this.connection.session({ signal: stop });
-        const lease = await withAny([...ends, session.signal], (over) => this.#campaign(session, over));
+        if (isOver()) break;
+        const lease = await withAny([stop, session.signal], (over) => this.#campaign(session, over));
         if (lease) {
-          await takeTurn();
+          await turns?.take();
           delayMs = await this.#lead(session, lease, stop);
         }
       } catch (error) {
-        if (ends.some((each) => each.aborted)) continue;
         // The replica reports an outage, and the next campaign reports a switch.
-        if (!isOutage(error) && !(error instanceof SwitchedOff)) {
+        if (!isOver() && !isTransient(error) && !(error instanceof SwitchedOff)) {
           this.#streaks.addRejection();
           delayMs = this.#streaks.backoffMs();
           this.#warnOfRejection(error);
         }
       }
-      await pause(delayMs, stop, this.#removal.signal);
+      if (isOver()) break;
+      this.#wait = new AbortController();
+      await pause(delayMs, stop, this.#wait.signal);
     }
     this.#isServing = false;
     this.connection.watch?.(this.name, undefined);
@@ -169,6 +171,7 @@ export class Leader {
   /** Waits for the lease. During a switch, it stays out of the queue, and returns nothing once the switch has ended. */
   async #campaign(session: Session, over: AbortController): Promise<HeldLease | undefined> {
     const { signal } = over;
+    this.#wait = over;
     let wasOffAtStart: boolean | undefined;
     const unsubscribe = watchSwitches(session, this.name, (applying) => {
       const first = applying.find(kills) ?? applying[0];
@@ -182,13 +185,13 @@ export class Leader {
     });
     this.#declared = this.settings;
     try {
-      const leader = toDeclaration(this.settings);
-      const options = { wait: Infinity, signal };
-      if (!wasOffAtStart) return await acquireLease(this.connection, this.name, options, undefined, leader);
+      if (!wasOffAtStart)
+        return await campaign(this.connection, session, this.name, toDeclaration(this.settings), signal);
       if (!signal.aborted) await once(signal, "abort");
     } catch (error) {
       if (error !== signal.reason) throw error;
     } finally {
+      this.#wait = undefined;
       unsubscribe();
     }
     return undefined;
@@ -197,7 +200,7 @@ export class Leader {
   /** Serves one term, and returns the delay before the next campaign. */
   async #lead(session: Session, lease: HeldLease, stop: AbortSignal): Promise<number> {
     if (stop.aborted) lease.lose("closing");
-    if (this.#removal.signal.aborted) lease.lose("removed");
+    if (this.#isRemoved) lease.lose("removed");
     // The cluster leaves the lease alone if the kill names a job.
     const unsubscribe = watchSwitches(session, this.name, (applying) => {
       if (applying.some(kills)) lease.lose("killed");

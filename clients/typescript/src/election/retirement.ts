@@ -1,12 +1,13 @@
 /** Implements `agent.retireElection`. */
 
+import { once } from "node:events";
 import { checkOptions } from "../base/arguments.js";
 import { audit, CHANGE_OPTIONS, type ChangeOptions } from "../base/audit.js";
 import { now } from "../base/clock.js";
 import { type Duration, toMs } from "../base/durations.js";
 import { TenureError } from "../base/errors.js";
 import { LeaseService } from "../base/generated/tenure/v1/lease_pb.js";
-import { unlessAborted, withAny } from "../base/signals.js";
+import { withAny } from "../base/signals.js";
 import type { SidecarConnection } from "../session/connection/connection.js";
 import { timeoutOf } from "../session/connection/requests.js";
 import { untilUnused } from "../session/leases/leases.js";
@@ -21,14 +22,12 @@ export async function retireElection(
 ): Promise<boolean> {
   checkOptions(options, "retireElection", { timeout: "any", ...CHANGE_OPTIONS });
   const { timeout, signal } = options;
-  const timeoutMs = timeoutOf(
-    { timeoutMs: timeout == null ? undefined : toMs(timeout, "timeout") },
-    connection.settings,
-  );
+  const givenMs = timeout == null ? undefined : toMs(timeout, "timeout");
+  const timeoutMs = timeoutOf({ timeoutMs: givenMs }, connection.settings);
   const deadline = now() + timeoutMs;
   const hasLeft = await withAny([signal], async (wait) => {
     const timer = setTimeout(() => wait.abort(), timeoutMs);
-    if (removed) await unlessAborted(removed, wait.signal);
+    await Promise.race([removed, wait.signal.aborted || once(wait.signal, "abort")]);
     if (!isRegistered()) await untilUnused(connection, name, wait.signal);
     clearTimeout(timer);
     return !wait.signal.aborted && !isRegistered();

@@ -205,17 +205,17 @@ export class ThreadSession implements Session {
   /** Registers a caller. The process stays alive for as long as there is one. */
   private waitForAnswer(
     call: number,
-    caller: Pick<Caller, "name" | "lease">,
+    { name, lease }: Pick<Caller, "name" | "lease">,
     signal: AbortSignal | undefined,
   ): Promise<unknown> {
     const abort = () => {
-      this.send({ type: "abandon", call }, { mayWait: !!caller.lease });
+      this.send({ type: "abandon", call }, { mayWait: !!lease });
       this.rejectCaller(call, signal?.reason);
     };
     signal?.addEventListener("abort", abort);
     this.port.ref();
-    this.countAcquires(caller.lease, 1);
-    const answer = new Promise((resolve, reject) => this.callers.set(call, { ...caller, resolve, reject }));
+    this.countAcquires(lease, 1);
+    const answer = new Promise((resolve, reject) => this.callers.set(call, { name, lease, resolve, reject }));
     return answer.finally(() => signal?.removeEventListener("abort", abort));
   }
 

@@ -89,9 +89,9 @@ function stateOf(connection: Connection): State {
 
 const shutDown = (): AgentClosed => new AgentClosed("the agent is shutting down", { reason: "CLIENT_CLOSED" });
 
-/** Returns whether the error can pass once a sidecar with a quorum answers. */
-export const isOutage = (error: unknown): boolean =>
-  error instanceof SessionLost || error instanceof Unavailable || error instanceof Indefinite;
+/** Returns whether the error can pass once the lease is free, and a sidecar with a quorum answers. */
+export const isTransient = (error: unknown): boolean =>
+  [SessionLost, Unavailable, Indefinite, LeaseHeld, LeaseLost].some((kind) => error instanceof kind);
 
 /** Ends an agent's waits, aborts the signals of its leases, and gives their holders up to 2 seconds to release them. */
 export async function stopLeases(connection: Connection): Promise<void> {
@@ -121,13 +121,24 @@ export async function untilUnused(connection: Connection, name: string, signal: 
   if (await queue.enter(name, signal)) queue.leave(name);
 }
 
-/** Implements `agent.lease`. `log` receives a warning while the wait finds no sidecar. A campaign sets `leader`. */
+/** Makes one try to acquire an election's lease, which may wait for a day. */
+export function campaign(
+  connection: Connection,
+  session: Session,
+  name: string,
+  leader: Declaration,
+  signal: AbortSignal,
+) {
+  const request = { name, capacity: 1, priority: 0, lockDelayMs: 0n };
+  return acquireIn(session, stateOf(connection), { request, deadline: Infinity, signal, leader });
+}
+
+/** Implements `agent.lease`. `log` receives a warning while the wait finds no sidecar. */
 export async function acquireLease(
   connection: Connection,
   name: string,
   options: LeaseOptions = {},
   log?: Logger,
-  leader?: Declaration,
 ): Promise<HeldLease> {
   const numbers = { wait: "any", capacity: "number", priority: "number", lockDelay: "any" } as const;
   checkOptions(options, "lease", { ...numbers, metadata: "string", signal: "signal" });
@@ -154,7 +165,7 @@ export async function acquireLease(
     const timer = waitMs && waitMs < Infinity ? setInterval(endIfUnreachable, RETRY_MS) : undefined;
     waits.add(wait);
     try {
-      return await acquire(connection, { request, deadline, signal: wait.signal, leader }, log);
+      return await acquire(connection, { request, deadline, signal: wait.signal }, log);
     } finally {
       waits.delete(wait);
       clearInterval(timer);
@@ -165,7 +176,7 @@ export async function acquireLease(
 interface Wanted {
   readonly request: OperationRequest<"acquireLease"> & { name: string };
   readonly deadline: number;
-  readonly leader: Declaration | undefined;
+  readonly leader?: Declaration;
   readonly signal: AbortSignal;
 }
 
@@ -180,8 +191,7 @@ async function acquire(connection: Connection, wanted: Wanted, log: Logger | und
       return await acquireIn(await connection.session({ signal }), stateOf(connection), wanted);
     } catch (error) {
       signal.throwIfAborted();
-      const isTransient = isOutage(error) || error instanceof LeaseHeld || error instanceof LeaseLost;
-      if (!isTransient || !waitLeftMs(wanted)) throw error;
+      if (!isTransient(error) || !waitLeftMs(wanted)) throw error;
       if (error instanceof Unavailable && now() - warnedAt >= WARN_AGAIN_MS) {
         warnedAt = now();
         log?.warn(`cannot acquire lease ${JSON.stringify(request.name)} yet, retrying: ${error.message}`);
