@@ -21,6 +21,11 @@ from typing import Any
 
 # The module constants, each with the highest value that a seed draws.
 CONSTANTS = {
+    "coordination.election_balance.IDLE_MS": 1_500,
+    "coordination.election_balance.ROUND_MS": 300,
+    "coordination.election_balance.SETTLED_MS": 5_000,
+    "coordination.election_checkpoints.BYTES_MAX": 300,
+    "coordination.election_checkpoints.BYTES_PER_TENANT_MAX": 200,
     "coordination.election_health.FAILING_TERMS": 2,
     "coordination.election_health.GAP_RECOVERY_MAX_MS": 5_000,
     "coordination.election_health.NO_LEADER_ALERT_MS": 5_000,
@@ -30,7 +35,12 @@ CONSTANTS = {
     "coordination.election_health.REMEMBERED_MS": 10_000,
     "coordination.elections.ELECTIONS_MAX": 3,
     "coordination.elections.ELECTIONS_PER_TENANT_MAX": 2,
+    "coordination.elections.HAND_OVER_MS": 5_000,
+    "coordination.elections.SMALL_CHECKPOINT_BYTES": 10,
     "coordination.elections.TERMS_MAX": 3,
+    "coordination.families.FAILURES_COUNT_MS": 8_000,
+    "coordination.families.FAMILY_MIN": 8,
+    "coordination.leases.OFFER_MS": 5_000,
     "coordination.records.FORGOTTEN_PER_REQUEST_MAX": 2,
     "coordination.records.FORGOTTEN_PER_TICK_MAX": 3,
     "coordination.records.PAST_DOUBTS_MAX": 2,
@@ -114,6 +124,7 @@ CONSTANTS = {
     "jobs.trimmed.BYTES_MAX": 10_000,
     "kernel.deadlines._SLACK": 4,
     "kernel.event_history._TRIM_EVENTS": 20,
+    "kernel.field_bounds.CANCELLED_WAITS_MAX": 5,
     "kernel.ordering._CHUNK_KEYS_MAX": 6,
     "kernel.ordering._RUN_KEYS_MAX": 4,
     "kernel.snapshot._PART_ROWS": 200,
@@ -141,7 +152,10 @@ LIMITS = {
 }
 # The lowest value is 1, except for these.
 LOWEST = {
+    "coordination.election_balance.IDLE_MS": 200,  # each round needs a tick
+    "coordination.election_balance.ROUND_MS": 100,
     "coordination.elections.TERMS_MAX": 2,  # a recovery depends on the gap between the last two terms
+    "coordination.leases.OFFER_MS": 500,  # a leader must have time to receive it
     "extensions.access.audit.ALL_PARTITIONS_MAX": 8,  # the log must hold one entry with all its objects
     "extensions.budgets.budgets.BUDGETS_MAX": 2,  # a budget and its parent
     "extensions.notifications.blocked_jobs.LONG_WAIT_MS": 500,  # it is also the interval of a check, which needs a tick

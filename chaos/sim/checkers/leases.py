@@ -23,6 +23,7 @@ from sidecar.core.commands import (
     ApplyJobs,
     BeginRecord,
     CancelWait,
+    CancelWaits,
     Command,
     CompleteRecord,
     CompleteRun,
@@ -331,6 +332,8 @@ class LeaseHistory:
                 self._cancelled[command.session, command.waiter] = None
             if not isinstance(result, Rejected) and (command.session, command.waiter) in self._request_of:
                 forgotten = identity(self._request_of[command.session, command.waiter])
+        elif isinstance(command, CancelWaits) and not isinstance(result, Rejected):
+            self._cancelled |= {(command.session, waiter): None for _, waiter in command.waits}
         elif isinstance(command, SetSwitch) and command.mode is SwitchMode.KILL and not isinstance(result, Rejected):
             for lease, tokens in self._current.items():
                 if not command.job and command.tenant in ("", self._tenant_of[lease]):

@@ -3,7 +3,7 @@
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.coordination import records, steps
+from sidecar.core.coordination import election_checkpoints, families, records, steps
 from sidecar.core.extensions.access import tokens
 from sidecar.core.extensions.approvals import approvals
 from sidecar.core.extensions.budgets import budgets, estimates
@@ -12,6 +12,7 @@ from sidecar.core.extensions.notifications import budget_alerts, webhooks
 from sidecar.core.jobs import occurrences, tombstones
 from sidecar.core.jobs.runs import deaths
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Schedule, ScheduleKind
+from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.costs import Cost, Unit
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import LEVEL
@@ -206,3 +207,50 @@ def test_backoff_without_evidence_ends():
     for _ in range(3):
         fleet.end()
     assert fleet.wait_for_run() == 30
+
+
+def test_cancelled_waits_are_bounded(monkeypatch):
+    monkeypatch.setattr(field_bounds, "CANCELLED_WAITS_MAX", 2)
+    e = Campaign(LEVEL, twins=False)
+    for name in "xyz":
+        e.acquire(e.a, name=name)
+        e.acquire(e.b, name=name)
+    waits = tuple((name, "w") for name in "xyz")
+    e.do(c.CancelWaits(tenant="t", session=e.b, waits=waits), Reason.INVALID_COMMAND)
+    e.do(c.CancelWaits(tenant="t", session=e.b, waits=waits[:2]))
+    assert e.machine.counts()["waiters"] == 1
+
+
+def test_checkpoints_have_total_limits(monkeypatch):
+    monkeypatch.setattr(election_checkpoints, "BYTES_PER_TENANT_MAX", 3_000)
+    monkeypatch.setattr(election_checkpoints, "BYTES_MAX", 5_000)
+    e = Campaign(LEVEL, twins=False)
+    for tenant, fitting_bytes in (("t", 3_000), ("u", 2_000)):
+        held = {"tenant": tenant, "name": "x", "session": e.open(tenant, tenant=tenant)}
+        held["token"] = e.acquire(**held).token
+        e.do(c.CheckpointLease(**held, sequence=1, state=bytes(fitting_bytes + 1)), Reason.CHECKPOINTS_FULL)
+        e.do(c.CheckpointLease(**held, sequence=2, state=bytes(fitting_bytes)))
+        assert len(e.machine.election(tenant, "x").checkpoint.state) == fitting_bytes
+
+
+def test_failed_hand_over_delays_next_offer():
+    e = Campaign(LEVEL, twins=False)
+    names = [f"f:{number}" for number in range(families.FAMILY_MIN)]
+    for name in names:
+        e.acquire(e.a, name=name)
+        e.acquire(e.b, name=name)
+
+    def list_offered():
+        return [name for name in names if e.machine.lease("t", name).holders[0].transfer]
+
+    e.wait(31_000)
+    assert list_offered() == ["f:0"]
+    for session, end in ((e.a, c.TermEnd.NONE), (e.b, c.TermEnd.FAILED)):
+        token = e.machine.lease("t", "f:0").holders[0].token
+        e.do(c.ReleaseLease(tenant="t", name="f:0", session=session, token=token, end=end))
+        e.acquire(session, name="f:0", waiter="again")
+        e.wait(100)
+    e.wait(families.FAILURES_COUNT_MS - 1_000)
+    assert list_offered() == []
+    e.wait(5_000)
+    assert list_offered() == ["f:1"]

@@ -61,6 +61,21 @@ NAMED = {
         "extensions.notifications.budget_alerts.SPENDERS_MAX"
     ],
     "chaos/sim/test_rare_thresholds.py::test_budgets_are_bounded": ["extensions.budgets.budgets.BUDGETS_MAX"],
+    "chaos/sim/test_rare_thresholds.py::test_cancelled_waits_are_bounded": ["kernel.field_bounds.CANCELLED_WAITS_MAX"],
+    "chaos/sim/test_rare_thresholds.py::test_checkpoints_have_total_limits": [
+        "coordination.election_checkpoints.BYTES_MAX",
+        "coordination.election_checkpoints.BYTES_PER_TENANT_MAX",
+        "coordination.elections.SMALL_CHECKPOINT_BYTES",
+    ],
+    "chaos/sim/test_rare_thresholds.py::test_failed_hand_over_delays_next_offer": [
+        "coordination.election_balance.IDLE_MS",
+        "coordination.election_balance.ROUND_MS",
+        "coordination.election_balance.SETTLED_MS",
+        "coordination.elections.HAND_OVER_MS",
+        "coordination.families.FAILURES_COUNT_MS",
+        "coordination.families.FAMILY_MIN",
+        "coordination.leases.OFFER_MS",
+    ],
     "chaos/sim/test_rare_thresholds.py::test_deaths_are_forgotten": [
         "jobs.runs.deaths.AGENTS_MAX",
         "jobs.runs.deaths.GAP_MS",
@@ -264,6 +279,7 @@ def test_every_number_of_the_core_is_classified() -> None:
         matching = {name for name in numbers if fnmatchcase(name, pattern)}
         assert matching, f"{pattern} is gone"
         fixed |= matching
+    fixed.remove("kernel.field_bounds.CANCELLED_WAITS_MAX")  # The services split their commands at this bound.
     drawn = {*thresholds.CONSTANTS, *thresholds.LIMITS}
     assert numbers - fixed == drawn, "add a threshold to chaos/sim/thresholds.py, and any other number to NOT_DRAWN"
 

@@ -12,7 +12,7 @@ from chaos.sim.nodes.sidecar import TENANT
 from chaos.sim.profiles import SECOND, Shape
 from chaos.sim.simulation import simulate
 from chaos.sim.world.world import World
-from sidecar.core.commands import AcquireLease, CancelWait, OpenSession, Request, RequestKey, Stamp, Tick
+from sidecar.core.commands import AcquireLease, CancelWait, CancelWaits, OpenSession, Request, RequestKey, Stamp, Tick
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import Done, LeaseGranted, Result, SessionOpened
 
@@ -69,6 +69,12 @@ def _granted_to_a_dead_session(checker: HistoryChecker) -> None:
 
 def _granted_to_one_who_gave_up(checker: HistoryChecker) -> None:
     cancel = CancelWait(tenant=TENANT, name="job", session="s1", waiter="w1")
+    happens(checker, 3, request=Request(command=cancel))
+    happens(checker, 4, event(1, Kind.LEASE_GRANTED, session="s1", waiter="w1", token=1))
+
+
+def _granted_after_withdrawal(checker: HistoryChecker) -> None:
+    cancel = CancelWaits(tenant=TENANT, session="s1", waits=(("other", "w0"), ("job", "w1")))
     happens(checker, 3, request=Request(command=cancel))
     happens(checker, 4, event(1, Kind.LEASE_GRANTED, session="s1", waiter="w1", token=1))
 
@@ -157,6 +163,7 @@ def _told_of_what_is_lost(checker: HistoryChecker) -> None:
         (_a_token_again, "token"),
         (_granted_to_a_dead_session, "granted-to-dead"),
         (_granted_to_one_who_gave_up, "granted-to-dead"),
+        (_granted_after_withdrawal, "granted-to-dead"),
         (_granted_anew_after_it_was_given_up, "granted-twice"),
         (_told_of_what_is_lost, "told-what-is-lost"),
         (_expired_early, "expired-early"),
