@@ -885,6 +885,21 @@ PROFILES: dict[str, Profile] = {
         nodes=(1, 1, 3),
         seconds=(60, 80),
     ),
+    "families": Profile(
+        "real replicas share families of elections, while they come, go and hang, under partitions and restarts",
+        Shape(
+            application="families",
+            programs=3,
+            faults=(*NET_FAULTS, *LIFE_FAULTS, ("power_all", 3), ("transfer", 15), ("snapshot", 15)),
+            gap_us=(SECOND, 4 * SECOND),
+            fault_us=(200 * MILLISECOND, 4 * SECOND),
+            slow_latency_us=20_000,
+            heartbeat_ms=250,
+            compact_entries=150,
+        ),
+        nodes=(1, 3, 3, 3),
+        seconds=(20, 30),
+    ),
     "bad-hosts": Profile(
         "slow and hung syncs, slow lookups and narrow links, with power cuts and lost disks",
         Shape(**_BAD_HOSTS, compact_entries=60, command_bytes=(20, 3_000)),

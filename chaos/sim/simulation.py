@@ -37,6 +37,7 @@ from chaos.sim.world.world import Host, HostClock, HostState, Process, World
 
 if TYPE_CHECKING:
     from chaos.sim.elections import SickElection
+    from chaos.sim.families import Families
     from chaos.sim.final_answers import FinalAnswers
     from chaos.sim.old_data import StoppedUpgrade
     from chaos.sim.restores import RestoredWork
@@ -100,7 +101,7 @@ class Simulation:
         self.core = self.shape.application != "register"
         self.checker: HistoryChecker | None = None  # set only for the applications "core" and "jobs"
         self.population: JobPopulation | None = None
-        self.work: RestoredWork | SickElection | SlowHosts | FinalAnswers | None = None
+        self.work: RestoredWork | SickElection | Families | SlowHosts | FinalAnswers | None = None
         self.upgrade: StoppedUpgrade | None = None
         self._set_epoch()
         boot = self._make_process_factory()
@@ -143,6 +144,11 @@ class Simulation:
             from chaos.sim.elections import SickElection
 
             self.work = SickElection(self.world)
+            return self.work.boot
+        if self.shape.application == "families":
+            from chaos.sim.families import Families
+
+            self.work = Families(self.world)
             return self.work.boot
         if self.shape.application == "slow-hosts":
             from chaos.sim.slow_hosts import SlowHosts
@@ -217,6 +223,10 @@ class Simulation:
                 stack.enter_context(patch_client_and_api(self.world))
                 if self.shape.route == "relay":
                     stack.enter_context(patch_relay(self.world))
+            if self.shape.application == "families":
+                from chaos.sim.actors.family_replicas import patch_priorities
+
+                stack.enter_context(patch_priorities())
             try:
                 yield
             finally:
@@ -229,6 +239,10 @@ class Simulation:
         drawn = thresholds.draw(self.world.seed)
         if self.shape.application == "election":  # This profile checks when the shipped product raises an alarm.
             drawn = {name: value for name, value in drawn.items() if "election_health" not in name}
+        if self.shape.application == "families":
+            from chaos.sim.families import adjust_thresholds
+
+            drawn = adjust_thresholds(drawn)
         if self.shape.application == "final-answers":  # Each request needs its own limit.
             drawn.pop("jobs.limits.shared_limits.SHARED_LIMITS_MAX", None)
         if self.shape.busy_workers:  # Last retries are rationed only after this time, which outlasts a run as shipped.

@@ -21,6 +21,7 @@ from chaos.sim.mutants import (  # noqa: F401
     effects,
     election_checkpoints,
     elections,
+    families,
     final_answers,
     jobs,
     recovery,

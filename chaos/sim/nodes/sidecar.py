@@ -76,7 +76,7 @@ class CoreProcess(NodeProcess):
         parts = (self.proposer, self._node, host.clock)
         levels = self._version.Levels(*parts, host.world.shape.upgrade_after_ms, name, *self._draw_identity())
         duties = self.duties = [levels, self._version.Presence(*parts)]
-        if host.world.shape.application in ("jobs", "effects", "election", "slow-hosts", "final-answers"):
+        if host.world.shape.application in ("jobs", "effects", "election", "families", "slow-hosts", "final-answers"):
             settings = self._version.SchedulerSettings(nodes=len(host.world.hosts))
             duties.append(self._version.Scheduler(*parts, settings))
         for duty in duties:
