@@ -19,6 +19,7 @@ from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import agent
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import NODES, NOW, STOP_S, Cluster, Load, cluster, results
+from tests.upgrade.family import LAST, campaigning
 from tests.upgrade.test_finish import FINISH, command
 
 pytestmark = pytest.mark.process
@@ -68,9 +69,16 @@ async def raise_level(nodes: Cluster, load: Load) -> None:
     assert await edit_with_blank(nodes, "edited-before") == ("UTC", "pending")
     assert await order_starts(nodes, "turns-before") == ["a1", "a2", "b1"]
 
-    status, output = await command(nodes, *FINISH)
-    assert status == 0, output
-    await until_level(nodes, LEVEL)
+    async with campaigning(nodes) as family:
+        assert await family.find_heir("customer:0") == "busy"
+        assert not await family.is_election(LAST)
+
+        status, output = await command(nodes, *FINISH)
+        assert status == 0, output
+        await until_level(nodes, LEVEL)
+
+        assert await family.find_heir("customer:1") == "idle"
+        assert await family.is_election(LAST)
 
     # Features of the new level, after the raise: each works.
     assert await try_twice(nodes, "after") == dedup_pb2.Placement(arguments="first", inputs="first")

@@ -23,7 +23,10 @@ SHIPPED = {name: thresholds.read(name) for name in thresholds.CONSTANTS}
 LIFTED = 10**12
 STATE_EVERY = 50  # requests
 # These modules' thresholds change only caches and layouts.
-WITHOUT_EFFECT = ("kernel.", "jobs.trimmed.", "jobs.runs.assignment.")
+WITHOUT_EFFECT = (
+    *("kernel.deadlines.", "kernel.event_history.", "kernel.ordering.", "kernel.snapshot."),
+    *("jobs.trimmed.", "jobs.runs.assignment."),
+)
 
 
 class Recording:

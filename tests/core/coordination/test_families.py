@@ -167,6 +167,17 @@ def test_transferred_prioritised_and_troubled_elections_stay():
     assert fleet.moves == 5 and {fleet.holder(name).session for name in fleet.names[:4]} == {fleet.a}
 
 
+def test_transfer_pins_a_target_that_campaigns_later():
+    fleet = Fleet(12)
+    first, *others = fleet.names
+    fleet.join(fleet.b, [first])
+    fleet.do(c.TransferLease(tenant="t", name=first, token=fleet.holder(first).token, to_session=fleet.a, **BY))
+    fleet.join(fleet.a)
+    fleet.join(fleet.b)
+    fleet.wait(SETTLED_MS + IDLE_MS)
+    assert fleet.asked == others[:1]
+
+
 def test_paused_family_stays():
     fleet = two_replicas(12)
     fleet.switch(job="")
@@ -211,6 +222,15 @@ def test_raised_level_spreads_a_waiting_family():
     fleet.do(c.SetLevel(level=10, release="0", actor="ann"))
     fleet.run(3 * IDLE_MS)
     assert fleet.shares[fleet.b] == 9
+
+
+def test_raised_level_declares_campaigns_beyond_the_old_limit(monkeypatch):
+    monkeypatch.setattr(elections, "LIMITS_WITHOUT_FAMILIES", elections.ElectionLimits(2, 2))
+    fleet = two_replicas(12, level=9)
+    fleet.acquire(fleet.a, name="connector:lock", election=None, steps_down=False)
+    fleet.with_twins().do(c.SetLevel(level=10, release="0", actor="ann"))
+    terms = {row.name: row.current_term.token for row in fleet.machine.elections("t")}
+    assert terms == {name: fleet.holder(name).token for name in fleet.names}
 
 
 @pytest.mark.gate

@@ -9,7 +9,7 @@ import pytest
 from chaos.sim.simulation import simulate
 from sidecar.core.commands import Request
 
-OTHER_PROFILES = ("restore", "effects", "jobs-limits", "jobs-deploys", "jobs-cancels")
+OTHER_PROFILES = ("restore", "effects", "jobs-limits", "jobs-deploys", "jobs-cancels", "families")
 
 
 @pytest.mark.sim
