@@ -55,6 +55,7 @@ GIVEN_UP = "given up"  # the error of an operation whose client stopped waiting 
 # Kinds of faults that the suite observed but did not inject: a node was unreachable, or reachable without a majority.
 DOWN, CUT_OFF = SEEN = ("down", "cut-off")
 ELECTED = "leader"  # the lease for which the replicas of an election compete
+FAMILY = "customer:"  # the prefix of the further elections that those replicas can share
 POLLER = "poller"  # the lease of the guide's poller
 PollerAction = Literal["arrived", "fetched", "triggered", "rejected", "stored", "ran"]
 # A requirement for the duration of one fault. See checking/expectations.py.
@@ -89,6 +90,8 @@ class Header(Record, frozen=True, kw_only=True, omit_defaults=False):
     failed_check: str = ""  # the output of the scenario's own check command, if it failed
     election_ttl_ms: int = 0
     unsettled_us: int = 0  # when the suite stopped waiting for one replica to lead and the others to queue, if it did
+    family_size: int = 0
+    family_judged_us: int = 0  # when the suite stopped waiting for the family's shares to become even
     cpus: int = 0
     cpu_load: float = 0  # the mean number of threads on this machine that used a CPU or waited for one
 
@@ -137,6 +140,19 @@ class Leadership(Record, frozen=True, kw_only=True):
     token: int
     from_us: int
     until_us: int | None = None
+
+
+class MemberTerm(Record, frozen=True, kw_only=True):
+    """One call of the function that leads a member of the family. ``until_us`` is None if it never ended."""
+
+    client: str
+    name: str
+    token: int
+    from_us: int
+    until_us: int | None = None
+    was_valid: bool = False  # ``lease.valid``, read after ``until_us``
+    read: int = 0  # the checkpoint at its start
+    stored: int = 0  # its last acknowledged checkpoint
 
 
 class StoreWrite(Record, frozen=True, kw_only=True):
@@ -307,6 +323,7 @@ Line = (
     | Operation
     | Belief
     | Leadership
+    | MemberTerm
     | StoreWrite
     | PollerStep
     | SickWorker
@@ -334,6 +351,8 @@ def identity(line: Line) -> tuple[object, ...]:
             return ("belief", line.client, line.subject, line.token)
         case Leadership():
             return ("leadership", line.client, line.from_us)
+        case MemberTerm():
+            return ("member", line.client, line.name, line.from_us)
         case StoreWrite():
             return ("write", line.number)
         case PollerStep():
@@ -369,6 +388,7 @@ class History(msgspec.Struct, kw_only=True):
     operations: list[Operation] = []
     beliefs: list[Belief] = []
     leaderships: list[Leadership] = []
+    member_terms: list[MemberTerm] = []
     store_writes: list[StoreWrite] = []
     poller_steps: list[PollerStep] = []
     sick_workers: list[SickWorker] = []
@@ -426,6 +446,7 @@ def join(lines: Iterable[Line]) -> History:
         operations=sorted(by_kind.get(Operation, []), key=lambda each: (each.start_us, each.client)),
         beliefs=sorted(beliefs, key=lambda each: (each.from_us, each.token)),
         leaderships=sorted(by_kind.get(Leadership, []), key=lambda each: each.from_us),
+        member_terms=sorted(by_kind.get(MemberTerm, []), key=lambda each: each.from_us),
         store_writes=sorted(by_kind.get(StoreWrite, []), key=lambda each: each.number),
         poller_steps=sorted(by_kind.get(PollerStep, []), key=lambda each: each.at_us),
         sick_workers=sorted(by_kind.get(SickWorker, []), key=lambda each: each.at_us),
@@ -498,6 +519,7 @@ def save(history: History, path: Path) -> None:
         history.operations,
         history.beliefs,
         history.leaderships,
+        history.member_terms,
         history.store_writes,
         history.poller_steps,
         history.sick_workers,

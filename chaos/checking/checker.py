@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from chaos.checking import election, expectations, grants, guarantees, measures, nodes, poller, sickness, tries
+from chaos.checking import election, expectations, family, grants, guarantees, measures, nodes, poller, sickness, tries
 from chaos.checking.models import LeaseModel, RecordModel, SwitchModel, answered_calls, last_signs_of_life
 from chaos.checking.search import EFFORT_MAX, Call, Model, Stuck, TooHard, is_read, order
 from chaos.formatting import format_operation
@@ -55,6 +55,7 @@ def check_history(history: History) -> Verdict:
     findings += grants.check_grants(operations, beliefs, history.events)
     findings += guarantees.check_due_times(history)
     findings += election.check_election(history)
+    findings += family.check_family(history)
     findings += poller.check_poller(history)
     findings += sickness.check_sick_replicas(history)
     findings += tries.check_tries(history)
@@ -86,6 +87,7 @@ def count_checked(history: History) -> dict[str, int]:
         "switches": sum(subject.startswith("switch/") for subject in subjects),
         "times as a holder": len(history.beliefs),
         "writes to the fenced store": len(history.store_writes),
+        "terms in the family": len(history.member_terms),
         "messages of the poller": poller.count_messages(history),
         "occurrences beside a sick worker": sum(each.triggered for each in history.sick_workers),
         "tries of delayed requests": sum(len(each.tries) for each in history.tried_requests),

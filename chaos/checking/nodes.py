@@ -15,6 +15,7 @@ from chaos.verdict import Finding
 # Finding kinds that report a delay or a leak, not a violated safety guarantee.
 LIVENESS = (
     "not-recovered",
+    "uneven",
     "needless-election",
     "standstill",
     "unanswered",

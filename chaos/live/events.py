@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 import grpc.aio
 from tenure.v1 import watch_pb2, watch_pb2_grpc
 
+from chaos.checking.family import is_offer
 from chaos.history import Event, Writer
 from chaos.live.requests import Access
 
@@ -49,6 +50,7 @@ class Events:
         self._only_ours = only_ours
         self._jobs = jobs
         self._sessions: set[str] = set()  # sessions that appeared in events about this run's leases, records or jobs
+        self.offers = 0  # how often a leader in the family was asked to step down
         self._next = 0
         self._task: asyncio.Task[None] | None = None
 
@@ -91,16 +93,16 @@ class Events:
                 return
         now_us = self._writer.now_us()
         reported_us = int((event.wall_ms - self._wall_ms_at_zero) * 1_000)
-        self._writer.write(
-            Event(
-                revision=event.revision,
-                at_us=reported_us if abs(now_us - reported_us) < CLOCK_US else now_us,
-                kind=kind.replace("_", " "),
-                subject=f"{about}/{name}" if about else name,
-                session=event.session_id,
-                token=event.token,
-                attempt=event.attempt,
-                due_ms=event.due_wall_ms,
-                why=", ".join(filter(None, (event.cause, event.reason, event.actor))),
-            )
+        line = Event(
+            revision=event.revision,
+            at_us=reported_us if abs(now_us - reported_us) < CLOCK_US else now_us,
+            kind=kind.replace("_", " "),
+            subject=f"{about}/{name}" if about else name,
+            session=event.session_id,
+            token=event.token,
+            attempt=event.attempt,
+            due_ms=event.due_wall_ms,
+            why=", ".join(filter(None, (event.cause, event.reason, event.actor))),
         )
+        self._writer.write(line)
+        self.offers += is_offer(line)

@@ -43,6 +43,10 @@ AFTER_FAULTS_S = 2.0
 LEFTOVER_MS = 5_000
 # In an election, a fault outlasts the takeover by this time, so that an old leader that is still running shows.
 AFTER_TAKEOVER_S = 0.2
+# An election whose leader has crashed stays put for up to a minute, and the moves of a round follow.
+REBALANCE_WITHIN_S = 100.0
+# The shares must be even for this long, so that the last function has started.
+EVEN_FOR_S = 2.0
 
 Progress = Callable[[str], None]
 
@@ -83,6 +87,7 @@ class Run:
         self._writer = Writer(self._history_path, self._started_us)
         self._replicas: Replicas | Pollers | None = None
         self._unsettled_us = 0
+        self._family_judged_us = 0
 
     async def on_local_cluster(self, network: str, load_percent: float = 0) -> History:
         """Start a local cluster, run the scenario on it, and return the history.
@@ -163,7 +168,7 @@ class Run:
                 if isinstance(cluster, Cluster):
                     injector = faults.Faults(cluster, observer, agents, self._writer, seed=self._seed)
                     async with send_late_tries(addresses, self._scenario.late_tries, self._writer, self._seed):
-                        await self._inject_faults(injector, agents, observer)
+                        await self._inject_faults(injector, agents, observer, events)
                 else:
                     await _work_for(agents, self._scenario.duration / 1_000)
                 self._progress("stopping the agents")
@@ -176,7 +181,10 @@ class Run:
             await events.stop()
         history = join([*read_lines(self._history_path), *agents.records()])
         history.header = msgspec.structs.replace(
-            history.header, cpu_load=fmean(observer.cpu_loads), unsettled_us=self._unsettled_us
+            history.header,
+            cpu_load=fmean(observer.cpu_loads),
+            unsettled_us=self._unsettled_us,
+            family_judged_us=self._family_judged_us,
         )
         if program and not history.effects:
             self._progress(f"your agent recorded no effects in {program.effects}")
@@ -187,7 +195,7 @@ class Run:
             history.header = msgspec.structs.replace(history.header, failed_check=output)
         return history
 
-    async def _inject_faults(self, injector: faults.Faults, agents: Agents, observer: Observer) -> None:
+    async def _inject_faults(self, injector: faults.Faults, agents: Agents, observer: Observer, events: Events) -> None:
         """Inject each fault at its scheduled time. Then end all faults and wait for the cluster to recover."""
         began_s = time.monotonic()
         planned = strikes(self._scenario, self._seed)
@@ -195,6 +203,8 @@ class Run:
             await _work_for(agents, began_s + strike.at_ms / 1_000 - time.monotonic())
             if not await self._settle_election(agents):
                 break
+            if strike.during:
+                await _wait_for_offer(agents, events)
             async with self._send_messages(agents, faults_left=len(planned) - number):
                 await self._strike(injector, agents, strike)
         await _work_for(agents, began_s + self._scenario.duration / 1_000 - time.monotonic())
@@ -210,6 +220,10 @@ class Run:
         if isinstance(self._replicas, Pollers):
             self._replicas.send_burst(faults_left=0)
             await self._work_until(agents, self._replicas.have_finished)
+        if self._scenario.family_size:
+            self._progress("waiting for the family's shares to become even")
+            await _wait_for_even_shares(agents)
+            self._family_judged_us = self._writer.now_us()
 
     async def _strike(self, injector: faults.Faults, agents: Agents, strike: Strike) -> None:
         leader = agents.holder() if self._replicas else ""
@@ -288,6 +302,7 @@ class Run:
             standstill_ms_max=int(self._scenario.standstill_max),
             answered_percent_min=self._scenario.answered_percent_min,
             election_ttl_ms=self._election_ttl_ms(),
+            family_size=self._scenario.family_size,
             cpus=os.cpu_count() or 1,
         )
 
@@ -298,6 +313,22 @@ async def _wait_for_takeover(agents: Agents, leader: str, seconds: float) -> Non
     while time.monotonic() < end_s and agents.holder() in ("", leader):
         await _work_for(agents, POLL_S)
     await _work_for(agents, AFTER_TAKEOVER_S)
+
+
+async def _wait_for_offer(agents: Agents, events: Events) -> None:
+    """Wait until the next leader in the family is asked to step down. The checker reports if none is."""
+    offers = events.offers
+    end_s = time.monotonic() + REBALANCE_WITHIN_S
+    while time.monotonic() < end_s and events.offers == offers:
+        await _work_for(agents, POLL_S)
+
+
+async def _wait_for_even_shares(agents: Agents) -> None:
+    started_s = uneven_s = time.monotonic()
+    while time.monotonic() < min(uneven_s + EVEN_FOR_S, started_s + REBALANCE_WITHIN_S):
+        await _work_for(agents, 5 * POLL_S)
+        if not await agents.replicas.is_family_even():
+            uneven_s = time.monotonic()
 
 
 async def _work_for(agents: Agents, seconds: float) -> None:

@@ -24,6 +24,7 @@ Users can also run their own scenario files. A file has these keys:
     workload: {rate_per_s: 200}                    # the fields of chaos.live.workload.Workload
     agent: {command: python my_agent.py, jobs: my_jobs.yaml, effects: effects.jsonl}    # chaos.live.user_agents.Program
     election: {ttl_ms: 2000}                       # adds @agent.leader replicas; faults then run one at a time
+    election: {family: 60}                         # they also share 60 elections, which must be even at the end
     poller: {messages: 1000}                       # like election, but the replicas run the guide's poller
     late_tries: 12                                 # clients whose unary tries are delayed; see chaos.tries
     faults:
@@ -31,6 +32,7 @@ Users can also run their own scenario files. A file has these keys:
       - {kind: isolate, target: leader, at: 12s, every: 8s, lasts: 4s}
       - {any_of: [pause, reset], target: random, every: 5s, lasts: 2s}   # chosen by the seed
       - {kind: hung-disk, at: 30s, lasts: 8s, expect: [new-leader]}      # see chaos.checking.expectations
+      - {kind: bridge, at: 35s, during: rebalance}               # waits until the family's elections move
 
 ``python -m chaos live --faults`` lists the faults with their options and defaults.
 """
@@ -88,6 +90,7 @@ class FaultPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lasts: Milliseconds = Milliseconds(3_000)
     options: dict[str, int] = {}
     expect: tuple[Expectation, ...] = ()
+    during: Literal["", "rebalance"] = ""
 
     def kinds(self) -> tuple[str, ...]:
         return self.any_of or (self.kind,)
@@ -113,6 +116,10 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     mistake: str = ""  # the mutant that this scenario must catch; see mutants.py
     faults: tuple[FaultPlan, ...] = ()
 
+    @property
+    def family_size(self) -> int:
+        return self.election.family if self.election else 0
+
     def kinds(self) -> list[str]:
         """Return the names of all fault kinds that the scenario can inject."""
         return sorted({kind for plan in self.faults for kind in plan.kinds()})
@@ -127,6 +134,7 @@ class Strike(msgspec.Struct, frozen=True):
     lasts_ms: int
     options: dict[str, int]
     expect: tuple[Expectation, ...] = ()
+    during: str = ""
 
 
 def strikes(scenario: Scenario, seed: int) -> list[Strike]:
@@ -139,7 +147,7 @@ def strikes(scenario: Scenario, seed: int) -> list[Strike]:
         end_ms = min(scenario.duration, plan.until or scenario.duration)
         while at_ms < end_ms:
             kind = rng.choice(plan.kinds())
-            found.append(Strike(at_ms, kind, plan.target, plan.lasts, plan.options, plan.expect))
+            found.append(Strike(at_ms, kind, plan.target, plan.lasts, plan.options, plan.expect, plan.during))
             if not every_ms:
                 break
             # Randomly chosen faults also get random intervals, so that they do not synchronize with periodic activity.
@@ -190,6 +198,8 @@ def _problem(scenario: Scenario) -> str:
         return f"cluster.nodes is {scenario.cluster.nodes}; allowed: 1, 3, 5 or 7"
     if scenario.election and scenario.poller:
         return "election and poller both add replicas; keep one of them"
+    if bool(scenario.family_size) != any(plan.during for plan in scenario.faults):
+        return "election: {family: 60} and a partition with during: rebalance need each other; add the missing one"
     for number, plan in enumerate(scenario.faults):
         place = f"faults[{number}]"
         if bool(plan.kind) == bool(plan.any_of):

@@ -21,7 +21,7 @@ from tenure._api.sync import SyncLease
 
 from chaos.history import ELECTED, Leadership, StoreWrite, Writer
 from chaos.live import mutants
-from chaos.live.election import large_steps
+from chaos.live.election import large_steps, members
 from chaos.live.election.symptoms import Symptoms
 from chaos.sickness import Sickness
 
@@ -44,6 +44,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     is_sync: bool
     ttl_ms: int
     heartbeat_ms: int
+    family: int
     fault_file: str
     store_port: int
     history: str  # the path of this process's history file
@@ -53,7 +54,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 class Replica:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._history = Writer(Path(settings.history), settings.started_us)
+        self.history = Writer(Path(settings.history), settings.started_us)
         self._as_leader = Symptoms(Path(settings.fault_file), "leader", "standby")
         self._as_worker = Symptoms(Path(settings.fault_file), "worker")
         self._store = socket.create_connection(("127.0.0.1", settings.store_port))
@@ -82,17 +83,17 @@ class Replica:
     @contextlib.contextmanager
     def _record(self, token: int) -> Iterator[Leadership]:
         settings = self._settings
-        line = Leadership(client=settings.name, is_sync=settings.is_sync, token=token, from_us=self._history.now_us())
-        self._history.write(line)
+        line = Leadership(client=settings.name, is_sync=settings.is_sync, token=token, from_us=self.history.now_us())
+        self.history.write(line)
         try:
             yield line
         finally:
-            self._history.write(msgspec.structs.replace(line, until_us=self._history.now_us()))
+            self.history.write(msgspec.structs.replace(line, until_us=self.history.now_us()))
 
     def _work(self, lease: tenure.Lease | SyncLease, leadership: Leadership) -> None:
         time.sleep(WORK_S)
         # Read the clock first. A freeze between the two reads then cannot give a late time to an earlier `valid`.
-        sent_us = self._history.now_us()
+        sent_us = self.history.now_us()
         write = StoreWrite(
             client=leadership.client, since_us=leadership.from_us, token=lease.token, sent_us=sent_us, valid=lease.valid
         )
@@ -124,6 +125,7 @@ def main(settings: Settings) -> None:
             job(replica.handle_sync)
         else:
             job(replica.handle)
+    members.campaign(agent, settings.name, settings.family, replica.history)
     large_steps.serve(agent, settings.node)
     asyncio.run(serve(agent, settings))
 

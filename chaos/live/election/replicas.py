@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,7 +13,8 @@ import grpc.aio
 import msgspec
 from tenure.v1 import lease_pb2, lease_pb2_grpc
 
-from chaos.history import ELECTED, Writer
+from chaos.checking.family import is_even
+from chaos.history import ELECTED, FAMILY, Writer
 from chaos.live.election import batches, replica
 from chaos.live.election.store import FencedStore
 from chaos.sickness import Sickness
@@ -24,6 +26,8 @@ class ElectionPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ttl_ms: Annotated[int, msgspec.Meta(ge=1_000, le=600_000)] = 2_000
     # The leaders' `heartbeat_timeout`, or 0 for none.
     heartbeat_ms: Annotated[int, msgspec.Meta(ge=0, le=600_000)] = 0
+    # The number of further elections that the replicas share as one family.
+    family: Annotated[int, msgspec.Meta(ge=0, le=100)] = 0
 
 
 class Replicas:
@@ -57,6 +61,7 @@ class Replicas:
             is_sync=list(self._addresses).index(node) % 2 == 1,
             ttl_ms=self._plan.ttl_ms,
             heartbeat_ms=self._plan.heartbeat_ms,
+            family=self._plan.family,
             fault_file=str(fault_file),
             store_port=self.store.port,
             history=str(history.absolute()),
@@ -83,6 +88,16 @@ class Replicas:
         self.first_standby = next((each.agent for each in lease.waiters), "")
         self.holder = self.leader
         return bool(self.holder)
+
+    async def is_family_even(self) -> bool:
+        request = lease_pb2.ListLeasesRequest(tenant="default", prefix=FAMILY, page_size=self._plan.family)
+        async with grpc.aio.insecure_channel(next(iter(self._addresses.values()))) as channel:
+            try:
+                listed = await lease_pb2_grpc.LeaseServiceStub(channel).ListLeases(request, timeout=CALL_S)
+            except grpc.aio.AioRpcError:
+                return False
+        shares = Counter(holder.agent for lease in listed.leases for holder in lease.holders)
+        return shares.total() == self._plan.family and len(shares) == len(self._addresses) and is_even(shares.values())
 
 
 async def read_settled_lease(addresses: Collection[str], name: str) -> lease_pb2.Lease | None:

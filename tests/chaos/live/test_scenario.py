@@ -68,6 +68,8 @@ def test_seed_determines_the_fault_sequence() -> None:
         ("about: x\nfaults: [{at: 1s}]\n", "faults[0] needs either kind or any_of"),
         ("about: x\nfaults: [{kind: kill}]\n", "faults[0] needs a time"),
         ("about: x\nfaults: [{kind: leader-waits, at: 1s}]\n", "needs replicas with heartbeats"),
+        ("about: x\nelection: {family: 20}\n", "need each other"),
+        ("about: x\nfaults: [{kind: isolate, at: 1s, during: rebalance}]\n", "need each other"),
         ("about: x\nelection: {heartbeat_ms: 900}\nfaults: [{kind: worker-fails, at: 1s, target: n1}]\n", "no target"),
         ("about: x\nfaults: [{kind: kil, at: 1s}]\n", "unknown fault kil; did you mean kill?"),
         ("about: x\nfaults: [{kind: kill, at: 1s, target: leeder}]\n", "did you mean leader?"),

@@ -1,0 +1,88 @@
+"""Checks a family of elections, from the terms that its replicas have recorded."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from itertools import combinations
+
+from chaos.history import FAMILY, Event, History, MemberTerm
+from chaos.sickness import FREEZES
+from chaos.verdict import Count, Finding
+
+SUBJECT = f"lease/{FAMILY}*"
+PARTITIONS = ("isolate", "one-way", "deaf", "bridge", "ring", "flapping")
+# A rebalance is under way for this long after a leader was asked to step down.
+REBALANCE_US = 2_000_000
+
+
+def is_offer(event: Event) -> bool:
+    return event.subject.startswith(f"lease/{FAMILY}") and event.why.startswith("step_down")
+
+
+def is_even(shares: Collection[int]) -> bool:
+    return max(shares) - min(shares) <= 2 or 10 * max(shares) <= 11 * min(shares)
+
+
+def check_family(history: History) -> Iterator[Finding]:
+    if not history.header.family_size:
+        return
+    by_name: dict[str, list[MemberTerm]] = {}
+    for term in history.member_terms:
+        by_name.setdefault(term.name, []).append(term)
+    for terms in by_name.values():
+        for old, new in combinations(terms, 2):
+            yield from _check_succession(history, old, new)
+    yield from _check_partitions(history)
+    yield from _check_shares(history)
+
+
+def _finding(kind: str, count: Count, at_us: int, text: str) -> Finding:
+    return Finding(kind=kind, count=count, subject=SUBJECT, at_us=at_us, text=text)
+
+
+def _runs_at(history: History, term: MemberTerm, at_us: int) -> bool:
+    until_us = term.until_us or next((each.until_us for each in history.processes if each.name == term.client), None)
+    return term.from_us <= at_us and (until_us is None or at_us < until_us)
+
+
+def _was_frozen(history: History, term: MemberTerm, before_us: int) -> bool:
+    freezes = [each for each in history.faults if each.kind in FREEZES and term.client in each.target.split(",")]
+    return any(each.from_us <= before_us and term.from_us <= (each.until_us or before_us) for each in freezes)
+
+
+def _check_succession(history: History, old: MemberTerm, new: MemberTerm) -> Iterator[Finding]:
+    start = f"{new.client} started to lead {new.name} with token {new.token}"
+    if _runs_at(history, old, new.from_us):
+        if not _was_frozen(history, old, new.from_us):
+            yield _finding("leaders-overlap", "twice", new.from_us, f"{start}, while {old.client} still led it")
+        elif old.was_valid:
+            yield _finding("valid-after-loss", "twice", new.from_us, f"{start}, while {old.client}'s lease was valid")
+    if new.token <= old.token:
+        yield _finding("token-order", "other", new.from_us, f"{start}, after {old.client} with token {old.token}")
+    if new.read < (known := max(old.read, old.stored)):
+        text = f"{start} and the checkpoint {new.read}, although {old.client} had reached {known}"
+        yield _finding("offset-rewound", "twice", new.from_us, text)
+
+
+def _check_partitions(history: History) -> Iterator[Finding]:
+    offers_us = [each.at_us for each in history.events if is_offer(each)]
+    for fault in history.faults:
+        was_under_way = any(fault.from_us - REBALANCE_US <= at_us <= fault.from_us for at_us in offers_us)
+        has_continued = any(fault.from_us < at_us < (fault.until_us or 0) for at_us in offers_us)
+        if fault.kind in PARTITIONS and was_under_way and has_continued:
+            return
+    text = f"no rebalance continued under a partition; leaders were asked to step down {len(offers_us)} times"
+    yield _finding("fault-without-effect", "other", history.end_us, text)
+
+
+def _check_shares(history: History) -> Iterator[Finding]:
+    """Judge the moment at which the suite stopped waiting. Each node has one replica."""
+    header = history.header
+    running = [each for each in history.member_terms if _runs_at(history, each, header.family_judged_us)]
+    unled = header.family_size - len({each.name for each in running})
+    shares = list(Counter(each.client for each in running).values())
+    shares += [0] * (len(header.nodes) - len(shares))
+    if unled or not is_even(shares):
+        text = f"after the faults, the replicas led {shares} of the family's elections, and {unled} had no leader"
+        yield _finding("uneven", "slow", header.family_judged_us, text)
