@@ -99,6 +99,7 @@ from sidecar.core.legacy.level_4 import rank_resolved_calls, record_cap_causes
 from sidecar.core.legacy.level_5 import recheck_ready_jobs, recompute_zoned_jobs
 from sidecar.core.legacy.level_6 import recheck_failed_terms
 from sidecar.core.legacy.level_7 import blank_cached_arguments
+from sidecar.core.legacy.level_9 import declare_campaigns
 from sidecar.core.reads import Reads
 from sidecar.core.wiring import PARTS, Wiring
 
@@ -486,6 +487,7 @@ class Machine(Reads):
         if before < Feature.REMEMBERED_WAITS <= context.level:
             self._requests.index_expiries()
         if before < Feature.FAMILIES <= context.level:
+            declare_campaigns(context)
             context.part(ElectionBalance).run_round()
         return self._done_result()
 

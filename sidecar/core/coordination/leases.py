@@ -462,7 +462,7 @@ class Leases(Part):
         """
         waiters = self._list_waiters(key, target.session)
         if not waiters:
-            return self._grant(self.table[key], target.session, "", lock_delay_ms, "", None, cause="transfer")
+            return self._grant(self.table[key], target.session, "", lock_delay_ms, "", None, "transfer", is_chosen=True)
         return self._grant_waiter(key, waiters[0], cause="transfer", is_chosen=is_chosen)
 
     # ---- expiry and cleanup --------------------------------------------------------------------------------------

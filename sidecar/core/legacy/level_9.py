@@ -7,6 +7,8 @@ Features that level 9 lacks
   * ERASED_KEYS: an erasure leaves keys in events, in the audit log and in cached results, and blanks the events' errors
     in one apply. A retry from an unnamed step records that step's key in the timeline and the audit log.
   * EVEN_REQUESTS: a shared limit does not space requests, so it grants a whole step's part at once.
+  * FAMILIES: a tenant has at most 200 elections, and further campaigns hold plain leases. A vacancy goes to the first
+    waiter, nothing is balanced, and checkpoints have no total limit.
   * FINAL_ANSWERS: no rejection in ``CAPACITY_REASONS`` is cached. A wait that ends with its caller's deadline is
     forgotten like a cancelled one. No round of a begin or a claim is marked as the last.
   * FIRST_TRIES: an effect's placement has no ``inputs``. Each attempt stores its own ``arguments``, even if an earlier
@@ -37,11 +39,23 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from sidecar.core.coordination.commands import ElectionSpec
+from sidecar.core.coordination.elections import Elections
+from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.records import OldRetention, Record, RetentionKind, size_of
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.field_bounds import RETENTION_LONG_MS
 from sidecar.core.kernel.levels import Feature
+
+
+def declare_campaigns(context: Context) -> None:
+    """Declare the elections that the old limits left plain. A waiting campaign would not do so for up to a day."""
+    elections = context.part(Elections)
+    for key, lease in context.part(Leases).table.items():
+        for holder in lease.holders if lease.capacity == 1 and key not in elections.table else ():
+            if holder.steps_down and elections.declare(key, ElectionSpec(), in_use=True):
+                elections.start_term(key, holder.session, holder.token, holder.granted_ms)
 
 
 class Level9Retention(OldRetention):
