@@ -112,7 +112,8 @@ class Families:
         self._world.note(replica.name, f"loses its connection for up to {lasts_us // MILLISECOND} ms")
         if self._world.chance(500):
             for link in replica.connections[-3:]:
-                link.reset()
+                if not link.local:  # Only its two processes can close a Unix socket.
+                    link.reset()
         else:
             for host in self._world.hosts:
                 replica.partition(host, self._world.rng.choice(DIRECTIONS), lasts_us)
@@ -123,7 +124,7 @@ class Families:
         world.after(world.rng.choice((0, world.between(0, 20 * MILLISECOND), lasts_us)), replica.campaign_again)
 
     def _operate(self) -> None:
-        """Transfer, pause or kill an election. Prefer one that is moving, and transfers that unbalance a family."""
+        """Transfer, pause or kill an election. Prefer one that is moving."""
         world = self._world
         holds = self._balance.holds
         host = world.rng.choice(list(world.hosts.values()))
@@ -134,7 +135,8 @@ class Families:
         name = world.rng.choice(moving if moving and world.chance(500) else list(holds))
         command: c.Command
         if world.chance(600):
-            target = world.rng.choice([hold.session for hold in holds.values()])
+            others = [row.session for row in process.machine.sessions(TENANT, "", 100)]
+            target = world.rng.choice([each for each in others if each != holds[name].session] or ["gone"])
             timeout_ms = world.rng.choice((0, world.between(100, 3_000)))
             token = holds[name].token
             command = c.TransferLease(name=name, token=token, to_session=target, stop_timeout_ms=timeout_ms, **_SIGNED)

@@ -39,8 +39,10 @@ class FamilyReplica(Program):
         self._removed: list[str] = []
         world.note(name, "starts")
         with running(self.user.loop):
-            address = f"unix:/{world.rng.choice(list(world.hosts))}"
-            self._agent = tenure.Agent(name, address, tenant=TENANT, ttl_ms=world.between(3_000, 7_000))
+            hosts = world.rng.sample(list(world.hosts), len(world.hosts))
+            addresses = [f"unix:/{hosts[0]}"] if world.chance(400) else [f"{host}:7000" for host in hosts]
+            ttl_ms = world.between(3_000, 7_000)
+            self._agent = tenure.Agent(name, addresses, tenant=TENANT, ttl_ms=ttl_ms, insecure=True)
             for election in priorities:
                 self._agent.leader(election)(self._lead)
             self.user.loop.create_task(self._live()).add_done_callback(self._exit)

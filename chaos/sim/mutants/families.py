@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from unittest import mock
 
 from msgspec.structs import replace
 from tenure._election.terms import Term
 
 from chaos.sim.mutants.registry import Patches, register_mutant
-from sidecar.core.coordination import election_balance
-from sidecar.core.coordination.commands import CancelWaits
+from sidecar.core.coordination import election_balance, leases
+from sidecar.core.coordination.commands import CancelWaits, TermEnd
 from sidecar.core.coordination.election_balance import ElectionBalance
 from sidecar.core.coordination.election_checkpoints import ElectionCheckpoints
 from sidecar.core.coordination.elections import Elections
@@ -49,12 +49,7 @@ def balance_a_namespace() -> Patches:
 @register_mutant("families", breaks="pinned-moved")
 def forget_who_was_chosen() -> Patches:
     """Move an election that a transfer or a priority has placed."""
-    grant = Leases._grant_waiter
-
-    def grant_unpinned(self: Leases, key: LeaseKey, waiter: Any, cause: str = "", **_: Any) -> int:
-        return grant(self, key, replace(waiter, priority=0), cause)
-
-    yield Leases, "_grant_waiter", grant_unpinned
+    yield leases, "Holder", lambda **fields: Holder(**fields | {"is_pinned": False})
 
 
 @register_mutant("families", breaks="needless-move")
@@ -82,14 +77,15 @@ def fill_vacancies_in_order() -> Patches:
 
 
 @register_mutant("families", breaks="granted-to-dead")
-def withdraw_only_the_first_wait() -> Patches:
-    """Keep all but one of the waits that an agent has cancelled together."""
+def keep_withdrawn_waits() -> Patches:
+    """Confirm the waits that an agent has cancelled together, but leave them in their queues."""
     cancel = Leases.cancel_all
 
-    def cancel_first(self: Leases, command: CancelWaits) -> Done:
-        return cancel(self, replace(command, waits=command.waits[:1]))
+    def confirm(self: Leases, command: CancelWaits) -> Done:
+        with mock.patch.object(Leases, "_remove_waiter"):
+            return cancel(self, command)
 
-    yield Leases, "cancel_all", cancel_first
+    yield Leases, "cancel_all", confirm
 
 
 @register_mutant("families", breaks="checkpoint-lost")
@@ -97,9 +93,9 @@ def drop_the_checkpoint_in_a_move() -> Patches:
     """Delete an election's checkpoint when its leader has stepped down."""
     end_term = Elections.end_term
 
-    def end_and_drop(self: Elections, key: LeaseKey, end: Any, error: str) -> None:
+    def end_and_drop(self: Elections, key: LeaseKey, end: TermEnd, error: str) -> None:
         end_term(self, key, end, error)
-        if end.name == "TRANSFERRED":
+        if end is TermEnd.TRANSFERRED:
             self.put(replace(self.table[key], checkpoint=None))
 
     yield Elections, "end_term", end_and_drop
