@@ -7,9 +7,10 @@ so the order of the lines proves whether two terms overlapped, whatever the cloc
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 PREFIX = "connector:"
@@ -56,8 +57,9 @@ class Terms:
         self.leaders: dict[str, str] = {}  # by name
         self.shares: Counter[str] = Counter()  # by replica
         self.gaps_s: list[float] = []  # from the end of a term to the start of the next, in the order of the starts
+        self.orphans: dict[str, list[str]] = {}  # the names that each killed replica led
         self.changes = 0
-        self.last_start_s = 0.0
+        self.starts_s: dict[str, list[float]] = {}  # by name
         self.latest_s: dict[tuple[str, str], float] = {}  # the time of each other event, by event and replica
         self._ended_s: dict[str, float] = {}
         self._overlaps: list[str] = []
@@ -82,7 +84,8 @@ class Terms:
         else:
             self.latest_s[event, replica] = at_s
             if event == KILLED:
-                for each in self.list_led(replica):
+                self.orphans[replica] = self.list_led(replica)
+                for each in self.orphans[replica]:
                     self._end(replica, each, at_s)
 
     def _start(self, replica: str, name: str, at_s: float) -> None:
@@ -93,7 +96,7 @@ class Terms:
             self.gaps_s.append(at_s - self._ended_s[name])
         self.leaders[name] = replica
         self.shares[replica] += 1
-        self.last_start_s = max(self.last_start_s, at_s)
+        self.starts_s.setdefault(name, []).append(at_s)
         self.changes += 1
 
     def _end(self, replica: str, name: str, at_s: float) -> None:
@@ -106,7 +109,11 @@ class Terms:
     def list_led(self, replica: str) -> list[str]:
         return [name for name, leader in self.leaders.items() if leader == replica]
 
+    def find_led_s(self, names: Iterable[str], since_s: float) -> float:
+        """Return the time by which each name had started a term after ``since_s``, or infinity if one has not."""
+        return max(next((at_s for at_s in self.starts_s.get(name, ()) if at_s > since_s), math.inf) for name in names)
+
     def find_faults(self, elections: int) -> list[str]:
-        never = [name for name in list_names(elections) if name not in self.leaders and name not in self._ended_s]
+        never = [name for name in list_names(elections) if name not in self.starts_s]
         found = {"led by two replicas at once": self._overlaps, "never led": never}
         return [f"{len(names):,} {fault}, such as {names[0]}" for fault, names in found.items() if names]

@@ -80,6 +80,7 @@ class Trial(ABC):
         self._cleanup = cleanup
         self._replicas: dict[int, Process] = {}  # by position, which a replacement inherits
         self._relays: list[RelayProcess] = []
+        self._cpu_before_s: dict[str, float] = {}  # by role, at the start of the phase
         self._numbers = itertools.count(1)
 
     @abstractmethod
@@ -112,7 +113,7 @@ class Trial(ABC):
             for position in range(self._plan.replicas):
                 await self._start_replica(position)
             await self._until_all_are_led()
-            self._add(COLD_START, self.terms.last_start_s - started_s)
+            self._add(COLD_START, self.terms.find_led_s(self.terms.leaders, started_s) - started_s)
             self._note_shares("the cold start")
             await self._until_all_stand_by()
             self._add("cold start: all stand by, s", time.time() - started_s)
@@ -148,9 +149,12 @@ class Trial(ABC):
             replica = self._replicas.pop(position)
             ended_s = await self._end_session(replica)
             await self._until_all_are_led()
-            self._add("kill: elections of the killed replica", shares[position])
-            self._add(FAILOVER, self.terms.last_start_s - ended_s)
-            self._add(FAILOVER_FROM_KILL, self.terms.last_start_s - self.terms.latest_s[KILLED, replica.name])
+            killed_s = self.terms.latest_s[KILLED, replica.name]
+            names = self.terms.orphans[replica.name]
+            led_s = self.terms.find_led_s(names, killed_s)
+            self._add("kill: elections of the killed replica", len(names))
+            self._add(FAILOVER, led_s - ended_s)
+            self._add(FAILOVER_FROM_KILL, led_s - killed_s)
         return position
 
     async def _measure_return(self, position: int) -> None:
@@ -251,10 +255,10 @@ class Trial(ABC):
 
     @contextlib.contextmanager
     def _count_cpu(self, phase: str) -> Iterator[None]:
-        before = self._read_cpu_s()
+        self._cpu_before_s = self._read_cpu_s()
         yield
         for role, used_s in self._read_cpu_s().items():
-            self._add(f"{phase}: CPU of all {role}s, s", used_s - before[role])
+            self._add(f"{phase}: CPU of all {role}s, s", used_s - self._cpu_before_s[role])
 
     def _add(self, measure: str, value: float) -> None:
         self.figures[measure] = value
@@ -348,6 +352,7 @@ class EtcdTrial(Trial):
         self.terms.read()
         if not self._plan.is_quick:
             await asyncio.sleep(self.terms.latest_s[RENEWING, replica.name] + TTL_S - REVOKE_EARLY_S - time.time())
+        self._cpu_before_s = self._read_cpu_s()  # Idling through the TTL is no cost of the failover.
         revoked_s = time.time()
         lease = etcd_api.M["Lease"](id=choose_lease_id(replica.name))
         await self._etcd("Lease/LeaseRevoke", lease, "Nothing", TIMEOUT_S)

@@ -39,12 +39,21 @@ def test_gaps_start_at_an_end_or_a_kill(tmp_path) -> None:
     assert terms.find_faults(1) == []
 
 
+def test_later_move_does_not_lengthen_a_failover(tmp_path) -> None:
+    terms = read_terms(
+        tmp_path,
+        *("started a connector:0 1", "started b connector:1 1", "killed a - 2", "started b connector:0 3"),
+        *("ended b connector:0 4", "started c connector:0 5", "ended b connector:1 6", "started c connector:1 7"),
+    )
+    assert terms.find_led_s(terms.orphans["a"], since_s=2) == 3
+
+
 def test_partly_written_line_waits_for_its_end(tmp_path) -> None:
     terms = Terms(tmp_path / "terms")
-    for text, last_start_s in (("started a connector:0 1", 0), ("started a connector:0 12\n", 12)):
+    for text, starts_s in (("started a connector:0 1", {}), ("started a connector:0 12\n", {"connector:0": [12]})):
         terms.path.write_text(text)
         terms.read()
-        assert terms.last_start_s == last_start_s
+        assert terms.starts_s == starts_s
 
 
 @pytest.mark.parametrize(("shares", "is_even"), [([100, 114, 105], True), ([100, 116, 105], False), ([2, 4], True)])
