@@ -386,6 +386,16 @@ docs/start/guarantees.md:
       - tests/end_to_end/test_guarantees.py::test_failed_job_stays_partial_until_a_retry
 
   - quotes:
+      - "An occurrence that kills its process is held after five crashes"
+      - "A deploy or an eviction holds nothing"
+    reading: One document calls abort() among others of its job. Five processes die, it is held, and all others succeed.
+    tests:
+      - tests/end_to_end/test_dying_workers.py::test_poison_among_documents_costs_five_crashes
+      - tests/core/jobs/test_crashes.py::test_any_poison_costs_five_crashes
+      - tests/core/jobs/test_crashes.py::test_failover_is_immediate_and_last_replica_waits_a_minute
+      - tests/core/jobs/test_crashes.py::test_no_deploy_or_eviction_holds_anything
+
+  - quotes:
       - "Every due time gets a recorded outcome, but not always a run"
       - "only on the latest due time of the past hour"
     reading: The history has no gap after all sidecars were killed, even if the outage outlasts its retention.

@@ -178,7 +178,6 @@ async def test_crashing_occurrence_is_offered_a_pause(scene, browser, server, to
         )
         await expect(page.locator(".advice")).to_contain_text("It may be crashing its replicas.")
     await page.get_by_role("button", name="Pause…").click()
-    await page.get_by_role("dialog").get_by_role("textbox").fill("crashes")
     await page.get_by_role("dialog").get_by_role("button", name="Stop").click()
     await expect(page.get_by_text("mail is stopped.")).to_be_visible()
     assert [each["mode_text"] for each in json.loads(await do("switch ls --json"))] == ["pause"]

@@ -60,7 +60,8 @@ export async function stop(job, reload, modes = MODES) {
       let scope = "SWITCH_SCOPE_FLEET";
       if (job) scope = "SWITCH_SCOPE_JOB";
       else if (tenant) scope = "SWITCH_SCOPE_TENANT";
-      return setSwitch({ ...by, scope, tenant, job: job?.name ?? "", mode: `SWITCH_MODE_${mode}` });
+      const reason = by.reason.trim() || "(no reason given)"; // as in the CLI, because the API requires one
+      return setSwitch({ ...by, reason, scope, tenant, job: job?.name ?? "", mode: `SWITCH_MODE_${mode}` });
     },
   });
 }
