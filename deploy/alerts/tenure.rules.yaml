@@ -133,14 +133,19 @@ groups:
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureObjectiveMissed"
 
       # The sidecars decide what alerts: only an election with an owner does, and "no_leader" only after five minutes.
+      # A family of ten or more alerts as one, under a name such as connector:*.
       - alert: TenureElectionUnhealthy
         expr: max by (cluster, namespace, job, tenant, election, owner, runbook_url, problem) (tenure_election_alerting unless on (cluster, namespace, job, instance) tenure:node_behind) > 0
         labels: {severity: critical}
         annotations:
-          summary: 'election {{ $labels.election }} of {{ $labels.owner }}: {{ $labels.problem | reReplaceAll "_" " " }}'
+          summary: >-
+            {{ if match `:\*$` $labels.election }}{{ $value }} in the election family{{ else }}election{{ end }}
+            {{ $labels.election }} of {{ or $labels.owner `other owners` }}: {{ $labels.problem | reReplaceAll "_" " " }}
           next: >-
-            tenure lease get --tenant {{ $labels.tenant }} -- '{{ $labels.election | reReplaceAll "'" `'"'"'` }}'
-          page: "http://127.0.0.1:8322/#/election/{{ $labels.tenant }}/{{ $labels.election }}"
+            {{ $name := $labels.election | reReplaceAll "'" `'"'"'` }}{{ if match `:\*$` $name -}}
+            tenure lease ls --tenant {{ $labels.tenant }} -- '{{ $name | reReplaceAll `\*$` "" }}' | grep '{{ $labels.problem | reReplaceAll "_" " " }}'
+            {{- else }}tenure lease get --tenant {{ $labels.tenant }} -- '{{ $name }}'{{ end }}
+          page: "http://127.0.0.1:8322/#/{{ if not (match `:\\*$` $labels.election) }}election/{{ $labels.tenant }}/{{ $labels.election }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureElectionUnhealthy"
 
       - alert: TenureBudgetNearlySpent

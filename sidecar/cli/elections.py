@@ -10,6 +10,7 @@ from sidecar.cli.terminal.stubs import election_pb2, lease_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.text.elections import describe_spread
 from sidecar.text.redacted import HIDDEN
 from sidecar.text.replicas import format_replica
 
@@ -28,6 +29,8 @@ def print_election(target: Target, lease: lease_pb2.Lease) -> None:
     election = lease.election
     owner = election.spec.owner or "none, so its problems raise no alert"
     facts = [("owner", owner), ("runbook", election.spec.runbook_url)]
+    if election.HasField("family"):
+        facts.append(("family", describe_spread(election.family)))
     if election.problem:
         facts.append(("PROBLEM", f"{format_problem(lease)} since {display.wall(election.problem_since_wall_ms)}"))
         facts += list_details(describe_election(lease, target.shell), without="next")

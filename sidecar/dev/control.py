@@ -25,6 +25,7 @@ from sidecar.dev.output import make_printable
 from sidecar.dev.supervisor import REDEPLOY_STOP_S
 from sidecar.files import times
 from sidecar.story.statuses import describe_status
+from sidecar.text.elections import describe_spread, name_or_family
 
 REPLY_TIMEOUT_S = 15.0
 ROLES = {"leader": "Raft leader", "holder": "holder", "elected": "elected agent"}
@@ -265,7 +266,10 @@ def describe_node(cluster: DevCluster, seen: Observed, name: str) -> dict[str, A
 
 def describe_election(lease: lease_pb2.Lease, seen: Observed) -> dict[str, Any]:
     holder = lease.holders[0] if lease.holders else lease_pb2.LeaseHolder()
-    return {"name": lease.name, "leader": seen.label(holder), "token": holder.token, "waiting": lease.waiter_count}
+    facts = {"name": lease.name, "leader": seen.label(holder), "token": holder.token, "waiting": lease.waiter_count}
+    if lease.election.HasField("family"):
+        facts["family"] = f"{name_or_family(lease)} has {describe_spread(lease.election.family)}"
+    return facts
 
 
 def describe_job(job: job_pb2.Job, seen: Observed) -> dict[str, Any]:

@@ -17,6 +17,8 @@ from tenure.v1 import (
     job_pb2,
     lease_pb2,
     lease_pb2_grpc,
+    overview_pb2,
+    overview_pb2_grpc,
     session_pb2,
     session_pb2_grpc,
     watch_pb2,
@@ -26,9 +28,10 @@ from tenure.v1 import (
 from sidecar.dev.cluster import JOBS, NODES, DevCluster
 from sidecar.dev.effects import EffectChecker, Effects, Tally
 from sidecar.dev.errors import DevError
-from sidecar.dev.jobs import LOCAL, Jobs, JobsSnapshot, definitions_of, list_all
+from sidecar.dev.jobs import LOCAL, POLL_TIMEOUT_S, Jobs, JobsSnapshot, definitions_of, list_all
 from sidecar.dev.sidecars import CHANNEL_OPTIONS
 from sidecar.text import display
+from sidecar.text.elections import name_or_family
 
 UNREADABLE_PAUSE_S = 5.0
 POLL_S = 0.25
@@ -93,9 +96,9 @@ class Observed:
 
     @property
     def elections(self) -> list[lease_pb2.Lease]:
-        """The declared elections. Without any, plain exclusive leases count, since a program can elect with those."""
-        declared = [lease for lease in self.leases if lease.HasField("election")]
-        return declared or [lease for lease in self.leases if lease.capacity == 1]
+        """The elections, or else the plain exclusive leases, with which a program can elect too. A family has one."""
+        declared = {name_or_family(lease): lease for lease in self.leases if lease.HasField("election")}
+        return list(declared.values()) or [lease for lease in self.leases if lease.capacity == 1]
 
     @property
     def elected(self) -> lease_pb2.LeaseHolder | None:
@@ -224,13 +227,10 @@ class Observer:
         seen = self.seen
         channel = self._channels[node]
         tenant = self._cluster.tenant
-        list_leases = lease_pb2_grpc.LeaseServiceStub(channel).ListLeases
         list_sessions = session_pb2_grpc.SessionServiceStub(channel).ListSessions
         with contextlib.suppress(grpc.aio.AioRpcError):
             work = await Jobs(channel, tenant).poll()
-            leases = await list_all(
-                list_leases, lease_pb2.ListLeasesRequest(tenant=tenant, consistency=LOCAL), "leases"
-            )
+            leases = await _list_leases(channel, tenant)
             request = session_pb2.ListSessionsRequest(tenant=tenant, consistency=LOCAL)
             seen.sessions = await list_all(list_sessions, request, "sessions")
             seen.work = work
@@ -283,3 +283,14 @@ class Observer:
             with contextlib.suppress(DevError, grpc.aio.AioRpcError):
                 found = await self.jobs().explain(job.name, event.due_wall_ms)
                 self.seen.late_outcomes.extend(each for each in found.occurrences if each.ended_wall_ms)
+
+
+async def _list_leases(channel: grpc.aio.Channel, tenant: str) -> list[lease_pb2.Lease]:
+    """Return the first page of leases. A family can fill many pages, so the overview stands in for the others."""
+    request = lease_pb2.ListLeasesRequest(tenant=tenant, consistency=LOCAL)
+    page = await lease_pb2_grpc.LeaseServiceStub(channel).ListLeases(request, timeout=POLL_TIMEOUT_S)
+    if not page.next_page_token:
+        return list(page.leases)
+    everything = overview_pb2.GetOverviewRequest(tenant=tenant, page_size=1)
+    now = await overview_pb2_grpc.OverviewServiceStub(channel).GetOverview(everything, timeout=POLL_TIMEOUT_S)
+    return list({lease.name: lease for lease in (*now.leases, *page.leases, *now.leaders)}.values())

@@ -118,13 +118,18 @@ def elections(facts: dict[str, Any], columns: int) -> Text:
         return Text("no election among the agents yet", style="dim")
     if not facts["leader"]:  # The nodes still list the last holder, whose lease may have expired.
         return Text("the sidecars have no Raft leader, so they renew no agent's lease", style="red")
-    text = "; ".join(f"{election_line(each)}, {each['waiting']} waiting" for each in facts["elections"])
+    text = "; ".join(
+        election_line(each) + ("" if "family" in each else f", {each['waiting']} waiting")
+        for each in facts["elections"]
+    )
     return good_or_bad(shorten(text, columns), all(each["leader"] for each in facts["elections"]))
 
 
 def election_line(election: dict[str, Any]) -> str:
     token = f" with fencing token {election['token']}" if election["leader"] else ""
-    return display.one_line(f"{election['leader'] or 'no agent'} leads {election['name']}{token}")
+    return display.one_line(
+        election.get("family") or f"{election['leader'] or 'no agent'} leads {election['name']}{token}"
+    )
 
 
 def _notes_lines(free_lines: int) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from sidecar.core.kernel.levels import Feature
 from sidecar.text.display import pluralize
 from sidecar.text.durations import rounded_duration
 
@@ -22,8 +23,12 @@ SCHEDULE_LAG_SHOWN_MS = 2_000
 
 
 def list_warnings(status: GetStatusResponse, nodes: Iterable[NodeSummary], limits: Iterable[LimitUse]) -> list[str]:
-    found = (*_warn_of_node(status), *status.warnings, *_list_peer_warnings(status, nodes), *_warn_of_limits(limits))
-    return list(dict.fromkeys(found))
+    found = (
+        *_warn_of_node(status),
+        *status.warnings,
+        *_list_peer_warnings(status, nodes),
+    )
+    return list(dict.fromkeys((*found, *_warn_of_limits(limits, status.feature_level.level))))
 
 
 def warn_of_paused_scheduling(reason: str) -> str:
@@ -60,21 +65,26 @@ def _list_peer_warnings(status: GetStatusResponse, nodes: Iterable[NodeSummary])
     return [f"{', '.join(names)}: {warning}" for warning, names in reporters.items()]
 
 
-def _warn_of_limits(limits: Iterable[LimitUse]) -> Iterator[str]:
-    nearly_full = [limit for limit in limits if limit.used > NEARLY_FULL * limit.of]
-    yield from map(_warn_of_limit, nearly_full[:LIMITS_SHOWN_MAX])
+def _warn_of_limits(limits: Iterable[LimitUse], level: int) -> Iterator[str]:
+    # A limit that has turned a campaign away is listed as a problem.
+    nearly_full = [limit for limit in limits if limit.used > NEARLY_FULL * limit.of and not limit.turned_away]
+    yield from (_warn_of_limit(limit, level) for limit in nearly_full[:LIMITS_SHOWN_MAX])
     if rest := nearly_full[LIMITS_SHOWN_MAX:]:
         yield f"and {pluralize(len(rest), 'more limit')}: `tenure tenant ls`"
 
 
-def _warn_of_limit(limit: LimitUse) -> str:
+def _warn_of_limit(limit: LimitUse, level: int) -> str:
     scope = f"tenant {limit.tenant}" if limit.tenant else "the cluster"
+    retire = "retire unused elections: see `tenure lease retire --help`"
     if limit.limit == "elections":
+        remedy = retire if level >= Feature.FAMILIES else "finish the upgrade: see `tenure cluster upgrade`"
         return (
-            f"{scope} has {limit.used} of at most {limit.of} elections, and further leaders get no "
-            "checkpoint and no alerts. Retire unused elections: see `tenure lease retire --help`"
+            f"{scope} has {limit.used:,} of at most {limit.of:,} elections, and leaders beyond that get no "
+            f"checkpoint and no alerts. To make space, {remedy}"
         )
     percent = 100 * limit.used // max(1, limit.of)
+    if limit.limit == "checkpoint_bytes":
+        return f"{scope} uses {percent} % of its fixed space for leaders' checkpoints. Store smaller ones, or {retire}"
     if limit.quota:
         is_fixed = not limit.tenant or limit.limit in ("budgets", "shared_limits")
         remedy = "remove those that are unused" if is_fixed else "see docs/operate/access.md#tenant-quotas"

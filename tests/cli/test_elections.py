@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 from tenure.v1 import lease_pb2
 
-from sidecar.core import fullness
-from sidecar.core.coordination import election_health
+from sidecar.core.coordination import election_health, elections
 from tests.cli.console import Console
 from tests.services.api import DEADLINE_S, acquire, get_lease, release
 from tests.services.cluster import Cluster, running_cluster
@@ -135,7 +134,7 @@ async def test_crashes_that_page_nobody_are_counted(cluster: Cluster) -> None:
 @pytest.mark.parametrize(("limit", "scope"), [("ELECTIONS_MAX", "cluster"), ("ELECTIONS_PER_TENANT_MAX", "default")])
 async def test_retiring_deletes_checkpoint_and_ends_warning(cluster: Cluster, monkeypatch, limit, scope) -> None:
     monkeypatch.setattr(election_health, "NO_LEADER_MS", 0)
-    monkeypatch.setattr(fullness, limit, 1)
+    monkeypatch.setattr(elections, limit, 1)
     stubs, session = await start_replica(cluster)
     token = (await acquire(stubs, session, "poller", election={})).token
     request = lease_pb2.CheckpointLeaseRequest(

@@ -9,10 +9,11 @@ import time
 
 import pytest
 from rich.console import Console
-from tenure.v1 import cluster_pb2, job_pb2, session_pb2, switch_pb2, watch_pb2
+from tenure.v1 import cluster_pb2, job_pb2, lease_pb2, session_pb2, switch_pb2, watch_pb2
 
 from sidecar.dev import view
 from sidecar.dev.cluster import NODES, DevCluster
+from sidecar.dev.control import describe
 from sidecar.dev.dashboard import TOKEN_BYTES
 from sidecar.dev.effects import Tally
 from sidecar.dev.observer import LEADER, Observed, Status
@@ -177,3 +178,9 @@ def test_each_outcome_is_printed_once_as_in_explain(cluster, seen):
     assert news() == []
     occurrences.append(succeeded)
     assert news() == []
+
+
+def test_family_is_one_election_line(cluster: DevCluster, seen: Observed) -> None:
+    family = {"prefix": "c:", "size": 12, "led": 12, "replicas": 3, "led_min": 4, "led_max": 4}
+    seen.leases = [lease_pb2.Lease(name=f"c:{number}", election={"family": family}) for number in range(12)]
+    assert view.elections(describe(cluster, seen), 100).plain == "c:* has 12 elections on 3 replicas, 4 each"

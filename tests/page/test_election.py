@@ -8,7 +8,7 @@ from playwright.async_api import Browser, expect
 from sidecar.web.server import DashboardServer
 from tests.page.browsing import HOSTILE, TOKEN, browser, cluster, confirm, open_dashboard, open_details, server
 from tests.services.cluster import Cluster
-from tests.services.overview.sickness import abandon, fail_terms, stalled_leader
+from tests.services.overview.sickness import abandon, depart, fail_terms, lead_family, stalled_leader
 
 __all__ = ["browser", "cluster", "server"]
 
@@ -48,3 +48,23 @@ async def test_buttons_retire_and_release(
     await rows.get_by_role("button", name="Retire…").click()
     await confirm(page, "Retire", "obsolete")
     await expect(rows.filter(has_text="election old")).to_have_count(0)
+
+
+async def test_family_is_one_row_and_one_problem(
+    browser: Browser, server: DashboardServer, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    *_, gone = await lead_family(cluster, (6, 5, 2), f"{HOSTILE}:")
+    page = await open_dashboard(browser, server, TOKEN)
+    await expect(page.locator("li.lease")).to_contain_text([f"{HOSTILE}:*13 elections on 3 replicas, 2 to 6 each"])
+    await expect(page.locator("li.lease")).to_have_count(1)
+
+    await depart(cluster, gone, monkeypatch)
+    problem = page.locator(".attention > li", has_text="13 elections: 2 without a leader")
+    await problem.locator("> details > summary").click()
+    await expect(problem).to_contain_text("| grep")
+    assert not await page.locator("main img").count()
+    await problem.get_by_role("button", name="Retire…").first.click()
+    await confirm(page, "Retire", "departed")
+    await expect(page.locator(".attention > li", has_text="In election")).to_contain_text(f"{HOSTILE}:c012")
+    await page.locator("li.lease").get_by_role("link").click()
+    await expect(page.locator("li.lease")).to_have_count(12)

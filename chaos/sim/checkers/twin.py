@@ -53,6 +53,7 @@ NOT_COMPARED = {
     "Context._parts": "the parts are compared one by one",
     "Context._overriding": "it is a cache of ``_parts``",
     "Context.nodes_served": "it describes this process, and no command reads it",
+    "ElectionIndex.turned_away": "a load recalls only the holders, and no command reads it",
     "Agenda._kinds": "it holds only callbacks",
     "EventHistory._recent": "it is trimmed in batches, and the digest covers the events that count",
     "EventHistory._start": "it is a position in ``_recent``",
@@ -106,8 +107,10 @@ UNORDERED = {
     "Notifications._by_topic[]",
     # Commands ask only whether any entry meets a condition, or for the latest time among those that do.
     "ReplicaHealth.healthy", "ReplicaHealth.healthy[]", "ReplicaHealth.failing", "ReplicaHealth.failing[]",
+    "ElectionIndex.troubles[]",
     # Only reads iterate over them.
-    "Records.trigger_keys", "Records.trigger_keys[]",
+    "Records.trigger_keys", "Records.trigger_keys[]", "ElectionIndex.led_counts", "ElectionIndex.troubles",
+    "ElectionIndex.troubles[][]",
     "Actions._open", "Alerts.by_target", "JobIndex.undone", "Jobs._due_of", "Jobs.expected", "Notifications.outboxes",
     "Occurrences.by_job", "RunCosts._unconfirmed", "RunCosts._unconfirmed[]", "Runs.by_session", "Runs.by_tenant",
 }  # fmt: skip

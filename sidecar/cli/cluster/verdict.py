@@ -14,6 +14,7 @@ from sidecar.cli.terminal.target import Target
 from sidecar.story.problems.listing import count_unlisted, list_problems
 from sidecar.story.problems.wording import look, visible
 from sidecar.text import display
+from sidecar.text.elections import describe_spread, name_or_family
 from sidecar.text.warnings import list_warnings
 
 SWITCHES_MAX = 3
@@ -95,13 +96,15 @@ def _count(now: overview_pb2.GetOverviewResponse) -> str:
 
 def _describe_leaders(target: Target, now: overview_pb2.GetOverviewResponse) -> Iterator[str]:
     for lease in now.leaders:
-        name = f"{lease.tenant}/{lease.name}" if target.tenant_flag(lease.tenant) else lease.name
+        name = (f"{lease.tenant}/" if target.tenant_flag(lease.tenant) else "") + name_or_family(lease)
+        if lease.election.HasField("family"):
+            yield f"{name} has {describe_spread(lease.election.family)}."
+            continue
         for holder in lease.holders:
             process = f"pid {holder.pid}" if holder.pid else f"session {holder.session_id}"
             state = "is stopping in" if holder.killed_by else "is led by"
             yield f"{name} {state} {holder.agent or 'an agent'} on {holder.host or 'an unknown host'} ({process})."
-    if now.leaders_total > len(now.leaders):
-        rest = now.leaders_total - len(now.leaders)
+    if rest := now.leaders_total - sum(lease.election.family.led or 1 for lease in now.leaders):
         yield f"and {rest} more: tenure lease ls --all-tenants{target.connection_flags}"
 
 

@@ -6,6 +6,7 @@ from sidecar.cli.terminal import failures, job_helpers, stale
 from sidecar.cli.terminal.stubs import Channel, lease_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
+from sidecar.text.elections import describe_spread, name_or_family
 from sidecar.text.replicas import format_replica
 
 _STATES = {"pause": "paused", "drain": "draining", "kill": "killed"}
@@ -47,6 +48,8 @@ def format_switch(lease: lease_pb2.Lease) -> str:
 
 
 def summarize(lease: lease_pb2.Lease) -> str:
+    if lease.election.HasField("family"):
+        return display.one_line(f"{lease.tenant}/{name_or_family(lease)}: {describe_spread(lease.election.family)}")
     holders = []
     for holder in lease.holders:
         state = "stopping on" if holder.killed_by else "held by"

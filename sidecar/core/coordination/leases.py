@@ -37,9 +37,8 @@ Terms
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect_left, insort
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
@@ -53,6 +52,7 @@ from sidecar.core.coordination.commands import (
     TermEnd,
     TransferLease,
 )
+from sidecar.core.coordination.election_index import ElectionIndex
 from sidecar.core.coordination.elections import FAILURES, Elections
 from sidecar.core.coordination.families import family_of
 from sidecar.core.coordination.lease_rows import Holder, Lease, Transfer, Waiter, WaiterRow
@@ -66,7 +66,7 @@ from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.event_index import EventIndex
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.ordering import SortedKeys, unindex
+from sidecar.core.kernel.ordering import Sorted, SortedKeys, unindex
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
 from sidecar.core.kernel.results import (
     Done,
@@ -125,7 +125,7 @@ class Leases(Part):
 
     def _index(self) -> None:
         """Rebuild the derived indexes from the tables of leases and waiters."""
-        self._order = SortedKeys(self.table)
+        self.order = SortedKeys(self.table)
         self._queues: dict[LeaseKey, list[QueueEntry]] = {}
         # For each session: the leases that it holds, with their fencing tokens, and its waits.
         self.held: dict[str, dict[LeaseKey, int]] = {}
@@ -137,6 +137,8 @@ class Leases(Part):
             self._holders.add(lease.tenant, len(lease.holders))
             for holder in lease.holders:
                 self.held.setdefault(holder.session, {})[key] = holder.token
+                if holder.steps_down and lease.capacity == 1 and key not in self._elections.table:
+                    self._context.part(ElectionIndex).on_turned_away(key, holder.granted_ms)
                 if holder.transfer is not None:
                     self.transfers[key, holder.token] = (holder.session, holder.transfer.to_session)
                     self._transfer_ends.arm((key, holder.token), holder.transfer.deadline_ms)
@@ -153,6 +155,7 @@ class Leases(Part):
                 self._elections.count_standby((tenant, name), waiter.session, 1)
         for queue in self._queues.values():
             queue.sort()
+        self.longest_queues = Sorted((tenant, -len(queue), name) for (tenant, name), queue in self._queues.items())
 
     def handlers(self) -> Handlers:
         return {
@@ -601,20 +604,12 @@ class Leases(Part):
         return len(lease.holders) + len(self._queues.get(key, ())) if lease else 0
 
     def page(self, tenant: str, prefix: str, after: str, limit: int) -> list[Lease]:
-        keys = islice(self._order.after(tenant, prefix, after), limit)
+        keys = islice(self.order.after(tenant, prefix, after), limit)
         return [lease for lease in map(self.view, keys) if lease is not None]
 
-    def longest_queues(self, tenants: Container[str], limit: int) -> list[Lease]:
-        """Return the leases of these tenants that have the most waiters."""
-        waiting = ((tenant, name) for tenant, name in self._queues if tenant in tenants)
-        longest = heapq.nlargest(limit, waiting, key=lambda key: len(self._queues[key]))
-        return [lease for lease in map(self.view, longest) if lease is not None]
-
     def held_by(self, session: str) -> list[tuple[Lease, int]]:
-        """Return the leases that a session holds, each with its fencing token, sorted by name."""
-        held = sorted(self.held.get(session, {}).items())
-        views = ((self.view(key), token) for key, token in held)
-        return [(lease, token) for lease, token in views if lease is not None]
+        """Return the leases that a session holds, without their queues, each with its fencing token, by name."""
+        return [(self.table[key], token) for key, token in sorted(self.held.get(session, {}).items())]
 
     def is_current(self, tenant: str, name: str, token: int) -> bool:
         lease = self.table.get((tenant, name))
@@ -844,7 +839,9 @@ class Leases(Part):
             raise AssertionError(f"a queue for {key}, which is free")
         self.waiters[wait] = waiter
         self._waiters.add(key[0], 1)
-        insort(self._queues.setdefault(key, []), _queue_entry(waiter))
+        queue = self._queues.setdefault(key, [])
+        insort(queue, _queue_entry(waiter))
+        self._rank_queue(key, len(queue) - 1, len(queue))
         self._waits.setdefault(waiter.session, {})[wait] = None
         self._wait_ends.arm(wait, waiter.deadline_ms)
         if waiter.steps_down:
@@ -856,12 +853,20 @@ class Leases(Part):
         self._waiters.add(key[0], -1)
         queue = self._queues[key]
         del queue[bisect_left(queue, _queue_entry(waiter))]
+        self._rank_queue(key, len(queue) + 1, len(queue))
         if not queue:
             del self._queues[key]
         unindex(self._waits, waiter.session, wait)
         self._wait_ends.disarm(wait)
         if waiter.steps_down:
             self._elections.count_standby(key, waiter.session, -1)
+
+    def _rank_queue(self, key: LeaseKey, old_length: int, length: int) -> None:
+        tenant, name = key
+        if old_length:
+            self.longest_queues.remove((tenant, -old_length, name))
+        if length:
+            self.longest_queues.add((tenant, -length, name))
 
     def _emit_wait_ended(self, key: LeaseKey, waiter: Waiter, cause: str) -> None:
         self._context.emit(Kind.LEASE_WAIT_ENDED, *key, session=waiter.session, waiter=waiter.waiter, cause=cause)
@@ -870,7 +875,7 @@ class Leases(Part):
 
     def _put(self, key: LeaseKey, lease: Lease) -> None:
         if key not in self.table:
-            self._order.add(key)
+            self.order.add(key)
             self._names.add(key[0], 1)
             self._elections.set_in_use(key, in_use=True)
         self.table[key] = lease
@@ -879,7 +884,7 @@ class Leases(Part):
         lease = self.table[key]
         if not lease.holders and not lease.delays and key not in self._queues:
             del self.table[key]
-            self._order.remove(key)
+            self.order.remove(key)
             self._names.add(key[0], -1)
             self._elections.set_in_use(key, in_use=False)
 

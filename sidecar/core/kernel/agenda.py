@@ -38,6 +38,7 @@ class Rank(IntEnum):
     ELECTION = 21
     ERASURE = 22
     BALANCE = 23
+    FAMILY_ALERT = 24
 
 
 class _Kind(NamedTuple):

@@ -14,7 +14,7 @@ from sidecar.duties.formats.decisions import decision_lines
 from sidecar.duties.formats.escaping import is_plain, label_command
 from sidecar.scheduling import zones
 from sidecar.text.certificates import RENEW_COMMAND
-from sidecar.text.elections import START_OR_RETIRE, retire_command
+from sidecar.text.elections import START_OR_RETIRE, list_troubled_command, retire_command
 
 # A message about more jobs than this lists their names, and not a line for each.
 DETAILED_MAX = 3
@@ -45,7 +45,11 @@ def _remedies(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
         return
 
     for row in latest:
-        if row.what == NO_LEADER:
+        if row.is_about_family and not row.is_ending:
+            prefix = row.election.removesuffix("*")
+            command = list_troubled_command(row.tenant, prefix if is_plain(prefix) else "PREFIX")
+            yield "Others of the family may be affected too. To list them: ", command
+        elif row.what == NO_LEADER:
             name = row.election if is_plain(row.election) else "NAME"
             yield f"What to do: {START_OR_RETIRE}: ", retire_command(row.tenant, name)
     # On a busy job, a recovery follows at once, although the failed occurrence stays failed.

@@ -111,6 +111,8 @@ def headline(rows: Sequence[Notification]) -> str:
     elif last.node:
         was_removed = last.is_ending and last.reason
         line = f"Tenure's voter {name_of(last)} {'needs no more attention' if was_removed else _story(rows)}"
+    elif last.is_about_family:
+        line = f"{'Election family' if rows[0].is_ending else 'An election of'} {name_of(last)} {_story(rows)}"
     else:
         line = f"{_noun(last).capitalize()} {name_of(last)} {_story(rows)}"
 
@@ -306,7 +308,7 @@ def dashboard_url(rows: Sequence[Notification], page_url: str) -> str:
     last = rows[-1]
     start = f"{page_url.rstrip('/')}/#/"
     has_several_subjects = len({(row.job, row.budget, row.election) for row in rows}) > 1
-    if last.election and not has_several_subjects:
+    if last.election and not last.is_about_family and not has_several_subjects:
         return f"{start}election/{quote(last.tenant, safe='')}/{quote(last.election, safe='')}"
     if has_several_subjects or not last.job:
         return f"{start}budgets" if all(row.budget for row in rows) else start

@@ -39,16 +39,13 @@ def list_sick(
 ) -> list[election_pb2.SickReplica]:
     """Return an entry for each dying agent, failing replica and stall. ``now_ms`` is the cluster time."""
     found = [_describe_deaths(row, wall_ms_of) for row in machine.dying_agents(tenants, now_ms)]
-    signs = list(_list_signs(machine, tenants, _list_ended_stalls(machine, now_ms)))
-    failing: dict[str, list[HandlerHealth]] = {}
-    for _, sign in signs:
-        if isinstance(sign, HandlerHealth):
-            failing.setdefault(sign.session, []).append(sign)
-    for session, sign in signs:
-        rows = failing[session.session] if isinstance(sign, HandlerHealth) else []
-        if rows and sign is not rows[0]:
-            continue
-        explanation = _describe(machine, session, sign, len(rows) - 1)
+    groups: dict[tuple[object, ...], list[tuple[Session, HandlerHealth | Stall]]] = {}
+    for session, sign in _list_signs(machine, tenants, _list_ended_stalls(machine, now_ms)):
+        # A replica's failing handlers are one entry, and so are its stalls in one family.
+        subject = isinstance(sign, Stall) and (machine.election_index.label((session.tenant, sign.lease)) or sign)
+        groups.setdefault((session.session, subject), []).append((session, sign))
+    for (session, sign), *others in groups.values():
+        explanation = _describe(machine, session, sign, len(others))
         message = election_pb2.SickReplica(
             tenant=session.tenant,
             replica=_replica(session),
@@ -138,7 +135,7 @@ def _concerns(sign: HandlerHealth | Stall, job: str) -> bool:
 
 def _list_ended_stalls(machine: Machine, now_ms: int) -> Iterator[tuple[str, Stall]]:
     """Yield each session's latest term that has recently ended as stalled, unless something else shows it."""
-    for election in machine.elections():
+    for election in machine.election_index.stalled_since(now_ms - ENDED_STALL_SHOWN_MS):
         shown = set()
         if election.problem and election.stall is None and election.last_failure is not None:
             session = election.last_failure.session
@@ -178,18 +175,20 @@ def _is_shown_by_election(machine: Machine, session: Session, sign: HandlerHealt
     return election is not None and election.stall is not None and election.terms[0].session == session.session
 
 
-def _describe(machine: Machine, session: Session, sign: HandlerHealth | Stall, other_handlers: int = 0) -> Wording:
+def _describe(machine: Machine, session: Session, sign: HandlerHealth | Stall, others: int = 0) -> Wording:
     by_session = name_replica(session.agent, session.host, session=session.session)
     by_pid = name_replica(session.agent, session.host, _replica(session).pid)
-    return Wording(*(_describe_as(who, machine, session, sign, other_handlers) for who in (by_session, by_pid)))
+    return Wording(*(_describe_as(who, machine, session, sign, others) for who in (by_session, by_pid)))
 
 
-def _describe_as(who: str, machine: Machine, session: Session, sign: HandlerHealth | Stall, other_handlers: int) -> str:
+def _describe_as(who: str, machine: Machine, session: Session, sign: HandlerHealth | Stall, others: int) -> str:
     if isinstance(sign, HandlerHealth):
         effect = ", so it gets less of that work" if machine.is_backing_off(sign) else ""
-        others = f" and {pluralize(other_handlers, 'other handler')}" if other_handlers else ""
-        return f"{who} keeps failing at {sign.handler}{others} while another replica does not{effect}"
-    return _describe_stall(who, sign) + _describe_takeover(machine, session, sign.lease)
+        more = f" and {pluralize(others, 'other handler')}" if others else ""
+        return f"{who} keeps failing at {sign.handler}{more} while another replica does not{effect}"
+    # A client reports only its first stalls.
+    more = f"; it has also stalled in at least {pluralize(others, 'other election')} of that family" if others else ""
+    return _describe_stall(who, sign) + _describe_takeover(machine, session, sign.lease) + more
 
 
 def _describe_takeover(machine: Machine, session: Session, lease: str) -> str:

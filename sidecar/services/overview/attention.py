@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from tenure.v1 import election_pb2
 from tenure.v1 import overview_pb2 as pb
 
-from sidecar.core.coordination.lease_rows import Lease
+from sidecar.core.coordination.election_index import Troubles
+from sidecar.core.kernel.ordering import Key
 from sidecar.services.diagnoses.health import JobHealth
 from sidecar.services.overview.groups import Group
 from sidecar.story.problems.nodes import is_unavailable
@@ -25,7 +26,7 @@ def list_attention(
     used_up: Iterable[tuple[str, str]],
     approvals: int,
     sick: Sequence[election_pb2.SickReplica],
-    elections: Sequence[Lease],
+    elections: Mapping[Key, Troubles],
 ) -> list[pb.Attention]:
     """Return a total for each kind of trouble that exists, such as "3 occurrences failed".
 
@@ -43,10 +44,11 @@ def list_attention(
     budget_names = [f"{tenant}/{name}" if tenant else name for tenant, name in heapq.nsmallest(NAMES_MAX, exhausted)]
     down = [node.node_id for node in nodes if is_unavailable(node)]
     replicas = {each.replica.session_id for each in sick}
-    election_names = [f"{row.tenant}/{row.name}" for row in elections]
+    election_names = [f"{tenant}/{name}" for tenant, name in elections]
+    troubled = sum(len(rows) for each in elections.values() for rows in each.values())
     totals = (
         _total(pb.ATTENTION_KIND_NODES, len(down), "node", "unavailable", down),
-        _total(pb.ATTENTION_KIND_ELECTIONS, len(elections), "election", "without a stable leader", election_names),
+        _total(pb.ATTENTION_KIND_ELECTIONS, troubled, "election", "without a stable leader", election_names),
         _total(pb.ATTENTION_KIND_HELD, held, "occurrence", "held for review"),
         _total(pb.ATTENTION_KIND_FAILED, occurrences[pb.JOB_CAUSE_FAILED], "occurrence", "failed"),
         _total(pb.ATTENTION_KIND_MISSED, occurrences[pb.JOB_CAUSE_MISSED], "occurrence", "missed"),
@@ -58,12 +60,15 @@ def list_attention(
     return [each for each in totals if each.count]
 
 
-def count_problems(attention: Iterable[pb.Attention], groups: Sequence[Group], replica_signs: int) -> int:
-    """Return the number of entries that ``tenure status`` and the dashboard would show if their lists had no caps."""
+def count_problems(attention: Iterable[pb.Attention], groups: Sequence[Group], others: int) -> int:
+    """Return the number of entries that ``tenure status`` and the dashboard would show if their lists had no caps.
+
+    ``others`` is the number of entries about elections, limits and replicas.
+    """
     totals = Counter({each.kind: each.count for each in attention})
     of_jobs = sum(group.members[0].shortage is None for group in groups)
     budgets = bool(totals[pb.ATTENTION_KIND_BUDGETS])
-    return totals[pb.ATTENTION_KIND_NODES] + totals[pb.ATTENTION_KIND_ELECTIONS] + replica_signs + of_jobs + budgets
+    return totals[pb.ATTENTION_KIND_NODES] + others + of_jobs + budgets
 
 
 def _total(

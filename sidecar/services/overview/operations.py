@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import chain, islice
 
-from tenure.v1 import cluster_pb2, job_pb2, overview_pb2, switch_pb2
+from tenure.v1 import cluster_pb2, job_pb2, lease_pb2, overview_pb2, switch_pb2
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
@@ -42,6 +42,7 @@ from sidecar.services.leases import Leases
 from sidecar.services.limits import Limits
 from sidecar.services.overview.attention import count_problems, list_attention
 from sidecar.services.overview.changes import list_changes
+from sidecar.services.overview.elections import walk_examples, walk_led, walk_notable
 from sidecar.services.overview.groups import Group, group_by_cause, most_important
 from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket, shown_state
 from sidecar.services.overview.nodes import Nodes
@@ -320,9 +321,10 @@ class Overviews(Resource):
         await asyncio.sleep(0)
         all_limits = self._machine.shared_limits(tenant=None)
         shared = [(row, running) for row, running in all_limits if row.tenant in (FLEET, *tenants)]
-        leases = self._leases.select_notable(tenants, LEASES_MAX + 1)  # The extra one shows that there are more.
-        elections = self._leases.select_troubled(tenants)
-        leaders = self._leases.select_led(tenants)
+        leases = self._list_leases(tenants, LEASES_MAX + 1)  # The extra one shows that there are more.
+        elections = {key: each for key, each in self._machine.election_index.list_troubles() if key[0] in tenants}
+        examples = islice(walk_examples(elections.values()), ELECTIONS_MAX)
+        leaders = islice(walk_led(self._machine, tenants), LEADERS_MAX)
         answer = overview_pb2.GetOverviewResponse(
             troubled_total=sum(health.troubled for health in scan),
             switches=[self._views.switch(row) for row in switches[:SHOWN_MAX]],
@@ -334,8 +336,8 @@ class Overviews(Resource):
             nodes=nodes,
             notes=self._nodes.notes(),
             limits=self._nodes.limits(tenants),
-            leases=[self._leases.lease_message(row, HOLDERS_MAX) for row in leases[:LEASES_MAX]],
-            troubled_elections=[self._leases.lease_message(row, HOLDERS_MAX) for row in elections[:ELECTIONS_MAX]],
+            leases=leases[:LEASES_MAX],
+            troubled_elections=[self._leases.lease_message(key, HOLDERS_MAX) for key in examples],
             more_leases=len(leases) > LEASES_MAX,
             lost=self._agent_history.last_lost(tenants, LOST_MAX),
             postponed=shown_postponed,
@@ -353,13 +355,25 @@ class Overviews(Resource):
             doubtful_successes=doubtful_successes.summarize(self._machine, tenants, self._views.now_ms()),
             groups_total=len(groups),
             causes=_count_jobs_by_cause(problems),
-            leaders=[self._leases.lease_message(row, 1) for row in leaders[:LEADERS_MAX]],
-            leaders_total=len(leaders),
+            leaders=[self._leases.lease_message(key, 1) for key in leaders],
+            leaders_total=sum(self._machine.election_index.led_counts[tenant] for tenant in tenants),
         )
         answer.problems.extend(list_problems(answer, Shell()))
-        answer.verdict.problems = count_problems(answer.attention, groups, len(sick))
+        full_limits = sum(bool(each.turned_away) for each in answer.limits)
+        answer.verdict.problems = count_problems(answer.attention, groups, len(elections) + full_limits + len(sick))
         answer.verdict.warnings.extend(list_warnings(answer.status, nodes, answer.limits))
         return answer
+
+    def _list_leases(self, tenants: list[str], limit: int) -> list[lease_pb2.Lease]:
+        """Return the leases that have a switch of their own, and then other notable ones."""
+        stopped = list(islice((key for tenant in tenants for key in self._leases.walk_stopped(tenant)), limit))
+        leases = [self._leases.lease_message(key, HOLDERS_MAX) for key in stopped]
+        for lease in leases:
+            if lease.HasField("election"):
+                lease.election.ClearField("family")  # It stands only for itself.
+        index = self._machine.election_index
+        others = (key for key in walk_notable(self._machine, tenants) if (key[0], index.label(key)) not in stopped)
+        return leases + [self._leases.lease_message(key, HOLDERS_MAX) for key in islice(others, limit - len(leases))]
 
     def _costliest(self, scan: Iterable[JobHealth]) -> list[JobHealth]:
         """Return the jobs with the highest total cost: by money, then by model tokens."""

@@ -15,6 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
+from tenure.v1 import lease_pb2
 
 import sidecar
 from sidecar.consensus import history
@@ -22,6 +23,7 @@ from sidecar.consensus.divergence import mismatches
 from sidecar.consensus.files import DiskSpace
 from sidecar.core import fullness
 from sidecar.core.commands import Limits, SetTzdata
+from sidecar.core.coordination import elections
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.duties import scheduler
@@ -34,9 +36,9 @@ from tests.cli.agent import agent
 from tests.cli.cluster.scenes import EACH_SECOND, YEARLY, paste
 from tests.server.backup_headers import header
 from tests.server.test_process import settings
-from tests.services.api import acquire
+from tests.services.api import DEADLINE_S, acquire
 from tests.services.cluster import Sidecar, running_cluster
-from tests.services.overview.sickness import abandon
+from tests.services.overview.sickness import abandon, start_replica
 from tests.services.test_members import change, unused
 from tests.services.translate.webhook_server import SECRET, hooked
 from tests.services.work import apply, assigned, complete, definition, machine, trigger, worker
@@ -462,13 +464,31 @@ async def short_memory(site):
     smallest[0] *= 1_000
 
 
-@case("Retire unused elections", "ELECTIONS_MAX", "ELECTIONS_PER_TENANT_MAX")
+@case("To make space, ", "ELECTIONS_MAX", "ELECTIONS_PER_TENANT_MAX")
 async def many_elections(site, limit):
     await site.start()
-    site.patch.setattr(fullness, limit, 1)
+    site.patch.setattr(elections, limit, 1)
     await abandon(site.cluster, "poller", site.patch)
     yield
     await do("lease retire poller --reason obsolete")
+
+
+@case("fixed space for leaders", "BYTES_MAX", "BYTES_PER_TENANT_MAX")
+async def large_checkpoints(site, limit):
+    await site.start()
+    site.patch.setattr(fullness, limit, 2_000)
+    stubs, session = await start_replica(site.cluster)
+    token = (await acquire(stubs, session, "poller", election={})).token
+
+    async def store(sequence, size):
+        request = lease_pb2.CheckpointLeaseRequest(
+            tenant="default", session_id=session, name="poller", token=token, sequence=sequence, state=bytes(size)
+        )
+        await stubs.lease.CheckpointLease(request, timeout=DEADLINE_S)
+
+    await store(1, 1_800)
+    yield
+    await store(2, 8)
 
 
 @case("explains how to set up roles")

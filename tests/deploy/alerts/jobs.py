@@ -338,6 +338,27 @@ def election_has_each_problem(fleet):
     fleet.expect(after=1)
 
 
+@scenario("ElectionUnhealthy", nodes=3)
+def family_alerts_as_one(fleet):
+    def departed(count):
+        labels = {"tenant": "t", "election": "ann's:*", "owner": "mail", "runbook_url": RUNBOOK, "problem": "no_leader"}
+        summary = f"{count} in the election family ann's:* of mail: no leader"
+        command = "tenure lease ls --tenant t -- " + shlex.quote("ann's:") + " | grep 'no leader'"
+        return alert("ElectionUnhealthy", "critical", summary, command, labels, page="")
+
+    agent = fleet.join()
+    releases = [campaign(fleet, agent, f"ann's:{number}") for number in range(15)]
+    fleet.expect(after=1)
+    for release in releases[:3]:
+        fleet.do(release())
+    fleet.expect(departed(3), after=6)
+    fleet.do(c.RetireElection(tenant="t", name="ann's:0", **WHO))
+    fleet.expect(departed(2), after=1)
+    for name in ("ann's:1", "ann's:2"):
+        fleet.do(c.RetireElection(tenant="t", name=name, **WHO))
+    fleet.expect(after=1)
+
+
 @scenario(nodes=3, beyond_cap=True)
 def healthy_fleet(fleet):
     fleet.do(c.SetLimits(limits=c.Limits(jobs_max=10, occurrences_max=20)))

@@ -110,8 +110,10 @@ def every_quota_fills(fleet):
 
 @scenario("LimitNearlyReached")
 def every_fixed_limit_fills(fleet):
-    lowered = ("ELECTIONS_MAX", "ELECTIONS_PER_TENANT_MAX", "BUDGETS_MAX", "SHARED_LIMITS_MAX", "TOKENS_MAX")
-    with patch.multiple("sidecar.core.fullness", **dict.fromkeys(lowered, 10)):
+    with (
+        patch.multiple("sidecar.core.fullness", BUDGETS_MAX=10, SHARED_LIMITS_MAX=10, TOKENS_MAX=10),
+        patch.multiple("sidecar.core.coordination.elections", ELECTIONS_MAX=10, ELECTIONS_PER_TENANT_MAX=10),
+    ):
         fleet.do(c.SetQuotas(tenant="t", most=(("jobs", 10),), **WHO))  # It applies to budgets too.
         undo = fill(fleet, 9, add_election, add_budget, add_shared_limit)
         for number in range(9):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import count, islice
 from typing import Any
 
 import pytest
@@ -74,6 +75,26 @@ async def abandon(cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch) 
     with monkeypatch.context() as patch:
         patch.setattr(election_health, "NO_LEADER_MS", 0)
         await stubs.session.CloseSession(request, timeout=DEADLINE_S)
+
+
+async def lead_family(cluster: Cluster, shares: tuple[int, ...], prefix: str = "connector:") -> list[str]:
+    """Start a replica for each share, which leads that many elections. Return their sessions."""
+    sessions = []
+    numbers = count()
+    for host, share in enumerate(shares, 1):
+        stubs, session = await start_replica(cluster, f"web-{host}")
+        names = [f"{prefix}c{number:03}" for number in islice(numbers, share)]
+        await asyncio.gather(*(acquire(stubs, session, name, election={"owner": "sync"}) for name in names))
+        sessions.append(session)
+    return sessions
+
+
+async def depart(cluster: Cluster, session: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Close a session, and skip the wait until its elections are alerting."""
+    request = session_pb2.CloseSessionRequest(tenant="default", session_id=session)
+    monkeypatch.setattr(election_health, "NO_LEADER_MS", 0)
+    monkeypatch.setattr(election_health, "NO_LEADER_ALERT_MS", 0)
+    await cluster.stubs(local=True).session.CloseSession(request, timeout=DEADLINE_S)
 
 
 @asynccontextmanager

@@ -128,6 +128,10 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return (self.ends or self.what) in (EXPIRING, EXPIRED)
 
     @property
+    def is_about_family(self) -> bool:
+        return self.election.endswith(":*")
+
+    @property
     def is_about_cluster(self) -> bool:
         return self.is_certificate or bool(self.node)
 

@@ -119,6 +119,7 @@ _TABLE: Mapping[Visibility, str] = {
         DueTime utc local clock_change
         EffectList text advice
         Election explanation cause brief_cause
+        ElectionFamily prefix
         ElectionSpec owner runbook_url
         Replica session_id agent host
         SickReplica tenant explanation brief_explanation handler job
@@ -140,7 +141,7 @@ _TABLE: Mapping[Visibility, str] = {
         LeaseHolder session_id metadata agent host killed_by
         LeaseWaiter session_id agent host
         Limit tenant name held_by held_identity actor reason source trusted_tenants
-        LimitUse limit tenant
+        LimitUse limit tenant turned_away
         ListApprovalsResponse next_page_token
         ListBudgetsResponse next_page_token
         ListChangesResponse next_page_token

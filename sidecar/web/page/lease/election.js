@@ -5,7 +5,7 @@ import { attentionList } from "../attention.js";
 import { facts, fullName, h, link, replica, section, state, word } from "../dom.js";
 import { withoutHidden } from "../reasons.js";
 import { elapsed, number, renderTime } from "../units.js";
-import { leaseList } from "./list.js";
+import { describeSpread, leaseList } from "./list.js";
 
 // The icon and the label for each end of a term.
 const ENDS = {
@@ -28,7 +28,9 @@ export async function load(tenant, ...name) {
   const { lease } = await call("LeaseService.GetLease", request);
   if (!lease.election?.problem) return { lease };
   const now = await call("OverviewService.GetOverview", { tenant, pageSize: 1 });
-  const problems = now.problems?.filter((each) => each.kind === "election" && each.name === lease.name);
+  const problems = now.problems
+    ?.flatMap((each) => each.parts ?? each)
+    .filter((each) => each.kind === "election" && each.name === lease.name);
   return { lease, overview: { problems, troubledElections: now.troubledElections } };
 }
 
@@ -40,8 +42,9 @@ export function show({ lease, overview }, reload) {
   ];
   if (!lease.election)
     return [heading, h("p", { class: "say" }, "No election has this name. It may have been retired.")];
-  const { spec = {}, terms = [], cause, forgottenWallMs } = lease.election;
+  const { spec = {}, terms = [], cause, family, forgottenWallMs } = lease.election;
   const about = { Owner: spec.owner ?? "None, so its problems raise no alert" };
+  if (family) about.Family = describeSpread(family);
   if (spec.runbookUrl) about.Runbook = link(spec.runbookUrl, "Election runbook");
   if ("checkpointBytes" in lease.election) about["Checkpoint size"] = `${lease.election.checkpointBytes} B`;
   if (forgottenWallMs) about["Forgotten, unless a replica campaigns"] = renderTime(forgottenWallMs);

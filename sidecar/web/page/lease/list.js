@@ -57,14 +57,18 @@ export const leaseSection = ({ leases, moreLeases }, reload) =>
   section(
     "Elections and leases",
     h("a", { href: "#/leases" }, moreLeases ? "More leases" : "All leases"),
-    leaseList(leases, reload, true),
+    h(
+      "ul",
+      null,
+      leases.map((lease) => (lease.election?.family ? familyRow(lease) : leaseRow(lease, reload, true))),
+    ),
   );
 
-export const leaseList = (leases, reload, isFolded = false) =>
+export const leaseList = (leases, reload) =>
   h(
     "ul",
     null,
-    leases.map((lease) => leaseRow(lease, reload, isFolded)),
+    leases.map((lease) => leaseRow(lease, reload, false)),
   );
 
 const unlisted = (total, listed, what) =>
@@ -77,6 +81,28 @@ function summarize({ holders: [first], holderCount, waiterCount, capacity }) {
       ? pluralize(holderCount, "holder")
       : `${first.agent || "An unnamed agent"} on ${first.host || "an unknown host"} leads`;
   return `${who}, ${waiterCount ?? "none"} waiting`;
+}
+
+export function describeSpread({ size, led = 0, replicas, ledMin = 0, ledMax }) {
+  const count = (value) => value.toLocaleString("en");
+  if (!led) return `${count(size)} elections, none led`;
+  const some = led === size ? "" : `, ${count(led)} led`;
+  const fewest = ledMin === ledMax ? "" : `${count(ledMin)} to `;
+  const each = replicas > 1 ? `, ${fewest}${count(ledMax)} each` : "";
+  return `${count(size)} elections${some} on ${pluralize(replicas, "replica")}${each}`;
+}
+
+function familyRow({ tenant, election: { family } }) {
+  const name = fullName({ tenant, name: `${family.prefix}*` });
+  const troubled = (family.noLeader ?? 0) + (family.stalled ?? 0) + (family.failing ?? 0);
+  const occupancy = family.led ? state("fine", "Active") : state("late", "Vacant");
+  return h(
+    "li",
+    { class: "need lease", "data-key": name },
+    h("div", null, troubled ? state("late", `${troubled.toLocaleString("en")} affected`) : occupancy),
+    h("div", null, h("a", { class: "job", href: leaseUrl(family.prefix) }, name)),
+    h("div", null, describeSpread(family)),
+  );
 }
 
 function leaseRow(lease, reload, isFolded) {

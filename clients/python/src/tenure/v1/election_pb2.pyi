@@ -261,6 +261,7 @@ class Election(_message.Message):
     CHECKPOINT_BYTES_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     BRIEF_CAUSE_FIELD_NUMBER: _builtins.int
+    FAMILY_FIELD_NUMBER: _builtins.int
     problem: Global___ElectionProblem.ValueType
     problem_since_wall_ms: _builtins.int
     explanation: _builtins.str
@@ -289,6 +290,10 @@ class Election(_message.Message):
     def stall(self) -> Global___Stall:
         """Set for ELECTION_PROBLEM_STALLED."""
 
+    @_builtins.property
+    def family(self) -> Global___ElectionFamily:
+        """Set if the election belongs to a family of ten or more."""
+
     def __init__(
         self,
         *,
@@ -304,10 +309,11 @@ class Election(_message.Message):
         checkpoint_bytes: _builtins.int | None = ...,
         cause: _builtins.str = ...,
         brief_cause: _builtins.str = ...,
+        family: Global___ElectionFamily | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes", "checkpoint_bytes", b"checkpoint_bytes", "spec", b"spec", "stall", b"stall"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes", "checkpoint_bytes", b"checkpoint_bytes", "family", b"family", "spec", b"spec", "stall", b"stall"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes", "alerting", b"alerting", "brief_cause", b"brief_cause", "cause", b"cause", "checkpoint_bytes", b"checkpoint_bytes", "explanation", b"explanation", "failed_terms", b"failed_terms", "forgotten_wall_ms", b"forgotten_wall_ms", "problem", b"problem", "problem_since_wall_ms", b"problem_since_wall_ms", "spec", b"spec", "stall", b"stall", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes", "alerting", b"alerting", "brief_cause", b"brief_cause", "cause", b"cause", "checkpoint_bytes", b"checkpoint_bytes", "explanation", b"explanation", "failed_terms", b"failed_terms", "family", b"family", "forgotten_wall_ms", b"forgotten_wall_ms", "problem", b"problem", "problem_since_wall_ms", b"problem_since_wall_ms", "spec", b"spec", "stall", b"stall", "terms", b"terms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__checkpoint_bytes: _TypeAlias = _typing.Literal["checkpoint_bytes"]  # noqa: Y015
     _WhichOneofArgType__checkpoint_bytes: _TypeAlias = _typing.Literal["_checkpoint_bytes", b"_checkpoint_bytes"]  # noqa: Y015
@@ -316,9 +322,58 @@ class Election(_message.Message):
 Global___Election: _TypeAlias = Election  # noqa: Y015
 
 @_typing.final
+class ElectionFamily(_message.Message):
+    """The totals of a tenant's elections whose names have the same text before their first colon."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    LED_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    LED_MIN_FIELD_NUMBER: _builtins.int
+    LED_MAX_FIELD_NUMBER: _builtins.int
+    NO_LEADER_FIELD_NUMBER: _builtins.int
+    STALLED_FIELD_NUMBER: _builtins.int
+    FAILING_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
+    """That text, with the colon."""
+    size: _builtins.int
+    led: _builtins.int
+    """The number of elections that have a leader."""
+    replicas: _builtins.int
+    """The number of sessions that lead or stand by, and the fewest and the most elections that one of them leads."""
+    led_min: _builtins.int
+    led_max: _builtins.int
+    no_leader: _builtins.int
+    """The number of elections with each problem."""
+    stalled: _builtins.int
+    failing: _builtins.int
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.str = ...,
+        size: _builtins.int = ...,
+        led: _builtins.int = ...,
+        replicas: _builtins.int = ...,
+        led_min: _builtins.int = ...,
+        led_max: _builtins.int = ...,
+        no_leader: _builtins.int = ...,
+        stalled: _builtins.int = ...,
+        failing: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failing", b"failing", "led", b"led", "led_max", b"led_max", "led_min", b"led_min", "no_leader", b"no_leader", "prefix", b"prefix", "replicas", b"replicas", "size", b"size", "stalled", b"stalled"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ElectionFamily: _TypeAlias = ElectionFamily  # noqa: Y015
+
+@_typing.final
 class SickReplica(_message.Message):
     """A replica that keeps failing, or that has a stall which no election shows as its problem. For an agent whose replicas
-    keep dying in runs, it is the latest of them.
+    keep dying in runs, it is the latest of them. A replica's stalls in one `ElectionFamily` are one entry.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -745,6 +745,7 @@ class LimitUse(_message.Message):
     OF_FIELD_NUMBER: _builtins.int
     TENANT_FIELD_NUMBER: _builtins.int
     QUOTA_FIELD_NUMBER: _builtins.int
+    TURNED_AWAY_FIELD_NUMBER: _builtins.int
     limit: _builtins.str
     used: _builtins.int
     of: _builtins.int
@@ -752,6 +753,8 @@ class LimitUse(_message.Message):
     """The tenant with the highest usage. Empty if the caller may not see that tenant."""
     quota: _builtins.bool
     """True if this is the quota of `tenant`, or of the fleet's own entries if `tenant` is empty."""
+    turned_away: _builtins.str
+    """For "elections": one campaign, as TENANT/NAME, that this limit has turned away. It got a plain lease instead."""
     def __init__(
         self,
         *,
@@ -760,10 +763,11 @@ class LimitUse(_message.Message):
         of: _builtins.int = ...,
         tenant: _builtins.str = ...,
         quota: _builtins.bool = ...,
+        turned_away: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "of", b"of", "quota", b"quota", "tenant", b"tenant", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "of", b"of", "quota", b"quota", "tenant", b"tenant", "turned_away", b"turned_away", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -939,12 +943,14 @@ class GetOverviewResponse(_message.Message):
     @_builtins.property
     def leases(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
         """At most 10 leases: first those with a switch of their own, then those with the longest queues, then others by name.
-        Each lists at most 3 holders and 3 waiters.
+        Each lists at most 3 holders and 3 waiters. One election stands for its `Election.family`.
         """
 
     @_builtins.property
     def troubled_elections(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
-        """At most 50 elections that have a problem, the alerting ones first. Each lists at most 3 holders and 3 waiters."""
+        """At most 50 elections that have a problem, the alerting ones first. Each lists at most 3 holders and 3 waiters.
+        At most 5 belong to one `Election.family`.
+        """
 
     @_builtins.property
     def sick_replicas(self) -> _containers.RepeatedCompositeFieldContainer[_election_pb2.SickReplica]:
@@ -958,7 +964,7 @@ class GetOverviewResponse(_message.Message):
     def verdict(self) -> Global___Verdict: ...
     @_builtins.property
     def leaders(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
-        """The first 5 elections that have a leader, sorted by tenant and name."""
+        """The first 5 elections that have a leader, sorted by tenant and name. One stands for its `Election.family`."""
 
     @_builtins.property
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
@@ -1039,10 +1045,10 @@ class Problem(_message.Message):
     GUIDE_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """"node", "election", "replica", "budget", or a JobCause in words, such as "no worker"."""
+    """"node", "limit", "election", "replica", "budget", or a JobCause in words, such as "no worker"."""
     tenant: _builtins.str
     name: _builtins.str
-    """The node, the election, the replica's session or the budget."""
+    """The node, the election, the family as PREFIX:*, the replica's session or the budget."""
     group_id: _builtins.str
     """Set if the problem is that of a JobGroup."""
     job: _builtins.str
@@ -1074,7 +1080,7 @@ class Problem(_message.Message):
 
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
-        """If several budgets are exhausted: the first 10."""
+        """If several budgets are exhausted: the first 10. If several elections of a family have a problem: at most 5."""
 
     def __init__(
         self,
@@ -1140,7 +1146,8 @@ class Verdict(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     problems: _builtins.int
     """One for each unavailable node, troubled election, entry of `sick_replicas` and group of jobs, but only one for all
-    exhausted budgets with their groups. Pending approvals, switches and warnings are not problems.
+    exhausted budgets with their groups, and one for each family of elections. A limit that has turned a campaign away
+    counts too. Pending approvals, switches and warnings are not problems.
     """
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

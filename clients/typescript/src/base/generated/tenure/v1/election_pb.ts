@@ -10,7 +10,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file tenure/v1/election.proto.
  */
 export const file_tenure_v1_election: GenFile = /*@__PURE__*/
-  fileDesc("Chh0ZW51cmUvdjEvZWxlY3Rpb24ucHJvdG8SCXRlbnVyZS52MSIyCgxFbGVjdGlvblNwZWMSDQoFb3duZXIYASABKAkSEwoLcnVuYm9va191cmwYAiABKAkiRwoHUmVwbGljYRISCgpzZXNzaW9uX2lkGAEgASgJEg0KBWFnZW50GAIgASgJEgwKBGhvc3QYAyABKAkSCwoDcGlkGAQgASgFIpgBCgRUZXJtEiMKB3JlcGxpY2EYASABKAsyEi50ZW51cmUudjEuUmVwbGljYRINCgV0b2tlbhgCIAEoAxIXCg9zdGFydGVkX3dhbGxfbXMYAyABKAMSEwoLZHVyYXRpb25fbXMYBCABKAMSHwoDZW5kGAUgASgOMhIudGVudXJlLnYxLlRlcm1FbmQSDQoFZXJyb3IYBiABKAkibgoFU3RhbGwSJAoFY2F1c2UYASABKA4yFS50ZW51cmUudjEuU3RhbGxDYXVzZRINCgVsZWFzZRgCIAEoCRILCgNqb2IYAyABKAkSDgoGZGV0YWlsGAQgASgJEhMKC2R1cmF0aW9uX21zGAUgASgDIu4CCghFbGVjdGlvbhIlCgRzcGVjGAEgASgLMhcudGVudXJlLnYxLkVsZWN0aW9uU3BlYxIeCgV0ZXJtcxgCIAMoCzIPLnRlbnVyZS52MS5UZXJtEisKB3Byb2JsZW0YAyABKA4yGi50ZW51cmUudjEuRWxlY3Rpb25Qcm9ibGVtEh0KFXByb2JsZW1fc2luY2Vfd2FsbF9tcxgEIAEoAxITCgtleHBsYW5hdGlvbhgFIAEoCRIQCghhbGVydGluZxgGIAEoCBIfCgVzdGFsbBgHIAEoCzIQLnRlbnVyZS52MS5TdGFsbBIUCgxmYWlsZWRfdGVybXMYCCABKAUSGQoRZm9yZ290dGVuX3dhbGxfbXMYCSABKAMSHQoQY2hlY2twb2ludF9ieXRlcxgKIAEoBUgAiAEBEg0KBWNhdXNlGAsgASgJEhMKC2JyaWVmX2NhdXNlGAwgASgJQhMKEV9jaGVja3BvaW50X2J5dGVzIvoBCgtTaWNrUmVwbGljYRIOCgZ0ZW5hbnQYASABKAkSIwoHcmVwbGljYRgCIAEoCzISLnRlbnVyZS52MS5SZXBsaWNhEhMKC2V4cGxhbmF0aW9uGAMgASgJEhUKDXNpbmNlX3dhbGxfbXMYBCABKAMSHwoFc3RhbGwYBSABKAsyEC50ZW51cmUudjEuU3RhbGwSDwoHaGFuZGxlchgGIAEoCRILCgNqb2IYByABKAkSDQoFZXJyb3IYCCABKAkSEwoLYmFja2luZ19vZmYYCSABKAgSDAoEZGllZBgKIAEoCBIZChFicmllZl9leHBsYW5hdGlvbhgLIAEoCSqXAgoHVGVybUVuZBIYChRURVJNX0VORF9VTlNQRUNJRklFRBAAEhUKEVRFUk1fRU5EX1JFVFVSTkVEEAESEwoPVEVSTV9FTkRfRkFJTEVEEAISFAoQVEVSTV9FTkRfU1RBTExFRBADEhgKFFRFUk1fRU5EX05PVF9TVEFSVEVEEAQSFQoRVEVSTV9FTkRfU0hVVERPV04QBRIVChFURVJNX0VORF9SRUxFQVNFRBAGEhwKGFRFUk1fRU5EX1NFU1NJT05fRVhQSVJFRBAHEhgKFFRFUk1fRU5EX1RSQU5TRkVSUkVEEAgSFQoRVEVSTV9FTkRfT1BFUkFUT1IQCRIZChVURVJNX0VORF9TV0lUQ0hFRF9PRkYQCiqHAQoKU3RhbGxDYXVzZRIbChdTVEFMTF9DQVVTRV9VTlNQRUNJRklFRBAAEiAKHFNUQUxMX0NBVVNFX01JU1NFRF9IRUFSVEJFQVQQARIcChhTVEFMTF9DQVVTRV9CTE9DS0VEX0xPT1AQAhIcChhTVEFMTF9DQVVTRV9JR05PUkVEX1NUT1AQAyqPAQoPRWxlY3Rpb25Qcm9ibGVtEiAKHEVMRUNUSU9OX1BST0JMRU1fVU5TUEVDSUZJRUQQABIeChpFTEVDVElPTl9QUk9CTEVNX05PX0xFQURFUhABEhwKGEVMRUNUSU9OX1BST0JMRU1fU1RBTExFRBACEhwKGEVMRUNUSU9OX1BST0JMRU1fRkFJTElORxADQmoKCXRlbnVyZS52MUINRWxlY3Rpb25Qcm90b1ABWhJ0ZW51cmUvdjE7dGVudXJldjGqAglUZW51cmUuVjHKAglUZW51cmVcVjHiAhJUZW51cmVcVjFcTWV0YWRhdGHqAgpUZW51cmU6OlYxYgZwcm90bzM");
+  fileDesc("Chh0ZW51cmUvdjEvZWxlY3Rpb24ucHJvdG8SCXRlbnVyZS52MSIyCgxFbGVjdGlvblNwZWMSDQoFb3duZXIYASABKAkSEwoLcnVuYm9va191cmwYAiABKAkiRwoHUmVwbGljYRISCgpzZXNzaW9uX2lkGAEgASgJEg0KBWFnZW50GAIgASgJEgwKBGhvc3QYAyABKAkSCwoDcGlkGAQgASgFIpgBCgRUZXJtEiMKB3JlcGxpY2EYASABKAsyEi50ZW51cmUudjEuUmVwbGljYRINCgV0b2tlbhgCIAEoAxIXCg9zdGFydGVkX3dhbGxfbXMYAyABKAMSEwoLZHVyYXRpb25fbXMYBCABKAMSHwoDZW5kGAUgASgOMhIudGVudXJlLnYxLlRlcm1FbmQSDQoFZXJyb3IYBiABKAkibgoFU3RhbGwSJAoFY2F1c2UYASABKA4yFS50ZW51cmUudjEuU3RhbGxDYXVzZRINCgVsZWFzZRgCIAEoCRILCgNqb2IYAyABKAkSDgoGZGV0YWlsGAQgASgJEhMKC2R1cmF0aW9uX21zGAUgASgDIpkDCghFbGVjdGlvbhIlCgRzcGVjGAEgASgLMhcudGVudXJlLnYxLkVsZWN0aW9uU3BlYxIeCgV0ZXJtcxgCIAMoCzIPLnRlbnVyZS52MS5UZXJtEisKB3Byb2JsZW0YAyABKA4yGi50ZW51cmUudjEuRWxlY3Rpb25Qcm9ibGVtEh0KFXByb2JsZW1fc2luY2Vfd2FsbF9tcxgEIAEoAxITCgtleHBsYW5hdGlvbhgFIAEoCRIQCghhbGVydGluZxgGIAEoCBIfCgVzdGFsbBgHIAEoCzIQLnRlbnVyZS52MS5TdGFsbBIUCgxmYWlsZWRfdGVybXMYCCABKAUSGQoRZm9yZ290dGVuX3dhbGxfbXMYCSABKAMSHQoQY2hlY2twb2ludF9ieXRlcxgKIAEoBUgAiAEBEg0KBWNhdXNlGAsgASgJEhMKC2JyaWVmX2NhdXNlGAwgASgJEikKBmZhbWlseRgNIAEoCzIZLnRlbnVyZS52MS5FbGVjdGlvbkZhbWlseUITChFfY2hlY2twb2ludF9ieXRlcyKkAQoORWxlY3Rpb25GYW1pbHkSDgoGcHJlZml4GAEgASgJEgwKBHNpemUYAiABKAUSCwoDbGVkGAMgASgFEhAKCHJlcGxpY2FzGAQgASgFEg8KB2xlZF9taW4YBSABKAUSDwoHbGVkX21heBgGIAEoBRIRCglub19sZWFkZXIYByABKAUSDwoHc3RhbGxlZBgIIAEoBRIPCgdmYWlsaW5nGAkgASgFIvoBCgtTaWNrUmVwbGljYRIOCgZ0ZW5hbnQYASABKAkSIwoHcmVwbGljYRgCIAEoCzISLnRlbnVyZS52MS5SZXBsaWNhEhMKC2V4cGxhbmF0aW9uGAMgASgJEhUKDXNpbmNlX3dhbGxfbXMYBCABKAMSHwoFc3RhbGwYBSABKAsyEC50ZW51cmUudjEuU3RhbGwSDwoHaGFuZGxlchgGIAEoCRILCgNqb2IYByABKAkSDQoFZXJyb3IYCCABKAkSEwoLYmFja2luZ19vZmYYCSABKAgSDAoEZGllZBgKIAEoCBIZChFicmllZl9leHBsYW5hdGlvbhgLIAEoCSqXAgoHVGVybUVuZBIYChRURVJNX0VORF9VTlNQRUNJRklFRBAAEhUKEVRFUk1fRU5EX1JFVFVSTkVEEAESEwoPVEVSTV9FTkRfRkFJTEVEEAISFAoQVEVSTV9FTkRfU1RBTExFRBADEhgKFFRFUk1fRU5EX05PVF9TVEFSVEVEEAQSFQoRVEVSTV9FTkRfU0hVVERPV04QBRIVChFURVJNX0VORF9SRUxFQVNFRBAGEhwKGFRFUk1fRU5EX1NFU1NJT05fRVhQSVJFRBAHEhgKFFRFUk1fRU5EX1RSQU5TRkVSUkVEEAgSFQoRVEVSTV9FTkRfT1BFUkFUT1IQCRIZChVURVJNX0VORF9TV0lUQ0hFRF9PRkYQCiqHAQoKU3RhbGxDYXVzZRIbChdTVEFMTF9DQVVTRV9VTlNQRUNJRklFRBAAEiAKHFNUQUxMX0NBVVNFX01JU1NFRF9IRUFSVEJFQVQQARIcChhTVEFMTF9DQVVTRV9CTE9DS0VEX0xPT1AQAhIcChhTVEFMTF9DQVVTRV9JR05PUkVEX1NUT1AQAyqPAQoPRWxlY3Rpb25Qcm9ibGVtEiAKHEVMRUNUSU9OX1BST0JMRU1fVU5TUEVDSUZJRUQQABIeChpFTEVDVElPTl9QUk9CTEVNX05PX0xFQURFUhABEhwKGEVMRUNUSU9OX1BST0JMRU1fU1RBTExFRBACEhwKGEVMRUNUSU9OX1BST0JMRU1fRkFJTElORxADQmoKCXRlbnVyZS52MUINRWxlY3Rpb25Qcm90b1ABWhJ0ZW51cmUvdjE7dGVudXJldjGqAglUZW51cmUuVjHKAglUZW51cmVcVjHiAhJUZW51cmVcVjFcTWV0YWRhdGHqAgpUZW51cmU6OlYxYgZwcm90bzM");
 
 /**
  * Declares that a lease elects a leader. The cluster then keeps its terms, reports its problems and enforces its pause.
@@ -252,6 +252,13 @@ export type Election = Message<"tenure.v1.Election"> & {
    * @generated from field: string brief_cause = 12;
    */
   briefCause: string;
+
+  /**
+   * Set if the election belongs to a family of ten or more.
+   *
+   * @generated from field: tenure.v1.ElectionFamily family = 13;
+   */
+  family?: ElectionFamily | undefined;
 };
 
 /**
@@ -262,8 +269,75 @@ export const ElectionSchema: GenMessage<Election> = /*@__PURE__*/
   messageDesc(file_tenure_v1_election, 4);
 
 /**
+ * The totals of a tenant's elections whose names have the same text before their first colon.
+ *
+ * @generated from message tenure.v1.ElectionFamily
+ */
+export type ElectionFamily = Message<"tenure.v1.ElectionFamily"> & {
+  /**
+   * That text, with the colon.
+   *
+   * @generated from field: string prefix = 1;
+   */
+  prefix: string;
+
+  /**
+   * @generated from field: int32 size = 2;
+   */
+  size: number;
+
+  /**
+   * The number of elections that have a leader.
+   *
+   * @generated from field: int32 led = 3;
+   */
+  led: number;
+
+  /**
+   * The number of sessions that lead or stand by, and the fewest and the most elections that one of them leads.
+   *
+   * @generated from field: int32 replicas = 4;
+   */
+  replicas: number;
+
+  /**
+   * @generated from field: int32 led_min = 5;
+   */
+  ledMin: number;
+
+  /**
+   * @generated from field: int32 led_max = 6;
+   */
+  ledMax: number;
+
+  /**
+   * The number of elections with each problem.
+   *
+   * @generated from field: int32 no_leader = 7;
+   */
+  noLeader: number;
+
+  /**
+   * @generated from field: int32 stalled = 8;
+   */
+  stalled: number;
+
+  /**
+   * @generated from field: int32 failing = 9;
+   */
+  failing: number;
+};
+
+/**
+ * Describes the message tenure.v1.ElectionFamily.
+ * Use `create(ElectionFamilySchema)` to create a new message.
+ */
+export const ElectionFamilySchema: GenMessage<ElectionFamily> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_election, 5);
+
+/**
  * A replica that keeps failing, or that has a stall which no election shows as its problem. For an agent whose replicas
- * keep dying in runs, it is the latest of them.
+ * keep dying in runs, it is the latest of them. A replica's stalls in one `ElectionFamily` are one entry.
  *
  * @generated from message tenure.v1.SickReplica
  */
@@ -343,7 +417,7 @@ export type SickReplica = Message<"tenure.v1.SickReplica"> & {
  * Use `create(SickReplicaSchema)` to create a new message.
  */
 export const SickReplicaSchema: GenMessage<SickReplica> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_election, 5);
+  messageDesc(file_tenure_v1_election, 6);
 
 /**
  * The reason why a term ended. A holder reports one of the first five when it releases the lease, or
