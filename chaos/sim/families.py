@@ -49,7 +49,8 @@ class Families:
         self._world = world
         self._balance = BalanceChecker(world)
         self._history = HistoryChecker(world, self._balance.on_apply)
-        self._elections = [*_LONE, *(f"customer:{number}" for number in range(world.between(10, 16)))]
+        size = world.between(50, 60) if world.chance(120) else world.between(10, 16)  # From 50, two move at once.
+        self._elections = [*_LONE, *(f"customer:{number}" for number in range(size))]
         if world.chance(300):
             self._elections += [f"customer-eu:{number}:feed" for number in range(10)]
         self._replicas: list[FamilyReplica] = []

@@ -1,7 +1,6 @@
 """The checker for the balance of families. It derives every term from the applied log, and judges each offer.
 
-An *offer* is a request to step down that no operator has made. Families must have fewer than 50 elections here, so
-that only one of each may move at a time.
+An *offer* is a request to step down that no operator has made.
 """
 
 from __future__ import annotations
@@ -29,6 +28,7 @@ class Hold:
     is_pinned: bool
     is_asked: bool = False
     ordered_to: str = ""  # the target of an operator's graceful transfer
+    offered_to: str = ""  # the target of an offer, if it is known
 
 
 def read_threshold(name: str) -> int:
@@ -145,6 +145,8 @@ class BalanceChecker:
         family = self._list_family(name)
         self.changes += 1
         self._world.reach("offer after the faults" if self._world.calm else "offer during the faults")
+        if any(each.is_asked for each in family):
+            self._world.reach("offer beside another")
         if len(family) < read_threshold("families.FAMILY_MIN"):
             self._fail("lone-leader-moved", host, f"{name} must step down, in a family with {len(family)} leaders")
         if hold.is_pinned:
@@ -152,13 +154,17 @@ class BalanceChecker:
         settled_ms = event.cluster_ms - read_threshold("election_balance.SETTLED_MS")
         objections = {
             "its term is new": hold.since_ms > settled_ms,
-            "another election of its family is moving": any(each.is_asked for each in family),
+            "enough of its family are moving": sum(each.is_asked for each in family) >= max(len(family) * 4 // 100, 1),
             "it is switched off": event.cluster_ms < self._switched_off_until_ms.get(name, 0),
         }
-        if target := _find_target(machine, event):
-            shares = self.count_shares(name)
+        destinations = [each.ordered_to or each.offered_to if each.is_asked else each.session for each in family]
+        target = hold.offered_to = _find_target(machine, event)
+        if target and all(destinations):
+            shares = Counter(destinations)
+            doubled = max(2 * self.count_shares(name)[target], 1)
             objections |= {
                 f"the session of {target} is new": self._opened_ms[target] > settled_ms,
+                f"the share of {target} would more than double": shares[target] >= doubled,
                 f"{target} has a negative priority": self._priorities[name, target] < 0,
                 f"{target} leads enough: {shares}": not is_beyond_tolerance(shares[hold.session], shares[target]),
             }

@@ -69,7 +69,7 @@ _ELECTIONS = {
     "lease-forced": "a leader keeps its lease until its function or its session ends, unless an operator takes it",
     "lone-leader-moved": "the balance never moves a lone leader or a member of a small family",
     "pinned-moved": "the balance never moves an election that a transfer or a priority has placed",
-    "needless-move": "the balance moves one settled term at a time, to a settled replica that leads far fewer",
+    "needless-move": "the balance moves a few settled terms at a time, to a settled replica that leads far fewer",
     "wrong-heir": "a family's vacancy goes to the standby of the highest priority that leads the fewest",
     "wrong-term-end": "a term that its client reports as expired is recorded as expired",
     "lease-taken": "running code keeps its lease until a TTL after a missed heartbeat, or a transfer's deadline",
