@@ -347,7 +347,9 @@ class Scene:
         await self.losing(0)
         for _ in range(5):
             await sickness.die_in_a_run(self.cluster, "mail")
-        await self.succeed()
+        replacement = await sickness.start_worker(self.cluster)
+        await self.queue()
+        await replacement.complete(await replacement.claim("mail"))
 
     async def lost_for_good(self):
         await self.losing(ends.DISTURBED_MAX)

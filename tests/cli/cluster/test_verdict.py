@@ -30,7 +30,7 @@ async def settle(scene):
             outcome = "new-path" if record.holds_whole_path else "retry"
             await do(f"dedup resolve '{record.key}' --as {outcome} --attempt 1 --reason checked --yes")
         if not doubts:
-            await do(f"job resolve mail {row.due_ms} --as succeeded --attempt 1 --reason checked")
+            await do(f"job resolve mail {row.due_ms} --as succeeded --attempt {row.attempt} --reason checked")
 
 
 async def retry(scene):
@@ -133,7 +133,7 @@ async def outlast_history(scene):
 
 REPAIRS = {
     settle: "in_doubt two_in_doubt agent_lost restored held_turn left_path identical_call unrestored_state "
-    "other_inputs changed_call held two_held",
+    "other_inputs changed_call held two_held crashed",
     retry: "failed failed_twice failed_jobs unproven_replica",
     retry_unknown: "lost_for_good",
     deploy_fix: "dying_agent losing",
