@@ -49,6 +49,7 @@ export const MARGIN_MAX_MS = 2_000;
 /** A disconnect can cut the session to a grace period of a second. Half of that is left for reconnecting. */
 const MARGIN_AFTER_CUT_MS = 500;
 const CHECK_MS = 200;
+/** A heartbeat timeout can exceed the longest delay of a timer. */
 const CHECK_MAX_MS = 60_000;
 const RETRY_DELAY_MS = 200;
 
