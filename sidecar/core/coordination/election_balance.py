@@ -67,7 +67,7 @@ class ElectionBalance(ElectionListener):
 
     def _spread(self, family_key: Key, family: Family) -> int:
         """Ask leaders of a family to step down. Return how many were asked, or are still stopping."""
-        takers = {session for session in family.standbys if self._may_take(family, session)}
+        takers = [session for session in family.standbys if self._may_take(family, session)]
         if not _list_givers(family.leads, takers):
             return 0
         pending = [sessions for (key, _), sessions in self._leases.transfers.items() if family_of(key) == family_key]
@@ -75,7 +75,7 @@ class ElectionBalance(ElectionListener):
         load.subtract(giver for giver, _ in pending)
         load.update(taker for _, taker in pending)
         moving = len(pending)
-        takers = {taker for taker in takers if load[taker] < max(2 * family.leads[taker], 1)}
+        takers = [taker for taker in takers if load[taker] < max(2 * family.leads[taker], 1)]
         givers = _list_givers(load, takers)
         for name in sorted(family.tokens, key=family.tokens.__getitem__):
             key = (family_key[0], name)
@@ -93,7 +93,7 @@ class ElectionBalance(ElectionListener):
                 givers = _list_givers(load, takers)
         return moving
 
-    def _choose_taker(self, key: Key, holder: Holder, takers: set[str], load: Counter[str]) -> str | None:
+    def _choose_taker(self, key: Key, holder: Holder, takers: list[str], load: Counter[str]) -> str | None:
         if holder.transfer or holder.is_pinned or not holder.steps_down or _is_troubled(self._elections.table[key]):
             return None
         standbys = (each.session for each in self._leases.list_eligible(key) if each.priority >= 0)
@@ -112,9 +112,9 @@ def _is_troubled(row: Election) -> bool:
     return bool(row.problem) or (row.last_failure is not None and row.last_failure.end in FAILURES)
 
 
-def _list_givers(load: Counter[str], takers: set[str]) -> set[str]:
+def _list_givers(load: Counter[str], takers: list[str]) -> list[str]:
     fewest = min((load[taker] for taker in takers), default=None)
-    return {session for session, count in load.items() if fewest is not None and _leads_more(count, fewest)}
+    return [session for session, count in load.items() if fewest is not None and _leads_more(count, fewest)]
 
 
 def _leads_more(giver: int, taker: int) -> bool:

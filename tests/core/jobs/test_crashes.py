@@ -55,6 +55,12 @@ def test_last_replica_outlives_a_slow_supervisor(level, fewest_alive):
     assert poisoned(3, restart_s=40, level=level).run().fewest_alive == fewest_alive
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize("restart_s", [2, 14])
+def test_first_retry_spares_the_second_of_two_replicas(restart_s):
+    assert poisoned(2, restart_s=restart_s).run().fewest_alive == 1
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kills_after_s", [0.1, 58])
 def test_long_neighbours_are_cleared_in_batches(kills_after_s):
@@ -139,7 +145,7 @@ def test_any_poison_costs_five_crashes(
         fleet.after(arrives_s, fleet.add, 100)
     fleet.after(arrives_s, fleet.add, *(kills_after_s * each for each in variations), is_poison=True)
     assert summarize(fleet.run()) == (5, 0, 1)
-    assert fleet.fewest_alive or replicas == 2  # The first retry is an ordinary failover.
+    assert fleet.fewest_alive or (replicas == 2 and restart_s * 1_000 > crashes.FIRST_WAIT_MS)
 
 
 @pytest.mark.slow
@@ -171,15 +177,17 @@ def test_no_deploy_or_eviction_holds_anything(replicas, slots, restart_s, every_
 class Suspect(World):
     """One trigger, and replicas that the test starts and kills."""
 
-    def __init__(self, level=10, **spec):
+    def __init__(self, level=10, replicas=0, **spec):
         super().__init__(level=level, **spec)
         self.leave()
+        self.replicas = [self.start() for _ in range(replicas)]
         self.trigger()
 
     def start(self):
         about = {"ttl_ms": 3_600_000, "disconnect_grace_ms": 0, "connection": "c", "node": "n1"}
         self.session = self.do(c.OpenSession(tenant="t", suffix="x", **about)).session
         self.serve(self.session, plain_keys=True, follows_paths=True)
+        return self.session
 
     def wait_for_run(self):
         """Return the seconds until the occurrence runs."""
@@ -215,6 +223,16 @@ def test_failover_is_immediate_and_last_replica_waits_a_minute():
     assert world.row.run
     world.kill()
     assert 60 <= world.wait_for_run() <= 61
+
+
+@pytest.mark.parametrize(("is_leading", "delay_s"), [(False, 0), (True, 15)])
+def test_failover_to_last_replica_waits_only_for_other_work(is_leading, delay_s):
+    world = Suspect(replicas=2)
+    if is_leading:
+        for session in world.replicas:
+            world.do(c.AcquireLease(tenant="t", name=session, session=session))
+    world.kill()
+    assert delay_s <= world.wait_for_run() <= delay_s + is_leading
 
 
 @pytest.mark.gate

@@ -5,8 +5,8 @@ lost together, and then try each of the remaining ones where neither a deploy no
 
 Rules
   * A *crash* is an attempt that loses its replica within ``QUICK_MS``. Only crashes in a row count, without progress.
-    One crash delays nothing, because that is an ordinary failover.
-  * After two, the occurrence does not start on the job's last replica, unless the job seems to have had only one.
+  * After a crash, the occurrence does not start on the job's last replica, unless the job seems to have had only one.
+    A single crash is usually an ordinary failover, so it waits only briefly, and only to spare other work.
   * The attempt after a crash is *on trial* for twice as long as the slower of its last two crashes took. From three
     crashes, outliving the trial resets the count, and a replica has at most ``TRIALS_MAX`` such trials at a time.
   * After four, the *last trial* shares its replica with no other trial. If that replica's session expires during the
@@ -26,6 +26,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence
@@ -43,9 +44,10 @@ from sidecar.core.kernel.part import Part
 QUICK_MS = 65_000  # a minute, and the time to notice the loss
 TRIAL_MIN_MS = 5_000  # On a busy machine, even an instant crash can take seconds longer than before.
 TRIALS_MAX = 8
+FIRST_WAIT_MS = 15_000
 REPLICA_WAIT_MS = 60_000
 WAIT_MAX_MS = 900_000
-# The numbers of crashes from which an occurrence spares the last replica, is tried in a batch, and is tried alone.
+# The numbers of crashes from which an occurrence spares any last replica, is tried in a batch, and is tried alone.
 SPARING, BATCHED, ALONE = 2, 3, 4
 # The cause in the timeline of a start whose loss would prove that the occurrence crashes its replica.
 LAST_TRIAL = "last trial"
@@ -65,6 +67,7 @@ class Crashes(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._sessions = context.part(Sessions)
+        self._leases = context.part(Leases)
         self._occurrences = context.part(Occurrences)
         self._runs = context.part(Runs)
         self._workers = context.part(Workers)
@@ -75,11 +78,11 @@ class Crashes(Part):
         crashes = self.list_crashes(row)
         if not crashes:
             return None
-        replicas = self._list_replicas(row, job) if len(crashes) >= SPARING else []
+        replicas = self._list_replicas(row, job)
         waited_ms = self._context.now_ms - crashes[-1].lost_ms
         wait_max_ms = WAIT_MAX_MS
         if len(replicas) == 1:
-            if waited_ms < REPLICA_WAIT_MS and _had_several_replicas(crashes, replicas[0]):
+            if waited_ms < self._spare_ms(crashes, replicas[0].session) and _had_several_replicas(crashes, replicas[0]):
                 return lambda session: session == replicas[0].session
             wait_max_ms = _proof_ms(crashes) + TRIALS_MAX * _trial_ms(crashes)
         if waited_ms >= wait_max_ms:
@@ -97,6 +100,12 @@ class Crashes(Part):
             return key in full
 
         return is_barred
+
+    def _spare_ms(self, crashes: list[Crash], session: str) -> int:
+        """Return how long the occurrence waits rather than take this last replica."""
+        if len(crashes) >= SPARING:
+            return REPLICA_WAIT_MS
+        return FIRST_WAIT_MS if session in self._leases.held or self._has_survivor(session, 0) else 0
 
     def is_last_trial(self, row: Occurrence, job: Job, session: Session) -> bool:
         """Return whether a start on this replica can prove that the occurrence crashes it."""
