@@ -233,6 +233,13 @@ def test_raised_level_declares_campaigns_beyond_the_old_limit(monkeypatch):
     assert terms == {name: fleet.holder(name).token for name in fleet.names}
 
 
+def test_raised_level_leaves_a_locked_command_plain():
+    fleet = two_replicas(2, level=9)
+    fleet.acquire(fleet.a, name="backup", election=None)
+    fleet.do(c.SetLevel(level=10, release="0", actor="ann"))
+    assert fleet.machine.election("t", "backup") is None
+
+
 @pytest.mark.gate
 @pytest.mark.parametrize("seed", range(3))
 def test_shares_become_even_and_then_stay(seed):

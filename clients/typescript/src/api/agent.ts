@@ -220,7 +220,7 @@ export class Agent implements AsyncDisposable {
    *
    * It first waits until a campaign that `removeLeader` has ended here has left the cluster. So if every replica makes
    * both calls, the last one retires the election. That wait includes the leader's function, which therefore must not
-   * await this call. `timeout` defaults to the agent's. Below feature level 10, it needs the operator role.
+   * await this call. `timeout` defaults to the agent's.
    */
   async retireElection(name: string, options: ChangeOptions & { timeout?: Duration } = {}): Promise<boolean> {
     const key = election().leaderName(name);
