@@ -40,7 +40,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import ElectionSpec
-from sidecar.core.coordination.elections import Elections
+from sidecar.core.coordination.elections import LIMITS_WITHOUT_FAMILIES, Elections
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.records import OldRetention, Record, RetentionKind, size_of
 from sidecar.core.coordination.tenants import Tenants
@@ -53,7 +53,7 @@ def declare_campaigns(context: Context) -> None:
     """Declare the elections that the old limits left plain. A waiting campaign would not do so for up to a day."""
     elections = context.part(Elections)
     counts = elections.count_by_tenant()
-    tenant_max, cluster_max = elections.limits_without_families
+    tenant_max, cluster_max = LIMITS_WITHOUT_FAMILIES
     for key, lease in context.part(Leases).table.items():
         # A locked command steps down too, and must not become an election in a tenant that had capacity.
         was_full = counts[lease.tenant] >= tenant_max or counts.total() >= cluster_max

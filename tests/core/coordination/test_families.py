@@ -224,9 +224,9 @@ def test_raised_level_spreads_a_waiting_family():
     assert fleet.shares[fleet.b] == 9
 
 
-def test_raised_level_declares_campaigns_beyond_the_old_limit(monkeypatch):
-    monkeypatch.setattr(elections, "LIMITS_WITHOUT_FAMILIES", elections.ElectionLimits(2, 2))
-    fleet = two_replicas(12, level=9)
+@pytest.mark.gate
+def test_raised_level_declares_campaigns_beyond_the_old_limit():
+    fleet = two_replicas(210, level=9)
     fleet.acquire(fleet.a, name="connector:lock", election=None, steps_down=False)
     fleet.with_twins().do(c.SetLevel(level=10, release="0", actor="ann"))
     terms = {row.name: row.current_term.token for row in fleet.machine.elections("t")}
