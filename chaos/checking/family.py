@@ -65,24 +65,28 @@ def _check_succession(history: History, old: MemberTerm, new: MemberTerm) -> Ite
         yield _finding("offset-rewound", "twice", new.from_us, text)
 
 
+def _count_shares(history: History, at_us: int) -> list[int]:
+    """Return the number of running terms of each replica. Each node has one replica."""
+    shares = Counter(each.client for each in history.member_terms if _runs_at(history, each, at_us))
+    return [*shares.values(), *[0] * (len(history.header.nodes) - len(shares))]
+
+
 def _check_partitions(history: History) -> Iterator[Finding]:
+    """Require a partition that started just after a leader was asked to step down, and before the shares were even."""
     offers_us = [each.at_us for each in history.events if is_offer(each)]
-    for fault in history.faults:
-        was_under_way = any(fault.from_us - REBALANCE_US <= at_us <= fault.from_us for at_us in offers_us)
-        has_continued = any(fault.from_us < at_us < (fault.until_us or 0) for at_us in offers_us)
-        if fault.kind in PARTITIONS and was_under_way and has_continued:
+    for start_us in (fault.from_us for fault in history.faults if fault.kind in PARTITIONS):
+        has_begun = any(start_us - REBALANCE_US <= at_us <= start_us for at_us in offers_us)
+        if has_begun and not is_even(_count_shares(history, start_us)):
             return
-    text = f"no rebalance continued under a partition; leaders were asked to step down {len(offers_us)} times"
+    text = f"no partition started during a rebalance; leaders were asked to step down {len(offers_us)} times"
     yield _finding("fault-without-effect", "other", history.end_us, text)
 
 
 def _check_shares(history: History) -> Iterator[Finding]:
-    """Judge the moment at which the suite stopped waiting. Each node has one replica."""
-    header = history.header
-    running = [each for each in history.member_terms if _runs_at(history, each, header.family_judged_us)]
-    unled = header.family_size - len({each.name for each in running})
-    shares = list(Counter(each.client for each in running).values())
-    shares += [0] * (len(header.nodes) - len(shares))
+    at_us = history.header.family_judged_us
+    led = {each.name for each in history.member_terms if _runs_at(history, each, at_us)}
+    unled = history.header.family_size - len(led)
+    shares = _count_shares(history, at_us)
     if unled or not is_even(shares):
         text = f"after the faults, the replicas led {shares} of the family's elections, and {unled} had no leader"
-        yield _finding("uneven", "slow", header.family_judged_us, text)
+        yield _finding("uneven", "slow", at_us, text)

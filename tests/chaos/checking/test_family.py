@@ -47,9 +47,9 @@ def family(
         ("offset-rewound", 1, family(new=replace(NEW, read=3))),
         ("offset-rewound", 1, family(replace(OLD, stored=0), replace(NEW, read=1))),
         ("fault-without-effect", 1, family(offers_s=(1, 5))),
-        ("fault-without-effect", 1, family(offers_s=(3, 9))),
+        ("fault-without-effect", 1, family(offers_s=(7,), faults=(replace(PARTITION, from_us=7 * S),))),
         ("fault-without-effect", 1, family(faults=(FREEZE,))),
-        ("uneven", 3, family(others=("a2", "a2", "a3", "a3"))),
+        ("uneven", 3, family(others=("a1", "a1", "a1", "a1"))),
         ("uneven", 3, family(others=("a1", "a3", "a3"))),
     ],
 )
