@@ -14,7 +14,7 @@ from sidecar.core.coordination.lease_rows import Waiter
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.records import Record, Records, RecordState
 from sidecar.core.coordination.requests import Requests
-from sidecar.core.coordination.sessions import Session, Sessions
+from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.kernel.results import Done, LeaseGranted, SessionsRenewed
 from sidecar.core.kernel.snapshot import Stored
 from sidecar.core.machine import Machine
@@ -133,14 +133,14 @@ def count_tokens_from_one_after_a_restart() -> Patches:
 def grant_to_a_dead_waiter() -> Patches:
     """Grant a lease to the first waiter in the queue, even if that waiter's session or wait expires at that moment."""
 
-    def first(self: Leases, key: tuple[str, str]) -> tuple[Waiter, Session] | None:
+    def first(self: Leases, key: tuple[str, str]) -> Waiter | None:
         for place in self._queues.get(key, ()):
             session = self._sessions.table.get(place[2])
             if session is not None and key not in self.held.get(place[2], {}):
-                return self.waiters[(*key, place[2], place[3])], session
+                return self.waiters[(*key, place[2], place[3])]
         return None
 
-    yield Leases, "_first_eligible", first
+    yield Leases, "_choose_waiter", first
 
 
 @register_mutant("core", breaks="granted-to-dead")

@@ -26,6 +26,7 @@ def family(
     others: tuple[str, ...] = ("a1", "a3", "a3", "a3"),
     offers_s: tuple[int, ...] = (3, 5),
     faults: tuple[Fault, ...] = (PARTITION,),
+    size: int = 5,
     **parts: Any,
 ) -> History:
     """Return a history in which one of five members moves. ``others`` are the leaders of the rest."""
@@ -33,7 +34,7 @@ def family(
     offer: dict[str, Any] = {"kind": "lease changed", "subject": "lease/customer:0", "why": "step_down, to spread"}
     events = [Event(revision=at_s, at_us=at_s * S, **offer) for at_s in offers_s]
     found = history(member_terms=[old, *rest, new], events=events, faults=list(faults), **parts)
-    found.header = replace(found.header, family_size=5, family_judged_us=9 * S)
+    found.header = replace(found.header, family_size=size, family_judged_us=9 * S)
     return found
 
 
@@ -50,7 +51,7 @@ def family(
         ("fault-without-effect", 1, family(offers_s=(7,), faults=(replace(PARTITION, from_us=7 * S),))),
         ("fault-without-effect", 1, family(faults=(FREEZE,))),
         ("uneven", 3, family(others=("a1", "a1", "a1", "a1"))),
-        ("uneven", 3, family(others=("a1", "a3", "a3"))),
+        ("uneven", 3, family(size=6)),
     ],
 )
 def test_each_family_check_can_fail(kind: str, status: int, bad: History) -> None:
@@ -59,7 +60,7 @@ def test_each_family_check_can_fail(kind: str, status: int, bad: History) -> Non
 
 
 def test_frozen_or_killed_leader_may_overlap() -> None:
-    killed = Process(name="a4", kind="agent", from_us=0, until_us=5 * S)
+    killed = Process(name="a4", kind="agent", from_us=0, until_us=3 * S)
     assert check_history(family(replace(OLD, client="a4", until_us=None), processes=[killed])).clean
     assert check_history(family(LATE, faults=(PARTITION, FREEZE))).clean
 
