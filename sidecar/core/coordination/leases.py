@@ -130,6 +130,7 @@ class Leases(Part):
         # For each session: the leases that it holds, with their fencing tokens, and its waits.
         self.held: dict[str, dict[LeaseKey, int]] = {}
         self._waits: dict[str, dict[WaiterKey, None]] = {}
+        election_index = self._context.part(ElectionIndex)
         self.transfers: dict[HoldKey, tuple[str, str]] = {}  # the two sessions of each pending transfer
 
         for key, lease in self.table.items():
@@ -137,8 +138,9 @@ class Leases(Part):
             self._holders.add(lease.tenant, len(lease.holders))
             for holder in lease.holders:
                 self.held.setdefault(holder.session, {})[key] = holder.token
-                if holder.steps_down and lease.capacity == 1 and key not in self._elections.table:
-                    self._context.part(ElectionIndex).on_turned_away(key, holder.granted_ms)
+                # A locked command steps down too, so only its family shows that a plain lease is a campaign.
+                if holder.steps_down and key not in self._elections.table and election_index.large_family(key):
+                    election_index.on_turned_away(key, holder.granted_ms)
                 if holder.transfer is not None:
                     self.transfers[key, holder.token] = (holder.session, holder.transfer.to_session)
                     self._transfer_ends.arm((key, holder.token), holder.transfer.deadline_ms)
