@@ -101,7 +101,7 @@ UNORDERED = {
     "LongHistories._bytes", "LongHistories._rows", "Usage.extra", "References._users[]",
     "Occurrences.shortenings", "Usage.in_history", "Usage.over_quota",
     "Elections.families", "Elections.replaceable", "Elections.checkpoint_bytes", "Family.tokens", "Family.leads",
-    "Family.standbys", "Leases.transfers",
+    "Family.standbys", "Leases.transfers", "Leases._other_waits",
     # Commands treat each entry independently of the others, and emit no event for it.
     "Definitions._of_session[]", "Notifications._repeated[]", "Records._effects[]", "Budgets._spent_from[]",
     "Notifications._by_topic[]",

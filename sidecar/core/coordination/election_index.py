@@ -9,7 +9,6 @@ import heapq
 from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any
 
 from sidecar.core.coordination.commands import TermEnd
 from sidecar.core.coordination.elections import Election, ElectionListener, ElectionProblem, Elections
@@ -28,7 +27,6 @@ class ElectionIndex(ElectionListener):
         self._table = context.part(Elections).table
         self._families = context.part(Elections).families
         self.order = SortedKeys()
-        self.led = SortedKeys()
         self.led_counts: Counter[str] = Counter()  # by tenant
         self._stalled: Sorted[tuple[int, Key]] = Sorted()  # by the end of the latest term that has ended as stalled
         self.troubles: dict[Key, Troubles] = {}  # by ``group_of``
@@ -63,12 +61,10 @@ class ElectionIndex(ElectionListener):
 
     def _update_terms(self, key: Key, before: Election | None, after: Election | None) -> None:
         if before and before.current_term:
-            self.led.remove(key)
             add_count(self.led_counts, before.tenant, -1)
         if after and after.current_term:
-            self.led.add(key)
             add_count(self.led_counts, after.tenant, 1)
-        if before and (ended_ms := _find_stall_end(before)) is not None:
+        if self._stalled and before and (ended_ms := _find_stall_end(before)) is not None:
             self._stalled.remove((ended_ms, key))
         if after and (ended_ms := _find_stall_end(after)) is not None:
             self._stalled.add((ended_ms, key))
@@ -94,18 +90,21 @@ class ElectionIndex(ElectionListener):
         _, name = key
         return group_of(key)[1] if self.large_family(key) and key in self._table else name
 
-    def skim(self, entries: Sorted[Any], tenant: str) -> Iterator[Key]:
-        """Yield the keys of a tenant's entries, which start with the tenant and end with the name.
-
-        Of adjacent entries in a large family, yield only the first.
-        """
-        start: tuple[Any, ...] = (tenant,)
-        while (entry := next(entries.starting_at(start), None)) and entry[0] == tenant:
-            *rank, name = entry
-            yield tenant, name
-            is_member = self.large_family((tenant, name)) and (tenant, name) in self._table
+    def skim(self, keys: SortedKeys, tenant: str) -> Iterator[Key]:
+        """Yield a tenant's keys, but only the first member of a large family."""
+        start = ""
+        while (key := next(keys.starting_at((tenant, start)), None)) and key[0] == tenant:
+            yield key
+            is_member = self.large_family(key) and key in self._table
             # A semicolon is the character after the colon.
-            start = (*rank, name.partition(":")[0] + ";" if is_member else name + "\0")
+            start = key[1].partition(":")[0] + ";" if is_member else key[1] + "\0"
+
+    def walk_led(self, tenant: str) -> Iterator[Key]:
+        for key in self.skim(self.order, tenant):
+            if self._table[key].current_term:
+                yield key
+            elif (family := self.large_family(key)) and family.tokens:
+                yield tenant, min(family.tokens)
 
     def list_troubles(self) -> list[tuple[Key, Troubles]]:
         """Return the problems of each large family and of each other election, with the tenant and the ``label``.
@@ -141,4 +140,7 @@ def pick_examples(troubles: Troubles, limit: int) -> list[Election]:
 
 
 def _find_stall_end(row: Election) -> int | None:
-    return next((term.started_ms + term.duration_ms for term in row.terms if term.end is TermEnd.STALLED), None)
+    for term in row.terms:
+        if term.end is TermEnd.STALLED:
+            return term.started_ms + term.duration_ms
+    return None

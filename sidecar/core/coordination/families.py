@@ -7,8 +7,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import Counter
+from typing import TypeVar
 
 from sidecar.core.kernel.ordering import Key
+
+T = TypeVar("T")
 
 # Fewer elections are likely to be unrelated leaders in a namespace, such as shop:poller and shop:mailer.
 FAMILY_MIN = 10
@@ -53,7 +56,8 @@ class Family:
         return 10 * (len(starts) - bisect_left(starts, now_ms - FAILURES_COUNT_MS)) > self.leads[session]
 
 
-def add_count(counts: Counter[str], key: str, change: int) -> None:
-    counts[key] += change
-    if not counts[key]:
-        del counts[key]
+def add_count(counts: Counter[T], key: T, change: int) -> None:
+    if count := counts.get(key, 0) + change:
+        counts[key] = count
+    else:
+        counts.pop(key, None)

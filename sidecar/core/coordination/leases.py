@@ -37,8 +37,10 @@ Terms
 
 from __future__ import annotations
 
+import heapq
 from bisect import bisect_left, insort
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Container, Iterator
 from itertools import islice
 from typing import Any
 
@@ -54,7 +56,7 @@ from sidecar.core.coordination.commands import (
 )
 from sidecar.core.coordination.election_index import ElectionIndex
 from sidecar.core.coordination.elections import FAILURES, Elections
-from sidecar.core.coordination.families import family_of
+from sidecar.core.coordination.families import add_count, family_of
 from sidecar.core.coordination.lease_rows import Holder, Lease, Transfer, Waiter, WaiterRow
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions, not_found
@@ -66,7 +68,7 @@ from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.event_index import EventIndex
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.ordering import Sorted, SortedKeys, unindex
+from sidecar.core.kernel.ordering import SortedKeys, unindex
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
 from sidecar.core.kernel.results import (
     Done,
@@ -131,6 +133,7 @@ class Leases(Part):
         self.held: dict[str, dict[LeaseKey, int]] = {}
         self._waits: dict[str, dict[WaiterKey, None]] = {}
         election_index = self._context.part(ElectionIndex)
+        self._other_waits: Counter[LeaseKey] = Counter()  # the waiters that are no standbys of a family
         self.transfers: dict[HoldKey, tuple[str, str]] = {}  # the two sessions of each pending transfer
 
         for key, lease in self.table.items():
@@ -153,11 +156,9 @@ class Leases(Part):
             self._queues.setdefault((tenant, name), []).append(_queue_entry(waiter))
             self._waits.setdefault(waiter.session, {})[waiter_key] = None
             self._wait_ends.arm(waiter_key, waiter.deadline_ms)
-            if waiter.steps_down:
-                self._elections.count_standby((tenant, name), waiter.session, 1)
+            self._count_waiter((tenant, name), waiter, 1)
         for queue in self._queues.values():
             queue.sort()
-        self.longest_queues = Sorted((tenant, -len(queue), name) for (tenant, name), queue in self._queues.items())
 
     def handlers(self) -> Handlers:
         return {
@@ -609,6 +610,11 @@ class Leases(Part):
         keys = islice(self.order.after(tenant, prefix, after), limit)
         return [lease for lease in map(self.view, keys) if lease is not None]
 
+    def longest_queues(self, tenants: Container[str], limit: int) -> list[LeaseKey]:
+        """Return the leases of these tenants that have the most waiters. The standbys of families do not count."""
+        waiting = (key for key in self._other_waits if key[0] in tenants)
+        return heapq.nsmallest(limit, waiting, key=lambda key: (-self._other_waits[key], key))
+
     def held_by(self, session: str) -> list[tuple[Lease, int]]:
         """Return the leases that a session holds, without their queues, each with its fencing token, by name."""
         return [(self.table[key], token) for key, token in sorted(self.held.get(session, {}).items())]
@@ -841,13 +847,10 @@ class Leases(Part):
             raise AssertionError(f"a queue for {key}, which is free")
         self.waiters[wait] = waiter
         self._waiters.add(key[0], 1)
-        queue = self._queues.setdefault(key, [])
-        insort(queue, _queue_entry(waiter))
-        self._rank_queue(key, len(queue) - 1, len(queue))
+        insort(self._queues.setdefault(key, []), _queue_entry(waiter))
         self._waits.setdefault(waiter.session, {})[wait] = None
         self._wait_ends.arm(wait, waiter.deadline_ms)
-        if waiter.steps_down:
-            self._elections.count_standby(key, waiter.session, 1)
+        self._count_waiter(key, waiter, 1)
 
     def _remove_waiter(self, key: LeaseKey, waiter: Waiter) -> None:
         wait = (*key, waiter.session, waiter.waiter)
@@ -855,20 +858,17 @@ class Leases(Part):
         self._waiters.add(key[0], -1)
         queue = self._queues[key]
         del queue[bisect_left(queue, _queue_entry(waiter))]
-        self._rank_queue(key, len(queue) + 1, len(queue))
         if not queue:
             del self._queues[key]
         unindex(self._waits, waiter.session, wait)
         self._wait_ends.disarm(wait)
-        if waiter.steps_down:
-            self._elections.count_standby(key, waiter.session, -1)
+        self._count_waiter(key, waiter, -1)
 
-    def _rank_queue(self, key: LeaseKey, old_length: int, length: int) -> None:
-        tenant, name = key
-        if old_length:
-            self.longest_queues.remove((tenant, -old_length, name))
-        if length:
-            self.longest_queues.add((tenant, -length, name))
+    def _count_waiter(self, key: LeaseKey, waiter: Waiter, change: int) -> None:
+        if waiter.steps_down and (family := family_of(key)):
+            self._elections.count_standby(family, waiter.session, change)
+        else:
+            add_count(self._other_waits, key, change)
 
     def _emit_wait_ended(self, key: LeaseKey, waiter: Waiter, cause: str) -> None:
         self._context.emit(Kind.LEASE_WAIT_ENDED, *key, session=waiter.session, waiter=waiter.waiter, cause=cause)

@@ -53,7 +53,7 @@ def declare_campaigns(context: Context) -> None:
     """Declare the elections that the old limits left plain. A waiting campaign would not do so for up to a day."""
     elections = context.part(Elections)
     counts = elections.count_by_tenant()
-    tenant_max, cluster_max = LIMITS_WITHOUT_FAMILIES
+    tenant_max, cluster_max = map(min, elections.limits, LIMITS_WITHOUT_FAMILIES)
     for key, lease in context.part(Leases).table.items():
         # A locked command steps down too, and must not become an election in a tenant that had capacity.
         was_full = counts[lease.tenant] >= tenant_max or counts.total() >= cluster_max

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 
@@ -11,6 +10,7 @@ from sidecar.core.kernel.ordering import Key
 from sidecar.core.machine import Machine
 
 EXAMPLES_MAX = 5
+QUEUES_MAX = 100
 
 
 def walk_examples(troubles: Iterable[Troubles]) -> Iterator[Key]:
@@ -18,18 +18,15 @@ def walk_examples(troubles: Iterable[Troubles]) -> Iterator[Key]:
 
 
 def walk_led(machine: Machine, tenants: Sequence[str]) -> Iterator[Key]:
-    index = machine.election_index
-    return (key for tenant in tenants for key in index.skim(index.led, tenant))
+    return chain.from_iterable(map(machine.election_index.walk_led, tenants))
 
 
 def walk_notable(machine: Machine, tenants: Sequence[str]) -> Iterator[Key]:
     """Yield the leases with the longest queues, then elections, then other leases."""
     index = machine.election_index
-    queues = (index.skim(machine.longest_queues, tenant) for tenant in tenants)
-    longest = heapq.merge(*queues, key=lambda key: -len(lease.waiters) if (lease := machine.lease(*key)) else 0)
     others = (index.skim(order, tenant) for order in (index.order, machine.lease_order) for tenant in tenants)
     seen = set()
-    for key in chain(longest, *others):
+    for key in chain(machine.longest_queues(tenants, QUEUES_MAX), *others):
         if (label := (key[0], index.label(key))) not in seen:
             seen.add(label)
             yield key
