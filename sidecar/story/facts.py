@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from tenure.v1.story_pb2 import Story
 
 # As in core/jobs/runs/crashes.py, which would take the CLI too long to load.
-_LOSSES_MIN = 3
+_LOSSES_MIN = 2
 _SOON_MS = 65_000
 
 

@@ -82,7 +82,7 @@ def explain_losses(machine: Machine, row: Occurrence) -> list[str]:
         return []
     lost = f"it has lost {row.lost_in_a_row} replicas in a row"
     if machine.count_crashes(row) >= SPARING:
-        return [f"{lost}, so it starts only on a suitable one, and is held for review if it proves to crash them"]
+        return [f"{lost}, and is held for review if it proves to crash them"]
     return [f"{lost}, and gives up at {DISTURBED_MAX}"] if row.lost_in_a_row >= LOSSES_SHOWN else []
 
 

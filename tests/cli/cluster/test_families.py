@@ -120,7 +120,7 @@ async def test_turned_away_campaign_is_a_problem_until_the_upgrade(tmp_path, mon
         await acquire(stubs, session, "c:ann", election={})
         text = await do("status")
         assert text.startswith("1 problem needs") and "WARNING   tenant" not in text
-        assert "limit of 200 elections, so further leaders, such as c:ann," in text and "Finish the upgrade" in text
+        assert "limit of 200 elections, so further leaders, such as c:ann," in text and "feature_level_max" in text
 
         await cluster[0].stop()
         cluster[0].settings = replace(cluster[0].settings, feature_level_max=Feature.FAMILIES)

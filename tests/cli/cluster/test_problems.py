@@ -21,6 +21,7 @@ from sidecar.text.shell import Shell
 from tests.cli.cluster.scenes import CASES, GONE, list_commands, paste, paste_all
 from tests.cli.cluster.scenes import scene as scene
 from tests.cli.shell import Output
+from tests.services.overview.sickness import die_in_a_run
 
 
 def test_every_kind_of_problem_has_a_case():
@@ -219,3 +220,15 @@ async def test_notification_of_crashes_advises_no_retry(scene):
     diagnosed = diagnose(runtime.proposer.machine, StoryReader(runtime).tell, [held])
     text = json.loads(render(diagnosed, Sender(0)).body)["text"]
     assert "it crashes each replica" in text and "Actions: Give up." in text and "retry" not in text.lower()
+
+
+@pytest.mark.gate
+async def test_explain_shows_the_second_crash_before_a_newer_trigger(scene):
+    await scene.losing(0)
+    for _ in range(2):
+        await die_in_a_run(scene.cluster, "mail")
+    await scene.queue()
+    text = (await paste("tenure explain mail")).text
+    assert "may be crashing its replicas" in text and "tenure pause default/mail" in text and "by itself" not in text, (
+        text
+    )
