@@ -14,9 +14,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import CheckpointLease
-from sidecar.core.coordination.elections import SMALL_CHECKPOINT_BYTES, Checkpoint, Elections, count_bytes
+from sidecar.core.coordination.elections import Checkpoint, Elections, count_bytes
 from sidecar.core.coordination.leases import Leases
-from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected, reject
@@ -51,19 +51,20 @@ class ElectionCheckpoints(Part):
             message = f"this holder has stored checkpoint {row.checkpoint.sequence}; a new one needs a higher sequence"
             return reject(Reason.CHECKPOINT_SUPERSEDED, message, sequence=row.checkpoint.sequence)
         growth = count_bytes(checkpoint) - count_bytes(row.checkpoint)
-        if growth > 0 and not self._fits(command.tenant, growth):
-            message = (
-                f"checkpoints above {SMALL_CHECKPOINT_BYTES} bytes can total {BYTES_PER_TENANT_MAX} bytes in a tenant, "
-                f"and {BYTES_MAX} in the cluster (fixed limits); store only a position, or retire unused elections"
+        if growth > 0 and (limit := self._find_exceeded_limit(command.tenant, growth)):
+            return reject_at_capacity(
+                Reason.CHECKPOINTS_FULL, "a checkpoint above 1 KiB does not fit", "checkpoint_bytes_max", limit
             )
-            return reject(Reason.CHECKPOINTS_FULL, message)
         self._elections.put(replace(row, checkpoint=checkpoint))
         return Done(revision=self._context.revision)
 
-    def _fits(self, tenant: str, growth: int) -> bool:
+    def _find_exceeded_limit(self, tenant: str, growth: int) -> int | None:
         used = self._elections.checkpoint_bytes
-        fits = used[tenant] + growth <= BYTES_PER_TENANT_MAX and used.total() + growth <= BYTES_MAX
-        return fits or not self._context.has(Feature.FAMILIES)
+        if not self._context.has(Feature.FAMILIES):
+            return None
+        if used[tenant] + growth > BYTES_PER_TENANT_MAX:
+            return BYTES_PER_TENANT_MAX
+        return BYTES_MAX if used.total() + growth > BYTES_MAX else None
 
 
 def _supersedes(stored: Checkpoint, written: Checkpoint) -> bool:

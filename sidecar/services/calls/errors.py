@@ -126,7 +126,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.TRANSFER_TARGET_INVALID: _row(Code.FAILED_PRECONDITION, "The target session is unknown, belongs to another tenant, or already holds the lease. After a graceful transfer, the message says why it did not get the lease."),
     Reason.ELECTION_NOT_FOUND: _row(Code.NOT_FOUND, "There is no such election: it was never declared, or was retired or forgotten."),
     Reason.ELECTION_IN_USE: _row(Code.FAILED_PRECONDITION, "The election cannot be retired, because it has a leader, a standby, or a live replica whose term has just failed."),
-    Reason.CHECKPOINTS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The elections' checkpoints above 1 KiB have reached their total of 64 MiB for a tenant, or 128 MiB for the cluster. Store less, or retire unused elections.", retry_ms=5_000),
+    Reason.CHECKPOINTS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The elections' checkpoints above 1 KiB have reached their fixed total of 64 MiB for a tenant, or 128 MiB for the cluster. Store less, or retire unused elections.", retry_ms=5_000),
     Reason.CHECKPOINT_SUPERSEDED: _row(Code.FAILED_PRECONDITION, "The holder of the lease has stored another checkpoint with the same or a higher sequence number."),
     Reason.WAIT_NOT_FOUND: _row(Code.NOT_FOUND, "There is no such waiter in the queue."),
     Reason.RECORD_MISMATCH: _row(Code.FAILED_PRECONDITION, "The key is in use with a different fingerprint, which means that it was reused for different work."),

@@ -82,6 +82,12 @@ def test_every_format_names_cause_and_remedy() -> None:
             assert part in json.dumps(body)
 
 
+@pytest.fixture(autouse=True)
+def _rare_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Spare the twins a tick for the balance every few seconds."""
+    monkeypatch.setattr("sidecar.core.coordination.election_balance.IDLE_MS", QUIET_MS)
+
+
 def family(level: int = Feature.FAMILIES, size: int = FAMILY_MIN, target: str = BAD, owners: int = 1) -> Campaign:
     """Return a machine in which the session ``a`` leads c:0, c:1 and so on."""
     e = Campaign(level)
