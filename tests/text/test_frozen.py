@@ -95,7 +95,8 @@ def test_doubt_loses_its_commands_and_its_code():
 def test_clients_store_the_released_words():
     source = ROOT / "clients/typescript/src"
     assert TRIGGER_REASON == stored.DEFAULT_TRIGGER_REASON == "triggered by a program"
-    assert all(each in (source / "jobs/client/calls.ts").read_text() for each in ('"triggered"', "} by a program`"))
+    assert '"triggered"' in (source / "jobs/client/calls.ts").read_text()
+    assert "} by a program`" in (source / "base/audit.ts").read_text()
     assert '"because the run waits for an approval"' in (source / "session/records/evidence.ts").read_text()
     assert "AwaitingApproval" in errors.format_error(errors.AwaitingApproval())
 

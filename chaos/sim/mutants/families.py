@@ -104,4 +104,4 @@ def drop_the_checkpoint_in_a_move() -> Patches:
 @register_mutant("families", breaks="checkpoint-limit")
 def store_checkpoints_without_a_limit() -> Patches:
     """Accept large checkpoints beyond their total limit."""
-    yield ElectionCheckpoints, "_fits", lambda self, tenant, growth: True
+    yield ElectionCheckpoints, "_find_exceeded_limit", lambda self, tenant, growth: None
