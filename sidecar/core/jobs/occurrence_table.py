@@ -89,8 +89,8 @@ class JobIndex:
     """The indexes over the occurrences of one job. They are derived from the table."""
 
     __slots__ = (
-        "backlog", "counted", "held", "held_since", "history", "key", "losing", "notable", "order", "ready", "running",
-        "scheduled", "special", "undone",
+        "backlog", "counted", "crashed", "held", "held_since", "history", "key", "losing", "notable", "order", "ready",
+        "running", "scheduled", "special", "undone",
     )  # fmt: skip
 
     def __init__(self, key: Key, sweeps: list[Sweep]) -> None:
@@ -99,6 +99,7 @@ class JobIndex:
         self.notable: list[tuple[int, int]] = []  # like ``order``, without the plain successes
         self.scheduled: list[int] = []  # due_ms of the rows with sequence 0, sorted
         self.held: list[tuple[int, int]] = []  # like ``order``, for the rows that are held for review
+        self.crashed: tuple[tuple[int, int], ...] = ()  # like ``held``, for those that crash their replicas
         self.history: list[tuple[int, int, int]] = []  # (ended_ms, due_ms, sequence) of finished rows, except held ones
         self.held_since: list[tuple[int, int, int]] = []  # like ``history``, for the held rows
         self.undone: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # the triggers that keep their payload
@@ -500,6 +501,8 @@ class OccurrenceTable(Part, ABC):
         if not index.held:
             self.held_order.add(index.key)
         insort(index.held, (row.due_ms, row.sequence))
+        if row.reason == reasons.CRASHED:
+            index.crashed = tuple(sorted((*index.crashed, (row.due_ms, row.sequence))))
         insort(index.held_since, (row.ended_ms, row.due_ms, row.sequence))
 
     def _add_to_history(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
@@ -554,6 +557,8 @@ class OccurrenceTable(Part, ABC):
 
     def _remove_held(self, index: JobIndex, row: Occurrence) -> None:
         del index.held[bisect_left(index.held, (row.due_ms, row.sequence))]
+        if row.reason == reasons.CRASHED:
+            index.crashed = tuple(each for each in index.crashed if each != (row.due_ms, row.sequence))
         del index.held_since[bisect_left(index.held_since, (row.ended_ms, row.due_ms, row.sequence))]
         if not index.held:
             self.held_order.remove(index.key)

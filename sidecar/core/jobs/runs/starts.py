@@ -106,7 +106,7 @@ class RunStarts(Part):
             if job.spec.mode is not Mode.SHADOW and not self._start_rate.allowance(row.tenant):
                 self.held_back = True
                 return
-            if worker := self._avoid_crashes(row, job, session, full):
+            if worker := self._avoid_crashes(row, job, session, full) if row.disturbed else session:
                 self._try_start(row, job, worker)
 
     def _avoid_crashes(
@@ -271,8 +271,8 @@ class RunStarts(Part):
         entry = self._occurrences.new_timeline_entry("assigned", row.attempt, run=run.run, **replica)
         if row.disturbed and context.has(Feature.DEATHS):
             entry = replace(entry, session_opened_ms=session.opened_ms)
-        if self._crashes.is_last_trial(row, job, session):
-            entry = replace(entry, cause=LAST_TRIAL)
+            if self._crashes.is_last_trial(row, job, session):
+                entry = replace(entry, cause=LAST_TRIAL)
         self._occurrences.put(replace(row, steps=append_to_timeline(row.steps, entry)))
         self._runs.start(run)
         return run
