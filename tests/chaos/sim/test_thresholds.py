@@ -34,7 +34,7 @@ NOT_DRAWN = {
     """,
     "a documented count, which small states reach": """
         *.replica_health.FAILURES_MIN *.deaths.DEATHS_MIN *.LOSSES_SHOWN *.crashes.SPARING *.crashes.BATCHED
-        *.crashes.ALONE
+        *.crashes.ALONE *.election_alerts.OWNERS_MAX
     """,
     "a guard against overflow": "*.costs.SUM_MAX *.restored._NUMBER_MAX *DOUBLINGS_MAX",
     "a weight or a fraction, which applies at every size": """
@@ -49,8 +49,9 @@ NOT_DRAWN = {
         *.RAMP_UP_MS *.REPORT_WAIT_MAX_MS *.NOT_NOW_SPREAD_MAX_MS *.DISTURBED_WAIT_MS *.RECORD_BUSY_MS
         *.backoff.DELAY_M??_MS *.sweeps.SLICE_MS machine._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
         *.backoff.START_SLACK_MS *.jobs.AHEAD_MS *.webhooks.DROPS_SHOWN_MS *.shared_limits.AHEAD_MS *.BEAT_MS
-        *.crashes.*_MS *.CRASH_BEAT_MS
+        *.crashes.*_MS *.CRASH_BEAT_MS *.election_alerts.QUIET_MS
     """,
+    "a bound on what only reads use": "*.election_index.TURNED_AWAY_MAX",
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
     "a part of each profile's shape": "starts_per_second_max",
 }
