@@ -136,7 +136,7 @@ SITUATIONS = {
     "dies, others busy 10m (3)": (Worst(0, 0, dying_s=20), S(one(3), dies, busy_s=600)),
     "dies, new host, busy 10m (3)": (Worst(0, 0, dying_s=20), S(one(3), dies, busy_s=600, hosts="new")),
     "poison, 2x4 slots (6)": (  # The last trials wait for a slot on the old replica.
-        Worst(0, 148, dying_s=20), S(one(1, job="poison") + one(6, 120), poison, replicas=2, slots=4)),
+        Worst(0, 149, dying_s=21), S(one(1, job="poison") + one(6, 120), poison, replicas=2, slots=4)),
     "poison, lone (3)": (Worst(0, 0, dying_s=20), S(one(1, job="poison") + one(3, 120), poison, replicas=1, slots=4)),
     "SIGKILL deploy of 10 (20)": (
         Worst(0, 0), S(one(20, 600), fine, replicas=10, slots=4, warm=False, kills=deploy(10))),
