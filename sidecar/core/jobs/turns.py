@@ -6,7 +6,7 @@ Rules
   * A start also sends back the occurrences of the same budget that were queued behind it. An occurrence's *turn* is the
     latest such start, or else its queue time.
   * An occurrence that the start has overtaken keeps its turn. It needs other workers or a shared limit, or has a lower
-    priority, so a busy job of its budget could otherwise send it back for ever.
+    priority, so a busy job of its budget could otherwise send it back forever.
   * A budget's starts are merged like the digits of a binary counter, so n starts take about log n entries. A merge
     sends overtaken occurrences back too, but at growing intervals, so none starves.
   * Only the name in the job's ``budget`` counts, within its tenant. The entries are deleted with its last job.
