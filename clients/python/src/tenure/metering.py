@@ -77,7 +77,7 @@ def async_client(
 
 
 def client(limit: str | Limit | SyncLimit | None = None, price: Price | None = None, **options: Unpack[Options]) -> Any:
-    """Return a metered synchronous ``Client``. See `async_client`."""
+    """Return a metered synchronous client, with the arguments of `async_client`."""
     meter = _meter(limit, price, options)
     library = _library(options, "BaseTransport")
     return _client(library.Client, _sync_class(library, options), library, meter, options)
@@ -86,7 +86,7 @@ def client(limit: str | Limit | SyncLimit | None = None, price: Price | None = N
 def async_transport(
     limit: str | Limit | SyncLimit | None = None, price: Price | None = None, **options: Unpack[Options]
 ) -> Any:
-    """Return a metered transport, for an ``AsyncClient`` that you configure yourself. See `async_client`."""
+    """Return a metered transport for your own ``AsyncClient``, with the arguments of `async_client`."""
     meter = _meter(limit, price, options)
     library = _library(options, "AsyncBaseTransport")
     inner = options.get("transport") or library.AsyncHTTPTransport(limits=_pool(library), socket_options=_keep_alive())
@@ -97,7 +97,7 @@ def async_transport(
 def transport(
     limit: str | Limit | SyncLimit | None = None, price: Price | None = None, **options: Unpack[Options]
 ) -> Any:
-    """Return a metered transport, for a synchronous ``Client`` that you configure yourself. See `async_client`."""
+    """Return a metered transport for your own synchronous client, with the arguments of `async_client`."""
     meter = _meter(limit, price, options)
     library = _library(options, "BaseTransport")
     inner = options.get("transport") or library.HTTPTransport(limits=_pool(library), socket_options=_keep_alive())

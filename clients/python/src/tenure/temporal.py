@@ -162,7 +162,7 @@ async def _cancel(temporal: Any, name: str) -> None:
 
 @asynccontextmanager
 async def lease(client: Agent | Client, name: str, **options: Unpack[LeaseOptions]) -> AsyncIterator[Lease]:
-    """Hold a lease in an activity: ``async with tenure.temporal.lease(agent, name) as lease``. See `Client.lease`.
+    """Hold a lease in an activity: ``async with tenure.temporal.lease(agent, name) as lease``. See `Agent.lease`.
 
     Without ``wait``, this waits for the lease until Temporal cancels the activity. While waiting, it sends heartbeats
     with the previous attempt's details. The block must send its own heartbeats, so that Temporal notices if it hangs.

@@ -73,7 +73,7 @@ FORK_TIMEOUT_S = 3.0
 
 
 class LeaseOptions(TypedDict, total=False):
-    """The keyword arguments of `Agent.lease`, which are those of `Client.acquire`."""
+    """The keyword arguments of `Agent.lease`."""
 
     wait: Seconds | None
     """Seconds to wait for a sidecar and in the lease's queue. The default, 0, tries once. None sets no limit."""
@@ -82,7 +82,7 @@ class LeaseOptions(TypedDict, total=False):
     capacity: int
     """The number of sessions that can hold the lease at once. Defaults to 1; more makes it a semaphore."""
     lock_delay_ms: int | timedelta
-    """How long the lease stays unavailable if its holder's session expires, in milliseconds. Defaults to 0."""
+    """How long the lease stays unavailable if its holder's session expires: 0, the default, to an hour."""
     metadata: str
     """Text that operators see with the lease."""
     timeout: Seconds | None
@@ -215,10 +215,12 @@ class Agent(AgentCalls):
     """The entry point of the client. It decorates functions at import time, and connects at first use.
 
     An agent opens one connection per process and event loop. To serve its jobs, call `run` in a dedicated program, use
-    `lifespan` in a web server, or await `work` anywhere else. Its sidecar's address defaults to TENURE_ADDRESS.
+    `lifespan` in a web server, or await `work` anywhere else. Calls such as `trigger_job` also work in a process that
+    serves nothing.
 
-    Calls such as `trigger_job` also work in a process that serves nothing. They raise ConnectError if the agent cannot
-    connect within ``connect_timeout``. Threads and plain handlers use `trigger_job_sync` and `wait_for_result_sync`.
+    Any call can raise `Definite` (it had no effect) or `Indefinite` (it may have taken effect), and raises ConnectError
+    if the agent cannot connect within ``connect_timeout``. A call's ``timeout`` limits the wait for the response, and
+    defaults to the agent's. ``actor`` names who made a change, by default the operating system's user.
     """
 
     def __init__(
@@ -229,10 +231,11 @@ class Agent(AgentCalls):
         slots: int = 1,
         **options: Unpack[ConnectOptions],
     ) -> None:
-        """Create an agent without connecting.
+        """Create an agent without connecting. Operators see its ``name``.
 
-        ``name`` is shown to operators. ``slots`` is the maximum number of concurrent runs. With the default of 1, jobs
-        that are due together wait for each other. `tenure.connect` describes ``address`` and the other options.
+        ``address`` is ``unix:/path`` or ``host:port``, or several, as a sequence or separated by commas. It defaults to
+        TENURE_ADDRESS, or else the default socket. ``slots`` is the maximum number of concurrent runs. With 1, jobs
+        that are due together wait for each other. `ConnectOptions` describes the other options.
         """
         if not options.get("session", True):
             raise ValueError("an agent needs a session; tenure.connect(session=False) opens a client that only reads")
@@ -296,10 +299,7 @@ class Agent(AgentCalls):
         return opened
 
     async def connect(self) -> Client:
-        """Return the shared, connected client of this event loop, for the calls that `Agent` does not offer.
-
-        Raises ConnectError if no sidecar responds within ``connect_timeout``. The next call tries again.
-        """
+        """Return this event loop's shared, connected client, for administration such as setting a switch."""
         opened = await self._reach()
         opened.handed_out = True
         return opened.client
@@ -339,7 +339,12 @@ class Agent(AgentCalls):
             yield SyncClient(opened.client)
 
     async def close(self) -> None:
-        """Close the client of this event loop, if any. By default, a client closes when its event loop ends."""
+        """Close this event loop's connection and end its session. By default, that happens when the loop ends.
+
+        Handlers and the ``with`` blocks of leases are cancelled, and their runs and leases are released only after they
+        have finished. A handler in a thread that ignores ``run.cancelled`` is given 30 seconds. Raises RuntimeError
+        inside a handler, a guard or a lease block.
+        """
         opened = self._opened.pop(asyncio.get_running_loop(), None)
         if opened is not None:
             await opened.client.close()
@@ -359,15 +364,24 @@ class Agent(AgentCalls):
     def job(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
         """Decorate a function as the handler of a job. The function is returned unchanged.
 
-        ``name`` may end with ``*``, to serve all jobs with that prefix. An async handler receives a `Run`. A plain one
-        runs in a thread, and receives a `SyncRun`. It returns the run's result, or raises to fail the attempt.
+        ``name`` is NAME, TENANT/NAME, or a prefix followed by ``*``. An async handler receives a `Run`. A plain one
+        runs in a thread, and receives a `SyncRun`. It returns the run's result: None, bytes, text or JSON data of at
+        most 900,000 bytes. An exception fails the attempt, and the job's retry policy applies, unless `Retry`, `NotNow`
+        or `Permanent` overrides it.
 
-        With ``owner=...`` and other `JobOptions`, the agent also defines the job. `Client.job` has the exact rules.
+        With ``owner=...`` and other `JobOptions`, the agent also defines the job. The newest definition among the
+        connected agents applies, so a schedule is deployed and rolled back with the code. Changes that were made
+        outside the code are kept and logged, unless you pass ``replace=True``.
         """
         return self._make_job_decorator(name, define, lambda client: client.job(name, replace=replace, **define))
 
     def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
-        """Decorate a function that every replica calls at each due time of a job. See `Client.on_every_replica`."""
+        """Decorate a function that every replica calls at each due time of a job, for example to reload a cache.
+
+        The function receives the due time as a datetime. It is not part of the job's run, so it has no fencing token,
+        no result and no retry. An occurrence that succeeded has reached at least one replica. A replica that was
+        briefly disconnected calls the function as soon as it reconnects.
+        """
         return self._make_job_decorator(
             name, define, lambda client: client.on_every_replica(name, replace=replace, **define)
         )
@@ -412,10 +426,17 @@ class Agent(AgentCalls):
         stop: asyncio.Event | None = None,
         finish_timeout: Seconds | None = FINISH_TIMEOUT,
     ) -> None:
-        """Serve the jobs and leaders as `Client.work` does, but first wait for a sidecar if none is reachable.
+        """Serve the jobs and leaders, once a sidecar is reachable. ``slots`` defaults to the agent's.
 
-        ``slots`` defaults to the agent's. Raises a TenureError if the sidecar rejects the agent, for example because
-        its tenant does not exist.
+        SIGTERM, Ctrl-C, setting ``stop`` or cancelling this call starts a graceful shutdown. Leaders stop, no new run
+        starts, and handlers get ``finish_timeout`` seconds (default 20) before they are cancelled. Unless you pass
+        ``finish_timeout``, a begun effect may take longer. A second signal or cancellation cancels everything at once.
+
+        After a signal, runs with effects or agent loops are handed over after 15 seconds, or in the last 15 seconds of
+        a ``finish_timeout`` that you pass.
+
+        Raises ValueError if there is nothing to serve, and a TenureError if the sidecar rejects the agent or a job's
+        definition.
         """
         opened = self._get_or_open(asyncio.get_running_loop())
         served = "jobs" if self._jobs else "leaders"
@@ -598,20 +619,34 @@ class Agent(AgentCalls):
                     opened.state.leaders.remove(leader)
 
     def lease(self, name: str, **options: Unpack[LeaseOptions]) -> AgentLease:
-        """Hold a lease for a block: ``async with agent.lease(name) as lease``. See `Client.lease`.
+        """Hold a lease for a block: ``async with agent.lease(name) as lease``. See `LeaseOptions`.
 
-        A thread without an event loop uses a plain ``with``. See `SyncClient.lease`.
+        Entering raises LeaseHeld if another session or task still holds the lease after ``wait``. The wait continues
+        through outages and lost sessions, and `close` ends it with ClientClosed. If the lease is about to be lost, the
+        block is cancelled and raises LeaseLost.
+
+        A thread without an event loop uses a plain ``with``, and gets a `SyncLease`. It cannot be cancelled, so it gets
+        LeaseLost only at the end of the block, unless the block raises its own exception.
         """
         return AgentLease(self, name, options)
 
     def guard(self, job: str | None = None) -> AgentGuard:
-        """Run a block only while no switch forbids it: ``async with agent.guard(job):``. See `Client.guard`."""
+        """Run a block only while no switch forbids it: ``async with agent.guard(job):``.
+
+        Entering raises SwitchedOff if the job (or, without ``job``, the tenant) is paused, draining or killed. A kill
+        also cancels a running block, which then raises SwitchedOff. If the switch state stays unknown for too long, the
+        block is cancelled and raises SwitchStateUnknown.
+        """
         return AgentGuard(self, job)
 
     def limit(
         self, name: str, *, tokens: int = 0, wait: Seconds = LIMIT_WAIT_S, priority: int | None = None
     ) -> wiring.limits.Limit:
-        """Return a shared rate limit, for ``async with agent.limit(name):`` around one request. See `Client.limit`."""
+        """Return a shared `Limit`, for ``async with agent.limit(name):`` around one request.
+
+        ``tokens`` is the number of model tokens that the request uses. Entering raises LimitReached if it would have to
+        wait for more than ``wait``. The default is 60 seconds, which a run extends while its other calls make progress.
+        """
 
         async def reach() -> Connection:
             return (await self._reach()).connection
@@ -621,10 +656,15 @@ class Agent(AgentCalls):
     def idempotent(
         self, *, key: Callable[..., str], **options: Unpack[IdempotentOptions]
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
-        """Decorate a function so that it takes effect once per key. See `Client.idempotent`.
+        """Decorate a function so that it takes effect once per key. Later calls return the stored result.
 
-        A coroutine function stays asynchronous, even if another decorator has wrapped it. A plain function stays
-        synchronous and runs in the caller's thread.
+        ``key`` takes the call's arguments and returns the idempotency key. `IdempotentOptions` describes the other
+        options. An async function stays asynchronous, even if another decorator has wrapped it. A plain one runs in the
+        caller's thread.
+
+        Errors and returned responses are judged like those of `tenure.effect`. After a crash or an error in doubt,
+        later calls raise RecordUnknown until ``tenure dedup resolve`` records the real outcome. If the result cannot be
+        serialized or exceeds 900,000 bytes, the first caller still receives it, and later calls raise ResultNotKept.
         """
 
         idempotency = wiring.idempotent.Idempotency(key, **options)

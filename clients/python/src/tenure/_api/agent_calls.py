@@ -109,10 +109,14 @@ class AgentCalls:
     retire_election = _forward(Client.retire_election)
 
     async def observe(self, name: str, *, on_outage: Literal["retry", "raise"] = "raise") -> AsyncIterator[LeaseInfo]:
-        """Yield the current state of a lease, and then its latest state after each change. See `Client.observe`.
+        """Yield the current state of a lease, and then its latest state after each change. Quick changes are merged.
 
-        An outage is logged. By default, it raises Unavailable after the session's TTL, or ConnectError if the agent has
-        never connected. With ``on_outage="retry"``, the iterator yields nothing until a sidecar responds.
+        If its sidecar fails or is partitioned, the iterator reconnects, to the next address if there are several. If
+        none responds, it logs the outage and yields nothing, so the last state may be outdated.
+
+        With ``on_outage="raise"``, it raises Unavailable after the session's TTL or the agent's ``timeout``, whichever
+        is longer, or ConnectError if the agent has never connected. With "retry", it waits for a sidecar and then
+        yields the current state. Permanent errors and `close` end it in both modes.
         """
         check_on_outage(on_outage)
         outage = OutageLog(name)

@@ -70,7 +70,7 @@ _SIDECAR_GRACE_MS = 1_000  # the sidecar's default for `disconnect_grace_ms`
 
 
 class ConnectOptions(TypedDict, total=False):
-    """The keyword arguments of `connect` and `connect_sync`."""
+    """The keyword arguments of `Agent`, `tenure.connect` and `tenure.connect_sync`."""
 
     tenant: str | None
     """The tenant. Defaults to the environment variable TENURE_TENANT, or else "default"."""
@@ -126,7 +126,7 @@ class ConnectOptions(TypedDict, total=False):
 
 
 class IdempotentOptions(TypedDict, total=False):
-    """The optional keyword arguments of `Agent.idempotent` and `Client.idempotent`."""
+    """The optional keyword arguments of `Agent.idempotent`."""
 
     payload: Callable[..., object] | None
     """Takes the call's arguments and returns the data that must be equal for one key, or RecordMismatch is raised.
@@ -167,11 +167,8 @@ class IdempotentOptions(TypedDict, total=False):
 def connect(address: str | Sequence[str] | None = None, **options: Unpack[ConnectOptions]) -> Connecting:
     """Open a client: ``async with connect() as client``, or ``client = await connect()`` and close it yourself.
 
-    ``address`` is ``unix:/path`` or ``host:port``. Pass several as a sequence or separated by commas. The default is
-    the environment variable ``TENURE_ADDRESS``, or else the default socket. `ConnectOptions` describes the options.
-
-    Raises ValueError for invalid options, and ConnectError if no sidecar responds within ``connect_timeout`` seconds.
-    The error's reason is NOT_ENABLED_YET if the cluster is too old for this client. Without a session, calls raise it.
+    The arguments are those of `Agent`. Raises ConnectError if no sidecar responds within ``connect_timeout``. Its
+    reason is NOT_ENABLED_YET if the cluster is too old for this client. Without a session, calls raise it instead.
     """
     return Connecting(read_options(address, options), options.get("session", True))
 
@@ -308,15 +305,10 @@ class Connecting(NeedsAsyncWith):
 
 
 class Client(JobCalls):
-    """An asynchronous client with one session at a sidecar. Create it with `connect`.
+    """An asynchronous client with one session at a sidecar. Create it with `tenure.connect`.
 
-    Many tasks can share a client, even tasks of different event loops.
-
-    A duration is a number of seconds, a timedelta, or text such as ``"10m"``. For arguments named ``*_ms``, a number
-    means milliseconds. The ``timeout`` of a call limits the wait for the response, and defaults to the ``timeout`` of
-    `connect`. ``actor`` names who made a change, and defaults to the operating system's user name.
-
-    Any call can raise `Definite` (the call had no effect) or `Indefinite` (the call may have taken effect).
+    Many tasks can share a client, even tasks of different event loops. `Agent` describes the arguments and errors that
+    all calls have in common.
     """
 
     def __init__(self, connection: Connection, session: bool) -> None:
@@ -326,23 +318,13 @@ class Client(JobCalls):
     def limit(
         self, name: str, *, tokens: int = 0, wait: Seconds = LIMIT_WAIT_S, priority: int | None = None
     ) -> wiring.limits.Limit:
-        """Return a shared rate limit, for ``async with client.limit(name):`` around one request. See `Limit`.
-
-        ``tokens`` is the number of model tokens that the request uses. ``wait`` is the longest wait, in seconds.
-        By default, it waits 60 seconds, which a run extends while its other calls make progress.
-        """
+        """See `Agent.limit`."""
         return wiring.limits.limit_of(self._connection, name, tokens, wait, priority)
 
     # ---- lifecycle -----------------------------------------------------------------------------------------------
 
     async def close(self) -> None:
-        """Close the client and end its session.
-
-        Job handlers and ``with`` blocks of leases are cancelled first. Their runs and leases are released only after
-        they have finished. A handler in a thread that ignores ``run.cancelled`` is given 30 seconds.
-
-        Raises RuntimeError if called inside a handler, a guard or a lease block of this client.
-        """
+        """See `Agent.close`."""
         if not self._connection.owner.is_current:
             return  # this is a forked child, and the client belongs to the parent
         task = asyncio.current_task()
@@ -388,11 +370,7 @@ class Client(JobCalls):
         metadata: str = "",
         timeout: Seconds | None = None,
     ) -> LeaseContext:
-        """Hold a lease for a block: ``async with client.lease(name) as lease``. `acquire` describes the arguments.
-
-        The lease is released when the block ends. If the lease is about to be lost, the block is cancelled and
-        LeaseLost is raised.
-        """
+        """See `Agent.lease`."""
         state = self._state
         acquire = functools.partial(state.acquire, name, wait, priority, capacity, lock_delay_ms, metadata, timeout)
         return LeaseContext(acquire, state.leases.block_tasks)
@@ -408,18 +386,7 @@ class Client(JobCalls):
         metadata: str = "",
         timeout: Seconds | None = None,
     ) -> Lease:
-        """Acquire a lease and return it. The caller must release it. A cancelled call leaves no lease behind.
-
-        * ``wait``: seconds to wait in the lease's queue. 0 tries once, and None sets no limit.
-        * ``priority``: waiters with a higher priority are served first.
-        * ``capacity``: the number of sessions that can hold the lease at once. More than 1 makes it a semaphore.
-        * ``lock_delay_ms``: how long the lease stays unavailable if this holder's session expires. At most an hour.
-        * ``metadata``: text that operators see with the lease.
-        * ``timeout``: seconds that a connected sidecar has to respond, in addition to ``wait``.
-
-        Raises LeaseHeld if another session, or another task of this client, still holds the lease after the wait.
-        The wait continues through outages and lost sessions. Closing the client ends it with ClientClosed.
-        """
+        """Acquire a lease like `Agent.lease`, for the caller to release. A cancelled call leaves no lease behind."""
         return Lease(await self._state.acquire(name, wait, priority, capacity, lock_delay_ms, metadata, timeout))
 
     def on_granted(self, callback: Callback) -> None:
@@ -530,15 +497,7 @@ class Client(JobCalls):
         return Watch(self._connection, tenant, from_revision, tuple(kind.value for kind in kinds), subject_prefix)
 
     def observe(self, name: str, *, on_outage: Literal["retry", "raise"] = "retry") -> AsyncIterator[LeaseInfo]:
-        """Yield the current state of a lease, and then its latest state after each change. Quick changes are merged.
-
-        If its sidecar fails or is partitioned, the iterator reconnects, to the next address if there are several. If
-        none responds, it logs the outage and yields nothing, so the last state may be outdated.
-
-        With ``on_outage="retry"``, it waits for a sidecar and then yields the current state. With "raise", it raises
-        Unavailable after the session's TTL, or the client's ``timeout`` if that is longer. Both raise permanent errors
-        at once, and ClientClosed when the client closes.
-        """
+        """Like `Agent.observe`, but wait through an outage by default."""
         check_on_outage(on_outage)
         self._connection.check_usable()
         return self._connection.io_thread.iterate(
@@ -672,17 +631,7 @@ class Client(JobCalls):
         await self._ask(approval_pb2_grpc.ApprovalServiceStub, decision, timeout, read_only=False)
 
     def idempotent(self, *, key: Callable[..., str], **options: Unpack[IdempotentOptions]) -> _Decorator:
-        """Decorate a function so that it takes effect once per key. Later calls return the stored result.
-
-        The decorated function must be awaited. A plain function runs in a thread. ``key`` takes the call's arguments
-        and returns the idempotency key. `IdempotentOptions` describes the other options.
-
-        Errors and returned responses are judged like those of `tenure.effect`. After a crash, or an error that does not
-        prove that nothing has happened, later calls raise RecordUnknown until `settle_effect` records the real outcome.
-
-        If the result cannot be serialized or exceeds 900,000 bytes, the first caller still receives it, and later calls
-        raise ResultNotKept.
-        """
+        """Like `Agent.idempotent`, but a plain function runs in a thread, and must be awaited too."""
         return _Decorator(wiring.idempotent.Idempotency(key, **options), self.begin)
 
 

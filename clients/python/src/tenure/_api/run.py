@@ -137,7 +137,7 @@ class Run:
 
     @property
     def manual_retries(self) -> int:
-        """The number of times that ``tenure job retry`` or `Client.retry_job` has continued this occurrence."""
+        """The number of times that ``tenure job retry`` or `Agent.retry_job` has continued this occurrence."""
         return self._message.retries
 
     @property
@@ -432,7 +432,7 @@ class Run:
 
 
 class SyncRun(Run):
-    """A `Run` for a handler that is a plain function. Such a handler runs in a thread and must check ``cancelled``."""
+    """A `Run` for a plain handler, which runs in a thread and must check `cancelled`. Its methods block."""
 
     @classmethod
     def of(cls, run: Run) -> SyncRun:
@@ -442,7 +442,7 @@ class SyncRun(Run):
         return view
 
     def checkpoint(self, state: object, *, timeout: Seconds | None = None) -> None:  # type: ignore[override]
-        """Store a state for the next attempt, and block until it is stored. See `Run.checkpoint`."""
+        """See `Run.checkpoint`."""
         run_blocking(self._save_checkpoint(IN_THREAD, state, timeout))
 
     def command(  # type: ignore[override]
@@ -456,7 +456,7 @@ class SyncRun(Run):
         text: bool = False,
         check: bool = False,
     ) -> CompletedProcess[Any]:
-        """Run a command that stops with the run, and block until it has exited. See `Run.command`."""
+        """See `Run.command`."""
         return Command(self._state, self._tracker, args, cwd, env, input, capture_output, text, check).run_in_thread()
 
     def wait_cancelled(self, seconds: Seconds | None) -> bool:

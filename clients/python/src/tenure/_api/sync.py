@@ -55,7 +55,7 @@ T = TypeVar("T")
 
 
 class SyncLease:
-    """A lease held by a synchronous client. The members have the same meaning as those of `tenure.Lease`."""
+    """A `Lease` for a thread, which cannot be cancelled and must check `cancelled`. Callbacks run in another thread."""
 
     def __init__(self, lease: Lease) -> None:
         self._lease = lease
@@ -67,7 +67,7 @@ class SyncLease:
 
     @property
     def token(self) -> int:
-        """The fencing token. Pass it along with every write made under the lease."""
+        """See `Lease.token`."""
         return self._lease.token
 
     @property
@@ -76,7 +76,7 @@ class SyncLease:
 
     @property
     def valid(self) -> bool:
-        """True if the holder may act now. The check is cheap and works from any thread."""
+        """See `Lease.valid`."""
         # A dismissal asks a thread to stop, even if its lease is still held.
         return self._lease.valid and state_of(self._lease).dismissal is None
 
@@ -105,49 +105,49 @@ class SyncLease:
         return self._lease.lost or state_of(self._lease).dismissal
 
     def raise_if_lost(self) -> None:
-        """Raise LeaseLost if the lease is lost. Call this before each important step."""
+        """See `Lease.raise_if_lost`."""
         self._io_thread.owner.check()
         if (lost := self.lost) is not None:
             raise lost
 
     def heartbeat(self) -> None:
-        """Restart a leader's ``heartbeat_timeout``. The call is local, cheap and safe from any thread."""
+        """See `Lease.heartbeat`."""
         self._lease.heartbeat()
 
     @property
     def last_checkpoint(self) -> bytes | None:
-        """The last state that this or an earlier leader stored, or None. See `Lease.last_checkpoint`."""
+        """See `Lease.last_checkpoint`."""
         return self._lease.last_checkpoint
 
     def checkpoint(self, state: object, *, timeout: Seconds | None = None) -> None:
-        """Store a state for the next leader, and block until it is stored. See `Lease.checkpoint`."""
+        """See `Lease.checkpoint`."""
         self._io_thread.run(lambda: self._lease.checkpoint(state, timeout=timeout))
 
     def on_jeopardy(self, callback: Callable[[SyncLease], object]) -> None:
-        """Call ``callback`` in a callback thread each time that session renewals stop being confirmed."""
+        """See `Lease.on_jeopardy`."""
         self._call_back("jeopardy", callback)
 
     def on_lost(self, callback: Callable[[SyncLease], object]) -> None:
-        """Call ``callback`` once, in a callback thread, when the lease is lost."""
+        """See `Lease.on_lost`."""
         self._call_back("lost", callback)
 
     def _call_back(self, event: LeaseEvent, callback: Callable[[SyncLease], object]) -> None:
         state_of(self._lease).call_back(event, callback, self, self._io_thread.callbacks)
 
     def check(self, *, timeout: Seconds | None = None) -> TokenCheck:
-        r"""Ask the cluster whether the fencing token is current. See `Lease.check`."""
+        """See `Lease.check`."""
         return self._io_thread.run(lambda: self._lease.check(timeout=timeout))
 
     def release(self, *, timeout: Seconds | None = None) -> bool:
-        """Release the lease, and return whether it was still held. Calling this again is harmless."""
+        """See `Lease.release`."""
         return self._io_thread.run(lambda: self._lease.release(timeout=timeout))
 
     def set_metadata(self, metadata: str, *, timeout: Seconds | None = None) -> None:
-        """Change the text that operators see with the lease. See `Lease.set_metadata`."""
+        """See `Lease.set_metadata`."""
         self._io_thread.run(lambda: self._lease.set_metadata(metadata, timeout=timeout))
 
     def transfer(self, to_session: str, *, timeout: Seconds | None = None) -> int:
-        """Transfer the lease to another session atomically, and return the new holder's fencing token."""
+        """See `Lease.transfer`."""
         return self._io_thread.run(lambda: self._lease.transfer(to_session, timeout=timeout))
 
     def __repr__(self) -> str:
@@ -212,9 +212,10 @@ def _copy_description(method: Callable[..., object], wrapper: Any) -> None:
 
 
 class SyncClient:
-    """A blocking client with one session at a sidecar. Create it with `connect_sync`. Many threads can share it.
+    """A blocking `Client`. Create it with `tenure.connect_sync`. Many threads can share it.
 
-    `Client` describes the arguments and errors that the methods have in common.
+    It takes only plain functions, and its leases, attempts and limits are `SyncLease`, `SyncAttempt` and `SyncLimit`.
+    Callbacks run in another thread, and `idempotent` functions in the caller's.
     """
 
     def __init__(self, client: Client) -> None:
@@ -271,31 +272,26 @@ class SyncClient:
     # ---- jobs --------------------------------------------------------------------------------------------------
 
     def job(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
-        """Decorate a function as the handler of a job, which ``client.work()`` then serves. See `Client.job`.
-
-        Each run calls the handler with a `SyncRun` in a thread of its own. A thread cannot be cancelled, so the handler
-        must check ``run.cancelled`` or call ``run.raise_if_cancelled()`` before each important step.
-        """
+        """See `Agent.job`."""
         return JobDecorator(functools.partial(_register_plain, self._client.job(name, replace=replace, **define)))
 
     def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
-        """Decorate a function that every client calls at each due time of a job. See `Client.on_every_replica`."""
+        """See `Agent.on_every_replica`."""
         return JobDecorator(
             functools.partial(_register_plain, self._client.on_every_replica(name, replace=replace, **define))
         )
 
     def work(self, *, slots: int = 1, finish_timeout: Seconds | None = FINISH_TIMEOUT) -> None:
-        """Serve the jobs that have handlers, and block until stopped. `Client.work` describes the arguments.
+        """Serve the jobs like `Agent.work`, and block until `stop_work`, `close` in another thread, or a signal.
 
-        `stop_work`, `close` in another thread, or a KeyboardInterrupt starts a graceful shutdown. The KeyboardInterrupt
-        is raised again after the shutdown. A second KeyboardInterrupt ends the shutdown immediately.
+        A KeyboardInterrupt is raised again after the graceful shutdown. A second one ends the shutdown immediately.
         """
         self._state.need_session()
         with ShortTraceback(only_rejections=True):
             self._state.serving.serve_in_thread(slots, finish_timeout)
 
     def stop_work(self) -> None:
-        """Shut `work` down gracefully. Any thread or handler can call this. It does nothing unless `work` runs."""
+        """See `Client.stop_work`."""
         self._io_thread.owner.check()
         self._client.stop_work()
 
@@ -319,18 +315,18 @@ class SyncClient:
     # ---- switches ----------------------------------------------------------------------------------------------
 
     def switch_state(self, job: str | None = None) -> SwitchState:
-        """Return the last known switch state of a job, or of the whole tenant. See `Client.switch_state`."""
+        """See `Client.switch_state`."""
         return self._client.switch_state(job)
 
     @property
     def went_on_unknown(self) -> int:
-        """The number of minutes in which work continued with an unknown switch state. See `Client.went_on_unknown`."""
+        """See `Client.went_on_unknown`."""
         return self._client.went_on_unknown
 
     def limit(
         self, name: str, *, tokens: int = 0, wait: Seconds = LIMIT_WAIT_S, priority: int | None = None
     ) -> wiring.limits.SyncLimit:
-        """Return a shared rate limit, for ``with client.limit(name):`` around one request. See `Client.limit`."""
+        """See `Agent.limit`."""
         return wiring.limits.SyncLimit(
             self._client.limit(name, tokens=tokens, wait=wait, priority=priority), self._io_thread
         )
@@ -352,11 +348,7 @@ class SyncClient:
         metadata: str = "",
         timeout: Seconds | None = None,
     ) -> Generator[SyncLease]:
-        """Hold a lease for a block: ``with client.lease(name) as lease``. `Client.acquire` describes the arguments.
-
-        The lease is released when the block ends. If the lease was lost in the meantime, LeaseLost is raised at that
-        point, unless the block raised an exception of its own.
-        """
+        """See `Agent.lease`."""
         self._io_thread.owner.check()
         lease = self._acquire(name, wait, priority, capacity, lock_delay_ms, metadata, timeout, _no_way_to_stop)
         self._block_threads[lease] = threading.current_thread()
@@ -390,7 +382,7 @@ class SyncClient:
         metadata: str = "",
         timeout: Seconds | None = None,
     ) -> SyncLease:
-        """Acquire a lease and return it. The caller must release it. `Client.acquire` describes the arguments."""
+        """See `Client.acquire`."""
         return self._acquire(name, wait, priority, capacity, lock_delay_ms, metadata, timeout)
 
     def _acquire(self, *arguments: Any) -> SyncLease:
@@ -399,12 +391,12 @@ class SyncClient:
         return SyncLease(Lease(state))
 
     def on_granted(self, callback: Callable[[SyncLease], object]) -> None:
-        """Set the function to call, in a callback thread, with each transferred lease. See `Client.on_granted`."""
+        """See `Client.on_granted`."""
         callbacks = self._io_thread.callbacks
         self._state.leases.on_granted = for_callback(lambda state: callback(SyncLease(Lease(state))), callbacks)
 
     def on_session_lost(self, callback: Callable[[str], object]) -> None:
-        """Set the function to call, in a callback thread, when a session is lost. See `Client.on_session_lost`."""
+        """See `Client.on_session_lost`."""
         self._state.connection.on_session_lost = for_callback(callback, self._io_thread.callbacks)
 
     check = _blocking(Client.check)
@@ -416,7 +408,7 @@ class SyncClient:
     def watch(
         self, from_revision: int = 0, *, kinds: Iterable[EventKind] = (), subject_prefix: str = ""
     ) -> Iterator[Event]:
-        """Yield events indefinitely, starting at ``from_revision`` (0 means now). See `Client.watch`."""
+        """Like `Client.watch`, but only for this tenant."""
         watch = functools.partial(self._client.watch, from_revision, kinds=tuple(kinds), subject_prefix=subject_prefix)
         return self._io_thread.iterate_blocking(watch)
 
@@ -437,7 +429,7 @@ class SyncClient:
         fence: SyncLease | None = None,
         timeout: Seconds | None = None,
     ) -> SyncAttempt | InProgress | Completed | Failed | UnknownOutcome:
-        """Begin an attempt at an idempotency key. See `Client.begin`."""
+        """See `Client.begin`."""
         self._state.need_session()
         begin = functools.partial(
             begin_record,
@@ -464,7 +456,7 @@ class SyncClient:
     def idempotent(
         self, *, key: Callable[..., str], **options: Unpack[IdempotentOptions]
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
-        """Decorate a function so that it takes effect once per key, in the caller's thread. See `Client.idempotent`."""
+        """See `Agent.idempotent`."""
         idempotency = wiring.idempotent.Idempotency(key, **options)
 
         def decorate(function: Callable[P, T]) -> Callable[P, T]:
@@ -475,7 +467,7 @@ class SyncClient:
 
 
 def connect_sync(address: str | Sequence[str] | None = None, **options: Unpack[ConnectOptions]) -> SyncClient:
-    """Open a synchronous client. Close it, or use it as a context manager. `connect` describes the arguments."""
+    """Open a `SyncClient` like `tenure.connect`. Close it, or use it as a context manager."""
     forks.mark_used()
     connecting = connect(address, **options)
 

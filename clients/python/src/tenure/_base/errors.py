@@ -209,7 +209,7 @@ class ResultNotKept(RecordFailed):
 class RecordUnknown(Definite):
     """The effect is in doubt: an earlier attempt timed out or was lost, and may have taken effect.
 
-    Record the real outcome with `Client.settle_effect` before you call the effect again.
+    Record the real outcome with ``tenure dedup resolve`` before you call the effect again.
     """
 
 

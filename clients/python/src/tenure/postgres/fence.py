@@ -102,12 +102,12 @@ async def _commit_once(
 
 
 def enter_sync(connection: Any, right: Right, *, key: str | None = None, name: str = "") -> Done | None:
-    """Fence your own transaction on a blocking connection. See `enter`."""
+    """The blocking form of `enter`."""
     return run_without_loop(enter(connection, right, key=key, name=name))
 
 
 def once_sync(connection: Any, right: Right, write: Callable[[], T], *, key: str = "", name: str = "") -> T:
-    """Commit ``write`` at most once per key, on a blocking connection. See `once`."""
+    """The blocking form of `once`."""
     return run_without_loop(once(connection, right, write, key=key, name=name))
 
 

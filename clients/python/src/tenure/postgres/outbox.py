@@ -124,5 +124,5 @@ def _format_for_storage(error: Exception) -> str:
 
 
 def deliver_sync(connection: Any, right: Right, send: Callable[[Message], object]) -> int:
-    """Deliver the waiting messages, on a blocking connection. See `deliver`."""
+    """The blocking form of `deliver`."""
     return run_without_loop(deliver(connection, right, send))

@@ -83,14 +83,14 @@ async def once(
 
 
 def write_sync(redis: Any, right: Right, *commands: Command, name: str = "") -> list[Any]:
-    """Run fenced commands on a blocking client. See `write`."""
+    """The blocking form of `write`."""
     return run_without_loop(_run_fenced(require_client(redis, blocking=True, otherwise="write"), right, commands, name))
 
 
 def once_sync(
     redis: Any, right: Right, *commands: Command, key: str = "", name: str = "", keep: Seconds = KEEP_S
 ) -> list[Any]:
-    """Run fenced commands at most once per key, on a blocking client. See `once`."""
+    """The blocking form of `once`."""
     require_client(redis, blocking=True, otherwise="once")
     return run_without_loop(_run_once(redis, right, commands, name, key, keep))
 

@@ -315,7 +315,7 @@ class Lock(_Lock[SyncLease]):
 
 
 class AsyncLock(_Lock[Lease]):
-    """A replacement for the lock of ``redis.asyncio``. `Lock` describes the methods."""
+    """A replacement for the lock of ``redis.asyncio``, with the arguments of `Lock`."""
 
     _is_synchronous = False
 

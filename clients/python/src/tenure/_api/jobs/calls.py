@@ -105,17 +105,7 @@ class JobCalls:
     # ---- serving jobs --------------------------------------------------------------------------------------------
 
     def job(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
-        """Decorate a function as the handler of a job, which ``await client.work()`` then serves.
-
-        ``name`` is NAME, TENANT/NAME, or a prefix followed by ``*``. The handler receives a `Run`. A plain function
-        runs in a thread and receives a `SyncRun`. The return value becomes the run's result: None, bytes, text or a
-        JSON-serializable value of at most 900,000 bytes. Raise `Retry`, `NotNow` or `Permanent` to control retries. Any
-        other exception fails the attempt, and the job's retry policy applies.
-
-        With ``owner=...`` and other `JobOptions`, `work` also defines the job. The newest definition among the
-        connected agents applies, so a new schedule is deployed and rolled back with the code. If someone has changed
-        the job outside the code, those changes are kept and logged. Pass ``replace=True`` to overwrite them.
-        """
+        """See `Agent.job`."""
         own = job_name(name, self._connection.options.tenant)
 
         def serve(function: Callable[..., Any], apply: Callable[[], Any] | None = None) -> None:
@@ -147,13 +137,7 @@ class JobCalls:
         return JobDecorator(register)
 
     def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
-        """Decorate a function that every open client calls at each due time of a job, for example to reload a cache.
-
-        The function receives the due time as a datetime. `work` serves the job, and the start of each run notifies all
-        clients. The client that gets the run calls the function even if its watch is down, so an occurrence that
-        succeeded has reached at least one replica. The function is not part of that run, so it has no fencing token, no
-        result and no retry. A client that was briefly disconnected calls the function as soon as it reconnects.
-        """
+        """See `Agent.on_every_replica`."""
 
         def register(function: Callable[[datetime], Any]) -> None:
             decorator = self.job(name, replace=replace, **define)
@@ -165,24 +149,13 @@ class JobCalls:
     async def work(
         self, *, slots: int = 1, stop: asyncio.Event | None = None, finish_timeout: Seconds | None = FINISH_TIMEOUT
     ) -> None:
-        """Serve the jobs that have handlers, with up to ``slots`` concurrent runs.
-
-        Cancelling this call, setting ``stop`` or calling `stop_work` starts a graceful shutdown. No new runs are
-        accepted, and running handlers get ``finish_timeout`` seconds (default 20) before they are cancelled. A second
-        cancellation cancels them immediately. Unless you pass ``finish_timeout``, a begun effect may take longer.
-
-        After SIGTERM or Ctrl-C, runs with effects or agent loops have 15 seconds to finish, and then continue on
-        another replica from their next call. With ``finish_timeout``, that happens in its last 15 seconds. Set it if
-        your platform kills the process in less than 30 seconds.
-
-        Raises ValueError if there is no handler, and InvalidArgument if the sidecar rejects a job definition.
-        """
+        """Serve the jobs like `Agent.work`, with one slot by default. `stop_work` also starts the shutdown."""
         self._state.need_session()
         with ShortTraceback(only_rejections=True):
             await self._state.serving.serve(slots, stop, finish_timeout)
 
     def stop_work(self) -> None:
-        """Shut `work` down gracefully. This does nothing if `work` is not running."""
+        """Shut `work` down gracefully, if it is running. Any thread or handler can call this."""
         with suppress(errors.ClientClosed):  # the process is exiting
             self._connection.io_thread.post(self._state.serving.stop)
 
@@ -207,12 +180,7 @@ class JobCalls:
         return self._connection.switches.went_on_unknown
 
     def guard(self, job: str | None = None) -> Guard:
-        """Run a block only while no switch forbids it: ``async with client.guard(job):``.
-
-        Entering raises SwitchedOff if the job (or, without ``job``, the tenant) is paused, draining or killed. A kill
-        also cancels a running block, which then raises SwitchedOff. If the switch state stays unknown for too long,
-        SwitchStateUnknown is raised in the same way.
-        """
+        """See `Agent.guard`."""
         self._state.need_session()
         name = None if job is None else job_name(job, self._connection.options.tenant)
         return Guard(self._connection.io_thread, self._connection.switches, name, self._state.serving)

@@ -157,19 +157,19 @@ class Limit(NeedsAsyncWith):
 
 
 class SyncLimit:
-    """A rate limit that all replicas share, for threads: ``with client.limit(name):``. See `tenure.Limit`."""
+    """A `Limit` for threads: ``with client.limit(name):``."""
 
     def __init__(self, limit: Limit, io_thread: IOThread) -> None:
         self._limit = limit
         self._io_thread = io_thread
 
     def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = LIMIT_WAIT_S) -> None:
-        """Wait until the limit allows this many requests and model tokens. See `Limit.take`."""
+        """See `Limit.take`."""
         with self._limit._taking(requests, tokens, wait, IN_THREAD) as take:
             self._io_thread.run(take)
 
     def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:
-        """Block the limit on all replicas for ``after`` seconds. See `Limit.hold`."""
+        """See `Limit.hold`."""
         self._io_thread.run(lambda: self._limit.hold(after, reason))
 
     def __enter__(self) -> None:

@@ -27,7 +27,7 @@ Callback = Callable[["Lease"], object]
 
 
 class Lease:
-    """A lease that this process holds or has held. `Client.lease` and `Client.acquire` create it.
+    """A lease that this process holds or has held. `Agent.leader` and `Agent.lease` create it.
 
     ``token`` is the fencing token. Pass it along with every write made under the lease, so that the receiver can reject
     writes from an earlier holder.

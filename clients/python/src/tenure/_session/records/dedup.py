@@ -117,7 +117,7 @@ class Attempt:
 
 
 class SyncAttempt:
-    """An attempt at an idempotency key, for threads. See `tenure.Attempt`."""
+    """An `Attempt` for threads, whose methods block."""
 
     def __init__(self, attempt: Attempt) -> None:
         self._state = state_of(attempt)
@@ -131,11 +131,11 @@ class SyncAttempt:
         return self._state.number
 
     def complete(self, result: bytes = b"", *, timeout: Seconds | None = None) -> None:
-        """Store the result, which is at most 900,000 bytes. See `Attempt.complete`."""
+        """See `Attempt.complete`."""
         self._state.connection.io_thread.run(lambda: self._state.complete(result, timeout))
 
     def fail(self, error: str = "", *, retryable: bool, timeout: Seconds | None = None) -> None:
-        """End the attempt without a result. See `Attempt.fail`."""
+        """See `Attempt.fail`."""
         self._state.connection.io_thread.run(lambda: self._state.fail(error, retryable, timeout))
 
     def __repr__(self) -> str:
