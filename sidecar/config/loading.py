@@ -247,7 +247,8 @@ def _read_file(file: Path, problems: list[Problem]) -> Mapping[str, object]:
     except decoding.EncodingError as error:
         allowed = f"must be TOML (line {error.line} is {error})"
     except tomllib.TOMLDecodeError as error:
-        allowed = f"must be TOML ({error}{decoding.guess_toml_cause(text, error)})"
+        _, line, _ = decoding.locate_toml_error(text, error)
+        allowed = f"must be TOML ({error}{decoding.guess_cause(text, line)})"
     problems.append(Problem(setting="config", value=str(file), source="the settings file", allowed=allowed))
     return {}
 

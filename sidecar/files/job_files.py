@@ -218,19 +218,14 @@ class Reader:
         self.has_document = bool(documents)
         for error in parse_errors:
             self._report.add(error.line, str(error))
-        jobs = [job for document in documents for job in self._read_document(document)]
-        # Broken JSON is often valid YAML with another meaning. Its syntax error then explains the other problems.
-        if self._report.problems and not parse_errors:
-            cause = formats.json_error(content, self._report.file)
-            if cause:
-                self._report.add(cause.line, str(cause))
-        return jobs
+        return [job for document in documents for job in self._read_document(document)]
 
     def _read_document(self, document: Node) -> list[Located]:
         """Return the jobs of one document, and add its limits and budgets to this reader's."""
         add_problem = self._report.add
         if not isinstance(document, Mapping) or document.entries.keys().isdisjoint(SECTIONS):
-            add_problem(document.line, "a document is a mapping with 'jobs:', 'limits:' or 'budgets:', each a list")
+            found = f", not {next(iter(document.entries), '')!r:.40}" if isinstance(document, Mapping) else ""
+            add_problem(document.line, f"a document is a mapping with 'jobs:', 'limits:' or 'budgets:'{found}")
             return []
         for key, entry in document.entries.items():
             if key not in DOCUMENT_KEYS and not key.startswith("x-"):
@@ -480,7 +475,7 @@ class Reader:
         # Substitute a valid schedule, so that the other fields can still be checked.
         if schedule_problems or not kind:
             scratch.schedule.Clear()
-            scratch.schedule.manual.SetInParent()
+            scratch.schedule.cron = "0 0 1 1 *"
         if known:  # The known errors already include any missing required field.
             fill_placeholders(scratch)
 

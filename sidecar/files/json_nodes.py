@@ -22,8 +22,8 @@ from sidecar.files.yaml_nodes import (
     Text,
     YamlError,
 )
+from sidecar.text import decoding
 
-QUOTED_MAX = 20
 _SPACE = re.compile(r"[ \t\r\n]*")
 _LITERAL = re.compile(r"true|false|null|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
 _SURROGATE = re.compile("[\ud800-\udfff]")
@@ -100,6 +100,9 @@ class _Parser:
                 return node
             if not self._accept(","):
                 self._fail(f"a comma or {closing}")
+            comma_line = self._line
+            if self.peek() == closing:
+                raise JsonSyntaxError(comma_line, f"not JSON: the comma before {closing} is not allowed; delete it")
 
     def _entry(self, parent: Mapping, depth: int) -> None:
         if self.peek() != '"':
@@ -132,8 +135,6 @@ class _Parser:
         return found
 
     def _fail(self, expected: str) -> NoReturn:
-        next_lines = self._text[self._at : self._at + QUOTED_MAX].splitlines()
-        previous_newline = self._text.rfind("\n", 0, self._at)  # -1 on the first line
-        column = self._at - previous_newline
-        where = f"in column {column}, but found {next_lines[0]!r}" if next_lines else "before the end of the file"
+        column = self._at - self._text.rfind("\n", 0, self._at)  # rfind returns -1 on the first line.
+        where = decoding.quote_position(self._text, self._line, column) if self.peek() else "before the end of the file"
         raise JsonSyntaxError(self._line, f"not JSON: expected {expected} {where}")

@@ -116,10 +116,10 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
         composer.problems.append(error)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        line = mark.line + 1 if mark else 1
-        composer.problems.append(
-            YamlError(line, f"not YAML: {error.problem or error.context}{decoding.guess_cause(text, line, 'YAML')}")
-        )
+        line, column = (mark.line + 1, mark.column + 1) if mark else (1, 1)
+        # A YAML parser can notice an error a few lines late.
+        where = decoding.quote_position(text, line, column) + decoding.guess_cause(text, line, lines_before=2)
+        composer.problems.append(YamlError(line, f"not YAML: {error.problem or error.context} {where}"))
     except yaml.YAMLError as error:  # a character that YAML does not allow
         position = getattr(error, "position", 0)
         line = text[:position].count("\n") + 1 if isinstance(position, int) else 1

@@ -260,7 +260,7 @@ def test_unreadable_file_causes_no_missing_setting_errors(tmp_path: Path) -> Non
     file = tmp_path / "tenure.toml"
     for content, said in (
         ("\nnode_id = “n1”".encode(), "at line 2, column 11); in line 2 it has “ (U+201C)"),
-        (b"a = 1\na = 2\n", "already defined"),
+        (b"a = 1\na = 2\n", "Cannot overwrite a value (at line 2"),
         ("a = 1\ncluster_id = 'büro'".encode("cp1252"), "line 2 is not UTF-8"),
     ):
         file.write_bytes(content)

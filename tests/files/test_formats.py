@@ -1,4 +1,4 @@
-"""Job files in JSON and TOML mean the same as in YAML, and their errors name the format and the line."""
+"""Job files in JSON and TOML mean the same as in YAML, and their errors name the format and the place."""
 
 from __future__ import annotations
 
@@ -60,10 +60,25 @@ def test_valid_json_is_read_as_json(load, style, encoding):
     assert (job.spec.owner, job.spec.timeout_ms, json.loads(job.spec.payload)) == (JOB["owner"], 60_000, PAYLOAD)
 
 
-def test_multi_document_and_yaml_style_json_are_read(load):
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+@pytest.mark.parametrize("text", [YAML, TOML, "# Zoë 😀\r" + YAML.replace("\n", "\r")], ids=["yaml", "toml", "mac"])
+def test_every_unicode_encoding_is_read(load, text, encoding, mark):
+    """Relies on `json.detect_encoding`, which Python does not document."""
+    assert load(mark + text, encoding=encoding) == load(YAML)
+
+
+@pytest.mark.parametrize("mark", [b"", b"\xef\xbb\xbf"])
+def test_another_encoding_is_named_with_its_line(mark):
+    _, (problem,) = formats.documents(mark + "jobs:\n\né: 1".encode("cp1252"))
+    assert (problem.line, str(problem)[:27]) == (3, "not UTF-8; save it as UTF-8")
+
+
+@pytest.mark.parametrize("name", ["jobs", "jobs.yaml"])
+def test_multi_document_and_yaml_style_json_are_read(load, name):
     first, second = (json.dumps({"jobs": [JOB | {"name": name}]}, ensure_ascii=False) for name in "ab")
-    assert [job.name for job in load(f"{first}\n{second}")] == ["a", "b"]
-    assert [job.name for job in load(f"{first[:-1]},}} # a comment\n---\n{second}", "jobs.json")] == ["a", "b"]
+    assert [job.name for job in load(f"{first}\n{second}", name)] == ["a", "b"]
+    assert [job.name for job in load(f"{first[:-1]},}} # a comment\n---\n{second}", name)] == ["a", "b"]
 
 
 @pytest.mark.parametrize("name", ["jobs", "jobs.toml"])
@@ -76,7 +91,7 @@ def test_toml_means_the_same_as_yaml(load, name):
     [
         (
             '{"jobs": [\n{"name": "a"\n"owner": "b"}]}',
-            """:3: not JSON: expected a comma or } in column 1, but found '"o""",
+            """:3: not JSON: expected a comma or } in column 1, at '"o""",
         ),
         ('{"jobs": [\n', ":2: not JSON: expected a value before the end of the file"),
         ('{"jobs":\n"\\q"}', r":2: not JSON: invalid \\escape in column 2"),
@@ -86,50 +101,58 @@ def test_toml_means_the_same_as_yaml(load, name):
         ("{jobs: [}", ":1: not YAML"),
         ("[[jobs]]\nname = digest", ":2: not TOML: invalid value in column 8"),
         ('[[jobs]]\nname = """', ":2: not TOML"),
-        ("[[jobs]]\npayload_json = nan", ":2: nan is not a finite number"),
-        (TOML + "zonee = 1", ":20: 'zonee' is not a key"),
-        (TOML.replace('owner = "Ann"\n', ""), ":13: second has no owner"),
-        ('jobs = [\n{name = "a"},\n{name = "b", timeout = "soon"},\n]', ":3: timeout: 'soon'"),
+        ("[[jobs]]\npayload_json = nan", r":jobs\[#1\].payload_json: nan is not a finite number"),
+        (TOML + "zonee = 1", r":jobs\[#2 second\].schedule.zonee: 'zonee' is not a key"),
+        (TOML.replace('owner = "Ann"\n', ""), r":jobs\[#2 second\]: second has no owner"),
+        ('jobs = [\n{name = "a"},\n{name = "b", timeout = "soon"},\n]', r":jobs\[#2 b\].timeout: timeout: 'soon'"),
+        ("job = []", ":1: a document is a mapping with .*, not 'job'"),
+        ("{“jobs”: []}", ":1: a document is a mapping with .*, not '“jobs”'"),
     ],
 )
-def test_an_error_names_the_line(load, text, error):
+def test_an_error_names_the_place(load, text, error):
     with pytest.raises(FileError, match=error):
         load(text)
 
 
-@pytest.mark.parametrize("named", [True, False])
+def test_toml_reports_all_errors_of_a_job_in_order(load):
+    text = TOML.replace("6e4", "'soon'\npriority = 101").replace("0 9 *", "0 99 *")
+    with pytest.raises(
+        FileError, match=r"(?s)3 errors.*first\].timeout_ms: .*first\].priority: .*first\].schedule.cron: "
+    ):
+        load(text)
+
+
 @pytest.mark.parametrize(
-    ("syntax", "text", "cause"),
+    ("syntax", "text", "line", "cause"),
     [
-        ("JSON", '// mine\n{\n"jobs": []}', "line 1 has a comment"),
-        ("JSON", '{\n/* mine */ "jobs": []}', "line 2 has a comment"),
-        ("JSON", '```json\n{"jobs": []}\n```', "line 1 is a Markdown code fence"),
-        ("JSON", '{\n\u00a0"jobs": []}', "line 2 it has U.00A0, no-break space"),
-        ("JSON", "{“jobs”: []}", "line 1 it has “"),
-        ("JSON", '{"jobs": [{"name": "a”, "owner": "b"}]}', "line 1 it has ”"),
-        ("JSON", '{"jobs": [{},\n\n]}', "line 1 has a trailing comma"),
-        ("JSON", "{\"jobs\": ['a']}", "line 1 has single quotes"),
-        ("JSON", '{"jobs": None}', "write null"),
-        ("JSON", '{"jobs": "a #1,\n}', "line 1 has a string that does not end"),
-        ("JSON", '{"jobs": {{ jobs }}}', "line 1 is part of a template"),
-        ("TOML", "```toml\n[[jobs]]\n```", "line 1 is a Markdown code fence"),
-        ("TOML", "// mine\n[[jobs]]", "line 1 has a comment that does not start with #"),
-        ("TOML", "jobs = [] ; mine", "line 1 has a comment that does not start with #"),
-        ("TOML", "jobs\u00a0= []", "line 1 it has U.00A0, no-break space"),
-        ("TOML", "[[jobs]]\nname = “a”", "line 2 it has “"),
-        ("TOML", '[[jobs]]\r\nname = "a",\r\n', "line 2 has a trailing comma"),
-        ("TOML", '[[jobs]]\nname: "a"', "line 2 has a colon"),
-        ("TOML", "[[jobs]]\ntimeout = 5m", "line 2 has text without quotes"),
-        ("TOML", "[[jobs]]\npaused = True", "write true or false"),
-        ("TOML", "[[jobs]]\nowner = null", "TOML has no null"),
-        ("TOML", "[[jobs]]\nowner = ${USER}", "line 2 has a variable"),
-        ("TOML", "[[jobs]]\nschedule = {\n=\n}", "line 2 starts an inline table"),
-        ("TOML", "[[jobs]]\n<<<<<<< HEAD", "line 2 marks a merge conflict"),
+        ("JSON", '// mine\n{\n"jobs": []}', 1, "at '// mine'"),
+        ("JSON", '{\n/* mine */ "jobs": []}', 2, r"at '/\* mine"),
+        ("JSON", '```json\n{"jobs": []}\n```', 1, "at '```json'"),
+        ("JSON", '{\n\u00a0"jobs": []}', 2, "U.00A0, no-break space"),
+        ("JSON", "{“jobs”: []}", 1, "it has “"),
+        ("JSON", '{"jobs": [{"name": "a”, "owner": "b"}]}', 1, "it has ”"),
+        ("JSON", '{"jobs": [{},\n\n]}', 1, "the comma before ] is not allowed; delete it"),
+        ("JSON", "{\"jobs\": ['a']}", 1, "expected a value in column 11, at \"'a'"),
+        ("JSON", '{"jobs": None}', 1, "at 'None"),
+        ("JSON", '{"jobs": "a #1,\n}', 1, "invalid control character in column 16"),
+        ("JSON", '{"jobs": {{ jobs }}}', 1, "is part of a template"),
+        ("TOML", "```toml\n[[jobs]]\n```", 1, "at '```toml'"),
+        ("TOML", "// mine\n[[jobs]]", 1, "at '// mine'"),
+        ("TOML", "jobs = [] ; mine", 1, "at '; mine'"),
+        ("TOML", "jobs\u00a0= []", 1, "U.00A0, no-break space"),
+        ("TOML", "[[jobs]]\nname = “a”", 2, "it has “"),
+        ("TOML", '[[jobs]]\nname = "a”\n', 2, "it has ”"),
+        ("TOML", '[[jobs]]\r\nname = "a",\r\n', 2, "at ','"),
+        ("TOML", '[[jobs]]\nname: "a"', 2, "expected '=' after a key"),
+        ("TOML", "[[jobs]]\npaused = True", 2, "invalid value in column 10, at 'True'"),
+        ("TOML", "[[jobs]]\nowner = ${USER}", 2, r"at '\$.USER"),
+        ("TOML", "[[jobs]]\n<<<<<<< HEAD", 2, "at '<<<<<<< HEAD'"),
+        ("YAML", "jobs:\n- schedule: */5 * * * *", 2, "has a schedule that starts with @ or .; quote it"),
     ],
 )
-def test_syntax_error_names_its_cause(load, syntax, text, cause, named):
-    with pytest.raises(FileError, match=f"not {syntax}: .*{cause}"):
-        load(text, f"jobs.{syntax.lower()}" if named else "jobs")
+def test_syntax_error_names_its_cause(load, syntax, text, line, cause):
+    with pytest.raises(FileError, match=f"^1 error.*\n.*:{line}: not {syntax}: .*{cause}"):
+        load(text, f"jobs.{syntax.lower()}")
 
 
 @pytest.mark.parametrize(
@@ -143,14 +166,15 @@ def test_strings_and_comments_are_not_blamed(text):
 @pytest.mark.parametrize(
     ("text", "error"),
     [
-        ("[" * 5_000, "nested deeper"),
+        ('{"a": ' + "[" * 5_000, "nested deeper"),
         ("a = " + "[" * 5_000, "nested deeper"),
+        ("a = " + "[" * 65 + "]" * 65, "nested deeper"),
         ("a." * 5_000 + "a = 1", "nested deeper"),
-        ("[" + "1," * 6_000 + "1]", "keys and values"),
+        ('{"a": [' + "1," * 6_000 + "1]}", "keys and values"),
         ("a = [" + "1," * 6_000 + "1]", "keys and values"),
         ("{}" + " " * yaml_nodes.BYTES_MAX, "allowed: at most"),
     ],
-    ids=range(6),
+    ids=range(7),
 )
 def test_the_size_limits_apply(text, error, monkeypatch):
     for parser in (json_nodes, toml_nodes):
