@@ -73,6 +73,11 @@ class Cluster(Resource):
         self._saving = asyncio.Lock()
 
     async def get_status(self, _: cluster_pb2.GetStatusRequest, caller: Caller) -> cluster_pb2.GetStatusResponse:
+        if caller.peer.tool:  # A person expects to see their last change. Relays and probes must not wait.
+            await self._reads.catch_up(caller.timeout_ms)
+        return await self.describe(caller)
+
+    async def describe(self, caller: Caller) -> cluster_pb2.GetStatusResponse:
         # Warnings can name any tenant's jobs, so callers limited to one tenant do not get them.
         warnings = [] if caller.peer.access.tenant else await self._warnings()
         runtime = self._runtime

@@ -11,7 +11,9 @@ from tenure.v1 import job_pb2, lease_pb2, story_pb2
 
 from sidecar.core import commands
 from sidecar.core.jobs.holds import occurrence_not_found
-from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import ENDED, WAITING, Occurrence, OccurrenceState, Origin
+from sidecar.core.jobs.reasons import SWITCHED
 from sidecar.core.kernel import field_bounds
 from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
@@ -30,6 +32,7 @@ from sidecar.services.translate.reported_calls import read_calls, write_call
 from sidecar.story import effect_lists, facts
 from sidecar.story.actions import supports_retry
 from sidecar.story.calls import SettledDoubt
+from sidecar.story.causes import Obstacle
 from sidecar.story.periods import capitalize
 from sidecar.story.story import build_story
 from sidecar.text.frozen.stored import without_advice
@@ -117,6 +120,7 @@ class StoryReader:
             later_effects=find_later_effects(machine, row) if row.attempt and may_continue else None,
             can_drop=lambda key: machine.can_drop_step(row, key),
             past_doubts=self._list_past_doubts(row),
+            obstacle=None if job is None else self._find_obstacle(row, job),
         )
 
         for call in doubtful_successes.list_calls(machine, row, views.now_ms()):
@@ -144,6 +148,22 @@ class StoryReader:
         )
         return story_pb2.GetStoryResponse(
             story=story, occurrence=occurrence, job=shown, wall_ms=views.wall_ms(), read=info
+        )
+
+    def _find_obstacle(self, row: Occurrence, job: Job) -> Obstacle | None:
+        """Ask the core what the occurrence would wait for without its delay, its hold and its wait for a budget."""
+        machine = self._machine
+        if row.state not in WAITING and not row.held:
+            return None
+        state = OccurrenceState.RETRYING if row.held else row.state
+        waiting = machine.waits_for(replace(row, state=state, ready_ms=0, wait=None))
+        assert waiting is not None
+        shortage = unconfirmed_costs.find_shortage(machine, row, job)
+        return Obstacle(
+            waiting.cause,
+            switch=waiting.subject if waiting.cause in SWITCHED else "",
+            lacks_budget=bool(job.spec.budget) and not machine.budgets.keys_for_name(job.tenant, job.spec.budget),
+            exceeds_budget=shortage is not None and not shortage.can_ever_fit,
         )
 
     def _list_past_doubts(self, row: Occurrence) -> list[SettledDoubt]:

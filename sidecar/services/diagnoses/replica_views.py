@@ -65,7 +65,7 @@ def list_sick(
 
 
 def _describe_deaths(row: DeathSeries, wall_ms_of: Callable[[int], int]) -> election_pb2.SickReplica:
-    what = f"was lost while running {row.job}; that agent's replicas keep dying in their runs"
+    what = f"was lost while running {row.job}; that agent keeps losing replicas in their runs"
     return election_pb2.SickReplica(
         tenant=row.tenant,
         replica=election_pb2.Replica(session_id=row.session, agent=row.agent, host=row.host, pid=parse_pid(row.pid)),

@@ -1,7 +1,8 @@
 """The overview of all jobs: which need attention, which are stopped, and which agents are working.
 
 All jobs are scanned at most once a second, however many clients ask. The scan works in batches, so it does not block
-the event loop. Responses are cached until the next scan.
+the event loop. Between scans, a read first assesses the jobs that writes have changed (writes.py), so that it shows
+every write that was confirmed before it. Responses are cached until the next scan or write.
 
 Each lane (lanes.py) builds one response at a time. Callers that wait in a lane share all of it but the job list.
 """
@@ -16,10 +17,13 @@ from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import chain, islice
+from typing import NamedTuple
 
-from tenure.v1 import cluster_pb2, job_pb2, lease_pb2, overview_pb2, switch_pb2
+from tenure.v1 import job_pb2, lease_pb2, overview_pb2, switch_pb2
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
+from sidecar.core.extensions.access.audit import AuditEntry
+from sidecar.core.extensions.budgets.budgets import Budget
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.ordering import Key
@@ -46,6 +50,7 @@ from sidecar.services.overview.elections import walk_examples, walk_led, walk_no
 from sidecar.services.overview.groups import Group, group_by_cause, most_important
 from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket, shown_state
 from sidecar.services.overview.nodes import Nodes
+from sidecar.services.overview.writes import find_changed_jobs, last_entry, list_writes
 from sidecar.services.translate import approval_views, budget_views, job_specs
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views
@@ -78,15 +83,21 @@ SEARCH_BYTES_MAX = 256
 ANSWERS_MAX = 20
 
 
+class _Budget(NamedTuple):
+    row: Budget
+    urgency: tuple[bool, float]
+    is_used_up: bool
+
+
 @dataclass
 class _Scan:
     """The result of scanning one tenant."""
 
+    found: dict[str, list[JobHealth]] = field(default_factory=dict)  # by name, with deleted jobs that have holds
     jobs: list[JobHealth] = field(default_factory=list)  # one entry for each job, sorted by name
     groups: list[Group] = field(default_factory=list)  # all problems of these jobs
-    held: int = 0
-    budgets: dict[Key, tuple[bool, float]] = field(default_factory=dict)  # the urgency of each
-    used_up: list[Key] = field(default_factory=list)
+    held: Counter[str] = field(default_factory=Counter)  # by job
+    budgets: dict[Key, _Budget] = field(default_factory=dict)
 
     @cached_property
     def search_texts(self) -> dict[str, str]:
@@ -118,6 +129,7 @@ class Overviews(Resource):
         self._health_check = HealthCheck(self._machine, self._views)
         self._from_bucket = 0  # the oldest time bucket shown
         self._good_until_s = 0.0
+        self._last_entry = 0  # of the audit log, when the latest scan or update began
         self._scan_task: asyncio.Task[None] | None = None
         self._queues: defaultdict[Lane, _Queue] = defaultdict(_Queue)
         self._answers: dict[tuple[bytes, tuple[str, ...]], asyncio.Task[overview_pb2.GetOverviewResponse]] = {}
@@ -129,6 +141,7 @@ class Overviews(Resource):
         check.number(request.page_size, "page_size", 0, PAGE_MAX)
         check.text(request.search, "search", SEARCH_BYTES_MAX)
         check.text(request.group_id, "group_id", SEARCH_BYTES_MAX)
+        await self._reads.catch_up(caller.timeout_ms)
         arrived_s = self._runtime.clock.monotonic_s()
         await self._refresh()
         # A response depends on the request and on the tenants and access tokens that the caller may see.
@@ -153,25 +166,38 @@ class Overviews(Resource):
     # ---- scanning ----------------------------------------------------------------------------------------------------
 
     async def _refresh(self) -> None:
-        """Scan all jobs if the last scan is out of date. Concurrent callers share one scan."""
-        if self._scan_task is None and self._runtime.clock.monotonic_s() >= self._good_until_s:
-            self._scan_task = asyncio.create_task(self._scan_all())
+        """Bring the scan up to date. Concurrent callers share the work, and one that leaves does not cancel it."""
+        if self._scan_task is not None and list_writes(self._machine, self._last_entry):
+            await asyncio.shield(self._scan_task)  # It may have passed the jobs that these writes have changed.
+        if self._scan_task is None:
+            is_due = self._runtime.clock.monotonic_s() >= self._good_until_s
+            writes = [] if is_due else list_writes(self._machine, self._last_entry)
+            self._last_entry = last_entry(self._machine)
+            if not is_due and not writes:
+                return
+            self._scan_task = asyncio.create_task(self._scan(writes))
             self._scan_task.add_done_callback(self._on_scan_done)
-        if self._scan_task is not None:
-            await asyncio.shield(self._scan_task)  # A caller that leaves must not cancel the shared scan.
+        await asyncio.shield(self._scan_task)
 
     def _on_scan_done(self, _: asyncio.Task[None]) -> None:
         self._scan_task = None
 
-    async def _scan_all(self) -> None:
-        """Scan all tenants, and publish the results together. The longer a scan takes, the later the next one is."""
+    async def _scan(self, writes: list[AuditEntry]) -> None:
+        """Scan what ``writes`` have changed, or else everything, and publish the results together.
+
+        The longer a scan of everything takes, the later the next one is.
+        """
         clock = self._runtime.clock
         from_bucket = first_bucket(self._views.wall_ms())
-        scans = {tenant: _Scan() for tenant in (FLEET, *self._runtime.settings.tenants)}
+        scans = {}
         took_s = 0.0  # excludes the time in which other tasks run between the batches
         began_s = clock.monotonic_s()
-        for tenant, scan in scans.items():
-            for _ in chain(self._scan_tenant(tenant, scan, from_bucket), self._scan_budgets(tenant, scan)):
+        for tenant in (FLEET, *self._runtime.settings.tenants):
+            old = self._scans[tenant] if writes else _Scan()
+            own = [row for row in writes if row.tenant in (FLEET, tenant)]
+            scan = scans[tenant] = _Scan(old.found, old.jobs, old.groups, old.held)
+            names = find_changed_jobs(self._machine, own, old.found) if writes else None
+            for _ in chain(self._scan_jobs(tenant, scan, names, from_bucket), self._scan_budgets(tenant, scan, old)):
                 took_s += clock.monotonic_s() - began_s
                 await asyncio.sleep(0)
                 began_s = clock.monotonic_s()
@@ -181,58 +207,69 @@ class Overviews(Resource):
         self._scans = scans
         self._from_bucket = from_bucket
         self._answers.clear()
-        self._good_until_s = clock.monotonic_s() + max(SCAN_INTERVAL_S, took_s * SCAN_PAUSE_FACTOR)
+        if not writes:
+            self._good_until_s = clock.monotonic_s() + max(SCAN_INTERVAL_S, took_s * SCAN_PAUSE_FACTOR)
 
-    def _scan_tenant(self, tenant: str, scan: _Scan, from_bucket: int) -> Iterator[None]:
-        """Fill ``scan``. Yield after each batch, so that the event loop can run."""
-        holds = yield from self._scan_holds(tenant, scan)
-        problems: list[JobHealth] = []
-        after = ""
-        while rows := self._machine.jobs(tenant, "", after, JOBS_STEP):
-            is_batch_full = len(rows) == JOBS_STEP
-            for job in rows:
-                found = self._health_check.assess(job, holds.pop(job.name, []))
-                scan.jobs.append(found[0])  # The first entry stands for the job as a whole.
-                problems += (each for each in found if each.troubled)
+    def _scan_jobs(self, tenant: str, scan: _Scan, names: set[str] | None, from_bucket: int) -> Iterator[None]:
+        """Replace the entries of these jobs, or of all. Yield after each batch, so that the event loop can run."""
+        if names is None:
+            jobs = self._machine.jobs(tenant, "", "", sys.maxsize)
+            names = {
+                *scan.found,
+                *(job.name for job in jobs),
+                *self._machine.jobs_with_history(tenant, "", "", held=True),
+            }
+        if not names:
+            return
+        before = _list_problems(scan.found, names)
+        scan.found = dict(scan.found)  # Responses that are being built still use the old ones.
+        scan.held = scan.held.copy()
+        work = 0
+        for name in names:
+            found = yield from self._scan_holds(tenant, name, scan)
+            if job := self._machine.job(tenant, name):
+                found = self._health_check.assess(job, found)
                 self._occurrence_counts.update_job(job, from_bucket)
-                after = job.name
-                if self._machine.has_sweep(tenant, job.name):  # Such a job can take as long as a whole batch.
-                    is_batch_full = True
-                    break
-            if is_batch_full:
+            if found:
+                scan.found[name] = found
+            else:
+                scan.found.pop(name, None)
+            work += 1 + scan.held[name]
+            if work >= JOBS_STEP or self._machine.has_sweep(tenant, name):  # A sweep can take as long as a batch.
+                work = 0
                 yield
-        # The remaining holds are those of deleted jobs.
-        scan.groups = yield from group_by_cause(chain(problems, *holds.values()))
+        # The first entry stands for the job as a whole. A deleted job's stand-in has revision 0.
+        scan.jobs = [health for name in sorted(scan.found) if (health := scan.found[name][0]).job.revision]
+        if _list_problems(scan.found, names) != before:
+            scan.groups = yield from group_by_cause(_list_problems(scan.found, scan.found))
 
-    def _scan_budgets(self, tenant: str, scan: _Scan) -> Iterator[None]:
+    def _scan_holds(self, tenant: str, name: str, scan: _Scan) -> Generator[None, None, list[JobHealth]]:
+        """Return a job's held problems, and count its holds in ``scan``. Yield after each HOLDS_STEP of them."""
+        scan.held.pop(name, None)
+        rows = self._machine.occurrences(tenant, name, None, HOLDS_STEP, held=True)
+        if not rows:
+            return []
+        holds = JobHolds(self._machine, tenant, name)
+        while rows:
+            for row in rows:
+                holds.add(row)
+            scan.held[name] += len(rows)
+            if len(rows) == HOLDS_STEP:
+                yield
+            rows = self._machine.occurrences(tenant, name, (rows[-1].due_ms, rows[-1].sequence), HOLDS_STEP, held=True)
+        return list(holds.describe())
+
+    def _scan_budgets(self, tenant: str, scan: _Scan, old: _Scan) -> Iterator[None]:
+        """Fill in the budgets. Those that have not changed since ``old`` are copied from it."""
         keys = list(self._machine.budgets.order.after(tenant, "", ""))
         for start in range(0, len(keys), JOBS_STEP):
             yield
             for stored in self._machine.budgets.rows(keys[start : start + JOBS_STEP]):
-                row = stored.at(self._views.wall_ms(), self._machine.revision)
-                scan.budgets[row.key] = budget_views.urgency(self._machine, row)
-                if budget_views.is_used_up(row):
-                    scan.used_up.append(row.key)
-
-    def _scan_holds(self, tenant: str, scan: _Scan) -> Generator[None, None, dict[str, list[JobHealth]]]:
-        """Return the held problems by job, and count the holds in ``scan``. Yield after each HOLDS_STEP of them."""
-        found = {}
-        for name in list(self._machine.jobs_with_history(tenant, "", "", held=True)):
-            holds = JobHolds(self._machine, tenant, name)
-            before = None
-            while True:
-                left_in_batch = HOLDS_STEP - scan.held % HOLDS_STEP  # A batch can span several jobs.
-                rows = self._machine.occurrences(tenant, name, before, left_in_batch, held=True)
-                if not rows:
-                    break
-                for row in rows:
-                    holds.add(row)
-                before = (rows[-1].due_ms, rows[-1].sequence)
-                scan.held += len(rows)
-                if scan.held % HOLDS_STEP == 0:
-                    yield
-            found[name] = list(holds.describe())
-        return found
+                known = old.budgets.get(stored.key)
+                if known is None or known.row is not stored:  # Rows are immutable, so each change makes a new object.
+                    row = stored.at(self._views.wall_ms(), self._machine.revision)
+                    known = _Budget(stored, budget_views.urgency(self._machine, row), budget_views.is_used_up(row))
+                scan.budgets[stored.key] = known
 
     # ---- building the response ---------------------------------------------------------------------------------------
 
@@ -284,7 +321,7 @@ class Overviews(Resource):
         self, caller: Caller, tenants: list[str], scans: dict[str, _Scan]
     ) -> overview_pb2.GetOverviewResponse:
         """Build all of an overview but its job list."""
-        status = await self._cluster.get_status(cluster_pb2.GetStatusRequest(), caller)
+        status = await self._cluster.describe(caller)
         await asyncio.sleep(0)
         scan = [health for tenant in tenants for health in scans[tenant].jobs]
         groups = [group for tenant in tenants for group in scans[tenant].groups]
@@ -302,15 +339,15 @@ class Overviews(Resource):
         all_switches = self._machine.switches(tenant=None, include_ended=False, after="", limit=sys.maxsize)
         switches = [row for row in all_switches if row.tenant in (FLEET, *tenants)]
         problems = [health for group in groups for health in group.members]
-        held = sum(scans[tenant].held for tenant in tenants)
+        held = sum(scans[tenant].held.total() for tenant in tenants)
 
         may_see_all_tenants = not caller.peer.access.tenant
         nodes = list(self._nodes.all(warnings=may_see_all_tenants))
         sick = replica_views.list_sick(self._machine, tenants, self._views.now_ms(), self._explainer.wall_ms_of)
-        urgencies = {key: each for owner in (FLEET, *tenants) for key, each in scans[owner].budgets.items()}
-        used_up = [key for owner in (FLEET, *tenants) for key in scans[owner].used_up]
+        scanned = {key: each for owner in (FLEET, *tenants) for key, each in scans[owner].budgets.items()}
+        used_up = [key for key, each in scanned.items() if each.is_used_up]
         blocking = {("" if each.fleet_budget else each.example.tenant, each.budget) for each in shown_groups}
-        most_urgent = heapq.nlargest(SHOWN_MAX, urgencies, key=lambda key: (key in blocking, urgencies[key]))
+        most_urgent = heapq.nlargest(SHOWN_MAX, scanned, key=lambda key: (key in blocking, scanned[key].urgency))
         budgets = budget_views.budgets(self._machine, most_urgent, tenants, self._views.wall_ms())
         budget_views.hide_targets(budgets)
         budget_views.add_shortages(budgets, (each.shortage for each in problems if each.shortage is not None))
@@ -344,7 +381,7 @@ class Overviews(Resource):
             sick_replicas=sick[:SICK_MAX],
             postponed_total=len(postponed),
             budgets=budgets,
-            budgets_total=len(urgencies),
+            budgets_total=len(scanned),
             approvals=approvals,
             approvals_total=approvals_total,
             shared_limits=[self._limits.limit_message(row, running) for row, running in shared[:SHOWN_MAX]],
@@ -520,6 +557,10 @@ class Overviews(Resource):
             if doubts:
                 return "it stays held until its effects in doubt are settled; later occurrences still run"
         return "it stays held until an operator retries or resolves it"
+
+
+def _list_problems(found: dict[str, list[JobHealth]], names: Iterable[str]) -> list[JobHealth]:
+    return [health for name in names for health in found.get(name, ()) if health.troubled]
 
 
 def _describe_triggers(health: JobHealth) -> str:
