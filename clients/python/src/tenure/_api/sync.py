@@ -55,7 +55,10 @@ T = TypeVar("T")
 
 
 class SyncLease:
-    """A `Lease` for a thread, which cannot be cancelled and must check `cancelled`. Callbacks run in another thread."""
+    """A `Lease` for a thread, which cannot be cancelled and must check `cancelled`.
+
+    Its methods block, and its callbacks run in another thread.
+    """
 
     def __init__(self, lease: Lease) -> None:
         self._lease = lease
@@ -97,6 +100,7 @@ class SyncLease:
         return self._lease.safe_until
 
     def remaining(self) -> float:
+        """See `Lease.remaining`."""
         return self._lease.remaining()
 
     @property
@@ -215,7 +219,7 @@ class SyncClient:
     """A blocking `Client`. Create it with `tenure.connect_sync`. Many threads can share it.
 
     It takes only plain functions, and its leases, attempts and limits are `SyncLease`, `SyncAttempt` and `SyncLimit`.
-    Callbacks run in another thread, and `idempotent` functions in the caller's.
+    Callbacks run in another thread, and `idempotent` functions in the caller's. `watch` has no ``all_tenants``.
     """
 
     def __init__(self, client: Client) -> None:
@@ -408,7 +412,7 @@ class SyncClient:
     def watch(
         self, from_revision: int = 0, *, kinds: Iterable[EventKind] = (), subject_prefix: str = ""
     ) -> Iterator[Event]:
-        """Like `Client.watch`, but only for this tenant."""
+        """See `Client.watch`."""
         watch = functools.partial(self._client.watch, from_revision, kinds=tuple(kinds), subject_prefix=subject_prefix)
         return self._io_thread.iterate_blocking(watch)
 
@@ -467,7 +471,7 @@ class SyncClient:
 
 
 def connect_sync(address: str | Sequence[str] | None = None, **options: Unpack[ConnectOptions]) -> SyncClient:
-    """Open a `SyncClient` like `tenure.connect`. Close it, or use it as a context manager."""
+    """Open a `SyncClient`, with the arguments of `tenure.connect`. Close it, or use it as a context manager."""
     forks.mark_used()
     connecting = connect(address, **options)
 
