@@ -54,7 +54,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None, v
     step. ``key`` stands for the arguments. It is the name of a parameter, several names, or a function that takes the
     arguments. ``name`` keeps the identity when you rename the function.
 
-    A stored result answers only a call with the same *inputs*: the arguments, the public plain data of ``self``, and
+    A stored result answers only a call with the same inputs: the arguments, the public plain data of ``self``, and
     the attempt's variables that the function captures. With other inputs the step runs again, or is held inside an
     agent loop. ``varies`` names those that may differ, such as ``"prompt"`` or ``["self.worker", "order.status"]``.
 
@@ -165,10 +165,8 @@ def effect(
     """Decorate a function that must not happen twice, such as a payment. Later calls and attempts get its result.
 
     Make one request in each effect. The function's name and its arguments identify a call within its occurrence.
-    ``key`` stands for the arguments. It is the name of a parameter, several names, or a function that takes the
-    arguments. ``name`` keeps the identity when you rename the function. If a later attempt starts a new effect without
-    having reached the earlier ones, the occurrence is held for review. So it is if a call has other inputs than its
-    stored outcome. ``varies`` names the inputs that may differ, as for a `step`.
+    ``key``, ``name`` and ``varies`` are those of a `step`. The occurrence is held for review if a call has other inputs
+    than its stored outcome, or if a later attempt starts a new effect without having reached the earlier ones.
 
     Viewers of the cluster can read a ``key``. Without one, ``self`` counts by its fields in a dataclass or a pydantic
     model, and otherwise by its class. Put a decorator that supplies arguments outside this one.

@@ -87,7 +87,7 @@ class Run:
 
     @property
     def tenant(self) -> str:
-        """The tenant that the job belongs to."""
+        """The job's tenant."""
         return self._message.tenant
 
     @property
@@ -127,7 +127,7 @@ class Run:
 
     @property
     def origin(self) -> str:
-        """The origin of the occurrence: "schedule", "catch_up", "trigger" or "backfill"."""
+        """ "schedule", "catch_up", "trigger" or "backfill"."""
         return enum_name(job_pb2.OccurrenceOrigin, self._message.origin, "OCCURRENCE_ORIGIN_")
 
     @property
@@ -137,7 +137,7 @@ class Run:
 
     @property
     def manual_retries(self) -> int:
-        """The number of times that ``tenure job retry`` or `Agent.retry_job` has continued this occurrence."""
+        """How often ``tenure job retry`` or `Agent.retry_job` has continued this occurrence."""
         return self._message.retries
 
     @property
@@ -152,17 +152,17 @@ class Run:
 
     @property
     def kill_epoch(self) -> int:
-        """The cluster's kill epoch when this run was assigned. The epoch is a counter that every kill increments."""
+        """The cluster's kill epoch, a counter that every kill increments, when this run was assigned."""
         return self._message.kill_epoch
 
     @property
     def session_id(self) -> str:
-        """The ID of the client session that the run was assigned to."""
+        """The session that the run was assigned to."""
         return self._state.session.id
 
     @property
     def payload(self) -> bytes:
-        r"""The payload of the job or the trigger, as bytes. `json` parses it."""
+        """The payload of the job or the trigger. `json` parses it."""
         return self._message.payload
 
     def json(self, secrets: Mapping[str, str] | None = None) -> Any:
@@ -204,15 +204,12 @@ class Run:
 
     @property
     def parent_traceparent(self) -> str:
-        """The trace context of the span to use as the parent of this attempt's spans.
-
-        It is "" if no such span is exported to the tracing backend.
-        """
+        """The trace context to use as the parent of this attempt's spans, or "" if no such span is exported."""
         return self._message.parent_traceparent
 
     @property
     def estimated_cost_micros(self) -> int:
-        """The job's ``estimated_cost_micros`` option: the expected cost of a run, in millionths of a dollar."""
+        """The job's option of this name."""
         return self._message.estimated_cost_micros
 
     def __repr__(self) -> str:

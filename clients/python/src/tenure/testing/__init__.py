@@ -7,16 +7,9 @@
         assert ended.state == "succeeded"
         assert ended.checkpoints == (b"2", b"3")
 
-* `run` runs a handler as if its job were due. It starts a fake cluster if none is running.
-* `explore` interrupts a handler at every possible point, and reports duplicated, lost and partial effects, and
-  avoidable holds.
-* `run_leader` runs a leader's function for one term, and then takes its lease away.
-* `cluster` starts a fake cluster in this process, for code that uses leases or idempotency keys. Your code uses the
-  real client; only the sidecar is fake.
-* `sidecar` starts a real sidecar.
-
-With ``pytest_plugins = ["tenure.testing.plugin"]``, the last two are available as the fixtures ``tenure_cluster`` and
-``tenure_sidecar``.
+With ``pytest_plugins = ["tenure.testing.plugin"]``, `cluster` and `sidecar` are the fixtures ``tenure_cluster`` and
+``tenure_sidecar``. `run` starts a fake cluster if none is running. With a fake cluster, your code still uses the real
+client.
 """
 
 from tenure.testing._explore.result import Exploration, Problem

@@ -222,10 +222,7 @@ class JobOptions(TypedDict, total=False):
 
 
 class HandlerOptions(JobOptions, total=False):
-    """The options of the job decorators: `JobOptions` plus ``timeout``.
-
-    `JobOptions` cannot have ``timeout``, because `apply_job` uses that name for the timeout of the call itself.
-    """
+    """The options of the job decorators. In `apply_job`, ``timeout`` is that of the call itself."""
 
     timeout: Seconds
     """Another name for ``run_timeout``, as used in job files."""

@@ -61,7 +61,7 @@ class Limit(NeedsAsyncWith):
         """Wait until the limit allows this many requests and model tokens.
 
         Raises LimitReached if that would take more than ``wait`` seconds, or if the limit never allows that much.
-        By default, it waits 60 seconds, which a run extends while its other calls make progress.
+        The default is that of `Agent.limit`.
         """
         with self._taking(requests, tokens, wait, IN_LOOP) as take:
             await take()

@@ -81,7 +81,6 @@ def explore(
     ``varies=`` to add. One that would differ only in production, such as a model's text, gets a note.
 
     Args:
-        handler: The job's handler.
         effects: The real-world effects by name. Each is a list that the handler appends to, a mock that it calls, or
             a function without arguments that returns everything that has happened so far.
         keys: Maps an effect's name to a function that identifies an instance of the effect, such as an email's
@@ -90,10 +89,7 @@ def explore(
         may_repeat: Names of effects that must happen but are safe to repeat.
         state: Dicts, lists and sets that represent durable storage. They are reset for each scenario.
         setup: Called before each scenario, to reset anything else.
-        payload: The run's payload. The default is that of the handler's job.
-        due: The run's due time.
-        zone: The job's time zone. The default is that of the handler's job, or UTC.
-        job: The job's name.
+        payload: The run's payload. It defaults to that of the handler's job, and so does ``zone``.
         attempts: The job's ``attempts_max``.
         faults: The kinds of interruption to try: "crash", "timeout", "deferral", "shutdown", "hand_over", "kill",
             "rejection" (a 429), "unreadable" (a response that is not JSON), "missing_result" (an operator settles an
