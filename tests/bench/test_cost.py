@@ -37,6 +37,7 @@ LINEAR = 11
 BOUNDS = {
     "bench.cost.states.STEPS_PER_OCCURRENCE": 2,
     "sidecar.core.extensions.notifications.webhooks.Notifications.limit": 5,
+    "sidecar.core.extensions.notifications.webhooks.ORDINARY_ROWS": 5,
     "sidecar.duties.notifier.LATE_CHECK_BATCH": 5,
     "sidecar.services.approvals.LISTED_MAX": 3,
     "sidecar.services.calls.pages.SCAN_MAX": 8,
