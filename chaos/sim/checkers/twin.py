@@ -15,6 +15,13 @@ Rules
   * Old feature levels keep their faults (sidecar/core/legacy). There, a twin gets the live machine's order of a dict in
     ``ORDERED_BEFORE``, and no twin is kept while such a fault may have left work unstarted. All else is checked.
 
+Adding an index
+  * Update it where its table stores and removes a row, and let the constructor use the same code. Set any "changed"
+    mark there too, not in the callers.
+  * If a load gives a dict another order, sort it wherever that could decide something, and list it in ``UNORDERED``.
+  * A read or a dry run happens on one node, so it must change nothing that a command uses.
+  * Even the fix of such a fault needs a feature level, or an old log replays differently and loses acknowledged writes.
+
 Terms
   * A *label* names an attribute as ``Class.attribute``. Each ``[]`` after it stands for the values of a container.
 """

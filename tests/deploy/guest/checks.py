@@ -1,6 +1,9 @@
 """The units and the containers under real systemd and Docker. Only `make test-guest` collects this file.
 
 Each check removes what it has started, so any selection works.
+
+The guest differs from production: its images use conda-forge's Python 3.13, and its Compose example has longer Raft
+timeouts and no health checks. Its power cuts discard the kernel's cache, but not a disk's.
 """
 
 import json
