@@ -1,6 +1,7 @@
 """Runs the fragments of the guides that a reader cannot paste as they are."""
 
 import asyncio
+import re
 import sqlite3
 import textwrap
 from contextlib import closing
@@ -9,10 +10,26 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import tenure
 from tenure import testing
+from tenure.v1 import job_pb2
 
 from sidecar.files import job_files
-from tests.docs.page import block
+from tests.docs.page import block, parts
 from tests.docs.snippet import execute
+from tests.docs.test_pages import ROOT
+
+
+def test_jobs_guide_opens_with_every_state():
+    diagram = next(part for part in parts(ROOT / "docs/guide/jobs.md") if part.is_block)
+    states = {
+        name.removeprefix("OCCURRENCE_STATE_").lower() for name in job_pb2.OccurrenceState.DESCRIPTOR.values_by_name
+    }
+    assert states - set(re.findall(r"\w+", diagram.text)) == {"unspecified"}
+
+
+def test_at_most_eight_rules_are_unchecked():
+    page = (ROOT / "docs/start/handler-rules.md").read_text()
+    section = page.partition("## Rules that Tenure cannot check")[2].partition("\n## ")[0]
+    assert 0 < len(re.findall(r"^(?:\d+\.|\*) ", section, re.MULTILINE)) <= 8
 
 
 def test_fenced_update_rejects_lower_token():

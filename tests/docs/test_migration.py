@@ -13,7 +13,7 @@ import pytest
 import tenure
 
 from sidecar.files import times
-from tests.docs.page import block
+from tests.docs.page import block, filled_in
 from tests.support import sidecars
 from tests.support.waiting import wait_until
 
@@ -84,7 +84,9 @@ def test_migration_ends_and_keeps_stopped_jobs_off(client, source):
         commands[0] = block("guide/migrate.md", "import cronjob")
     paste("\n".join(commands))
     Path("old.csv").write_text(block("guide/migrate.md", "ops-report,"))
-    assert " ".join(block("guide/migrate.md", "DIFFERENCE").split()) in " ".join(paste(REPORT).split())
+    report = " ".join(paste(REPORT).split())
+    assert "2026-03-28T09:00:00Z computed - only Tenure; the old scheduler never started it on a Saturday" in report
+    assert "2026-03-29T08:00:01Z the old scheduler was 60.0 min earlier; it may have another zone than UTC" in report
     paste("tenure pause ops-paused --reason costly; tenure job delete ops-deleted --reason obsolete")
 
     with running(*shlex.split(re.findall("its worker: (.*)", Path("imported.yaml").read_text())[0])):
@@ -112,9 +114,12 @@ def test_migration_ends_and_keeps_stopped_jobs_off(client, source):
 
 
 def test_undoing_a_bulk_kill_keeps_earlier_pauses(client):
-    for name in ("digest", "digest of Ann's", "digest-paused"):
+    for name in ("digest", "digest of Ann's", "digest-eu"):
         client.apply_job(name, owner="team-a", runbook_url="https://wiki.example")
-    paste("tenure pause digest-paused --reason costly")
-    output = paste(block("guide/jobs.md", "were-on.txt"))
+    paste("tenure pause digest-eu --reason costly")
+    kill, *rest = block("guide/jobs.md", "wrong template").splitlines()
+    output = paste(kill)
     assert "that also resumes 1 job stopped before" in output
-    assert [job.name for job in client.list_jobs("dig*") if job.switch_id] == ["digest-paused"]
+    output = paste(filled_in("\n".join(rest), {"ID": re.search(r"--id (\S+)", output)[1]}))
+    assert re.search(r"digest-eu +pause .* replaced ", output)
+    assert [job.name for job in client.list_jobs("dig*") if job.switch_id] == ["digest-eu"]
