@@ -77,7 +77,7 @@ README.md:
       - clients/typescript/test/leader.test.ts::a partitioned leader has stopped before its successor starts
 
   - quotes:
-      - "After about a second, a standby takes over with a higher fencing token"
+      - "Its sidecar notices, so in about a second a standby leads with a higher fencing token"
     reading: The key kills my leader, and nobody waits for its TTL. The scenario measures the time.
     tests:
       - scripts/check_install.py::check_readme
@@ -94,7 +94,7 @@ README.md:
       - tests/end_to_end/test_guarantees.py::test_crash_repeats_plain_code_but_no_email
 
   - quotes:
-      - "is the kill switch"
+      - "stops the job until you `resume` it"
     reading: Running work stops or is reported, no email follows, and work can start after the resume.
     tests:
       - tests/end_to_end/test_guarantees.py::test_kill_switch_stops_effects_but_no_blocking_call
@@ -112,6 +112,15 @@ README.md:
       - tests/deploy/guest/checks.py::test_docker_single
       - tests/deploy/test_three_hosts.py::test_three_steps_give_mutual_tls_and_backups
       - tests/deploy/chart/test_pods.py::test_no_effect_repeats_from_install_to_restore
+
+  - quotes:
+      - "Failover takes about 15 seconds after a lost pod (agent and sidecar)"
+      - "A hung leader without `heartbeat_timeout` is never replaced"
+    reading: Both hold with default settings. The scenario measures the time.
+    tests:
+      - chaos/live/scenarios/failover/failover.yaml::pod-kill
+      - tests/end_to_end/test_guarantees.py::test_default_ttl_is_15_seconds
+      - tests/client/election/test_terms.py::test_blocked_leader_without_heartbeats_is_only_reported
 
   - quotes:
       - "Only a store that checks the fencing token rejects its writes"
@@ -175,6 +184,17 @@ docs/guide/leader-election.md:
       - tests/client/election/test_terms.py::test_blocked_leader_without_heartbeats_is_only_reported
       - clients/typescript/test/sick-replicas.test.ts::a blocked loop keeps its lease, and hands new runs back
       - tests/client/test_lease_cluster.py::test_next_holder_starts_after_stalled_holder_stops
+
+docs/guide/jobs.md:
+  - quotes:
+      - "One job's queued triggers keep their order"
+      - "It does not wait for one that has failed, is held or awaits an approval"
+    reading: Free slots let no trigger overtake one that waits for a retry, a deferral, a new replica or its budget.
+    tests:
+      - tests/core/jobs/test_trigger_order.py::test_unfinished_trigger_is_not_overtaken
+      - tests/core/jobs/test_trigger_order.py::test_triggers_keep_their_order_through_an_exhausted_budget
+      - tests/core/jobs/test_trigger_order.py::test_trigger_that_needs_a_person_is_overtaken
+      - tests/core/jobs/test_trigger_order.py::test_parallel_triggers_start_in_order_but_overtake_a_retry
 
 docs/start/install.md:
   - quotes:
@@ -287,7 +307,6 @@ docs/design/raft.md:
 
 docs/start/guarantees.md:
   - quotes:
-      - "Read this page before"
       - "The examples below use a job"
       - "If one replica is enough"
     untested: Introductions and advice.
@@ -325,7 +344,7 @@ docs/start/guarantees.md:
 
   - quotes:
       - "A crashed leader is replaced"
-      - "It takes up to the TTL if"
+      - "It takes about the TTL if"
     reading: SIGKILL costs no TTL, but a broken proxy is not taken for a crash.
     tests:
       - tests/end_to_end/test_guarantees.py::test_killed_leader_is_replaced_before_its_ttl
