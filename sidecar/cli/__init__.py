@@ -9,7 +9,7 @@ All commands use these exit statuses, unless their help lists others:
 0   success
 1   rejected or failed: the operation did not happen, and will not happen later
 2   invalid command line or configuration
-3   outcome unknown: the operation may have happened. Check the state before you retry
+3   outcome unknown: the operation may have happened, or may still happen. Check the state before you retry
 4   nothing was done, because no sidecar, leader or quorum could be reached
 130 interrupted
 ==  ============================================================================================
@@ -22,7 +22,7 @@ import io
 import os
 import signal
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 # Commands that run the user's programs as child processes.
 PROGRAM_RUNNERS = ("worker", "lock")
@@ -35,6 +35,8 @@ GC_THRESHOLD = 100_000
 OPTIONS_WITH_VALUE = ("--address", "--tenant", "--timeout", "--tls-ca", "--tls-cert", "--tls-key", "-o", "--output")
 # Exit status when standard output is a pipe that its reader has closed. Shells report the same status for SIGPIPE.
 BROKEN_PIPE = 128 + signal.SIGPIPE
+# Called when a signal ends the process.
+BEFORE_EXIT: list[Callable[[], None]] = []
 
 
 def entry() -> None:
@@ -112,6 +114,8 @@ def install_exit_handlers(*, is_sidecar: bool) -> None:
     def end(number: int, _: object) -> None:
         try:
             print(end="", flush=True)  # os._exit does not flush.
+            for report in BEFORE_EXIT:
+                report()
         finally:
             os._exit(0 if is_sidecar else 128 + number)
 

@@ -104,7 +104,7 @@ def _exit_status(items: Sequence[Item]) -> int:
     statuses = {item.failure.status for item in items if item.failure and item.rejected}
     if UNKNOWN in statuses:
         return UNKNOWN
-    if UNREACHABLE in statuses:
+    if UNREACHABLE in statuses and all(item.failure for item in items):  # This status means that nothing was done.
         return UNREACHABLE
     return REFUSED if statuses else DONE
 
@@ -251,7 +251,11 @@ def _summary(items: Sequence[Item], *, dry_run: bool) -> str:
     rejected = sum(item.rejected for item in items)
     start = f"dry run, nothing is changed: {retried} would be retried" if dry_run else f"{retried} queued again"
     superseded = len(items) - retried - rejected
-    return f"{start}, {rejected} not retried" + (f", {superseded} already done or queued" if superseded else "")
+    if unknown := sum(item.failure is not None and item.failure.status == UNKNOWN for item in items):
+        start += f", {unknown} may still be queued"
+    return f"{start}, {rejected - unknown} not retried" + (
+        f", {superseded} already done or queued" if superseded else ""
+    )
 
 
 def as_json(items: Sequence[Item], *, dry_run: bool) -> dict[str, Any]:

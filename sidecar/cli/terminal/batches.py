@@ -26,6 +26,7 @@ NAMES_MAX = 5
 # A request that was rejected for one of these reasons is sent again after the delay that the sidecar suggests.
 TRANSIENT = ("OVERLOADED", "NO_LEADER", "JOB_BEHIND")
 ATTEMPTS_MAX = 10
+REPEAT = "Once the cluster is back, run the command again. Nothing is applied twice."
 NOT_SENT = CliError("not sent, because the cluster stopped responding", status=UNREACHABLE, reason="NOT_SENT")
 
 
@@ -140,8 +141,9 @@ class Batch:
             self.target.print(self._as_json() | extra)
         count = display.pluralize(len(self.active), self.noun)
         summary = f"dry run, nothing is changed: {count} would be {state}" if self.dry_run else f"{count} {state}"
-        if failed:
-            summary += f", {len(failed)} failed"
+        unknown = sum(failure.status == UNKNOWN for failure in failed)
+        for number, word in ((unknown, "may still take effect"), (len(failed) - unknown, "failed")):
+            summary += f", {number} {word}" if number else ""
         self.print(summary, *details)
         for items in _group(self.items, _failure_reason).values():
             self.print(*self._failure_lines(items))
@@ -161,8 +163,8 @@ class Batch:
         count = display.pluralize(len(items), self.noun)
         problem = f"the outcome is unknown for {count}" if failure.status == UNKNOWN else f"cannot {self.verb} {count}"
         lines = [f"{problem}: {failure.message} [{failure.reason}]", *self._name_lines(items)]
-        if failure.todo:
-            lines.append(f"  {failure.todo}")
+        if todo := REPEAT if failure.status == UNKNOWN else failure.todo:
+            lines.append(f"  {todo}")
         return lines
 
     def _name_lines(self, items: Sequence[JobRequest]) -> list[str]:

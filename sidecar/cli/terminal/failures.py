@@ -26,7 +26,8 @@ INTERRUPTED = 130
 
 MEANING = {
     REFUSED: "definite: the request was rejected",
-    UNKNOWN: "indefinite: the request may have been applied; check the current state before you retry",
+    UNKNOWN: "indefinite: the request may have been applied, or may still take effect",
+    INTERRUPTED: "indefinite: the request may have been applied, or may still take effect",
     UNREACHABLE: "definite: the request was not applied, because no sidecar, leader or quorum could be reached",
 }
 
@@ -84,14 +85,16 @@ class CliError(Exception):
         self.status = status
         self.todo = todo
         self.facts = facts or {}
+        self.took_effect = ""  # what has happened despite this error (writes.py)
 
     @property
     def outcome(self) -> str:
-        return "indefinite" if self.status == UNKNOWN else "definite"
+        return "indefinite" if self.status in (UNKNOWN, INTERRUPTED) else "definite"
 
     def as_json(self) -> str:
+        todo = "\n".join(filter(None, (self.took_effect, self.todo)))
         error = {
-            "reason": self.reason, "message": self.message, "outcome": self.outcome, "todo": self.todo,
+            "reason": self.reason, "message": self.message, "outcome": self.outcome, "todo": todo,
             "retry_delay_ms": self.retry_delay_ms, "facts": dict(self.facts), "exit_status": self.status,
         }  # fmt: skip
         return display.as_json({"error": error}, ascii_only=True)
@@ -99,8 +102,9 @@ class CliError(Exception):
     def as_text(self) -> str:
         lines = [f"tenure: {self.message}" + (f" [{self.reason}]" if self.reason else "")]
         lines += format_facts(self.message, self.facts)
-        if self.status in MEANING:  # A usage error needs no verdict, and a command's own status has none.
-            lines.append(f"  {MEANING[self.status]}")
+        # A usage error needs no verdict, and a command's own status has none.
+        if verdict := self.took_effect or MEANING.get(self.status):
+            lines.append(f"  {verdict}")
         if self.retry_delay_ms:
             lines.append(f"  trying again may help after {self.retry_delay_ms} ms")
         lines += [f"  {line}" for line in self.todo.split("\n") if line]
@@ -238,7 +242,7 @@ def suggest_next_step(error: TenureError) -> str:
     if isinstance(error, errors.Unavailable):
         return "'tenure status' shows the node's state and its leader; --address selects another node"
     if isinstance(error, errors.Indefinite):
-        return "a get or list command shows the current state; check it first, because a rerun is a new request"
+        return "check the current state before you repeat the command"
     step = NEXT_STEPS.get(error.reason, "")
     switch = error.facts.get("switch_id", "")
     if switch and error.reason in ("SWITCHED_OFF", "SWITCH_STRONGER"):
