@@ -10,7 +10,7 @@ from tenure.v1 import cluster_pb2
 from sidecar.core import commands
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED, RELEASES, FeatureLevel
-from sidecar.duties.levels import Upgrade
+from sidecar.duties.levels import Upgrade, is_capped
 from sidecar.proposer import Failed, Failure
 from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
@@ -69,6 +69,8 @@ def fill_upgrade_status(runtime: Runtime, status: cluster_pb2.GetStatusResponse)
             return
         status.way_back_until_wall_ms = upgrade.finishes_wall_ms
     status.way_back = _describe_rollback(upgrade, feature.release)
+    if upgrade is None and any(map(is_capped, own.versions.values())):
+        status.way_back += f"; the upgrade waits for {', '.join(runtime.levels.behind(feature.level + 1))}"
 
 
 def _level_message(feature: FeatureLevel) -> cluster_pb2.FeatureLevel:

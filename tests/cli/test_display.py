@@ -182,7 +182,7 @@ def test_a_finished_upgrade_names_who_finished_it(capsys: pytest.CaptureFixture[
     upgrade.print_upgrade(done)
     assert capsys.readouterr().out.splitlines()[:2] == [
         "level     2, of release 0.2.0; raised 2026-03-29 07:00:00.000Z by ann: all is well",
-        "next      none: no node knows a higher level",
+        "next      none: no node offers a higher level",
     ]
     assert status.format_releases(done) == "0.2.0 on the only node"
 

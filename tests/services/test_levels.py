@@ -174,3 +174,11 @@ async def test_empty_node_reports_missing_peers_and_not_its_level(tmp_path: Path
         refusal = await refused(open_session(stubs))
         assert refusal.reason == "NO_LEADER" and "no leader with a quorum" in refusal.message
         assert not (await get_lease(stubs, "a", consistency=lease_pb2.CONSISTENCY_LOCAL)).holders
+
+
+@pytest.mark.parametrize("other", [NEW, VoterVersion(level=9, release=NEW.release)])
+async def test_upgrade_names_the_cap_that_holds_it_back(voters: Voters, tmp_path: Path, other: VoterVersion) -> None:
+    voters.versions = {"n1": VoterVersion(level=9, release=NEW.release), "n2": other}
+    async with running_cluster(tmp_path, feature_level_max=9) as cluster:
+        await eventually(lambda: machine(cluster).level == 9)
+        assert "n1 (0.10.0, held at level 9 by its feature_level_max)" in (await status(cluster)).way_back
