@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 import pytest
 from tenure.v1 import cluster_pb2, overview_pb2
@@ -101,13 +102,17 @@ async def test_new_budget_blocks_its_jobs_at_once(cluster, assessed, covers):
 
 
 @pytest.mark.gate
-async def test_write_shows_on_a_follower_that_lags(trio, assessed):
+async def test_write_shows_on_a_follower_that_lags(trio, assessed, monkeypatch):
     stubs = trio.stubs(trio.leader)
     follower = trio.follower
     await apply(stubs, definition("mail"), actor="ann")
     await overview(trio, follower)
     status = trio.stubs(follower).cluster.GetStatus
-    for _ in range(10):
+    node = follower.runtime.node
+    monkeypatch.setattr(
+        node, "frame_received", partial(asyncio.get_running_loop().call_later, 0.1, node.frame_received)
+    )
+    for _ in range(3):
         switch = await set_switch(stubs, "SWITCH_SCOPE_JOB", "SWITCH_MODE_KILL", tenant="default", job="mail")
         assert (await overview(trio, follower, conditions=STOPPED)).jobs_total == 1
         await clear_switch(stubs, switch.switch_id, "default")
