@@ -9,6 +9,9 @@ from scripts.docs.markdown import join, link
 
 # The blocks of each section, by its title.
 Sections = dict[str, list[str]]
+COLUMNS = 100
+# A signature of one line, below its heading, needs no block of code.
+SHORT_SIGNATURE = re.compile(r"(?m)^(###.*\n\n)```\w+\n([^`\n]+)\n```")
 
 
 def render_page(introduction: str, sections: Mapping[str, Sequence[str]]) -> str:
@@ -20,7 +23,7 @@ def render_page(introduction: str, sections: Mapping[str, Sequence[str]]) -> str
         links = [link(name, f"`{name.removeprefix(f'{title}.').removeprefix('tenure.')}`") for name in names]
         contents.append(f"* {link(title)}: {', '.join(links)}")
         body += [f"## {title}", *blocks]
-    return join([introduction, "\n".join(contents), *body])
+    return SHORT_SIGNATURE.sub(r"\1`\2`", join([introduction, "\n".join(contents), *body]))
 
 
 class Headings:

@@ -12,23 +12,25 @@ from functools import cache
 
 import click
 
-from scripts.docs.markdown import escape, fence, join, link, link_pages, table
+from scripts.docs.markdown import entries, escape, fence, join, link, link_pages
 from sidecar.cli.app import app
 from sidecar.cli.cluster.backup import build_restore_parser
 from sidecar.cli.cluster.setup import build_check_parser
-from sidecar.cli.terminal.commands import SUMMARY_MAX
 from sidecar.cli.terminal.settings_flags import build_parser
 from sidecar.config.settings import SETTINGS
 
 INTRODUCTION = """\
 # Command line
 
-This page lists every command and option of `tenure`. `tenure COMMAND --help` prints the same text.
-Square brackets after an option's description give its default and its environment variable.
+This page lists every command of `tenure`, with the text of its `--help`. Square brackets after a description give the
+default and the environment variable.
 
-The options of [`tenure`](#tenure) from `--json` on are shared: a command takes all of them, unless its section says
-otherwise. [Recurring options](#recurring-options) are described once."""
-RECURRING_MIN = 5  # An option with the same description in this many commands is described once.
+The options of [`tenure`](#tenure) from `--json` on are *shared*: a command takes all of them, unless its section says
+otherwise. [Recurring parameters](#recurring-parameters) are described once, at the end: the options that a section
+lists after "Also", and common arguments such as `JOB`."""
+RECURRING_MIN = 3  # A parameter with the same description in this many commands is described once.
+REQUIRED = re.compile(r"\s+(?:\[(required)\]|(Required except with --dry-run)\.)$")
+Parameter = tuple[str, str]  # its name and its description
 ROOT = click.Context(app, info_name="tenure")
 PARSERS: dict[str, Callable[[], argparse.ArgumentParser]] = {
     "tenure serve": lambda: build_parser("serve", ""),
@@ -51,50 +53,60 @@ def render_help(text: str) -> Iterator[str]:
             yield format_text(paragraph)
 
 
-def describe_settings_command(context: click.Context) -> Iterator[str]:
-    """Describe a command that argparse parses. Its own options are those that are not settings."""
-    parser = PARSERS[context.command_path]()
-    yield fence("text", parser.format_usage().removeprefix("usage: ").strip())
+def takes_settings(context: click.Context) -> bool:
+    """Return True for a command that argparse parses."""
+    return context.command.context_settings.get("help_option_names") == []
+
+
+def render_command(context: click.Context, described: dict[str, list[Parameter]]) -> Iterator[str]:
+    """Render a command's section. ``described`` collects the parameters that each earlier section describes."""
+    yield f"{'###' if context.parent and context.parent.parent else '##'} {context.command_path}"
+    if takes_settings(context):
+        usage = PARSERS[context.command_path]().format_usage().removeprefix("usage: ").strip()
+    else:
+        usage = " ".join([context.command_path, *context.command.collect_usage_pieces(context)])
+    usage = re.sub(r" (\[OPTIONS\]|\[FLAGS\]|(COMMAND|\[COMMAND\]) \[ARGS\]\.\.\.)", "", usage)
+    yield f"`{usage}`" if usage != context.command_path else ""
     yield from render_help(context.command.help or "")
-    yield "Every [setting](settings.md) is also an option, such as `--node-id n1`. No shared options apply."
-    own = [each for each in parser._actions if each.dest not in {"help", *SETTINGS}]
-    names = [" ".join([*each.option_strings, str(each.metavar or "")]).strip() for each in own]
-    yield render_parameters(zip(names, (each.help for each in own), strict=True))
+    if children := [link(each.command_path, f"`{each.info_name}`") for each in list_children(context)]:
+        yield f"Commands: {', '.join(children)}."
 
-
-def describe_command(context: click.Context) -> Iterator[str]:
-    command = context.command
-    yield fence("text", " ".join([context.command_path, *command.collect_usage_pieces(context)]))
-    yield from render_help(command.help or "")
-
-    children = list_children(context)
-    names = [link(each.command_path, f"`{each.info_name}`") for each in children]
-    summaries = [format_text(each.command.get_short_help_str(SUMMARY_MAX)) for each in children]
-    yield table(["command", "purpose"], zip(names, summaries, strict=True))
-
-    arguments = [(each.make_metavar(context), each.help) for each in command.params if isinstance(each, click.Argument)]
-    options = list_own_options(context)
-    recurring = [each for each in options if each in find_recurring().items() and context.parent]
-    yield render_parameters(arguments + [each for each in options if each not in recurring])
-    if recurring:
-        flags = (f"`{name}` (required)" if "[required]" in text else f"`{name}`" for name, text in recurring)
-        yield f"{link('Recurring options', 'Recurring options')}: {', '.join(flags)}."
-    if not children:
-        yield describe_shared_options(context)
+    recurring = [each for each in list_parameters(context) if context.parent and is_recurring(each)]
+    own = [each for each in list_parameters(context) if each not in recurring]
+    notes = []
+    alike = {path: [each for each in own if each in theirs] for path, theirs in described.items()}
+    model = max(alike, key=lambda path: len(alike[path]), default="")
+    if len(alike.get(model, ())) > 1:
+        notes.append(f"As for {link(model, model.removeprefix('tenure '))}: {format_names(alike[model])}.")
+        own = [each for each in own if each not in alike[model]]
+    if options := [each for each in recurring if each[0].startswith("-")]:
+        notes.append(f"Also {format_names(options)}.")
+    described[context.command_path] = own
+    yield render_parameters(own)
+    yield " ".join([*notes, "" if children else describe_shared_options(context)]).strip()
 
 
 def describe_shared_options(context: click.Context) -> str:
-    shared = getattr(context.command, "common", ())
-    if not shared:
-        return "It takes no other options."
-    missing = [f"`--{name.replace('_', '-')}`" for name in find_shared() if name not in shared]
+    if takes_settings(context):
+        return "Every [setting](settings.md) is an option, such as `--node-id n1`. No shared options apply."
+    if not getattr(context.command, "common", ()):
+        return "No other options apply."
+    taken = {each.name for each in context.command.params}
+    missing = [f"`--{name.replace('_', '-')}`" for name in find_shared() if name not in taken]
     return f"The shared option {' or '.join(missing)} does not apply." if missing else ""
 
 
-def list_own_options(context: click.Context) -> list[tuple[str, str]]:
+def list_parameters(context: click.Context) -> list[Parameter]:
+    """Return the arguments, and the options that are neither shared nor settings."""
+    if takes_settings(context):
+        own = [each for each in PARSERS[context.command_path]()._actions if each.dest not in {"help", *SETTINGS}]
+        return [(" ".join([*each.option_strings, str(each.metavar or "")]).strip(), each.help or "") for each in own]
     shared = getattr(context.command, "common", ())
-    own = (each for each in context.command.params if isinstance(each, click.Option) and each.name not in shared)
-    return [record for each in own if (record := each.get_help_record(context))]
+    params = context.command.params
+    arguments = [each for each in params if isinstance(each, click.Argument)]
+    options = [each for each in params if isinstance(each, click.Option) and each.name not in shared]
+    records = [(re.sub(r"^\[(\w+)\]$", r"\1", each.make_metavar(context)), each.help or "") for each in arguments]
+    return records + [record for each in options if (record := each.get_help_record(context))]
 
 
 @cache
@@ -102,21 +114,38 @@ def find_shared() -> list[str]:
     return sorted({name for each in walk(ROOT) for name in getattr(each.command, "common", ())})
 
 
+def get_long_name(parameter: Parameter) -> str:
+    """Return "--file" for "-f, --file FILE"."""
+    return parameter[0].rpartition(", ")[2].removeprefix("-- ").split()[0]
+
+
+def format_names(parameters: Iterable[Parameter]) -> str:
+    names = []
+    for each in parameters:
+        required = REQUIRED.search(each[1])
+        note = f" ({format_text((required[1] or required[2]).lower())})" if required else ""
+        names.append(f"`{get_long_name(each)}`{note}")
+    return ", ".join(names)
+
+
+def drop_requirement(parameter: Parameter) -> Parameter:
+    return parameter[0], REQUIRED.sub("", parameter[1])
+
+
+def is_recurring(parameter: Parameter) -> bool:
+    return drop_requirement(parameter) in find_recurring()
+
+
 @cache
-def find_recurring() -> dict[str, str]:
-    """Return each recurring option with its most common description."""
-    counts = Counter(option for each in walk(ROOT) for option in list_own_options(each))
-    return dict(option for option, count in reversed(counts.most_common()) if count >= RECURRING_MIN)
+def find_recurring() -> list[Parameter]:
+    """Return the parameters that are described once. A name appears only with its most common description."""
+    counts = Counter(drop_requirement(parameter) for each in walk(ROOT) for parameter in list_parameters(each))
+    by_name = {get_long_name(each): each for each, count in reversed(counts.most_common()) if count >= RECURRING_MIN}
+    return [by_name[name] for name in sorted(by_name)]
 
 
-def render_parameters(records: Iterable[tuple[str, str | None]]) -> str:
-    return table(["parameter", "meaning"], ((f"`{name}`", format_text(text or "")) for name, text in records))
-
-
-def render_command(context: click.Context) -> Iterator[str]:
-    yield f"{'###' if context.parent and context.parent.parent else '##'} {context.command_path}"
-    takes_settings = context.command.context_settings.get("help_option_names") == []
-    yield from describe_settings_command(context) if takes_settings else describe_command(context)
+def render_parameters(parameters: Iterable[Parameter]) -> str:
+    return entries((f"`{name}`", format_text(text)) for name, text in parameters)
 
 
 def walk(context: click.Context) -> Iterator[click.Context]:
@@ -135,5 +164,6 @@ def list_children(context: click.Context) -> list[click.Context]:
 
 
 def render() -> str:
-    commands = [block for each in walk(ROOT) for block in render_command(each)]
-    return join([INTRODUCTION, *commands, "## Recurring options", render_parameters(sorted(find_recurring().items()))])
+    described: dict[str, list[Parameter]] = {}
+    commands = [block for each in walk(ROOT) for block in render_command(each, described)]
+    return join([INTRODUCTION, *commands, "## Recurring parameters", render_parameters(find_recurring())])

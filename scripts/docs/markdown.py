@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import textwrap
 from collections.abc import Iterable, Sequence
 
 CODE_SPAN = re.compile(r"(`[^`]+`)")
@@ -29,6 +30,14 @@ def fence(language: str, code: str) -> str:
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     cells = [[" ".join(cell.split()).replace("|", "\\|") for cell in row] for row in rows]
     return "\n".join(f"| {' | '.join(row)} |" for row in [header, ["---"] * len(header), *cells]) if cells else ""
+
+
+def entries(items: Iterable[tuple[str, str]]) -> str:
+    """Return a list of the names that have a description, followed by a line of those that have none."""
+    items = list(items)
+    described = [f"* {name}. {textwrap.indent(text, '    ').lstrip()}" for name, text in items if text]
+    others = ", ".join(name for name, text in items if not text)
+    return "\n".join([*described, f"* {others}"] if others else described)
 
 
 def link(heading: str, text: str = "", page: str = "") -> str:

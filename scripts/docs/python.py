@@ -15,8 +15,8 @@ from typing import TypeAlias, cast
 
 import griffe
 
-from scripts.docs.api_pages import Headings, Sections, render_page
-from scripts.docs.markdown import escape, fence, link_pages
+from scripts.docs.api_pages import COLUMNS, Headings, Sections, render_page
+from scripts.docs.markdown import entries, escape, fence, link_pages
 
 SOURCE = Path(__file__).resolve().parents[2] / "clients/python/src"
 SUBMODULES = ("testing", "metering", "providers", "postgres", "redis", "temporal")
@@ -36,17 +36,21 @@ FIRST = {"Agent": ("job", "leader", "run", "lifespan", "work")}
 # The types and constants that are not exported, but that a reader of the signatures needs.
 SUPPORTING = """
     HandlerOptions Given Seconds Dollars Schedule InDoubt Classify ErrorOutcome OwnerLoss Right retry_after.Answer
-    redis.fence.Command Callback Fault Keys FINISH_TIMEOUT
+    redis.fence.Command Callback Known Fault Keys FINISH_TIMEOUT
 """
-COLUMNS = 100
+# The introduction of `Agent` describes these, so signatures omit their types.
+COMMON_PARAMETERS = ("timeout: Seconds | None = None", "actor: str | None = None")
 # An annotation reaches a class of a later part through the wiring, and an error through its private module.
 PRIVATE_PATH = re.compile(r"\b(wiring\.\w+|errors)\.")
+# A docstring with one of these phrases stands in for a signature.
+BORROWS_ARGUMENTS = re.compile(r"^The blocking form of `|, with the arguments of `")
 INTRODUCTIONS = {
     "python.md": """\
 # Python API
 
 Most programs need only these names. To learn them, start with the [Python guide](../guide/python.md).
-`Seconds` stands for a number of seconds, a `timedelta` or text such as `"10m"`.
+`Seconds` stands for a number of seconds, a `timedelta` or text such as `"10m"`. For arguments named `*_ms`, a number
+means milliseconds.
 
 Other pages have the [modules](python-modules.md) for tests, metering and databases, and the
 [low-level API](python-low-level.md).""",
@@ -89,34 +93,49 @@ def format_signature(name: str, function: griffe.Function) -> str:
         if each.kind is kinds.keyword_only and not any(earlier.startswith("*") for earlier in parameters):
             parameters.append("*")
         default = f" = {each.default}" if each.default is not None and not stars else ""
-        parameters.append(f"{stars}{each.name}{f': {each.annotation}' if each.annotation else ''}{default}")
-    keyword = "async def" if "async" in function.labels else "def"
-    start = f"{keyword} {name}("
-    end = f") -> {function.returns}"
-    if function.name == "__init__":
-        start = f"{name}("
-        end = ")"
+        declaration = f"{stars}{each.name}{f': {each.annotation}' if each.annotation else ''}{default}"
+        parameters.append(f"{each.name}=None" if declaration in COMMON_PARAMETERS else declaration)
+    start = f"async {name}(" if "async" in function.labels else f"{name}("
+    end = ")" if str(function.returns) == "None" else f") -> {function.returns}"
     end, *parameters = (PRIVATE_PATH.sub("", each) for each in (end, *parameters))
     line = start + ", ".join(parameters) + end
     return line if len(line) <= COLUMNS else "\n".join([start, *(f"    {each}," for each in parameters), end])
 
 
-def render_function(name: str, function: griffe.Function) -> Iterator[str]:
+def render_signatures(name: str, function: griffe.Function) -> str:
+    """Return the signatures of a function, except for an overload that only omits parameters of another."""
+    overloads = function.overloads or [function]
     decorators = "".join(f"@{each.value}\n" for each in function.decorators if "contextmanager" in str(each.value))
-    yield fence(
-        "python", "\n".join(decorators + format_signature(name, each) for each in function.overloads or [function])
-    )
+    names = [{parameter.name for parameter in each.parameters} for each in overloads]
+    shown = (each for each, own in zip(overloads, names, strict=True) if not any(own < other for other in names))
+    return "\n".join(decorators + format_signature(name, each) for each in shown)
+
+
+def render_function(name: str, function: griffe.Function) -> Iterator[str]:
+    if not BORROWS_ARGUMENTS.search(function.docstring.value if function.docstring else ""):
+        yield fence("python", render_signatures(name, function))
     yield from render_docstring(function)
 
 
-def format_attribute(attribute: griffe.Attribute) -> str:
+def describe_attribute(attribute: griffe.Attribute) -> tuple[str, str]:
     declaration = f"{attribute.name}: {attribute.annotation}" if attribute.annotation else attribute.name
-    declaration = PRIVATE_PATH.sub("", declaration)
     text = "\n\n".join(render_docstring(attribute))
-    if wrapped := re.match(r"_blocking\w*\(Client\.(\w+)", str(attribute.value)):
-        owner = "Agent" if attribute.name.endswith("_sync") else "Client"
-        text = f"The blocking form of `{owner}.{wrapped[1]}`."
-    return f"* `{declaration}`" + (f". {textwrap.indent(text, '    ').lstrip()}" if text else "")
+    if wrapped := re.match(r"_blocking\(Client\.(\w+)", str(attribute.value)):
+        text = f"The blocking form of `Agent.{wrapped[1]}`."
+    return f"`{PRIVATE_PATH.sub('', declaration)}`", text
+
+
+def find_model(cls: griffe.Class, member: griffe.Object) -> str:
+    """Return the other class that describes a member of this name, or "" if the member has its own description."""
+    if see := re.fullmatch(rf"See `(\w+)\.{member.name}`\.", member.docstring.value if member.docstring else ""):
+        return see[1]
+    is_blocking = isinstance(member, griffe.Attribute) and str(member.value).startswith("_blocking")
+    if cls.name == "Client" or (cls.name == "SyncClient" and is_blocking):
+        of_agent = cls.package["_api.agent.Agent"].all_members.get(member.name)
+        if of_agent and str(getattr(resolve(of_agent), "value", "")).startswith("_forward"):
+            return "Agent"
+        return "Client" if is_blocking else ""
+    return ""
 
 
 def is_internal(member: griffe.Object) -> bool:
@@ -128,7 +147,7 @@ def is_internal(member: griffe.Object) -> bool:
 def render_class(cls: griffe.Class, public: set[str]) -> Iterator[str]:
     bases = [f"`{base}`" for base in map(str, cls.bases) if base in public or base.endswith(("Error", "Exception"))]
     yield from render_docstring(cls)
-    yield f"Derived from {' and '.join(bases)}." if bases else ""
+    yield f"Extends {' and '.join(bases)}." if bases else ""
     # A public base class has its own section. The members of a private one are listed here.
     inherited = map(resolve, cls.inherited_members.values())
     members = [each for each in inherited if each.parent and each.parent.name not in public]
@@ -136,19 +155,24 @@ def render_class(cls: griffe.Class, public: set[str]) -> Iterator[str]:
     for each in members:
         # Users cannot construct a class that needs the client's connection.
         is_public = isinstance(each, griffe.Function) and "connection" not in each.parameters
-        if is_public and each.name == "__init__" and (each.docstring or bases):
+        is_borrowed = cls.docstring and BORROWS_ARGUMENTS.search(cls.docstring.value)
+        if is_public and each.name == "__init__" and (each.docstring or bases) and not is_borrowed:
             yield from render_function(cls.name, cast(griffe.Function, each))
-    members = [follow_forward(each) for each in members if not is_internal(each)]
-    yield "\n".join(format_attribute(each) for each in members if isinstance(each, griffe.Attribute))
-    if cls.name == "Client":
-        of_agent = [follow_forward(resolve(each)) for each in cls.package["_api.agent.Agent"].all_members.values()]
-        links = [f"[`{each.name}`](python.md#agent{each.name})" for each in members if each in of_agent]
-        yield f"It shares these methods with `Agent`: {', '.join(links)}."
-        members = [each for each in members if each not in of_agent]
+    by_model: dict[str, list[griffe.Object]] = {"": []}
+    for each in members:
+        if not is_internal(each):
+            by_model.setdefault(find_model(cls, each), []).append(follow_forward(each))
+    members = by_model.pop("")
+    yield entries(describe_attribute(each) for each in members if isinstance(each, griffe.Attribute))
+    for model, shared in by_model.items():
+        yield f"As in `{model}`: {', '.join(f'[`{each.name}`][{model}.{each.name}]' for each in shared)}."
     methods = {each.name: each for each in members if isinstance(each, griffe.Function)}
+    if undescribed := [render_signatures(name, each) for name, each in methods.items() if not each.docstring]:
+        yield fence("python", "\n".join(undescribed))
     for name in dict.fromkeys([*FIRST.get(cls.name, ()), *methods]):
-        yield f"#### {cls.name}.{name}"
-        yield from render_function(name, methods[name])
+        if methods[name].docstring:
+            yield f"#### {cls.name}.{name}"
+            yield from render_function(name, methods[name])
 
 
 def follow_forward(member: griffe.Object) -> griffe.Object:
@@ -232,19 +256,24 @@ def render_low_level(package: griffe.Object, exports: dict[str, griffe.Object]) 
 
 
 def link_names(page: str, text: str, headings: Headings) -> str:
-    """Link each mention of a class or a method, such as `Run.checkpoint`, to its section."""
+    """Link each mention of a class or a method, such as `Run.checkpoint`, to its section.
+
+    [`checkpoint`][Run.checkpoint] does the same with a shorter text.
+    """
     anchors = Counter(heading.lower() for heading in headings.pages)
 
     def replace(found: re.Match[str]) -> str:
-        name = found[1]
+        text, member, name = found.groups()
+        if member:  # An attribute has no section.
+            return headings.link(member, text, page) if member in headings.pages else text
         # A single word in lower case may be a parameter.
         if name and (name[0].isupper() or "." in name):
-            for heading in (name, f"tenure.{name}", re.sub(r"^Client\.", "Agent.", name)):
+            for heading in (name, f"tenure.{name}"):
                 if heading in headings.pages and anchors[heading.lower()] == 1:
                     return headings.link(heading, found[0], page)
         return found[0]
 
-    return re.sub(r"(?s)```.*?```|\[`[^`]+`\]\(|`([^`]+)`", replace, text)
+    return re.sub(r"(?s)```.*?```|\[`[^`]+`\]\(|\[(`\w+`)\]\[([\w.]+)\]|`([^`]+)`", replace, text)
 
 
 def render() -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""The pages of settings and errors. Their tables are generated, and the text around them is edited in the page."""
+"""The pages of settings and errors. Their entries are generated, and the text around them is edited in the page."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from scripts.docs.markdown import escape, table
+from scripts.docs.markdown import entries, escape, table
 from sidecar.config.settings import SETTINGS, format_defaults, is_tuning
 from sidecar.services.calls import errors
 
@@ -32,7 +32,8 @@ def replace_tables(name: str, *tables: str) -> str:
 def setting_rows(names: Iterable[str]) -> Iterator[list[str]]:
     defaults = format_defaults()
     for name in names:
-        limits = [f"{bound:,}" for bound in SETTINGS[name].bounds or ()]
+        bounds = SETTINGS[name].bounds
+        limits = [f"{bounds[0]:,}\N{EN DASH}{bounds[1]:,}"] if bounds else []
         default = f"{int(defaults[name]):,}" if limits else defaults[name].removeprefix("(none)")
         yield [f"`{name}`", default, *limits, escape(SETTINGS[name].description)]
 
@@ -43,15 +44,21 @@ def render_settings() -> str:
         "settings.md",
         table(["common setting", "default", "meaning"], setting_rows(COMMON)),
         table(["setting", "default", "meaning"], setting_rows(others)),
-        table(["setting", "default", "from", "to", "meaning"], setting_rows(filter(is_tuning, SETTINGS))),
+        table(["setting", "default", "range", "meaning"], setting_rows(filter(is_tuning, SETTINGS))),
     )
 
 
 def render_errors() -> str:
     rows = []
     for reason, row in sorted(errors.table()):
-        outcome = "**not final**" if row.definite else "**indefinite**"
-        status = row.code.name if errors.is_final(reason) else f"{row.code.name}, {outcome}"
-        retry = f"{row.retry_delay_ms} ms" if row.retry_delay_ms else "-"
-        rows.append([f"`{reason}`", status, retry, escape(row.meaning)])
-    return replace_tables("errors.md", table(["reason", "status", "retry after", "meaning"], rows))
+        status = [row.code.name]
+        if not errors.is_final(reason):
+            status.append("**not final**" if row.definite else "**indefinite**")
+        if row.retry_delay_ms:
+            status.append(f"{row.retry_delay_ms} ms")
+        rows.append((f"`{reason}` ({', '.join(status)})", escape(row.meaning)))
+    page = (REFERENCE / "errors.md").read_text()
+    text, count = re.subn(r"(?m)^(\* `[A-Z_]+` \(.*\n)+", lambda _: entries(rows) + "\n", page)
+    if count != 1:
+        raise ValueError("docs/reference/errors.md must have one list of reason codes")
+    return text

@@ -310,7 +310,7 @@ export class Agent implements AsyncDisposable {
   }
 
   /**
-   * Yields the state of a lease, and then each change. Use it with `for await`. Quick changes may be merged.
+   * Yields the state of a lease, and then each change. Quick changes may be merged.
    *
    * It confirms the state every 5 s. If no sidecar does so within the agent's `timeout`, it logs the outage and throws
    * `Unavailable`. With `onOutage: "retry"`, it instead yields nothing until a sidecar responds, so the last state may
@@ -405,12 +405,12 @@ export class Agent implements AsyncDisposable {
     return jobs().deleteJob(this.#connection, name, options);
   }
 
-  /** Lists the jobs that match a pattern such as "digest-*". Use it with `for await`. */
+  /** Lists the jobs that match a pattern such as "digest-*". */
   listJobs(pattern?: string, options?: { signal?: AbortSignal }): AsyncGenerator<listing.JobInfo, void> {
     return jobs().listJobs(this.#connection, pattern, options);
   }
 
-  /** Lists the occurrences of a job or a pattern. Use it with `for await`. */
+  /** Lists the occurrences of a job or a pattern. */
   occurrences(job: string, filter?: listing.OccurrenceFilter): AsyncGenerator<listing.Occurrence, void> {
     return jobs().occurrences(this.#connection, job, filter);
   }

@@ -631,7 +631,10 @@ class Client(JobCalls):
         await self._ask(approval_pb2_grpc.ApprovalServiceStub, decision, timeout, read_only=False)
 
     def idempotent(self, *, key: Callable[..., str], **options: Unpack[IdempotentOptions]) -> _Decorator:
-        """Like `Agent.idempotent`, but a plain function runs in a thread, and must be awaited too."""
+        """Decorate a function, with the arguments of `Agent.idempotent`.
+
+        A plain function runs in a thread, and must be awaited too.
+        """
         return _Decorator(wiring.idempotent.Idempotency(key, **options), self.begin)
 
 

@@ -10,8 +10,8 @@ import type { AppliedOptions } from "../definitions/options.js";
 import { pages } from "./pages.js";
 
 /**
- * The state of an occurrence. Only a repeated trigger returns one that is "forgotten": it has left the history, and
- * `reason` and `ended` say how and when it ended.
+ * One of pending, running, retrying, succeeded, failed, skipped, missed, cancelled and unknown. A repeated trigger can
+ * also return "forgotten": the occurrence has left the history, and `reason` and `ended` say how and when it ended.
  */
 export type OccurrenceState = Lowercase<Exclude<keyof typeof pb.OccurrenceState, "UNSPECIFIED">> | "forgotten";
 

@@ -11,7 +11,7 @@ const DEFAULT_ADDRESS = "unix:/run/tenure/tenure.sock";
 const LABELS_MAX = 16;
 const TLS_PARTS = ["ca", "cert", "key"] as const;
 
-/** Each part is PEM data or the path of a PEM file. Without `ca`, Node's default certificate authorities are trusted. */
+/** `ca`, `cert` and `key`, each as PEM data or a PEM file's path. Without `ca`, Node's default CAs are trusted. */
 export type TlsOptions = { [Part in (typeof TLS_PARTS)[number]]?: string | Uint8Array };
 
 export interface ConnectionOptions {
