@@ -3,7 +3,7 @@
 import asyncio
 import re
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 import tenure
@@ -29,13 +29,14 @@ async def test_declined_charge_is_tried_again():
 
 
 async def test_idempotent_charge_is_never_repeated():
-    bank = Mock(charge=AsyncMock(side_effect=["receipt", KeyError("id")]))
+    bank = Mock(**{"charge.side_effect": ["receipt", KeyError("id")]})
+    (definition,) = re.findall(r"(?s)@agent.idempotent.*?return ", block("guide/python.md", "def charge"))
     with testing.cluster():
-        source = block("guide/python.md", "bank.charge")
-        program = await execute(source, agent=tenure.Agent("billing"), bank=bank)
+        program = await execute(f"{definition}bank.charge(order)", agent=tenure.Agent("billing"), bank=bank)
+        assert [await asyncio.to_thread(program.charge, 7) for _ in range(2)] == ["receipt"] * 2
         for error in (KeyError, tenure.RecordUnknown):
             with pytest.raises(error):
-                await program.charge(8)
+                await asyncio.to_thread(program.charge, 8)
     assert bank.charge.call_count == 2
 
 

@@ -65,8 +65,8 @@ FOREVER = 1e9
 # Seconds before the first warning that jobs are waiting for a sidecar, and between later warnings.
 WARN_AFTER_S = 1.0
 WARN_AGAIN_S = 60.0
-# Seconds before `lifespan` retries after the sidecar rejected the agent, for example because of its tenant.
 NAMES_BYTES_MAX = 1_000
+# Seconds before `lifespan` retries after the sidecar rejected the agent, for example because of its tenant.
 RETRY_REJECTED_S = 10.0
 # The longest time, in seconds, that a fork waits for an idle client to close.
 FORK_TIMEOUT_S = 3.0
@@ -453,10 +453,11 @@ class Agent(AgentCalls):
             raise opened.rejection
 
     def run(self, *, slots: int | None = None, finish_timeout: Seconds | None = FINISH_TIMEOUT) -> None:
-        """Serve the jobs and leaders in a new event loop, and block until SIGTERM or Ctrl-C. See `work`.
+        """Serve like `work` in a new event loop, and block until SIGTERM or Ctrl-C.
 
-        Unless the program has configured logging, it reports on standard error when it waits, leads or serves.
-        In a daemon thread, it shuts down gracefully when the process exits.
+        Unless the program has configured logging, it reports on standard error when it waits, leads or serves. In a
+        daemon thread, it shuts down gracefully at a normal exit, after the other threads. An unhandled SIGTERM is then
+        a crash.
         """
         finish_s = durations.seconds(finish_timeout, "finish_timeout")
 
@@ -485,7 +486,8 @@ class Agent(AgentCalls):
         ``async with agent.lifespan():``.
 
         ``finish_timeout`` is that of `work`: ``FastAPI(lifespan=lambda app: agent.lifespan(finish_timeout=8))``. If
-        several applications share an event loop, the first one sets it.
+        several applications share an event loop, the first one sets it. Under uvicorn, only SIGINT counts as a second
+        signal.
         """
         loop = asyncio.get_running_loop()
         self._get_or_open(loop)
