@@ -86,17 +86,19 @@ class DevCluster:
 
         write_development_certificates(self.folder.certificates, NODES, CLUSTER_ID)
         await self.mesh.start()
+        # A new cluster reaches the newest feature level at once. The kept data of an older release waits for a day.
+        level = 0 if self.folder.data(NODES[0]).exists() else LEVEL
         for node in self.nodes.values():
             await node.start()
-        self.supervisor.start(self._until_agents_may_start)
+        self.supervisor.start(lambda: self._until_agents_may_start(level))
 
-    async def _until_agents_may_start(self) -> None:
+    async def _until_agents_may_start(self, level: int) -> None:
         if not self.replicas:
             return
         with contextlib.suppress(TimeoutError, DevError):  # ``_on_exit`` reports a node that has failed.
             async with asyncio.timeout(NODES_READY_S):
                 for node in self.nodes.values():
-                    await node.until_ready(LEVEL)
+                    await node.until_ready(level)
 
     async def stop_agents(self) -> None:
         """Stop the agents gracefully, and do not restart them."""

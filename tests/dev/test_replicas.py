@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from tenure.v1.session_pb2 import AgentInfo, Session
 
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev import output
 from sidecar.dev.cluster import DevCluster
 from sidecar.dev.replicas import Replica
+from sidecar.dev.state_dir import StateDir
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
@@ -62,6 +65,21 @@ async def test_unflushed_or_unfinished_line_appears(tmp_path: Path, script: str)
     finally:
         await replica.kill()
         replica.output.drain()
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+async def test_only_new_cluster_waits_for_newest_level(tmp_path: Path, is_kept: bool) -> None:
+    folder = StateDir(tmp_path)
+    if is_kept:
+        folder.data("n1").mkdir()
+    cluster = DevCluster(folder, None, lambda text: None, command=["true"])
+    node = mock.AsyncMock()
+    node.start.side_effect = lambda: folder.data("n1").mkdir(exist_ok=True)
+    cluster.nodes, cluster.supervisor = {"n1": node}, mock.Mock()
+    await cluster.start()
+    await cluster.mesh.stop()
+    await cluster.supervisor.start.call_args.args[0]()
+    node.until_ready.assert_awaited_once_with(0 if is_kept else LEVEL)
 
 
 def test_outside_agent_gets_no_replicas_label(cluster: DevCluster) -> None:
