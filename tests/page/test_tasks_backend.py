@@ -3,8 +3,10 @@
 import json
 import runpy
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
+import tenure
 from fastapi import HTTPException
 
 from tests.support.sidecars import ROOT, running
@@ -26,7 +28,7 @@ async def app(tmp_path, monkeypatch):
 
 
 async def create(app, **fields):
-    reply = await app["create"]("ann", app["Task"](**TASK | fields))
+    reply = await app["create"]("ann", "task:ann:1", app["Task"](**TASK | fields))
     (job,) = await app["jobs_of"]("ann")
     return job, reply["warnings"]
 
@@ -44,6 +46,35 @@ async def test_edit_drops_blanks_and_returns_warnings(app):
     assert "America/New_York has summer time" in reply["warnings"][0]
     payload = json.loads((await app["backend"].get_job(job)).options["payload"])
     assert payload == TASK | {"zone": "EST", "email": False, "customer": "ann"}
+
+
+async def test_repeated_create_overwrites_nothing(app):
+    app["create"].__globals__["TASKS_MAX"] = 1
+    job, _ = await create(app)
+    await app["pause_or_resume"](job, False)
+    assert await create(app) == (job, [])
+    with pytest.raises(HTTPException, match="earlier try has added a task"):
+        await create(app, prompt="rice")
+    task = await app["describe_task"](job)
+    assert (task["prompt"], task["enabled"]) == ("tea", False)
+
+
+async def test_error_after_a_write_is_no_failure(app, monkeypatch):
+    async def lose_cluster(job):
+        raise tenure.Unavailable("no leader")
+
+    monkeypatch.setattr(app["backend"], "get_job", lose_cluster)
+    with pytest.raises(tenure.Unavailable) as raised:
+        await create(app)
+    response = app["explain_error"](SimpleNamespace(url=SimpleNamespace(path="/")), raised.value)
+    assert await app["jobs_of"]("ann") == ["task:ann:1"]
+    assert (response.status_code, b"outcome is unknown" in response.body) == (503, True)
+
+
+async def test_edit_warns_if_a_queued_run_misses_it(app):
+    job, _ = await create(app)
+    await app["run_now"](job, "click")
+    assert "cancel and run again" in str(await app["edit"]("ann", job, {"prompt": "rice"}))
 
 
 async def test_moved_reminder_cancels_its_old_occurrence(app):
