@@ -44,6 +44,13 @@ def claim_parts(night: float) -> dict[str, list[int]]:
     return parts
 
 
+def release(ids: Sequence[int], claimed_before: float) -> None:
+    """Offer documents to the next night. A later night's claim stays, so this is safe to repeat."""
+    with transaction() as database:
+        rows = [(id, claimed_before) for id in ids]
+        database.executemany("UPDATE documents SET night = 0 WHERE id = ? AND night < ?", rows)
+
+
 def read(ids: Sequence[int]) -> dict[int, str]:
     with transaction() as database:
         return dict(database.execute(f"SELECT id, text FROM documents WHERE id IN ({','.join('?' * len(ids))})", ids))

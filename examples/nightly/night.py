@@ -5,27 +5,35 @@
 """
 
 import asyncio
+import itertools
 import json
 import os
 import time
 from collections import Counter
+from contextlib import suppress
 from typing import Any
 
 import httpx2
 import tenure.metering
 import tenure.providers
-from openai import APIError, AsyncOpenAI
+from openai import APIError, AsyncOpenAI, RateLimitError
+from openai.types import Batch
 
 from examples.nightly import documents
 
 POLL_S = float(os.environ.get("POLL_S", "60"))
-BUY_FOR_S = float(os.environ.get("BUY_FOR_S", "14400"))  # A part without budget by then is left for another night.
+VALIDATION_POLL_S = POLL_S / 12
+FULL_QUEUE_WAIT_S = 30 * POLL_S  # Each purchase counts toward OpenAI's 2,000 batches an hour.
+BUY_FOR_S = float(os.environ.get("BUY_FOR_S", "28800"))  # A part that is not bought by then is left for the next night.
 REPORT_AFTER_S = 22 * 3600  # The report then goes out with whatever is finished.
 MODEL = "text-embedding-3-large"
 USD_PER_TOKEN = 0.065 / 1_000_000
 UNFINISHED = ("pending", "running", "retrying")
 JOB: dict[str, Any] = {"owner": "search", "runbook_url": "https://wiki.example/night", "attempts_max": 15}
 PART: dict[str, Any] = {**JOB, "overlap_policy": "allow", "concurrent_max": 1_000}
+
+# A batch's ID, and the time to buy its part again if the provider's queue was full.
+Purchase = tuple[str, float | None]
 
 agent = tenure.Agent("embedder", slots=8)
 openai = AsyncOpenAI(
@@ -49,32 +57,60 @@ async def upload(ids: list[int]) -> tuple[str, float]:
     return file.id, USD_PER_TOKEN * sum(len(text.encode()) for text in texts.values())
 
 
-async def list_bought(run: tenure.Run) -> dict[str, str]:
-    """Return the ID of each part's batch, among those that the provider has created since the run was due."""
-    bought = {}
+async def list_batches() -> dict[str, Batch]:
+    """Return each purchase's batch, by name. This reads all pages, because the API promises no order."""
     async with agent.limit("openai"):
-        async for batch in openai.batches.list(limit=100):  # The SDK fetches further pages, newest first.
-            if batch.created_at < run.due.timestamp() - 3600:  # The hour allows for the provider's clock.
-                break
-            bought[(batch.metadata or {}).get("part", "")] = batch.id
-    return bought
+        return {(batch.metadata or {}).get("part", ""): batch async for batch in openai.batches.list(limit=100)}
 
 
-async def find_batch(run: tenure.Run, part: str, file: str, usd: float) -> str | None:
-    return (await list_bought(run)).get(part)
+def error_codes(batch: Batch) -> list[str]:
+    return sorted({each.code or "no code" for each in (batch.errors and batch.errors.data) or []})
 
 
-@tenure.effect(key="part", one_write=True, in_doubt=find_batch)
-async def buy(run: tenure.Run, part: str, file: str, usd: float) -> str | None:
-    """Return the batch's ID, or None if it is too late. The reservation is inside, so a replay does not count again."""
+async def wait_for_validation(batch: Batch) -> Batch:
+    """Return the batch once the provider has accepted or rejected it. A rejected batch costs nothing."""
+    while batch.status == "validating":
+        await asyncio.sleep(VALIDATION_POLL_S)
+        with suppress(APIError):
+            async with agent.limit("openai"):
+                batch = await openai.batches.retrieve(batch.id)
+    return batch
+
+
+def to_purchase(batch: Batch) -> Purchase:
+    was_queue_full = "token_limit_exceeded" in error_codes(batch)
+    return batch.id, time.time() + FULL_QUEUE_WAIT_S if was_queue_full else None
+
+
+async def find_purchase(run: tenure.Run, name: str, file: str, usd: float) -> Purchase | bool | None:
+    """Look up an earlier try. A request that was sent can still arrive, so a missing batch never allows another."""
+    if batch := (await list_batches()).get(name):
+        return to_purchase(await wait_for_validation(batch))
+    if run.last_checkpoint != name.encode():
+        return None  # Nothing was sent, or the answer was a 429.
+    if time.time() < run.json()["until"]:
+        raise tenure.NotNow("the outcome of a purchase is not known yet", after=5 * POLL_S)
+    return False  # This holds the part for review.
+
+
+@tenure.effect(key="name", in_doubt=find_purchase)
+async def buy(run: tenure.Run, name: str, file: str, usd: float) -> Purchase | None:
+    """Buy a batch, or return None if it is too late. The reservation is inside, so a replay does not count again."""
     if time.time() > run.json()["until"]:
         return None
-    async with run.reserve(usd=usd) as call, agent.limit("openai"):
-        batch = await openai.batches.create(
-            input_file_id=file, endpoint="/v1/embeddings", completion_window="24h", metadata={"part": part}
-        )
-        call.settle(usd=usd)
-    return str(batch.id)
+    async with run.reserve(usd=usd) as call:
+        async with agent.limit("openai"):
+            await run.checkpoint(name)  # From here on, the batch may exist.
+            try:
+                batch = await openai.batches.create(
+                    input_file_id=file, endpoint="/v1/embeddings", completion_window="24h", metadata={"part": name}
+                )
+            except RateLimitError:
+                await run.checkpoint("")
+                raise
+        batch = await wait_for_validation(batch)
+        call.settle(usd=0 if batch.status == "failed" else usd)
+    return to_purchase(batch)
 
 
 async def start_collecting(batch: str) -> tenure.OccurrenceInfo:
@@ -82,12 +118,24 @@ async def start_collecting(batch: str) -> tenure.OccurrenceInfo:
     return await agent.trigger_job("night:collect", key=batch, payload={"batch": batch})
 
 
-@agent.job("night:submit", budget="night", retry_initial="10s", **PART)  # A lookup should not overtake a slow request.
+@agent.job("night:submit", budget="night", **PART)
 @tenure.providers.patient
 async def submit(run: tenure.Run) -> str | None:
+    """Buy a part until the provider has room for it. Return the ref that collects its last batch, if it has any."""
     run.spend(usd=0)  # A run that buys nothing, and reports no cost, would be charged an estimate.
     part = run.json()
-    batch = await buy(run, part["name"], *await upload(part["ids"]))
+    file, usd = await upload(part["ids"])
+    batch = None
+    for number in itertools.count():  # Each attempt replays the earlier purchases.
+        purchase = await buy(run, f"{part['name']}.{number}", file, usd)
+        if not purchase:
+            await asyncio.to_thread(documents.release, part["ids"], claimed_before=part["until"])
+            break
+        batch, buy_again_at = purchase
+        if not buy_again_at:
+            break
+        if time.time() < buy_again_at:
+            raise tenure.NotNow("the provider's queue is full", after=FULL_QUEUE_WAIT_S)
     return (await start_collecting(batch)).ref if batch else None
 
 
@@ -111,7 +159,8 @@ async def collect(run: tenure.Run) -> dict[str, int]:
     errors = await download(batch.error_file_id)
     await asyncio.to_thread(documents.save, {id: body["data"][0]["embedding"] for id, body in answers.items()})
     tokens = sum(body["usage"]["total_tokens"] for body in answers.values())
-    return {f"batches {batch.status}": 1, "documents embedded": len(answers), "errors": len(errors), "tokens": tokens}
+    outcome = ": ".join([f"batches {batch.status}", *error_codes(batch)])
+    return {outcome: 1, "documents embedded": len(answers), "errors": len(errors), "tokens": tokens}
 
 
 @tenure.step
@@ -120,42 +169,44 @@ async def plan(run: tenure.Run) -> dict[str, list[int]]:
 
 
 @tenure.step
-async def start_parts(run: tenure.Run) -> tuple[dict[str, str], int]:
+async def start_parts(run: tenure.Run) -> tuple[list[str], int]:
     """Return each part's ref, and the number of documents. After a crash, the same keys start only missing parts."""
     parts = await plan(run)
-    refs = {}
+    refs = []
     for label, ids in parts.items():
         name = run.key(label)
         payload = {"name": name, "ids": ids, "until": run.due.timestamp() + BUY_FOR_S}
-        refs[name] = (await agent.trigger_job("night:submit", key=name, payload=payload)).ref
+        refs.append((await agent.trigger_job("night:submit", key=name, payload=payload)).ref)
     return refs, sum(map(len, parts.values()))
 
 
+async def find_collections(submits: list[tenure.OccurrenceInfo]) -> tuple[list[str], int]:
+    """Return the refs that collect these parts' batches, and the number of purchases whose batch was not found."""
+    refs = [await agent.wait_for_result(each) for each in submits if each.state == "succeeded"]
+    # A part that was interrupted after its purchase may be held, or lack the budget to continue.
+    sent = [each.checkpoint.decode() for each in submits if each.state != "succeeded" and each.checkpoint]
+    batches = {}
+    with suppress(APIError):
+        batches = await list_batches() if sent else {}
+    found = [(await start_collecting(batches[name].id)).ref for name in sent if name in batches]
+    return [*filter(None, refs), *found], len(sent) - len(found)
+
+
 @tenure.step
-async def join(run: tenure.Run, refs: dict[str, str], planned: int) -> dict[str, float]:
+async def join(run: tenure.Run, refs: list[str], planned: int) -> dict[str, float]:
     """Return the night's totals. A deferral stores no result, so this step polls until the night is over."""
     age_s = time.time() - run.due.timestamp()
     may_wait = age_s < REPORT_AFTER_S
-    submits = {name: await agent.get_occurrence(ref) for name, ref in refs.items()}
+    submits = [await agent.get_occurrence(ref) for ref in refs]
     may_buy = UNFINISHED if age_s < BUY_FOR_S else ("running",)
-    if may_wait and any(each.state in may_buy for each in submits.values()):
+    if may_wait and any(each.state in may_buy for each in submits):
         raise tenure.NotNow("parts are being submitted", after=POLL_S)
+    collects, unknown = await find_collections(submits)
+    if may_wait and unknown:
+        raise tenure.NotNow("the outcome of a purchase is not known yet", after=5 * POLL_S)
 
-    # A part that died just after its purchase may have no budget to continue. The provider knows its batch.
-    collects = {name: await agent.wait_for_result(each) for name, each in submits.items() if each.state == "succeeded"}
-    missing = "parts not bought"
-    try:
-        bought = await list_bought(run) if len(collects) < len(refs) else {}
-    except APIError:
-        if may_wait:
-            raise tenure.NotNow("the provider's list of batches is unavailable", after=POLL_S) from None
-        bought = {}
-        missing = "parts not known to be bought"
-    for name in refs.keys() & bought.keys() - collects.keys():
-        collects[name] = (await start_collecting(bought[name])).ref
-
-    totals = Counter({missing: sum(not collects.get(name) for name in refs)})
-    for ref in filter(None, collects.values()):
+    totals = Counter({"parts not bought": len(refs) - len(collects) - unknown, "parts not known to be bought": unknown})
+    for ref in collects:
         state = (await agent.get_occurrence(ref)).state
         if may_wait and state in UNFINISHED:
             raise tenure.NotNow("batches are being collected", after=POLL_S)

@@ -1,6 +1,7 @@
 """A stand-in for OpenAI's Batch API on loopback, which keeps its own bill. It also receives the night's report.
 
-A batch is validated, and then fails or runs. It completes, is cancelled, or expires after 24 of the stand-in's hours.
+A batch is validated, and fails if it is invalid or the queue is full. Otherwise it completes, is cancelled, or expires
+after 24 of the stand-in's hours.
 Its finished requests are billed and go into the output file, in any order. All others go into the error file.
 """
 
@@ -8,6 +9,7 @@ import base64
 import hashlib
 import hmac
 import json
+import math
 import random
 import secrets
 import threading
@@ -38,6 +40,7 @@ class Batch:
     created_h: float
     needs_h: float
     is_valid: bool
+    validating_h: float = 0.1
     cancelled_h: float | None = None
 
 
@@ -53,6 +56,7 @@ class Provider:
         self.webhook_url = webhook_url
         self.webhook_secret = f"whsec_{base64.b64encode(secrets.token_bytes(24)).decode()}"
         self.bytes_per_token = 4
+        self.queued_tokens_max = math.inf
         self.failing_polls = 0.01
         self.failed_polls = 0
         self.bill_usd = 0.0
@@ -155,17 +159,26 @@ class Provider:
         if batch.cancelled_h is not None:
             if now_h >= batch.cancelled_h + CANCELLING_H:
                 self._finish(batch, "cancelled", (batch.cancelled_h - batch.created_h) / batch.needs_h)
-        elif age_h < 0.1:
+        elif age_h < batch.validating_h:
             return
         elif not batch.is_valid:
-            problem = {"code": "invalid_request", "message": "The input file was rejected."}
-            batch.shown["errors"] = {"object": "list", "data": [problem]}
-            self._enter(batch, "failed")
+            self._fail(batch, "invalid_request", "The input file was rejected.")
+        elif batch.shown["status"] == "validating" and not self._fits_queue(batch):
+            self._fail(batch, "token_limit_exceeded", "The queue is full. Try again when some batches have ended.")
         elif age_h >= min(batch.needs_h, WINDOW_H):
             self._finish(batch, "completed" if batch.needs_h <= WINDOW_H else "expired", WINDOW_H / batch.needs_h)
         else:
             batch.shown["request_counts"] = {"total": len(batch.requests), "completed": 0, "failed": 0}
             self._enter(batch, "finalizing" if age_h > batch.needs_h - 0.1 else "in_progress")
+
+    def _fits_queue(self, batch: Batch) -> bool:
+        queued = [each for each in self.batches.values() if each.shown["status"] not in ("validating", *ENDED)]
+        size = sum(len(request["body"]["input"].encode()) for each in (*queued, batch) for request in each.requests)
+        return size // self.bytes_per_token <= self.queued_tokens_max
+
+    def _fail(self, batch: Batch, code: str, message: str) -> None:
+        batch.shown["errors"] = {"object": "list", "data": [{"code": code, "message": message}]}
+        self._enter(batch, "failed")
 
     def _finish(self, batch: Batch, status: str, share: float) -> None:
         """End a batch that has got through this share of its requests."""

@@ -124,9 +124,9 @@ def test_each_part_is_bought_at_most_once(project: Path, capfd: pytest.CaptureFi
     assert "run.spend" not in capfd.readouterr().err
 
 
-def test_failed_purchase_counts_only_if_it_may_be_billed(project: Path) -> None:
-    rejections = [400, 401, 403, 404, 413, 422, 503]
-    doubts = [408, 502, NO_ANSWER]
+def test_failed_purchase_counts_unless_the_provider_is_busy(project: Path) -> None:
+    rejections = [429, 529]
+    doubts = [400, 408, 502, 503, 504, NO_ANSWER]
     statuses = {str(status): [status] * 100 for status in rejections + doubts}
     source = block("guide/slow-work.md", "new Anthropic(").replace("30_000", "5_000")
     with (

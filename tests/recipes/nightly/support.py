@@ -1,10 +1,11 @@
 """A provider with faults, and a clock that moves it together with the fake cluster and the handlers."""
 
 import asyncio
+import json
 import threading
 import time
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
 from examples.nightly import documents, stand_in
@@ -18,7 +19,10 @@ FAULTS = [*[(status, False) for status in (401, 403, 404, 413, 422)], (502, True
 
 
 class Provider(stand_in.Provider):
-    """Bills the highest possible cost. ``on_purchase`` has functions that may each replace one purchase's answer."""
+    """Bills the highest possible cost. ``on_purchase`` has functions that may each replace one purchase's answer.
+
+    A batch's validation ends with the first poll or listing, because the clock stands still while a run waits for it.
+    """
 
     def __init__(self, hours, webhook_url=""):
         super().__init__(hours, webhook_url)
@@ -26,6 +30,8 @@ class Provider(stand_in.Provider):
         self.needs_h = None  # if set, every new batch is valid and takes this long
         self.on_purchase = []
         self.rejections = []  # the statuses for the next purchases, which buy nothing
+        self.delays = []  # the answers for the next purchases, which wait in `delayed` until `deliver`
+        self.delayed = []
         self.is_down = False
         self.requests = Counter()
 
@@ -37,16 +43,36 @@ class Provider(stand_in.Provider):
                 return 502, b"Bad gateway"
             if is_purchase and self.rejections:
                 return stand_in.error(self.rejections.pop(0), "Not now.")
-            answer = super().answer(method, target, headers, body)
-            if is_purchase and self.needs_h:
-                batch = self.batches[answer[1]["id"]]
-                batch.is_valid = True
-                batch.needs_h = self.needs_h
-            fault = self.on_purchase.pop(0) if is_purchase and self.on_purchase else None
+            if is_purchase and self.delays:
+                self.delayed.append(json.loads(body))
+                fault = self.delays.pop(0)
+            else:
+                answer = super().answer(method, target, headers, body)
+                fault = self.on_purchase.pop(0) if is_purchase and self.on_purchase else None
+            if method == "GET":
+                for batch in self.batches.values():
+                    batch.validating_h = 0
         return (fault and fault(headers)) or answer
 
+    def deliver(self):
+        with self.lock:
+            self._create(self.delayed.pop())
+
+    def _create(self, order):
+        answer = super()._create(order)
+        if self.needs_h:
+            batch = self.batches[answer[1]["id"]]
+            batch.is_valid = True
+            batch.needs_h = self.needs_h
+        return answer
+
+    def count_errors(self):
+        errors = [batch.shown["errors"] for batch in self.batches.values()]
+        return Counter(each["data"][0]["code"] for each in errors if each)
+
     def assert_each_document_was_bought_at_most_once(self):
-        bought = Counter(each["custom_id"] for batch in self.batches.values() for each in batch.requests)
+        accepted = [batch for batch in self.batches.values() if batch.shown["status"] != "failed"]
+        bought = Counter(each["custom_id"] for batch in accepted for each in batch.requests)
         assert set(bought.values()) == {1}
 
     def assert_all_is_collected(self):
@@ -65,6 +91,25 @@ class Provider(stand_in.Provider):
 
 def lose_answer(headers):
     return 502, b"Bad gateway"
+
+
+@contextmanager
+def delayed_purchase(program, provider, fault):
+    """Let the next purchase meet a 504 or a timeout. The provider receives it only with `Provider.deliver`."""
+    released = threading.Event()
+
+    def answer(headers):
+        if fault == "timeout":
+            released.wait(TIMEOUT_S)
+        return 504, b"Gateway timeout"
+
+    if fault == "timeout":
+        program.openai.batches.create = partial(program.openai.batches.create, timeout=2)
+    provider.delays = [answer]
+    try:
+        yield
+    finally:
+        released.set()
 
 
 class Clock:

@@ -46,7 +46,7 @@ async def program(provider, clock, reports, monkeypatch):
     monkeypatch.setenv("OPENAI_BASE_URL", os.environ["PROVIDER_URL"])
     monkeypatch.setenv("OPENAI_API_KEY", "none")
     blocks = [
-        block("guide/slow-work.md", "async def submit").replace("import time\n", ""),
+        block("guide/slow-work.md", "async def submit").replace("import time\n", "").replace("sleep(5)", "sleep(0)"),
         block("guide/slow-work.md", "async def collect"),
         block("guide/slow-work.md", "async def on_webhook"),
         block("guide/slow-work.md", "async def join"),
@@ -59,6 +59,10 @@ async def program(provider, clock, reports, monkeypatch):
         yield program
 
 
+def totals_of(reports):
+    return [(report["usd"], report["unfinished"]) for report in reports]
+
+
 async def test_night_reports_what_its_budget_has_bought(program, provider, clock, reports):
     async with serving(program.agent, 2.5 * PART_USD):
         await program.agent.trigger_job("night:start")
@@ -69,7 +73,7 @@ async def test_night_reports_what_its_budget_has_bought(program, provider, clock
 
         await clock.run_until(program.agent, have_all_parts_ended, step_s=HOUR_S / 2)
         assert (await program.agent.get_budget("night")).spent.usd == 0, "the next day must start with its whole budget"
-    assert reports == [{"usd": pytest.approx(2 * PART_USD), "unfinished": 2}]
+    assert totals_of(reports) == [(pytest.approx(2 * PART_USD), 2)]
     assert (len(provider.batches), provider.bill_usd) == (2, pytest.approx(2 * PART_USD))
 
 
@@ -78,7 +82,7 @@ async def test_lost_answer_buys_no_second_batch(program, provider, clock, report
     async with serving(program.agent, 1):
         await program.agent.trigger_job("night:start")
         await clock.run_until(program.agent, lambda: reports, step_s=HOUR_S / 2)
-    assert reports == [{"usd": pytest.approx(4 * PART_USD), "unfinished": 0}]
+    assert totals_of(reports) == [(pytest.approx(4 * PART_USD), 0)]
     provider.assert_each_document_was_bought_at_most_once()
 
 
@@ -107,4 +111,4 @@ async def test_killing_submit_still_collects_and_reports(program, provider, clus
         cluster.kill("night:submit")
         await clock.run_until(program.agent, lambda: reports, step_s=HOUR_S / 2)
         assert await states_of(program.agent, "night:submit") == {"succeeded": 2, "cancelled": 2}
-    assert reports == [{"usd": pytest.approx(2 * PART_USD), "unfinished": 2}]
+    assert totals_of(reports) == [(pytest.approx(2 * PART_USD), 2)]

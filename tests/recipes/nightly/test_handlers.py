@@ -2,6 +2,7 @@
 
 import asyncio
 import importlib
+import math
 import os
 import socket
 import sys
@@ -11,7 +12,16 @@ import pytest
 import uvicorn
 
 from examples.nightly import documents, stand_in
-from tests.recipes.nightly.support import FAULTS, HOUR_S, TIMEOUT_S, is_counted, lose_answer, serving, states_of
+from tests.recipes.nightly.support import (
+    FAULTS,
+    HOUR_S,
+    TIMEOUT_S,
+    delayed_purchase,
+    is_counted,
+    lose_answer,
+    serving,
+    states_of,
+)
 from tests.support.waiting import eventually
 
 
@@ -22,6 +32,7 @@ async def night(provider, clock, monkeypatch):
         sys.modules.pop(f"examples.nightly.{name}", None)
     night = importlib.import_module("examples.nightly.night")
     monkeypatch.setattr(night, "time", clock)
+    monkeypatch.setattr(night, "VALIDATION_POLL_S", 0)
     async with night.openai:
         yield night
 
@@ -56,12 +67,12 @@ async def test_day_long_batch_survives_failed_polls(night, provider, clock):
     assert result["documents embedded"] == provider.assert_all_is_collected() > 45
 
 
-async def test_lost_purchase_is_found_on_a_later_page(night, provider, clock):
+async def test_lost_purchase_is_found_behind_older_batches(night, provider, clock):
     def lose_answer_and_fill_pages(headers):
         with provider.lock:
             order = {"input_file_id": provider._store(b""), "completion_window": "24h"}
             for _ in range(250):
-                provider._create(order)
+                provider.batches[provider._create(order)[1]["id"]].shown["created_at"] = 0
         return lose_answer(headers)
 
     documents.create(50, customers=1)
@@ -100,10 +111,68 @@ async def test_report_accounts_for_a_failed_batch(night, provider, clock):
 
     documents.create(100, customers=1)
     provider.on_purchase = [fail_validation]
+    clock.advance_to_night()
     async with serving(night.agent, 1):
         report = await run_night(night, provider, clock)
+        spent = (await night.agent.get_budget("night")).spent.usd
     assert (report["documents planned"], report["documents in failed or missing batches"]) == (100, 50)
     assert report["documents embedded"] + report["errors"] == 50
+    assert report["batches failed: invalid_request"] == 1
+    assert spent == pytest.approx(provider.bill_usd, rel=0.1), "the failed batch must not count"
+
+
+async def test_full_queue_delays_parts(night, provider, clock):
+    documents.create(600, customers=1)
+    size = sum(len(text.encode()) for text in documents.read(range(1, 601)).values())
+    provider.queued_tokens_max = 3.5 * size / 12
+    clock.advance_to_night()
+    async with serving(night.agent, 1):
+        report = await run_night(night, provider, clock)
+        spent = (await night.agent.get_budget("night")).spent.usd
+    turned_away = provider.count_errors()["token_limit_exceeded"]
+    assert turned_away >= 9
+    assert report["batches completed"] == len(provider.batches) - turned_away == 12
+    assert report["documents embedded"] == provider.assert_all_is_collected() == 600 - report["errors"]
+    provider.assert_each_document_was_bought_at_most_once()
+    assert spent == pytest.approx(size * stand_in.USD_PER_TOKEN, abs=12e-6)
+    assert spent == pytest.approx(provider.bill_usd, rel=0.03)  # One request in a hundred fails, and is not billed.
+
+
+async def test_part_that_never_fits_goes_to_the_next_night(night, provider, clock):
+    documents.create(50, customers=1)
+    provider.queued_tokens_max = 0
+    clock.advance_to_night()
+    async with serving(night.agent, 1):
+        report = await run_night(night, provider, clock)
+        assert report["batches failed: token_limit_exceeded"] == 1
+        assert (await night.agent.get_budget("night")).spent.usd == 0
+
+        async def has_given_up():
+            return await states_of(night.agent, "night:submit") == {"succeeded": 1}
+
+        await clock.run_until(night.agent, has_given_up, step_s=HOUR_S / 2)
+        provider.reports.clear()
+        provider.queued_tokens_max = math.inf
+        report = await run_night(night, provider, clock)
+    assert (report["documents planned"], report["batches completed"]) == (50, 1)
+
+
+@pytest.mark.parametrize(("delay_h", "state"), [(3, "succeeded"), (15, "unknown")])
+@pytest.mark.parametrize("fault", [504, "timeout"])
+async def test_late_purchase_is_collected_and_not_repeated(night, provider, clock, fault, delay_h, state):
+    documents.create(50, customers=1)
+    clock.advance_to_night()
+    arrival_h = clock.hours() + delay_h
+    async with serving(night.agent, 1):
+        with delayed_purchase(night, provider, fault):
+            await night.agent.trigger_job("night:start")
+            await clock.run_until(night.agent, lambda: provider.delayed, step_s=0)
+            await clock.run_until(night.agent, lambda: clock.hours() >= arrival_h, step_s=HOUR_S / 2)
+        provider.deliver()
+        await clock.run_until(night.agent, lambda: provider.reports, step_s=HOUR_S / 2)
+        assert await states_of(night.agent, "night:submit") == {state: 1}
+    assert provider.requests["POST", "/v1/batches"] == len(provider.batches) == 1
+    assert provider.reports[0]["documents embedded"] == provider.assert_all_is_collected() > 45
 
 
 async def test_purchase_without_budget_to_continue_is_collected(night, provider, clock):
@@ -135,7 +204,7 @@ async def test_report_goes_out_during_an_outage(night, provider, clock):
     async with serving(night.agent, 1):
         report = await run_night(night, provider, clock)
     counts = {"documents planned": 50, "documents in failed or missing batches": 50}
-    assert report == {"parts not known to be bought": 1, "usd": 0, **counts}
+    assert report == {"parts not bought": 0, "parts not known to be bought": 1, "usd": 0, **counts}
     assert 22 <= clock.hours() < 23
 
 
@@ -155,9 +224,9 @@ async def test_next_night_leaves_an_unfinished_batch_alone(night, provider, cloc
 @pytest.mark.parametrize("status", ["failed", "cancelled", "expired"])
 async def test_unsuccessful_batch_is_not_bought_again(night, provider, clock, status):
     async with serving(night.agent, 1):
+        provider.on_purchase = [lambda _: setattr(provider.batches["batch_00000000"], "is_valid", status != "failed")]
         ref = await buy_one_batch(night, provider, 30)
-        ((id, batch),) = provider.batches.items()
-        batch.is_valid = status != "failed"
+        (id,) = provider.batches
         await clock.run_until(night.agent, lambda: True)  # The first poll must end before the clock jumps.
         clock.advance(15 * HOUR_S)
         if status == "cancelled":
@@ -168,7 +237,8 @@ async def test_unsuccessful_batch_is_not_bought_again(night, provider, clock, st
 
         await clock.run_until(night.agent, has_succeeded, step_s=HOUR_S)
         result = await night.agent.wait_for_result(ref)
-    assert result[f"batches {status}"] == len(provider.batches) == 1
+    outcome = "failed: invalid_request" if status == "failed" else status
+    assert result[f"batches {outcome}"] == len(provider.batches) == 1
     assert result["documents embedded"] == provider.assert_all_is_collected()
     if status != "failed":
         assert 10 <= result["errors"] == 50 - result["documents embedded"] <= 30

@@ -151,18 +151,24 @@ def test_night_survives_deploys_kills_and_a_spent_budget(night):
     wait_until(night.has_spent_its_budget, TIMEOUT_S, "a spent budget")
     assert provider.reports == []
 
-    night.processes.write("ahead", "." * 5 * HOUR_S)
+    night.processes.write("ahead", "." * 9 * HOUR_S)
     started = time.monotonic()
     provider.hours = lambda: 10 * (time.monotonic() - started)
+    wait_until(lambda: night.states_of("night:collect") == {"succeeded": len(provider.batches)}, TIMEOUT_S, "results")
+    # The killed replica may have recorded purchases that it never sent. The report waits for those until its deadline.
+    night.processes.write("ahead", "." * 22 * HOUR_S)
     (start,) = client.occurrences("night:start")
     report = client.wait_for_result(start, timeout=TIMEOUT_S)
     statuses = Counter(f"batches {batch.shown['status']}" for batch in provider.batches.values())
+    statuses["batches failed: invalid_request"] = statuses.pop("batches failed")
     parts = night.states_of("night:submit").total()
     provider.assert_each_document_was_bought_at_most_once()
     assert report["documents embedded"] == provider.assert_all_is_collected()
     assert {name: count for name, count in report.items() if name.startswith("batches")} == statuses
-    assert statuses.keys() == {"batches completed", "batches expired", "batches failed"}
-    assert report["parts not bought"] == parts - statuses.total() > 0
+    assert statuses.keys() == {"batches completed", "batches expired", "batches failed: invalid_request"}
+    unknown = report["parts not known to be bought"]
+    assert report["parts not bought"] == parts - statuses.total() - unknown > 0
+    assert unknown < 8, "only the other slots of the killed replica can have lost a request"
     answered = [batch for batch in provider.batches.values() if batch.shown["status"] != "failed"]
     rest = report["documents in failed or missing batches"]
     assert rest == 3_000 - sum(len(batch.requests) for batch in answered)
@@ -172,7 +178,8 @@ def test_night_survives_deploys_kills_and_a_spent_budget(night):
 
     # With new money, the waiting parts end without a purchase.
     night.set_cap(10 * CAP_USD)
-    wait_until(lambda: night.states_of("night:submit") == {"succeeded": parts}, TIMEOUT_S, "the end of all parts")
+    ended = Counter(succeeded=parts - unknown, unknown=unknown)
+    wait_until(lambda: night.states_of("night:submit") == ended, TIMEOUT_S, "the end of all parts")
     assert night.states_of("night:collect") == {"succeeded": statuses.total()}
     assert len(provider.batches) == statuses.total()
     assert provider.reports == [report]
