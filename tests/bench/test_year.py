@@ -53,7 +53,7 @@ async def test_tasks_see_no_rejection_and_are_warned_of_short_history():
 
 
 def test_tasks_have_the_settings_of_their_guide():
-    lines = block("guide/customer-tasks.md", "TENURE_LIMITS_").split()
+    lines = block("operate/scale.md", "TENURE_LIMITS_").split()
     assert sorted(lines) == sorted(f"TENURE_LIMITS_{name.upper()}={value}" for name, value in Tasks.SETTINGS.items())
 
 
