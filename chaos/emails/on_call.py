@@ -33,7 +33,7 @@ NOT_REBUILT = re.compile(r"cannot\s+be\s+rebuilt")
 EARLIER = re.compile(r"^earlier +\w+ \((\S+)\)", re.MULTILINE)
 ATTEMPT = re.compile(r"Attempt \d+, (agent-\d+)")
 RETRY_OCCURRENCE = re.compile(r"tenure job retry .*")
-CRASH_LOOP = "its worker was stopped or lost)"
+CRASH_LOOP = "its attempts were lost or handed back)"
 FINAL_STATES = ("succeeded", "failed", "cancelled", "missed", "skipped")
 JOB_SPEC = {
     "name": JOB,

@@ -15,7 +15,12 @@ from sidecar.text.redacted import HIDDEN
 from sidecar.text.replicas import format_replica
 
 # Every other end of a term is shown by its name.
-_ENDS = {"unspecified": "still leads", "stalled": "missed its heartbeat", "operator": "released by an operator"}
+_ENDS = {
+    "unspecified": "still leads",
+    "stalled": "missed its heartbeat",
+    "operator": "released by an operator",
+    "session expired": "session not renewed",  # A leader also steps down shortly before the expiry.
+}
 
 
 def format_problem(lease: lease_pb2.Lease) -> str:

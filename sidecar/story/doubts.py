@@ -146,9 +146,11 @@ class _Doubt(NamedTuple):
 
 _DOUBTS = {
     job_pb2.DOUBT_CAUSE_AGENT_LOST: _Doubt(
-        "its agent was lost while it ran", _OUTCOMES, remark=f"{_KILLED_IN_DEPLOY} {_ONLY_READS}"
+        why="its agent was lost or disconnected before it reported an outcome",
+        answers=_OUTCOMES,
+        remark=f"{_KILLED_IN_DEPLOY} {_ONLY_READS}",
     ),
-    job_pb2.DOUBT_CAUSE_ERROR: _Doubt("it raised an error or was cancelled", _OUTCOMES, remark=_ONLY_READS),
+    job_pb2.DOUBT_CAUSE_ERROR: _Doubt("it ended without a definite outcome", _OUTCOMES, remark=_ONLY_READS),
     job_pb2.DOUBT_CAUSE_RESTORED: _Doubt(
         why="it may have happened after the restored backup",
         notes=("Each later effect of the occurrence is held too, until you answer where the old cluster stopped.",),

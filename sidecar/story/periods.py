@@ -48,13 +48,15 @@ ANSWERS = {
 }
 ENDS: dict[str, str] = {
     EndCause.FAILED: "Failed", EndCause.DEFERRED: "Deferred", EndCause.ASKED: "Stopped to ask for approval",
-    EndCause.LOST: "Its replica was lost", EndCause.STOPPED: "Its replica shut down",
+    EndCause.LOST: "Its replica was lost or disconnected",
+    # Clients report a shutdown, a failed call to Tenure and a run that could not start alike. The error tells which.
+    EndCause.STOPPED: "Handed back (not counted)",
     EndCause.NOT_DELIVERED: "It never reached its replica", Why.SETTLED: "It skipped an effect that was in doubt",
     EndCause.CLAIMED: "Stopped, because another occurrence was first to begin or request an effect",
     EndCause.REPLAYED: "Only replayed earlier calls, to prepare the next attempt (not counted)",
     EndCause.HANDED_OVER: "Handed over, because its replica was stopping (not counted)",
 }  # fmt: skip
-DEPARTURES = (EndCause.LOST, EndCause.STOPPED, EndCause.HANDED_OVER)
+DEPARTURES = (EndCause.LOST, EndCause.HANDED_OVER)
 FAULTS = (EndCause.FAILED, EndCause.LOST, EndCause.TIMEOUT, "unknown")
 
 
@@ -88,6 +90,7 @@ class _Timeline:
         self._attempts = 0
         self._sessions: dict[tuple[str, int], str] = {}  # the first of each host and process id
         self._answered_ms: int | None = None
+        self._handed_back: tuple[Period, str] | None = None  # the last attempt and its session, if it ended so
 
     def add(self, step: job_pb2.OccurrenceStep, *, more_decisions: bool) -> None:
         """Apply one timeline entry, which can start or end an attempt or a wait, or add an event.
@@ -154,6 +157,10 @@ class _Timeline:
             is_unique = self._sessions.setdefault((step.host, step.pid), step.session_id) == step.session_id
             attempt.replica = name_replica(step.agent, step.host)
             attempt.process = name_process(step.pid if is_unique else 0, step.session_id)
+            if self._handed_back is not None:
+                before, session = self._handed_back
+                before.replica_left = session != step.session_id
+        self._handed_back = None
 
     def _end_attempt(self, attempt: Period, step: job_pb2.OccurrenceStep) -> None:
         """Close the attempt. Its text is the occurrence's outcome if that ends too, or else why the run ended."""
@@ -166,6 +173,7 @@ class _Timeline:
         else:
             attempt.text = ENDS.get(step.cause) or capitalize(describe(reason))
             attempt.replica_left = step.cause in DEPARTURES
+            self._handed_back = (attempt, step.session_id) if step.cause == EndCause.STOPPED else None
             attempt.detail = stored.without_command(step.reason) or attempt.detail
 
     def _wait(self, step: job_pb2.OccurrenceStep, what: str, why: str = "") -> None:

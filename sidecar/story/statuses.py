@@ -5,7 +5,7 @@ from __future__ import annotations
 from tenure.v1.job_pb2 import Occurrence
 
 from sidecar.core.jobs import reasons
-from sidecar.story import causes, facts
+from sidecar.story import facts
 from sidecar.text import display
 from sidecar.text.reasons import EFFECTS_MERGED
 
@@ -24,7 +24,7 @@ def describe_status(occurrence: Occurrence) -> str:
         return f"{state} ({EFFECTS_MERGED})"
     if occurrence.approval_id:
         return "waiting for approval"
-    if causes.waits_for_budget(occurrence):
+    if occurrence.waits_for_budget:
         return "waiting for its budget"
     if state == "retrying" and reasons.parse(occurrence.reason).why is reasons.Why.DEFERRED:
         return "deferred"

@@ -33,6 +33,7 @@ def build_story(
     later_effects: story_pb2.EffectList | None = None,
     can_drop: Callable[[str], bool] = lambda _: True,
     past_doubts: Iterable[calls.SettledDoubt] = (),
+    obstacle: causes.Obstacle | None = None,
 ) -> story_pb2.Story:
     """Return the story, without its explanation.
 
@@ -77,7 +78,7 @@ def build_story(
         story.ClearField("last_input")
     story.short_traceback = "\n".join(tracebacks.summarize_failure(story))
     _add_remedy(story.failed_call, occurrence)
-    return advice.advise(story, occurrence, job, same_time)
+    return advice.advise(story, occurrence, job, same_time, obstacle)
 
 
 def _add_remedy(call: job_pb2.Call, occurrence: Occurrence) -> None:

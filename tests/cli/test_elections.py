@@ -127,7 +127,7 @@ async def test_crashes_that_page_nobody_are_counted(cluster: Cluster) -> None:
         grant = await acquire(stubs, session, "poller", election={"owner": "mail"})
         await release(stubs, session, "poller", grant.token, end=f"TERM_END_{end}")
     text = await tenure(cluster, "lease get poller")
-    assert "3 of the last 5 finished terms (2 session expired, 1 not started)" in text and "PROBLEM" not in text
+    assert "3 of the last 5 finished terms (2 session not renewed, 1 not started)" in text and "PROBLEM" not in text
 
 
 @pytest.mark.gate

@@ -53,7 +53,9 @@ async def test_crash_loop_is_named_until_its_fix(tmp_path, monkeypatch, kind):
             for _ in range(4):
                 assert await asyncio.wait_for((await start("broken")).wait(), 90) == -signal.SIGKILL
                 await eventually(has_expired)
-            await eventually(lambda: shows("replicas keep dying", "resize has lost 4 replicas in a row", "image=huge"))
+            await eventually(
+                lambda: shows("keeps losing replicas", "resize has lost 4 replicas in a row", "image=huge")
+            )
             story = (await paste("tenure explain resize -o wide")).text
             assert all(f"(pid {each.pid}, run " in story for each in replicas)
             await operator.trigger_job("resize", payload={"image": "small"})

@@ -80,7 +80,7 @@ async def test_story_names_replicas_reuse_cost_and_the_failed_call(scene):
     story = await scene.story()
     first, second = attempts(story)
     assert (first.replica, first.process) == ("first on host-7", f"session {one.session}")
-    assert (first.text, first.failed) == ("Its replica was lost", True)
+    assert (first.text, first.failed) == ("Its replica was lost or disconnected", True)
     assert (calls(first), first.cost.tokens) == ([("draft", "done"), ("check", "unfinished")], 90)
     assert (second.text, second.detail) == ("Failed: the error is not retryable", "KeyError: 'id'")
     assert (calls(second), second.HasField("cost")) == ([("draft", "reused"), ("check", "failed")], False)

@@ -18,7 +18,7 @@ from sidecar.text.frozen.stored import without_advice
 from sidecar.text.money import format_amount
 
 DOUBTS = {
-    job_pb2.DOUBT_CAUSE_AGENT_LOST: "{} is in doubt, because its agent was lost",
+    job_pb2.DOUBT_CAUSE_AGENT_LOST: "{} is in doubt, because its agent was lost or disconnected",
     job_pb2.DOUBT_CAUSE_ERROR: "{} is in doubt",
     job_pb2.DOUBT_CAUSE_RESTORED: "{} may have happened after the restored backup",
     job_pb2.DOUBT_CAUSE_CHANGED_CALL: "{} may repeat an earlier call",

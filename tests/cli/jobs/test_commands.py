@@ -260,7 +260,7 @@ async def test_run_of_lost_holder_is_held_for_review(run: Run, address: str) -> 
         ok(await asyncio.to_thread(run, "job", "trigger", "once", "--reason", "x"))
         lost = await worker.claim("once")
     held = ok(await asyncio.to_thread(run, "job", "held", "once"))
-    assert "held for review (its replica was lost before the outcome was known)" in held
+    assert "held for review (its replica was lost or disconnected before the outcome was known)" in held
     command = next(line for line in held.splitlines() if line.strip().startswith("tenure job resolve"))
     assert command.strip() in ok(await asyncio.to_thread(run, "explain", "once"))
     words = command.split()[1:]

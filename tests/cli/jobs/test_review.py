@@ -66,6 +66,7 @@ def test_a_long_list_is_summarised_but_shows_every_doubt() -> None:
 
 def test_effect_in_doubt_gets_exactly_three_resolve_commands() -> None:
     response = held("effect_in_doubt", email("ann", IN_DOUBT, "TimeoutError"), email("bob"))
+    response.job.workers = 1
     text = story(response)
     start = ["tenure", "dedup", "resolve", "k/ann", "--tenant", "acme", "--attempt", "2", "--as"]
     assert commands(text) == [

@@ -293,7 +293,7 @@ def test_stopped_worker_hands_over_its_runs(run: Callable[..., Done], address: s
         wait_until(begun.exists, 30)
     with worker(address, "acme/moved", script):
         wait_until(lambda: explained(run, "moved")["occurrences"][0]["state"] == "OCCURRENCE_STATE_SUCCEEDED", 30)
-    assert ends(run, "moved") == ["cancelled: stopped"]
+    assert ends(run, "moved") == ["cancelled: its agent was stopping"]
     assert "result    page 2" in run("explain", "acme/moved").stdout
 
 

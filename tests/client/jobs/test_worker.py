@@ -841,7 +841,8 @@ async def test_runs_stop_when_switch_state_is_stale(server: Double) -> None:
             await passes(client, server, clock, 1.5)
             assert not handler.runs[0].valid
             what, request = await server.until_reported(run)
-            assert (what, request.error, request.retryable) == ("fail", "cancelled: switch_state_unknown", True)
+            why = "cancelled: its agent could not confirm that no switch stops it"
+            assert (what, request.error, request.retryable) == ("fail", why, True)
 
 
 async def test_runs_survive_outage_while_session_is_valid(server: Double) -> None:
@@ -865,7 +866,8 @@ async def test_runs_survive_outage_while_session_is_valid(server: Double) -> Non
             while handler.runs[0].valid and clock.now < latest:
                 await passes(client, server, clock, 0.25)
             what, request = await server.until_reported(run)
-            assert (what, request.error, request.retryable) == ("fail", "cancelled: session_in_danger", True)
+            why = "cancelled: its session was not renewed in time"
+            assert (what, request.error, request.retryable) == ("fail", why, True)
 
 
 async def test_fail_open_continues_and_warns_each_minute(server: Double, caplog: pytest.LogCaptureFixture) -> None:
@@ -1156,7 +1158,7 @@ async def test_second_cancellation_stops_work_immediately(server: Double) -> Non
         assert task.cancelled()
         assert handler.ended == {run.run_id: "stopped"}
         what, request = await server.until_reported(run)
-        assert (what, request.error, request.retryable) == ("fail", "cancelled: stopped", True)
+        assert (what, request.error, request.retryable) == ("fail", "cancelled: its agent was stopping", True)
 
 
 async def test_slow_runs_are_cancelled_and_reported_before_work_returns(server: Double) -> None:

@@ -126,7 +126,9 @@ export class Report {
     // Every attempt would meet an invalid argument again.
     if (errors.some((each) => each instanceof InvalidArgument))
       return this.#fail(describe(error), { retryable: false });
-    await this.#fail(describe(errors.length === 1 ? errors[0] : error), { workerStopped });
+    // The cluster stores all causes of a hand-back alike, so the error says which it was.
+    const why = attempt.cause === "stopped" ? "its agent was stopping: " : "";
+    await this.#fail(why + describe(errors.length === 1 ? errors[0] : error), { workerStopped });
   }
 
   /** Files the run's approval requests, whatever its handler has returned or thrown. */

@@ -16,7 +16,7 @@ const ENDS = {
   NOT_STARTED: ["failing", "Not started"],
   SHUTDOWN: ["fine", "Shutdown"],
   RELEASED: ["fine", "Released"],
-  SESSION_EXPIRED: ["missed", "Session expired"],
+  SESSION_EXPIRED: ["missed", "Session not renewed"],
   TRANSFERRED: ["fine", "Transferred"],
   OPERATOR: ["stopped", "Released by an operator"],
   SWITCHED_OFF: ["stopped", "Switched off"],

@@ -68,7 +68,7 @@ async def test_run_result_is_reported_despite_repeated_cancellation(server: Doub
             await task
         await cancelling
         what, request = await server.until_reported(run)
-        assert (what, request.error, request.worker_stopped) == ("fail", "cancelled: stopped", True)
+        assert (what, request.error, request.worker_stopped) == ("fail", "cancelled: its agent was stopping", True)
 
 
 async def test_cancellation_at_any_point_leaks_no_lease(server: Double) -> None:

@@ -343,7 +343,7 @@ class _DoubtCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DoubtCause
     DOUBT_CAUSE_AGENT_LOST: _DoubtCause.ValueType  # 1
     """The agent's session ended while the effect was running."""
     DOUBT_CAUSE_ERROR: _DoubtCause.ValueType  # 2
-    """The call raised an error or was cancelled, and may have taken effect before that."""
+    """The call has ended without a definite outcome, such as with an error or a cancellation."""
     DOUBT_CAUSE_RESTORED: _DoubtCause.ValueType  # 3
     """The effect may have happened after the backup that this cluster was restored from."""
     DOUBT_CAUSE_CHANGED_CALL: _DoubtCause.ValueType  # 4
@@ -366,7 +366,7 @@ DOUBT_CAUSE_UNSPECIFIED: DoubtCause.ValueType  # 0
 DOUBT_CAUSE_AGENT_LOST: DoubtCause.ValueType  # 1
 """The agent's session ended while the effect was running."""
 DOUBT_CAUSE_ERROR: DoubtCause.ValueType  # 2
-"""The call raised an error or was cancelled, and may have taken effect before that."""
+"""The call has ended without a definite outcome, such as with an error or a cancellation."""
 DOUBT_CAUSE_RESTORED: DoubtCause.ValueType  # 3
 """The effect may have happened after the backup that this cluster was restored from."""
 DOUBT_CAUSE_CHANGED_CALL: DoubtCause.ValueType  # 4
@@ -4245,8 +4245,8 @@ class FailRunRequest(_message.Message):
     """
     request_id: _builtins.str
     worker_stopped: _builtins.bool
-    """Set if the attempt ended because its worker shut down, not because the work failed. The attempt does not count
-    against the retry policy, and the next attempt starts immediately.
+    """Set to hand back a run whose work is not at fault, as at a shutdown or after a call to Tenure got no answer. State
+    which it was in `error`. The attempt does not count against the retry policy, and the next one starts immediately.
     """
     not_now: _builtins.bool
     """Set to defer the work, because a dependency has asked it to retry later. The attempt does not count against the

@@ -226,7 +226,7 @@ class Period(_message.Message):
     calls_omitted: _builtins.int
     """The number of calls that the attempt has reported, and that are no longer kept."""
     replica_left: _builtins.bool
-    """True if the replica was lost or stopped, and left the work to another."""
+    """True if the replica was lost or handed the run over, or handed it back and another session continued."""
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[_job_pb2.Call]:
         """In the order in which they started."""

@@ -4426,8 +4426,8 @@ export type FailRunRequest = Message<"tenure.v1.FailRunRequest"> & {
   requestId: string;
 
   /**
-   * Set if the attempt ended because its worker shut down, not because the work failed. The attempt does not count
-   * against the retry policy, and the next attempt starts immediately.
+   * Set to hand back a run whose work is not at fault, as at a shutdown or after a call to Tenure got no answer. State
+   * which it was in `error`. The attempt does not count against the retry policy, and the next one starts immediately.
    *
    * @generated from field: bool worker_stopped = 9;
    */
@@ -5344,7 +5344,7 @@ export enum DoubtCause {
   AGENT_LOST = 1,
 
   /**
-   * The call raised an error or was cancelled, and may have taken effect before that.
+   * The call has ended without a definite outcome, such as with an error or a cancellation.
    *
    * @generated from enum value: DOUBT_CAUSE_ERROR = 2;
    */

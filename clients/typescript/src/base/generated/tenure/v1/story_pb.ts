@@ -135,7 +135,7 @@ export type Period = Message<"tenure.v1.Period"> & {
   inDoubt?: Cost | undefined;
 
   /**
-   * True if the replica was lost or stopped, and left the work to another.
+   * True if the replica was lost or handed the run over, or handed it back and another session continued.
    *
    * @generated from field: bool replica_left = 24;
    */
