@@ -214,7 +214,8 @@ export class Leader {
     const ending = lease.valid ? await this.#callFunction(lease, stop) : endingAfterStop(lease);
     lease.term?.end();
     unsubscribe();
-    lease.ending = ending;
+    // A reload stops the function as a shutdown does, but the replica stays.
+    lease.ending = ending.end === TermEnd.SHUTDOWN && !stop.aborted ? {} : ending;
     releaseTerm(this.connection, lease);
     const isByChoice = causeOf(lease) === "released";
     const status = `steps down: ${isByChoice ? "its function has ended" : causeOf(lease)}`;
@@ -255,6 +256,7 @@ export class Leader {
       if (term.isRunning) this.#stopTerm("transferring", leftMs / 2);
     };
     lease.setHeartbeatTimeout(heartbeatMs);
+    if (!heartbeatMs) lease.heartbeatLog = this.log;
     this.#report("info", "leads", `${this.#label} leads with fencing token ${lease.token}`);
     const unlessStopped = (own: Ending) =>
       lease.valid || causeOf(lease) === "released" ? own : endingAfterStop(lease);

@@ -57,6 +57,7 @@ class Term:
         self._connection = lease.connection
         self._mailbox = caller.mailbox
         self._heartbeat_timeout_s = heartbeat_timeout_s
+        lease.expects_heartbeats = heartbeat_timeout_s < math.inf
         self._named_tasks = named_tasks
         self._now = asyncio.get_running_loop().time
         self._granted_at = self._now()
@@ -148,7 +149,7 @@ class Term:
         if lease.dismissal is not None or self.call.outcome.done():
             return
         if self._stop_step is not None:
-            lease.heartbeat()  # A function whose key was delayed could send none.
+            lease.restart_heartbeat_timeout()  # A function whose key was delayed could send none.
         self._stopped_at = self._now()
         self._report_stuck_at = self._stopped_at + STUCK_AFTER_S
         with self._start_lock:
@@ -364,7 +365,7 @@ class Term:
 
     def _may_begin(self) -> bool:
         """Check the lease at the last moment, because the process may have been frozen since the grant."""
-        self._lease.heartbeat()
+        self._lease.restart_heartbeat_timeout()
         with self._start_lock:
             self._has_begun = self._lease.valid and not self._lease.cancel_event.is_set()
             return self._has_begun

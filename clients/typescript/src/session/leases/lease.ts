@@ -2,6 +2,7 @@
 
 import { now } from "../../base/clock.js";
 import { Indefinite, LeaseLost, SessionLost, SwitchedOff, TenureError, Unavailable } from "../../base/errors.js";
+import { type Logger, warnOnce } from "../../base/log.js";
 import { pause } from "../../base/signals.js";
 import type { TermState } from "../connection/term-state.js";
 import type { OperationRequest, Session } from "../connection/types.js";
@@ -129,6 +130,8 @@ export class HeldLease implements Lease {
   onTransfer = (_leftMs: number): void => this.lose("transferring");
   /** Why the holder may no longer write, even during its cleanup. */
   #lostBy: string | undefined;
+  /** Receives the warning about heartbeats. It is unset if the holder has a `heartbeatTimeout`. */
+  heartbeatLog: Logger | undefined;
   #heartbeatMs = 0;
   #declaring: Promise<unknown> = Promise.resolve();
   #timer: NodeJS.Timeout | undefined;
@@ -157,7 +160,14 @@ export class HeldLease implements Lease {
     return !this.signal.aborted;
   }
 
-  readonly heartbeat = (): void => this.term?.expectHeartbeat(this.#heartbeatMs);
+  readonly heartbeat = (): void => {
+    this.term?.expectHeartbeat(this.#heartbeatMs);
+    if (!this.heartbeatLog) return;
+    const problem = `lease.heartbeat() does nothing, because ${JSON.stringify(this.name)} has no heartbeatTimeout`;
+    const remedy = "Set one in the options of agent.leader. This is logged only for the first such lease";
+    warnOnce(this.heartbeatLog, "heartbeat", `${problem}, so a leader that hangs keeps its lease. ${remedy}`);
+    this.heartbeatLog = undefined;
+  };
 
   get lastCheckpoint(): unknown {
     return this.checkpoints.read();
@@ -185,7 +195,7 @@ export class HeldLease implements Lease {
   /** Expects heartbeats from now on, or none for 0. */
   setHeartbeatTimeout(ms: number): void {
     this.#heartbeatMs = ms;
-    this.heartbeat();
+    this.term?.expectHeartbeat(ms);
     this.#watchHeartbeat();
   }
 

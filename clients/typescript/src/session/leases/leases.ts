@@ -165,7 +165,9 @@ export async function acquireLease(
     const timer = waitMs && waitMs < Infinity ? setInterval(endIfUnreachable, RETRY_MS) : undefined;
     waits.add(wait);
     try {
-      return await acquire(connection, { request, deadline, signal: wait.signal }, log);
+      const lease = await acquire(connection, { request, deadline, signal: wait.signal }, log);
+      lease.heartbeatLog = log;
+      return lease;
     } finally {
       waits.delete(wait);
       clearInterval(timer);

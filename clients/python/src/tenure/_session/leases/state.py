@@ -51,6 +51,12 @@ TERM_ERROR_BYTES_MAX = 1_024
 # releases the lease. "killed" means that a kill switch ended the lease. "lost" means that the lease ended while the
 # client was disconnected, possibly because of a kill switch.
 SLOT_MAY_BE_RESERVED = (causes.KILLED, causes.LOST)
+NEEDLESS_HEARTBEAT = (
+    "lease.heartbeat() does nothing, because %r has no heartbeat_timeout, so a leader that hangs keeps its lease. "
+    "Set one, as in @agent.leader(NAME, heartbeat_timeout=60). This is logged only for the first such lease"
+)
+# The thread that takes this lock logs that warning, and never releases it.
+_heartbeat_warning = threading.Lock()
 
 
 class LeaseState:
@@ -89,6 +95,7 @@ class LeaseState:
         self.was_expiring = False  # True if the holder was interrupted because its session was not renewed in time
         self.transfer_deadline_ms = 0  # of the latest request to step down, in cluster time
         self.heartbeat_at = time.monotonic()
+        self.expects_heartbeats = False
         self.checkpoint: lease_pb2.LeaseCheckpoint | None = None  # None if it is unknown (checkpoints.py)
         self.checkpoint_sequence = 0
         self._releasing = False
@@ -118,7 +125,12 @@ class LeaseState:
         return self._expired
 
     def heartbeat(self) -> None:
-        """Record a sign of progress. Any thread may call this."""
+        """Record the holder's sign of progress. Any thread may call this."""
+        if not self.expects_heartbeats and _heartbeat_warning.acquire(blocking=False):
+            log.warning(NEEDLESS_HEARTBEAT, self.name)
+        self.restart_heartbeat_timeout()
+
+    def restart_heartbeat_timeout(self) -> None:
         self.heartbeat_at = time.monotonic()
 
     @property
