@@ -38,7 +38,7 @@ _NAMES = {
     "_api.jobs.options": "ApprovalOptions CanaryOptions JobInfo JobOptions OccurrenceInfo",
     "_api.logs": "add_log_fields log_fields",
     "_api.run": "NotNow Permanent Retry Run SyncRun",
-    "_api.sync": "SyncAttempt SyncClient SyncLease connect_sync",
+    "_api.sync": "SyncClient SyncLease connect_sync",
     "_base.amounts": "Cost",
     "_base.clock": "now",
     "_base.errors": """
@@ -55,7 +55,7 @@ _NAMES = {
     "_models.metering.usage": "Price",
     "_session.leases.lease": "Lease",
     "_session.records.dedup": """
-        Attempt BeginResult Completed Failed InProgress JsonSerializer Serializer UnknownOutcome
+        Attempt BeginResult Completed Failed InProgress JsonSerializer Serializer SyncAttempt UnknownOutcome
     """,
     "_session.records.doubts": "EffectInDoubt",
     "_session.switches": "SwitchInfo SwitchMode SwitchState",
@@ -87,7 +87,6 @@ if TYPE_CHECKING:  # Hide __getattr__ from type checkers, or they would accept a
     from tenure._api.run import Retry as Retry
     from tenure._api.run import Run as Run
     from tenure._api.run import SyncRun as SyncRun
-    from tenure._api.sync import SyncAttempt as SyncAttempt
     from tenure._api.sync import SyncClient as SyncClient
     from tenure._api.sync import SyncLease as SyncLease
     from tenure._api.sync import connect_sync as connect_sync
@@ -152,6 +151,7 @@ if TYPE_CHECKING:  # Hide __getattr__ from type checkers, or they would accept a
     from tenure._session.records.dedup import InProgress as InProgress
     from tenure._session.records.dedup import JsonSerializer as JsonSerializer
     from tenure._session.records.dedup import Serializer as Serializer
+    from tenure._session.records.dedup import SyncAttempt as SyncAttempt
     from tenure._session.records.dedup import UnknownOutcome as UnknownOutcome
     from tenure._session.records.doubts import EffectInDoubt as EffectInDoubt
     from tenure._session.switches import SwitchInfo as SwitchInfo

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar
 
 from tenure._api.client import Client
-from tenure._api.sync import SyncClient
+from tenure._api.sync import SyncClient, copy_description
 from tenure._base import errors
 from tenure._base.values import LeaseInfo
 from tenure._session.watching import OutageLog, check_on_outage
@@ -28,7 +27,7 @@ def _forward(
             bound: Callable[P, Coroutine[Any, Any, T]] = getattr(client, method.__name__)
             return await bound(*args, **kwargs)
 
-    _describe(call, method, method.__name__)
+    copy_description(method, call, f"Agent.{method.__name__}")
     return call
 
 
@@ -43,7 +42,7 @@ def _forward_iterator(
             async for item in bound(*args, **kwargs):
                 yield item
 
-    _describe(call, method, method.__name__)
+    copy_description(method, call, f"Agent.{method.__name__}")
     return call
 
 
@@ -61,16 +60,8 @@ def _blocking(
             bound: Callable[P, T] = getattr(client, name)
             return bound(*args, **kwargs)
 
-    _describe(call, method, f"{name}_sync")
+    copy_description(method, call, f"Agent.{name}_sync")
     return call
-
-
-def _describe(wrapper: Callable[..., object], method: Callable[..., object], name: str) -> None:
-    """Give a wrapper its name, and the method's signature and docstring, for ``help`` and for warnings."""
-    wrapper.__name__ = name
-    wrapper.__qualname__ = f"Agent.{name}"
-    wrapper.__doc__ = method.__doc__
-    vars(wrapper)["__signature__"] = inspect.signature(method)
 
 
 class AgentCalls:

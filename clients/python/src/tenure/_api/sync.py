@@ -35,20 +35,10 @@ from tenure._base.values import Event, EventKind, TokenCheck
 from tenure._session.connection.session import LeaseEvent
 from tenure._session.leases.lease import Lease, state_of
 from tenure._session.leases.state import LeaseState
-from tenure._session.records.dedup import (
-    Completed,
-    Failed,
-    InProgress,
-    OwnerLoss,
-    SyncAttempt,
-    UnknownOutcome,
-)
+from tenure._session.records.dedup import OwnerLoss, SyncBeginResult
 from tenure._session.records.records import begin_in_thread, begin_record
 from tenure._session.serving.handler_calls import is_async
 from tenure._session.switches import SwitchState
-
-__all__ = ["SyncAttempt", "SyncClient", "SyncLease", "connect_sync"]
-
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -183,7 +173,7 @@ def _blocking(
                 kwargs["payload"] = encode_payload(kwargs["payload"])
             return self._io_thread.run(work)
 
-    _copy_description(method, call)
+    copy_description(method, call, f"SyncClient.{method.__name__}")
     return call
 
 
@@ -197,21 +187,22 @@ def _blocking_iterator(
         bound: Callable[P, AsyncIterator[T]] = getattr(self._client, method.__name__)
         return self._io_thread.iterate_blocking(lambda: bound(*args, **kwargs))
 
-    _copy_description(method, call)
+    copy_description(method, call, f"SyncClient.{method.__name__}")
     return call
 
 
-def _copy_description(method: Callable[..., object], wrapper: Any) -> None:
-    """Give the wrapper the name, docstring and signature that ``help()`` shows.
+def copy_description(method: Callable[..., object], wrapper: Any, qualified_name: str) -> None:
+    """Give a wrapper its name, and the method's signature and docstring, for ``help()`` and for warnings.
 
     ``functools.wraps`` is not used, because it also sets ``__wrapped__``. Code that inspects that attribute would then
-    treat the blocking wrapper as an async function.
+    treat a blocking wrapper as an async function.
     """
     signature = inspect.signature(method)
-    return_type = signature.return_annotation.removeprefix("Async")  # "AsyncIterator[T]" becomes "Iterator[T]"
-    wrapper.__signature__ = signature.replace(return_annotation=return_type)
-    wrapper.__name__ = method.__name__
-    wrapper.__qualname__ = f"SyncClient.{method.__name__}"
+    if not inspect.isasyncgenfunction(wrapper):  # "AsyncIterator[T]" becomes "Iterator[T]"
+        signature = signature.replace(return_annotation=signature.return_annotation.removeprefix("Async"))
+    wrapper.__signature__ = signature
+    wrapper.__name__ = qualified_name.rpartition(".")[2]
+    wrapper.__qualname__ = qualified_name
     wrapper.__doc__ = method.__doc__
 
 
@@ -432,7 +423,7 @@ class SyncClient:
         wait: Seconds | None = 0.0,
         fence: SyncLease | None = None,
         timeout: Seconds | None = None,
-    ) -> SyncAttempt | InProgress | Completed | Failed | UnknownOutcome:
+    ) -> SyncBeginResult:
         """See `Client.begin`."""
         self._state.need_session()
         begin = functools.partial(
