@@ -74,6 +74,7 @@ STATUSES = {
     grpc.StatusCode.NOT_FOUND: 404,
     grpc.StatusCode.FAILED_PRECONDITION: 409,
     grpc.StatusCode.RESOURCE_EXHAUSTED: 429,
+    grpc.StatusCode.INTERNAL: 500,
 }
 
 
@@ -89,7 +90,8 @@ class DashboardServer(HttpServer):
         super().__init__()
         self._api = api
         self._tenant = tenant
-        self._hosts = ("localhost", "127.0.0.1", "::1", *hosts)
+        self._proxy_hosts = tuple(host.lower() for host in hosts)
+        self._hosts = ("localhost", "127.0.0.1", "::1", *self._proxy_hosts)
         # Recent overview responses, each with its JSON encoding.
         self._overviews: deque[tuple[Message, bytes]] = deque(maxlen=OVERVIEWS_MAX)
         directory = Path(__file__).with_name("page")
@@ -137,8 +139,10 @@ class DashboardServer(HttpServer):
             return text_response(404, "not found")
         if request.method != b"POST" or headers.get("content-type", "").partition(";")[0] != "application/json":
             return text_response(405, "API calls must use POST with Content-Type application/json")
-        if headers.get("origin") and origin.netloc != host:
-            return text_response(403, "cross-origin requests are not allowed")
+        # A proxy may replace the Host header, or drop its port.
+        if headers.get("origin") and origin.netloc != host and origin.hostname not in self._proxy_hosts:
+            message = f"cross-origin requests are not allowed; if {origin.hostname} is a proxy, add it to page_hosts"
+            return _json_response(403, {"message": message, "definite": True})
         return await self._respond_to_call(path.removeprefix("/call/"), headers, body, client)
 
     async def _respond_to_call(self, name: str, headers: dict[str, str], body: bytes, client: str) -> Response:
@@ -157,7 +161,7 @@ class DashboardServer(HttpServer):
             return _error_response(error)
         except Exception:
             log.exception("%s failed", operation.method.full_name)
-            return _json_response(500, {"message": "internal error; see the sidecar's log for details"})
+            return _error_response(problem(Problem.INTERNAL, "internal error; see the sidecar's log for details"))
 
     def _find_operation(self, name: str) -> Operation | None:
         """Return the unary operation "SERVICE.METHOD", or None. Streams are not served over HTTP."""
@@ -217,7 +221,7 @@ def _encode(message: Message) -> bytes:
 
 
 def _error_response(error: ApiError) -> Response:
-    fields = {"message": error.message, "code": error.code.name}
+    fields = {"message": error.message, "code": error.code.name, "reason": error.reason}
     outcome = {"definite": error.row.definite, "final": is_final(error.reason)}
     return _json_response(STATUSES.get(error.code, 503), fields | outcome)
 

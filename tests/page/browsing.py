@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import shutil
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ from sidecar.core.kernel.levels import LEVEL
 from sidecar.web.server import DashboardServer
 from tests.cli.agent import Agent
 from tests.services.api import DEADLINE_S, open_session
-from tests.services.cluster import Cluster, running_cluster
+from tests.services.cluster import Cluster, Sidecar, running_cluster
 from tests.services.work import apply, assigned, definition, fail, trigger, worker
 from tests.support.waiting import eventually
 
@@ -42,11 +43,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     async with running_cluster(tmp_path) as running:
         await eventually(lambda: running[0].runtime.proposer.machine.level == LEVEL)
         stubs = running.stubs(local=True)
-        request = access_pb2.CreateTokenRequest(
-            name="ann", role=access_pb2.ACCESS_ROLE_OPERATOR, sha256=hashlib.sha256(TOKEN.encode()).digest(),
-            expires_after_ms=600_000, actor="ann", reason="test",
-        )  # fmt: skip
-        await access_pb2_grpc.AccessServiceStub(stubs.channel).CreateToken(request, timeout=DEADLINE_S)
+        await create_token(running)
         await apply(stubs, definition("broken", description="old"), definition("well"), actor="ann", reason="first")
         await apply(stubs, definition("broken", description="new"), actor="bot", reason=HOSTILE)
         await apply(stubs, definition("nobody", tenant="other", schedule={"cron": "0 * * * *"}), actor="ann")
@@ -58,10 +55,33 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 @pytest_asyncio.fixture(loop_scope="function")
 async def server(cluster: Cluster) -> AsyncIterator[DashboardServer]:
-    server = DashboardServer(cluster[0].api, "default", ())
+    async with serving(cluster[0]) as server:
+        yield server
+
+
+@asynccontextmanager
+async def serving(sidecar: Sidecar, *hosts: str) -> AsyncIterator[DashboardServer]:
+    server = DashboardServer(sidecar.api, "default", hosts)
     await server.start("127.0.0.1", 0)
-    yield server
-    await server.stop()
+    try:
+        yield server
+    finally:
+        await server.stop()
+
+
+async def create_token(cluster: Cluster, name: str = "ann", role: str = "OPERATOR", tenant: str = "") -> str:
+    """Create and return an access token. That of ann is TOKEN."""
+    token = TOKEN if name == "ann" else f"tenure_{name}"
+    request = access_pb2.CreateTokenRequest(
+        name=name, role=f"ACCESS_ROLE_{role}", tenant=tenant, sha256=hashlib.sha256(token.encode()).digest(),
+        expires_after_ms=600_000, actor="ann", reason="test",
+    )  # fmt: skip
+    await access_pb2_grpc.AccessServiceStub(cluster.stubs(local=True).channel).CreateToken(request, timeout=DEADLINE_S)
+    return token
+
+
+async def visit(page: Page, view: str) -> None:
+    await page.goto(f"{page.url.partition('#')[0]}#/{view}")
 
 
 async def open_dashboard(browser: Browser, server: DashboardServer, token: str = "", width: int = 1_440) -> Page:
@@ -76,13 +96,18 @@ async def open_details(page: Page, problem: str) -> None:
     await page.locator("li.problem", has_text=problem).locator("summary").press("Enter")
 
 
-async def confirm(page: Page, act: str, reason: str) -> None:
+async def submit(page: Page, act: str, reason: str = "test") -> None:
     """Wait for the preview of an action, then confirm its dialog."""
     dialog = page.get_by_role("dialog")
     await expect(dialog.get_by_role("listitem").first).to_be_visible()
     await dialog.get_by_label("Reason").fill(reason)
     await dialog.get_by_role("button", name=act, exact=True).click()
-    await expect(dialog).to_be_hidden()
+
+
+async def confirm(page: Page, act: str, reason: str) -> None:
+    """Confirm an action's dialog, and wait for its success."""
+    await submit(page, act, reason)
+    await expect(page.get_by_role("dialog")).to_be_hidden()
     await expect(page.locator("#notice")).to_contain_text("Done.")
     await expect(page.locator("#notice")).not_to_contain_text("undefined")
 

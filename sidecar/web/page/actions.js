@@ -1,6 +1,6 @@
 // Operator actions on jobs, leases and the cluster. Each action shows a preview first, and most offer an undo.
 
-import { call, canAct, listAll } from "./api.js";
+import { access, call, canAct, freshId, listAll } from "./api.js";
 import { button, checkbox, choice, confirmAction, field, showNotice, warning } from "./dialog.js";
 import { differences } from "./differences.js";
 import { author, fullName, h, jobName, pluralize } from "./dom.js";
@@ -8,9 +8,12 @@ import { duration, renderTime } from "./units.js";
 
 const HOUR = 3_600_000;
 
-// A deleted job, whose holds remain, has no revision.
-export const stopButton = (job, reload, subject = fullName(job)) =>
-  canAct() && !job.switchId && job.revision && button("Stop…", () => stop(job, reload), subject);
+// A deleted job, whose holds remain, has no revision. A paused or draining job can still be killed.
+export function stopButton(job, reload, subject = fullName(job), role = "OPERATOR") {
+  if (!canAct(role) || !job.revision || job.switchMode === "SWITCH_MODE_KILL") return false;
+  if (job.switchId) return button("Kill…", () => stop(job, reload, { KILL: MODES.KILL }), subject);
+  return button("Stop…", () => stop(job, reload), subject);
+}
 
 function describeQueuedWork(mode) {
   if (mode === "KILL")
@@ -26,9 +29,9 @@ const MODES = {
 
 // Open the dialog that stops a job. If `job` is null, the user chooses a tenant or the whole fleet.
 export async function stop(job, reload, modes = MODES) {
-  const { teams = [] } = await call("OverviewService.GetOverview", { tenant: job?.tenant ?? "" });
+  const { teams = [] } = job ? {} : await call("OverviewService.GetOverview", { pageSize: 1 });
   const scopes = {
-    "": "The whole fleet",
+    ...(!access.ofTenant && { "": "The whole fleet" }),
     ...Object.fromEntries(teams.map((team) => [team.tenant, `All jobs of ${team.tenant}`])),
   };
   const fields = [!job && field("Scope", choice("tenant", scopes)), field("Mode", choice("mode", modes))].filter(
@@ -60,8 +63,7 @@ export async function stop(job, reload, modes = MODES) {
       let scope = "SWITCH_SCOPE_FLEET";
       if (job) scope = "SWITCH_SCOPE_JOB";
       else if (tenant) scope = "SWITCH_SCOPE_TENANT";
-      const reason = by.reason.trim() || "(no reason given)"; // as in the CLI, because the API requires one
-      return setSwitch({ ...by, reason, scope, tenant, job: job?.name ?? "", mode: `SWITCH_MODE_${mode}` });
+      return setSwitch({ ...by, scope, tenant, job: job?.name ?? "", mode: `SWITCH_MODE_${mode}` });
     },
   });
 }
@@ -70,12 +72,20 @@ export const pause = (job, reload) => stop(job, reload, { PAUSE: MODES.PAUSE });
 
 // Set a switch, and return the undo, which ends only that switch.
 async function setSwitch(request) {
-  const { tenant, switchId } = (await call("SwitchService.SetSwitch", request)).switch;
+  const reason = request.reason.trim() || "(no reason given)"; // as in the CLI, because the API requires one
+  const { tenant, switchId } = (await call("SwitchService.SetSwitch", { ...request, reason })).switch;
   return ["Resume", (undo) => call("SwitchService.ClearSwitch", { ...undo, tenant, switchId })];
 }
 
-const kill = ({ tenant, name }, by) =>
-  setSwitch({ ...by, scope: "SWITCH_SCOPE_JOB", tenant, job: name, mode: "SWITCH_MODE_KILL" });
+// Return the switch that stops a job or a lease. One that the tenant does not have is the fleet's.
+export async function getSwitch({ tenant, switchId }) {
+  const get = (request) => call("SwitchService.GetSwitch", request);
+  const found = await get({ tenant, switchId }).catch((error) => {
+    if (error.status !== 404) throw error;
+    return get({ switchId });
+  });
+  return found.switch;
+}
 
 async function countTenantRuns(tenant) {
   const { teams = [] } = await call("OverviewService.GetOverview", { tenant });
@@ -90,13 +100,16 @@ async function nextDue(job) {
 // Open the dialog that ends a switch.
 export function resume(each, reload) {
   const what = each.job ? jobName(each) : each.tenant || "the whole fleet";
+  const of = { tenant: each.tenant, switchId: each.switchId };
   confirmAction({
     question: `Resume ${what}?`,
     submitLabel: "Resume",
     outcomeText: `Resumed ${what}.`,
     reload,
     preview: async () => {
-      const now = (await call("SwitchService.GetSwitch", { tenant: each.tenant, switchId: each.switchId })).switch;
+      const now = await getSwitch(each);
+      // Only the cluster knows whether a higher role has set the switch.
+      await call("SwitchService.ClearSwitch", { ...of, dryRun: true, actor: access.identity, reason: "preview" });
       const stoppedBy = `It was stopped by ${author(now.identity, now.actor)} ${now.reason ? `with the reason “${now.reason}”` : "without giving a reason"}.`;
       if (now.ofLease) return [stoppedBy, "Its replicas can elect a leader again."];
       return [
@@ -109,7 +122,8 @@ export function resume(each, reload) {
       ];
     },
     perform: async (by) => {
-      await call("SwitchService.ClearSwitch", { ...by, tenant: each.tenant, switchId: each.switchId });
+      const { widerSwitchId } = await call("SwitchService.ClearSwitch", { ...by, ...of });
+      if (widerSwitchId) return `The switch has ended, but the wider switch ${widerSwitchId} still stops ${what}.`;
       const { scope, tenant, job, mode } = each;
       return ["Stop again", (undo) => call("SwitchService.SetSwitch", { ...undo, scope, tenant, job, mode })];
     },
@@ -117,6 +131,7 @@ export function resume(each, reload) {
 }
 
 export function trigger(job, reload) {
+  let key;
   confirmAction({
     question: `Run ${fullName(job)} now?`,
     submitLabel: "Run",
@@ -134,19 +149,24 @@ export function trigger(job, reload) {
           ? `${pluralize(now.workers, "agent")} with ${pluralize(now.freeSlots ?? 0, "free slot")}.`
           : "No agent serves this job. The occurrence will wait for one.",
         now.running
-          ? `The job already has ${pluralize(now.running, "active run")}, so its overlap policy applies.`
+          ? `The job already has ${pluralize(now.running, "active run")}, so the new occurrence may have to wait.`
           : "The job will run once, in addition to its schedule.",
       ];
     },
     perform: async (by) => {
-      const { occurrence } = await call("JobService.TriggerJob", { ...by, tenant: job.tenant, name: job.name });
-      return ["Undo", (undo) => cancelOccurrences(job, [occurrence], undo)];
+      // A trigger key outlasts a request id. The tab keeps it until a success, so that no repeat triggers twice.
+      const pending = `tenure-trigger ${job.tenant}/${job.name}`;
+      key ??= sessionStorage.getItem(pending) ?? freshId();
+      sessionStorage.setItem(pending, key);
+      const request = { ...by, tenant: job.tenant, name: job.name, key };
+      const { occurrence, repeated } = await call("JobService.TriggerJobOnce", request);
+      sessionStorage.removeItem(pending);
+      if (repeated) return `An earlier try has triggered ${fullName(job)}, so this one has added nothing.`;
+      return canAct() && ["Undo", (undo) => cancelOccurrences(job, [occurrence], undo)];
     },
   });
 }
 
-// Cancel occurrences by killing the job briefly, because a pause keeps them queued. A kill ends all of the job's work
-// and replaces its pause, so this is done only if the job has no other work and no switch.
 async function cancelOccurrences(job, occurrences, by) {
   const { tenant, name } = job;
   // A backfill reports only its due times (the entries with `what`), without sequence numbers.
@@ -156,17 +176,13 @@ async function cancelOccurrences(job, occurrences, by) {
   const listInState = (state) =>
     listAll("JobService.ListOccurrences", { tenant, job: name, state: `OCCURRENCE_STATE_${state}` }, "occurrences");
   const lists = await Promise.all(["PENDING", "RUNNING", "RETRYING"].map(listInState));
-  const unfinished = lists.flat();
-  const ours = unfinished.filter((row) => wanted.has(keyOf(row)));
-  if (!ours.length) return "Nothing was undone, because the work has already ended.";
-  const hasOtherWork = ours.length < unfinished.length;
-  if (hasOtherWork) throw new Error("the job has other unfinished work. A kill of the job cancels all of it.");
-  const current = await call("JobService.GetJob", { tenant, name });
-  if (current.job.switchId)
-    throw new Error("the job is stopped by a switch. A kill of the job cancels its queued work.");
-  const [, endKill] = await kill(job, by);
-  await endKill({ ...by, requestId: `${by.requestId}-on` });
-  return `A brief kill of the job cancelled ${pluralize(ours.length, "occurrence")}. Finished ones are unchanged.`;
+  const ours = lists.flat().filter((row) => wanted.has(keyOf(row)));
+  // An occurrence that has ended is left as it is, so a repeat needs no request id.
+  const { actor, reason } = by;
+  for (const { dueWallMs, sequence } of ours)
+    await call("JobService.InterruptRun", { tenant, job: name, dueWallMs, sequence, actor, reason });
+  if (!ours.length) return "Nothing is left to cancel.";
+  return `The undo has cancelled ${pluralize(ours.length, "occurrence")}. Finished ones are unchanged.`;
 }
 
 // Open the dialog that rolls a job back. Revision 0 means the previous revision.
@@ -279,7 +295,7 @@ export function backfill(job, reload, row) {
       const { due = [] } = await call("JobService.BackfillJob", {
         ...request(values),
         dryRun: true,
-        actor: "the page",
+        actor: access.identity,
         reason: "preview",
       });
       const leftOut = [];
@@ -343,7 +359,7 @@ export function killLease(lease, reload) {
         "Nobody leads until you resume. To let a standby take over, use Release instead.",
       ];
     },
-    perform: (by) => kill(lease, by),
+    perform: (by) => setSwitch({ ...by, scope: "SWITCH_SCOPE_JOB", tenant, job: name, mode: "SWITCH_MODE_KILL" }),
   });
 }
 
@@ -372,7 +388,9 @@ export function releaseLease(lease, holder, reload) {
       return [
         "Return the lease",
         async (undo) => {
-          const token = (await call("LeaseService.GetLease", of)).lease.holders?.[0]?.token;
+          const { holders = [] } = (await call("LeaseService.GetLease", of)).lease;
+          if (holders.some((each) => each.sessionId === holder.sessionId)) return "The agent holds the lease again.";
+          const token = holders[0]?.token;
           if (!token) return "The lease is free. The agent will get it when it next requests it.";
           return call("LeaseService.TransferLease", { ...undo, ...of, token, toSessionId: holder.sessionId });
         },
@@ -414,12 +432,16 @@ export function transferLeadership(leader, reload) {
           "A node is unavailable. If another node fails, the cluster may lose its quorum and all jobs would stall.",
       ];
     },
-    perform: async ({ actor, reason }) => {
-      await call("ClusterService.TransferLeadership", { actor, reason });
-      return [
-        "Transfer back",
-        (undo) => call("ClusterService.TransferLeadership", { toNodeId: leader, actor, reason: undo.reason }),
-      ];
+    perform: async (by) => {
+      await transfer(by, (now) => now !== leader);
+      return ["Transfer back", (undo) => transfer(undo, (now) => now === leader, leader)];
     },
   });
+}
+
+// This call has no request id, so a repeat first checks whether an earlier try has moved the leadership.
+async function transfer({ actor, reason }, isWanted, toNodeId) {
+  const { leaderId, stale } = await call("ClusterService.GetStatus");
+  if (stale || !leaderId || !isWanted(leaderId))
+    await call("ClusterService.TransferLeadership", { toNodeId, actor, reason });
 }

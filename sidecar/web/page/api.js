@@ -3,6 +3,9 @@
 import { escapeInvisible } from "./dom.js";
 
 const TOKEN = "tenure-token";
+const ROLES = ["VIEWER", "AGENT", "OPERATOR", "ADMIN"];
+// The token's identity, role and tenant, as the sidecar has last reported them.
+export let access = {};
 
 // The token arrives in the URL fragment, which browsers never send to a server. It is stored for this tab only.
 // A link that is pasted into an open tab leads back to the view that the tab showed.
@@ -10,6 +13,7 @@ function takeToken(event) {
   const given = /^#token=([\w-]+)$/.exec(location.hash);
   if (!given) return;
   sessionStorage.setItem(TOKEN, given[1]);
+  access = {};
   history.replaceState(null, "", event?.oldURL ?? location.pathname);
 }
 takeToken();
@@ -21,51 +25,71 @@ export const setStale = (value) => {
   stale = value;
 };
 
-export const accessToken = () => sessionStorage.getItem(TOKEN);
+// Learn what the access token allows, and drop it if it is invalid. Return true if the answer has changed.
+export async function checkAccess(timeoutMs) {
+  const before = JSON.stringify(access);
+  const token = sessionStorage.getItem(TOKEN);
+  try {
+    if (token) access = await send("AccessService.CheckAccess", {}, timeoutMs, { Authorization: `Bearer ${token}` });
+  } catch (error) {
+    if (error.status === 401 && token === sessionStorage.getItem(TOKEN)) {
+      sessionStorage.removeItem(TOKEN);
+      access = { signedOut: true };
+    }
+    // Without a majority, a node cannot check a token that it does not know. It still serves a caller without one.
+    if (error.reason === "READ_NOT_CONFIRMED") access = { unverified: true };
+  }
+  return JSON.stringify(access) !== before;
+}
 
-// Return whether there is an access token that can be used for actions now.
-export const canAct = () => !stale && accessToken() !== null;
+export const hasRole = (role) => ROLES.indexOf(access.role?.replace("ACCESS_ROLE_", "")) >= ROLES.indexOf(role);
 
-export class ApiError extends Error {}
+// Return whether actions that need `role` are possible now.
+export const canAct = (role = "OPERATOR") => !stale && hasRole(role);
 
-// The request ids of which a try may have taken effect, and the new id for each that was rejected for good.
-const inDoubt = new Set();
-const replacements = new Map();
+// Like `canAct`, for a switch, budget or limit. One without a tenant is the fleet's, and needs a role in all tenants.
+export const canChange = ({ tenant }, role) => canAct(role) && Boolean(tenant || !access.ofTenant);
+
+// For each request id of a caller: the id that is sent, whether a try may have taken effect, and the answer.
+const tries = new Map();
 
 // Make a call. Calling again with the same `requestId` is a retry, or a new request after a final rejection.
-// An `ApiError` for a change means that no try has taken effect.
+// An error is `definite` if this try has had no effect, and `inDoubt` if this try or an earlier one may have had one.
 export async function call(method, request = {}, timeoutMs = 15_000) {
-  if (!request.requestId) return send(method, request, timeoutMs);
-  const requestId = replacements.get(request.requestId) ?? request.requestId;
+  const token = !access.unverified && sessionStorage.getItem(TOKEN);
+  const headers = { ...(token && { Authorization: `Bearer ${token}` }), ...(stale && { "Tenure-Local-Read": "true" }) };
+  if (!request.requestId) return send(method, request, timeoutMs, headers);
+  const known = tries.get(request.requestId) ?? { requestId: request.requestId };
+  tries.set(request.requestId, known);
   try {
-    return await send(method, { ...request, requestId }, timeoutMs);
+    known.answer ??= await send(method, { ...request, requestId: known.requestId }, timeoutMs, headers);
+    return known.answer;
   } catch (error) {
-    if (!error.definite) inDoubt.add(requestId);
-    if (error.final) replacements.set(request.requestId, freshId());
-    throw inDoubt.has(requestId) && !error.final ? new Error(error.message, { cause: error }) : error;
+    if (error.final) known.requestId = freshId();
+    known.inDoubt ||= !error.definite;
+    throw Object.assign(error, { inDoubt: known.inDoubt });
   }
 }
 
-async function send(method, request, timeoutMs) {
-  const headers = { "Content-Type": "application/json" };
-  const token = accessToken();
-  if (token !== null) headers.Authorization = `Bearer ${token}`;
-  if (stale) headers["Tenure-Local-Read"] = "true";
+async function send(method, request, timeoutMs, headers) {
   let response;
+  let answer;
   try {
     response = await fetch(`call/${method}`, {
       method: "POST",
-      headers,
+      headers: { "Content-Type": "application/json", ...headers },
       body: JSON.stringify(request),
       signal: AbortSignal.timeout(timeoutMs),
     });
+    answer = await response.json();
   } catch (error) {
-    throw new Error("the sidecar is not responding", { cause: error });
+    if (error.name !== "SyntaxError") throw new Error("the sidecar is not responding", { cause: error });
   }
-  const answer = await response.json();
-  if (response.ok) return answer;
-  const { definite, final } = answer;
-  throw Object.assign(new ApiError(escapeInvisible(answer.message)), { status: response.status, definite, final });
+  if (response.ok && answer) return answer;
+  // Only the sidecar states an outcome. A proxy can answer with anything, even after it has passed the call on.
+  if (answer?.definite === undefined) throw new Error(`the sidecar’s answer did not arrive (HTTP ${response.status})`);
+  const { message, ...outcome } = answer;
+  throw Object.assign(new Error(escapeInvisible(message)), outcome, { status: response.status });
 }
 
 // Return the items of all pages. A page can be empty although others follow.

@@ -8,6 +8,11 @@ import { renderTime, renderTimes, tick } from "./units.js";
 
 // The secret is in the URL fragment, so proxies never log it.
 const secret = location.hash.slice(1);
+const CHECK_MS = 2_000;
+
+// A link can show only an open request, so it cannot tell what has closed one.
+const describeClosed = (decision) =>
+  `Your ${decision} has taken effect, unless someone else decided first, the request expired or its job changed. The occurrence’s timeline on the dashboard shows the decision.`;
 
 function draw(title, ...content) {
   $("main").replaceChildren(h("div", null, h("h1", { tabindex: -1 }, title), content));
@@ -17,8 +22,25 @@ function draw(title, ...content) {
 function show(approval) {
   const job = `${approval.tenant}/${approval.job}`;
   const errorText = h("p", { class: "wrong", role: "alert" });
+  const doubtText = h("p", { class: "warning", role: "status" });
   const actor = h("input", { required: true, maxlength: 60, autocomplete: "name" });
   const reason = h("input", { required: true, maxlength: 1000, autocomplete: "off" });
+  let unconfirmed = ""; // the decision that was sent, but not answered
+  let isDecided = false;
+  // Report the outcome of a call while a decision is unconfirmed. Without an error, the request is still open.
+  function reportDoubt(error) {
+    if (isDecided) return;
+    isDecided = error?.reason === "APPROVAL_NOT_FOUND";
+    if (isDecided) return draw("This request is no longer open", h("p", { class: "say" }, describeClosed(unconfirmed)));
+    const text = error
+      ? `The outcome is unknown, and your ${unconfirmed} may still take effect: ${error.message}. This page keeps checking.`
+      : `The request is still open, so your ${unconfirmed} has not taken effect so far.`;
+    doubtText.textContent = `${text} It is safe to try again.`;
+  }
+  async function watch() {
+    await call("ApprovalService.OpenApprovalLink", { link: secret }).then(() => reportDoubt(), reportDoubt);
+    if (!isDecided) setTimeout(watch, CHECK_MS);
+  }
   async function decide(decision, title, runOutcome) {
     if (!form.reportValidity()) return;
     form.inert = true;
@@ -29,6 +51,7 @@ function show(approval) {
         actor: actor.value,
         reason: reason.value,
       });
+      isDecided = true;
       draw(
         title,
         h(
@@ -38,9 +61,13 @@ function show(approval) {
         ),
       );
     } catch (error) {
-      errorText.textContent = error.definite
-        ? error.message
-        : `${error.message}. Your decision may have been recorded. It is safe to try again.`;
+      if (!error.definite) {
+        if (!unconfirmed) setTimeout(watch, CHECK_MS);
+        const sent = decision === "DECISION_APPROVE" ? "approval" : "rejection";
+        unconfirmed = unconfirmed && unconfirmed !== sent ? "approval or rejection" : sent;
+      }
+      errorText.textContent = unconfirmed ? "" : error.message;
+      if (unconfirmed) reportDoubt(error);
       form.inert = false;
     }
   }
@@ -51,6 +78,7 @@ function show(approval) {
     field("Your name", actor),
     field("Reason (visible to others)", reason),
     errorText,
+    doubtText,
     h(
       "div",
       { class: "end" },
@@ -95,5 +123,6 @@ setInterval(tick, 1_000);
 try {
   show((await call("ApprovalService.OpenApprovalLink", { link: secret })).approval);
 } catch (error) {
-  draw("This link cannot be opened", h("p", { class: "say" }, error.message, "."));
+  const text = h("p", { class: "say" }, error.message, error.final ? "." : ". Reload this page to try again.");
+  draw(error.final ? "This link cannot be opened" : "Tenure is unavailable", text);
 }

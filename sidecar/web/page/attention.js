@@ -1,7 +1,7 @@
 // Renders the overview's problems. Their order, wording and repairs are decided in sidecar/story/problems.
 
 import { backfill, pause, releaseLease, resume, retireElection, rollBack, stopButton } from "./actions.js";
-import { call, canAct } from "./api.js";
+import { call, canAct, canChange } from "./api.js";
 import { describeUsage, raise } from "./budgets.js";
 import { button, confirmAction } from "./dialog.js";
 import {
@@ -56,7 +56,7 @@ const SUMMARIES = { node: "Node unavailable", "no leader": "No leader" };
 // `about` has the job, group, lease or budget to act on. `subject` completes the buttons' accessible names.
 export const repairButtons = (actions, about, subject, reload) =>
   actions
-    .filter(({ name }) => canAct() && name in HANDLERS)
+    .filter(({ name }) => name in HANDLERS && (name === "raise" ? canChange(about.budget ?? {}) : canAct()))
     .map(({ name, label }) => button(`${label}…`, () => HANDLERS[name](about, reload), subject));
 
 export const guideLink = ({ guide }) => h("a", { href: `#/oncall/${guide.split("#")[1]}` }, "What to do");

@@ -1,7 +1,7 @@
 // The budgets view: spending by budget and by job, projected exhaustion, and the usage of shared limits.
 
-import { stop } from "./actions.js";
-import { call, canAct } from "./api.js";
+import { stopButton } from "./actions.js";
+import { call, canChange } from "./api.js";
 import { approvals } from "./approvals.js";
 import { button, choice, confirmAction, field } from "./dialog.js";
 import {
@@ -39,7 +39,7 @@ const uniqueRuns = (runs) => [...new Map(runs.map((run) => [run.runId, run])).va
 const isMoney = (use) => use.cap.unit === "BUDGET_UNIT_USD_MICROS";
 const amount = (use, value) => (isMoney(use) ? dollars : tokens)(value);
 const capWithRaise = (use) => number(use.cap.amount) + number(use.raised);
-const actionButton = (text, what, onclick) => canAct() && button(text, onclick, what);
+const actionButton = (text, of, what, onclick) => canChange(of) && button(text, onclick, what);
 const unconfirmedNote = (of) => cost(of, "") && h("div", { class: "soft" }, unconfirmed(of));
 const unconfirmedIn = (use) => ({ [isMoney(use) ? "usdMicros" : "tokens"]: use.inDoubt, causes: use.causes });
 // An overrun is spent, but counts only against its own tenant.
@@ -121,14 +121,14 @@ const unconfirmedRunRow = (run, reload) => [
   ],
   renderTime(run.lostWallMs),
   cost(run.inDoubt),
-  actionButton("Settle…", run.runId, () => settle(run, reload)),
+  actionButton("Settle…", run, run.runId, () => settle(run, reload)),
 ];
 
 const expensiveRunRow = (run, reload) => [
   [`${run.runId} of `, rowJobLink(run), unconfirmedNote(run.inDoubt)],
   renderTime(run.endedWallMs),
   cost(run.spent),
-  actionButton("Correct…", run.runId, () => settle(run, reload)),
+  actionButton("Correct…", run, run.runId, () => settle(run, reload)),
 ];
 
 const expensiveJobRow = (job, reload) => [
@@ -140,7 +140,7 @@ const expensiveJobRow = (job, reload) => [
   ],
   cost(job.cost.last),
   cost(job.cost.total),
-  actionButton("Stop…", fullName(job), () => stop(job, reload)),
+  stopButton(job, reload),
 ];
 
 export function show(
@@ -350,7 +350,7 @@ function budget(each, reload) {
     h(
       "div",
       { class: isSpent(each) && "primary" },
-      actionButton("Raise…", scopedName(each), () => raise(each, reload)),
+      actionButton("Raise…", each, scopedName(each), () => raise(each, reload)),
     ),
   );
 }
@@ -378,7 +378,7 @@ function limit(each, reload) {
         "div",
         { class: "acts" },
         state("late", `Backing off for ${duration(held)}`),
-        actionButton("Reopen…", scopedName(each), () => reopen(each, reload)),
+        actionButton("Reopen…", each, scopedName(each), () => reopen(each, reload)),
       ),
       operatorMs > 0 && describeHold(operatorMs, operatorHold.identity, operatorHold.actor, operatorHold.reason),
       held > operatorMs && describeHold(held, each.heldIdentity, each.heldBy, each.heldReason),
@@ -431,12 +431,15 @@ export function raise(each, reload) {
       other && field("Additional tokens", input("tokens", suggestRaise(other), 1)),
       field("Duration", choice("hours", { 1: "an hour", 4: "4 hours", 24: "a day", 168: "7 days" })),
     ].filter(Boolean),
-    preview: async (values) => [
-      ...each.uses.map((use) => describeRaisedCap(use, values)),
-      number(each.raisedUntilWallMs) > 0 && `This replaces the raise by ${each.raisedBy}.`,
-      each.spec.parent && `The parent budget ${each.spec.parent} still applies.`,
-      "Waiting occurrences will start if the budget covers them.",
-    ],
+    preview: async (values) => {
+      if (!Object.values(enteredCost(values)).some((amount) => amount > 0)) throw new Error("Enter an amount above 0.");
+      return [
+        ...each.uses.map((use) => describeRaisedCap(use, values)),
+        number(each.raisedUntilWallMs) > 0 && `This replaces the raise by ${each.raisedBy}.`,
+        each.spec.parent && `The parent budget ${each.spec.parent} still applies.`,
+        "Waiting occurrences will start if the budget covers them.",
+      ];
+    },
     perform: async (by, values) => {
       await call("BudgetService.RaiseBudget", { ...by, ...of, by: enteredCost(values), forMs: values.hours * HOUR });
       return ["End the raise", (undo) => call("BudgetService.RaiseBudget", { ...undo, ...of, forMs: HOUR })];

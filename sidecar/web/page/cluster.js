@@ -1,7 +1,7 @@
 // The overview's line on the cluster, and the tables of nodes and agents that it unfolds.
 
 import { transferLeadership } from "./actions.js";
-import { canAct } from "./api.js";
+import { canChange } from "./api.js";
 import { button } from "./dialog.js";
 import { fullName, h, pluralize, state, table } from "./dom.js";
 import { now as clock, duration, renderTime } from "./units.js";
@@ -131,7 +131,7 @@ export function cluster({ nodes = [], limits = [], status }, reload) {
   return [
     table([[""], ...nodes.map((node) => [node.nodeId])], rows, "nodes"),
     h("p", { class: usage > USAGE_HIGH ? "warning" : "soft" }, full),
-    canAct() &&
+    canChange({}, "ADMIN") &&
       nodes.length > 1 &&
       h(
         "p",

@@ -1,9 +1,7 @@
 // The confirmation dialog for actions, and the notice that reports the result and offers an undo.
 
-import { ApiError, freshId } from "./api.js";
+import { access, freshId } from "./api.js";
 import { $, h } from "./dom.js";
-
-const ACTOR = "the page";
 
 export const field = (text, input) => h("label", { class: "field" }, h("span", null, text), input);
 // `subject` completes the accessible name, so that no two buttons of a view have the same name.
@@ -42,8 +40,6 @@ export function confirmAction({
   const cancel = button("Cancel", () => dialog.close());
   const progressText = h("p", { class: "sent", role: "status" });
   function progress(done, total) {
-    // Closing the dialog does not stop the calls, so the button must not promise that.
-    cancel.textContent = "Hide";
     progressText.replaceChildren(
       h("progress", { value: done, max: total }),
       ` ${done.toLocaleString("en")} of ${total.toLocaleString("en")} sent`,
@@ -51,8 +47,6 @@ export function confirmAction({
   }
   const values = () => Object.fromEntries(new FormData(form));
   let latestPreview = 0;
-  // Retries reuse the request id, so an action whose response was lost is not performed twice.
-  const requestId = freshId();
   async function updatePreview() {
     const number = ++latestPreview;
     submit.disabled = true;
@@ -74,23 +68,20 @@ export function confirmAction({
     if (submit.disabled) return;
     fieldGroup.inert = true;
     submit.disabled = true;
-    try {
-      const outcome = await perform({ actor: ACTOR, reason: reason.value, requestId }, values(), progress);
-      // The user may have hidden this form and opened another one in the same dialog.
-      if (form.isConnected) dialog.close();
-      if (typeof outcome === "string") showNotice(`Done. ${outcome}`);
-      else showNotice(`Done. ${outcomeText}`, outcome, reload);
-      reload();
-    } catch (error) {
-      const rejected = error instanceof ApiError;
-      errorText.textContent = rejected
-        ? error.message
-        : `${error.message}. The action may have taken effect. It is safe to try again.`;
-      if (!dialog.open || !form.isConnected) showNotice(errorText.textContent);
-    } finally {
-      fieldGroup.inert = false;
-      submit.disabled = false;
-    }
+    errorText.textContent = "";
+    cancel.textContent = "Hide"; // Closing the dialog does not stop the action, so the button must not promise that.
+    const chosen = values();
+    const rejection = await attempt(question, reason.value, reload, async (by) => {
+      const outcome = await perform(by, chosen, progress);
+      return typeof outcome === "string" ? [`Done. ${outcome}`] : [`Done. ${outcomeText}`, outcome];
+    });
+    // The user may have hidden this form and opened another one in the same dialog.
+    if (!dialog.open || !form.isConnected) return rejection && showNotice(`Not done: ${rejection}`);
+    if (!rejection) return dialog.close();
+    errorText.textContent = rejection;
+    cancel.textContent = "Cancel";
+    fieldGroup.inert = false;
+    submit.disabled = false;
   }
   const fieldGroup = h("div", { class: "fields", onchange: updatePreview }, fields);
   const form = h(
@@ -110,21 +101,47 @@ export function confirmAction({
   updatePreview();
 }
 
-// Show the result of an action. The optional `undo` is [label, function].
-export function showNotice(text, undo, reload) {
-  const [undoLabel, performUndo] = undo || [];
-  const onUndo = async () => {
+// Perform an action, and report its result in the notice. Return the sidecar's message instead if it has rejected the
+// action for certain. `perform(by)` returns the sentence for a success, and optionally an undo as [label, function].
+function attempt(title, reason, reload, perform) {
+  // Each try sends the same request, so an action whose response was lost is not performed twice.
+  const by = { actor: access.identity, reason, requestId: freshId() };
+  let inDoubt = false;
+  async function tryOnce() {
+    if (inDoubt) showNotice("Trying again…");
     try {
-      const result = await performUndo({ actor: ACTOR, reason: "taken back", requestId: freshId() });
-      showNotice(typeof result === "string" ? result : "Undone.");
-      reload();
+      const [text, undo] = await perform(by);
+      showNotice(text, undo && button(undo[0], () => takeBack(undo, reload)));
     } catch (error) {
-      showNotice(`Could not undo: ${error.message}`);
+      inDoubt ||= !error.definite;
+      if (!inDoubt) return error.message;
+      // The cluster remembers an answer for only a few minutes. After that, it can reject the repeat of a success.
+      const text = error.final
+        ? `An earlier try may have taken effect, so check the dashboard. This try changed nothing: ${error.message}.`
+        : `Your request may still take effect, and the dashboard will show if it does. It is safe to try again. Cause: ${error.message}.`;
+      const heading = h("b", { class: "unknown" }, `The outcome of “${title.replace(/\?$/, "")}” is unknown. `);
+      showNotice([heading, text], !error.final && button("Try again", tryOnce));
+    } finally {
+      reload();
     }
-  };
+  }
+  return tryOnce();
+}
+
+async function takeBack([label, undo], reload) {
+  showNotice("Undoing…");
+  const rejection = await attempt(label, "taken back", reload, async (by) => {
+    const outcome = await undo(by);
+    return [typeof outcome === "string" ? outcome : "Undone."];
+  });
+  if (rejection) showNotice(`Could not undo: ${rejection}`);
+}
+
+// Show the result of an action, with an optional button.
+export function showNotice(text, offer) {
   $("#notice").replaceChildren(
     h("span", null, text),
-    undo ? button(undoLabel, onUndo) : "",
+    offer || "",
     button("Close", () => $("#notice").replaceChildren()),
   );
 }

@@ -288,9 +288,10 @@ const CALLERS = [
   [/^the agent socket$/, "an agent"],
   [/^token (dev-page|page-[0-9a-f]{8})$/, "a dashboard user"],
 ];
+export const isSharedIdentity = (identity) => CALLERS.some(([pattern]) => pattern.test(identity));
 
 // Name who did something. The unverified `actor` is quoted, so that it cannot pass for an authenticated identity.
-// "anybody" is the identity of all callers on a listener without authentication, and "the page" is the dashboard's actor.
+// "anybody" is the identity of all callers on a listener without authentication, and older dashboards acted as "the page".
 export function author(identity, actor) {
   const verified = identity !== "anybody" && identity;
   const isRedundant = actor === identity || (verified && actor === "the page");

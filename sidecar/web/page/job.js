@@ -1,7 +1,7 @@
 // The job view: the job's occurrences and their outcomes, its active runs, and its revisions with diffs.
 
-import { backfill, interrupt, rollBack, stopButton, trigger } from "./actions.js";
-import { call, canAct, listAll } from "./api.js";
+import { backfill, getSwitch, interrupt, rollBack, stopButton, trigger } from "./actions.js";
+import { call, canAct, hasRole, listAll } from "./api.js";
 import { approvals } from "./approvals.js";
 import { guideLink, repairButtons } from "./attention.js";
 import { budgetUrl } from "./budgets.js";
@@ -16,6 +16,7 @@ import {
   h,
   leaseUrl,
   link,
+  nameSwitch,
   occurrenceUrl,
   outcome,
   recent,
@@ -25,6 +26,7 @@ import {
 } from "./dom.js";
 import { doubtCount } from "./occurrence/doubts.js";
 import { dueTime, listUrl, nameOccurrence, summarize } from "./occurrence/list.js";
+import { switchList } from "./overview.js";
 import { splitClauses } from "./reasons.js";
 import { retry } from "./retry.js";
 import { cost, dayAndTime, duration, renderTime, renderTimes, unconfirmed } from "./units.js";
@@ -71,13 +73,17 @@ async function loadJob(tenant, name) {
     recent: job.recent?.map((each) => each.state).reverse(),
     condition: "JOB_CONDITION_FINE",
   };
+  const stoppedBy = job.switchId && (await getSwitch(job));
+  const resuming = stoppedBy && { call: "ClearSwitch", jobTenant: stoppedBy.tenant, job: stoppedBy.job };
   return {
     job,
+    stoppedBy,
+    mayResume: resuming && (await call("AccessService.CheckAccess", resuming)).allowed,
     occurrences,
     hasOlder,
     revisions,
     runs,
-    next: upcoming.due ?? [],
+    next: stoppedBy ? [] : (upcoming.due ?? []),
     summary,
     waiting: pending.approvals ?? [],
     waitingTotal: Number(pending.total ?? 0),
@@ -86,7 +92,7 @@ async function loadJob(tenant, name) {
 }
 
 export function show(
-  { job, occurrences, hasOlder, revisions, runs, next, summary, waiting, waitingTotal, held },
+  { job, stoppedBy, mayResume, occurrences, hasOlder, revisions, runs, next, summary, waiting, waitingTotal, held },
   reload,
 ) {
   document.title = `${job.name} · Tenure`;
@@ -100,6 +106,7 @@ export function show(
     Succeeded: wanted ? `${total("succeeded")} of ${wanted}` : "–",
     Agents: `${job.workers ?? 0}`,
   };
+  if (stoppedBy) totals["Next due"] = nameSwitch(job.switchMode).toLowerCase();
   const about = { "Free slots": `${job.freeSlots ?? 0}` };
   if (spec.protected) about.Protected = "Only operators can change it";
   if (job.cost)
@@ -109,14 +116,14 @@ export function show(
     });
   if (job.cost?.budgets)
     about.Budget = job.cost.budgets.map((name, at) => [at > 0 && ", ", h("a", { href: budgetUrl(name) }, name)]);
-  // This view has its own button for a backfill.
-  const actions = summary.problem?.actions.filter((each) => each.name !== "backfill") ?? [];
+  // This view has its own buttons for these.
+  const actions = summary.problem?.actions.filter((each) => !["backfill", "resume"].includes(each.name)) ?? [];
   const [repair, ...alternatives] = repairButtons(actions, { job: summary }, fullName(job), reload);
   // Do not offer a trigger or a backfill while an occurrence is held, because either could repeat its effects.
-  const mayRun = canAct() && !held.length && !occurrences.some(doubtCount);
+  const mayRun = !stoppedBy && !held.length && !occurrences.some(doubtCount);
   const runButtons = mayRun && [
-    button("Backfill a period…", () => backfill(job, reload)),
-    button("Run now…", () => trigger(job, reload)),
+    canAct() && button("Backfill a period…", () => backfill(job, reload)),
+    canAct("AGENT") && button("Run now…", () => trigger(job, reload)),
   ];
   return [
     h("p", null, h("a", { href: "#/jobs" }, "All jobs"), shownTenant(job.tenant) && ` / ${job.tenant}`),
@@ -145,12 +152,13 @@ export function show(
         { class: "acts" },
         repair && h("span", { class: "primary" }, repair),
         alternatives,
-        stopButton(summary, reload),
+        stopButton(job, reload, fullName(job), spec.protected || stoppedBy ? "OPERATOR" : "AGENT"),
         runButtons,
         summary.problem && guideLink(summary.problem),
         link(spec.runbookUrl, "Job runbook"),
       ),
     ),
+    stoppedBy && switchList([stoppedBy], 1, reload, () => mayResume && canAct("AGENT")),
     waiting.length > 0 && approvals(waiting, waitingTotal, reload),
     h(
       "div",
@@ -241,17 +249,18 @@ function occurrenceRow(job, row, held, reload) {
   const hasNotSucceeded = BACKFILLABLE.includes(row.state.replace("OCCURRENCE_STATE_", "")) && !row.rejected;
   const isDueTimeHeld = held.some((each) => each.dueWallMs === row.dueWallMs);
   const canBackfill = !row.canRetry && hasNotSucceeded && !Number(row.sequence) && !isDueTimeHeld;
+  const retryRole = /_(FAILED|MISSED)$/.test(row.state) && !row.held ? "AGENT" : "OPERATOR";
   const actions = [
-    row.canRetry && !row.rejected && button("Retry…", () => retry(job, row, reload), subject),
-    row.held && button("Settle…", () => location.assign(occurrenceUrl(row)), subject),
-    canBackfill && button("Backfill…", () => backfill(job, reload, row), subject),
+    canAct(retryRole) && row.canRetry && !row.rejected && button("Retry…", () => retry(job, row, reload), subject),
+    canAct() && row.held && button("Settle…", () => location.assign(occurrenceUrl(row)), subject),
+    canAct() && canBackfill && button("Backfill…", () => backfill(job, reload, row), subject),
   ].filter(Boolean);
   return h(
     "li",
     { "data-key": subject },
     outcome(row),
     summarize(row),
-    canAct() && actions.length > 0 && h("div", { class: "acts" }, actions),
+    actions.length > 0 && h("div", { class: "acts" }, actions),
     dueTime(row),
   );
 }
@@ -277,7 +286,7 @@ function definition({ spec, scheduleText }, about) {
         { class: "soft" },
         rules.map((rule) => h("li", null, rule)),
       ),
-      canAct() && spec.payload && [h("p", null, "Payload:"), prepareValue(spec.payload)()],
+      hasRole("AGENT") && spec.payload && [h("p", null, "Payload:"), prepareValue(spec.payload)()],
       facts(about),
     ),
   );

@@ -1,7 +1,7 @@
 // The dashboard's entry point. It routes to a view, and refreshes the view every five seconds while the tab is visible.
 
 import { stop } from "./actions.js";
-import { ApiError, accessToken, canAct } from "./api.js";
+import { access, canAct } from "./api.js";
 import * as budgets from "./budgets.js";
 import { showNotice } from "./dialog.js";
 import { $, h, patch, setTenants } from "./dom.js";
@@ -13,16 +13,17 @@ import * as occurrences from "./occurrence/list.js";
 import * as occurrence from "./occurrence/view.js";
 import * as overview from "./overview.js";
 import * as runbook from "./runbook.js";
-import { checkStaleness, isStale } from "./stale.js";
+import { checkSidecar, isStale } from "./stale.js";
 import { setClock, tick, toggleTimeFormat } from "./units.js";
 
 const EVERY_MS = 5_000;
 const LIVE_MS = 1_000;
 const TABS = { jobs, leases, occurrences, budgets };
-let notedToken; // the access token with which the visible tenants were read
+let notedAccess; // the access, as JSON, with which the visible tenants were read
 let currentAddress = "";
 let lastResponseAt = 0;
 let latestRequest = 0;
+let latestResponse = 0;
 let liveTimer = 0;
 let redraw = () => {};
 
@@ -46,30 +47,32 @@ function route() {
   return page === "job" && of[1] ? [job, ...of] : [overview];
 }
 
-// Load and draw the current view. The response is dropped if a later refresh has started in the meantime.
+// Load and draw the current view. A response never replaces that of a later refresh.
 async function refresh() {
   const number = ++latestRequest;
   const [page, ...of] = route();
   const address = location.hash;
   const started = Date.now();
-  if (await checkStaleness()) {
+  const isOutdated = () => number < latestResponse || address !== location.hash;
+  if (await checkSidecar()) {
     redraw();
     updateActions();
     updateLiveStatus();
   }
   try {
-    const token = accessToken();
+    const caller = JSON.stringify(access);
     const data = await page.load(...of);
     // A link can lead straight to a view that does not list the tenants. If they stay unknown, it shows full names.
-    const needsTenants = !data.teams && token !== notedToken && page !== runbook;
+    const needsTenants = !data.teams && caller !== notedAccess && page !== runbook;
     const cluster = needsTenants ? await overview.load().catch(() => ({})) : data;
-    if (number !== latestRequest) return;
+    if (isOutdated()) return;
+    latestResponse = number;
     lastResponseAt = Date.now();
-    if (cluster.teams) noteCluster(cluster, token);
+    if (cluster.teams) noteCluster(cluster, caller);
     redraw = () =>
       address === location.hash &&
       draw(
-        page.show(data, refreshAfterAction, of[0], () => redraw()),
+        page.show(data, refresh, of[0], () => redraw()),
         address,
       );
     redraw();
@@ -77,16 +80,19 @@ async function refresh() {
     clearTimeout(liveTimer);
     if (data.live) liveTimer = setTimeout(poll, LIVE_MS + 2 * (Date.now() - started));
   } catch (error) {
-    if (number !== latestRequest) return;
-    if (error instanceof ApiError && currentAddress !== address)
+    if (isOutdated()) return;
+    // The last view stays through an outage, unless it is another one, or the caller may no longer see it.
+    if (currentAddress !== address || [403, 404].includes(error.status)) {
       $("main").replaceChildren(h("p", { class: "wrong" }, error.message));
+      redraw = () => {};
+    }
     $("#live").dataset.wrong = error.message;
   }
   updateLiveStatus();
 }
 
-function noteCluster({ wallMs, status, teams }, token) {
-  notedToken = token;
+function noteCluster({ wallMs, status, teams }, caller) {
+  notedAccess = caller;
   setClock(Number(wallMs));
   setTenants(teams);
   const namesTenant = teams.length === 1 && teams[0].tenant !== "default";
@@ -95,12 +101,6 @@ function noteCluster({ wallMs, status, teams }, token) {
 
 function poll() {
   if (!document.hidden) refresh();
-}
-
-// Refresh twice after an action. The sidecar caches the overview for a second, so the first response may miss the change.
-function refreshAfterAction() {
-  setTimeout(refresh, 1_500);
-  return refresh();
 }
 
 // Update the view in place and keep the focus. After a navigation, start at the top or at the linked heading.
@@ -116,7 +116,8 @@ function draw(elements, address) {
     scrollTo(0, 0);
     if (linkedHeading) {
       linkedHeading.focus({ preventScroll: true });
-      linkedHeading.scrollIntoView();
+      // The header stays on the screen, and a banner makes it taller.
+      scrollTo(0, linkedHeading.offsetTop - $("header").offsetHeight - 16);
     } else if (currentAddress) {
       // The first view of a page load does not take the focus.
       $("h1")?.focus({ preventScroll: true });
@@ -144,7 +145,10 @@ function updateLiveStatus() {
 
 function updateActions() {
   $("#stop").hidden = !canAct();
-  $("#who").textContent = canAct() ? "actions enabled" : "read only";
+  $("#signed-out").hidden = !access.signedOut;
+  if (canAct()) $("#who").textContent = "actions enabled";
+  else if (canAct("AGENT")) $("#who").textContent = "an agent’s actions only";
+  else $("#who").textContent = access.signedOut ? "signed out" : "read only";
 }
 
 async function find() {
@@ -166,7 +170,7 @@ const KEYS = {
   j: () => step(1),
   k: () => step(-1),
   t: toggleTimeFormat,
-  s: () => canAct() && stop(null, refreshAfterAction),
+  s: () => canAct() && stop(null, refresh),
 };
 
 addEventListener("keydown", (event) => {
@@ -188,13 +192,19 @@ addEventListener("keydown", (event) => {
 addEventListener("unhandledrejection", (event) => showNotice(event.reason.message));
 addEventListener("hashchange", () => {
   $("dialog").close();
-  $("#notice").replaceChildren();
+  // The notice of an unknown outcome stays while the user looks for that outcome.
+  if (!$("#notice .unknown")) $("#notice").replaceChildren();
   updateActions();
   refresh();
 });
 document.addEventListener("visibilitychange", poll);
 updateActions();
-$("#stop").addEventListener("click", () => stop(null, refreshAfterAction));
+// Following this link would change the fragment, which selects the view.
+$(".skip").addEventListener("click", (event) => {
+  event.preventDefault();
+  $("main").focus();
+});
+$("#stop").addEventListener("click", () => stop(null, refresh));
 setInterval(poll, EVERY_MS);
 setInterval(() => {
   $("#clock").textContent = tick();

@@ -1,7 +1,7 @@
 // The overview: what needs attention, then elections, recent changes and the cluster.
 
 import { resume, stopButton } from "./actions.js";
-import { call, canAct } from "./api.js";
+import { call, canChange } from "./api.js";
 import { approvals } from "./approvals.js";
 import { attentionList, withCommands } from "./attention.js";
 import { changeList, timelineMarks } from "./changes.js";
@@ -159,7 +159,7 @@ function describeSwitch(each) {
   return [skipped, cancelled, expiry];
 }
 
-function switchList(switches, total, reload) {
+export function switchList(switches, total, reload, mayResume = canChange) {
   const rows = switches.map((each) =>
     h(
       "li",
@@ -172,7 +172,11 @@ function switchList(switches, total, reload) {
         h("p", null, each.reason ? h("q", null, each.reason) : "No reason was given."),
         h("p", { class: "soft" }, describeSwitch(each)),
       ),
-      h("div", { class: "acts" }, canAct() && button("Resume…", () => resume(each, reload), `switch ${each.switchId}`)),
+      h(
+        "div",
+        { class: "acts" },
+        mayResume(each) && button("Resume…", () => resume(each, reload), `switch ${each.switchId}`),
+      ),
     ),
   );
   return section("Stopped by a switch", null, foldedList(rows, total));

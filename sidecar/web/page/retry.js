@@ -1,7 +1,7 @@
 // The dialogs that retry one occurrence, or the occurrences of a group of jobs. A retry continues the same occurrence.
 // Its risks are worded in sidecar/story, and arrive with a dry run.
 
-import { ApiError, call, listAll } from "./api.js";
+import { access, call, listAll } from "./api.js";
 import { checkbox, confirmAction, showNotice, warning } from "./dialog.js";
 import { describe, fullName, h, occurrenceUrl, ofTenant, pluralize } from "./dom.js";
 import { explainOccurrence } from "./occurrence/doubts.js";
@@ -18,9 +18,9 @@ const SHOWN_MAX = 3;
 const describeKept = (which) => `keys, payload and checkpoint. ${which} steps and completed effects are not repeated.`;
 const identify = ({ tenant, job, dueWallMs, sequence, attempt = 0 }) => ({ tenant, job, dueWallMs, sequence, attempt });
 
-const isRejection = (error) => error instanceof ApiError && error.status < 500;
+const isRejection = (error) => (error.inDoubt ? error.final : error.status < 500);
 const dryRun = (request) =>
-  call("JobService.RetryOccurrence", { ...request, dryRun: true, actor: "the page", reason: "preview" });
+  call("JobService.RetryOccurrence", { ...request, dryRun: true, actor: access.identity, reason: "preview" });
 
 // Give each occurrence its `cautions`. Those that are alike share one dry run, because a group can have thousands.
 async function addCautions(rows) {
@@ -164,7 +164,7 @@ async function listOccurrences(group) {
   });
 }
 
-// Call `send` for each item, and return the messages of the rejections. Stop if the sidecar does not respond.
+// Call `send` for each item, and return the rejections. Stop if the cluster does not answer.
 export async function sendAll(items, send, progress) {
   // The workers share one iterator, so each item is sent once.
   const queue = items.entries();
@@ -176,7 +176,7 @@ export async function sendAll(items, send, progress) {
       try {
         await send(item, index);
       } catch (error) {
-        if (isRejection(error)) rejections.push(error.message);
+        if (isRejection(error)) rejections.push(error);
         else failure = error;
       }
       if (failure) return;
@@ -184,7 +184,7 @@ export async function sendAll(items, send, progress) {
     }
   };
   await Promise.all(Array.from({ length: CONCURRENCY }, work));
-  if (failure) throw new Error(`Stopped after ${done} of ${items.length}: ${failure.message}`);
+  if (failure) throw new Error(`only ${done} of ${items.length} were answered, because ${failure.message}`);
   return rejections;
 }
 
@@ -278,5 +278,10 @@ export function retryGroup(group, reload) {
   });
 }
 
-export const describeRejections = (rejections) =>
-  rejections.length ? ` ${rejections.length} rejected, the first because ${rejections[0]}.` : "";
+export function describeRejections(rejections) {
+  const [doubtful, rejected] = [true, false].map((inDoubt) => rejections.filter((each) => each.inDoubt === inDoubt));
+  return [
+    doubtful.length ? ` For ${doubtful.length} more, an earlier try may have taken effect.` : "",
+    rejected.length ? ` ${rejected.length} rejected, the first because ${rejected[0].message}.` : "",
+  ].join("");
+}

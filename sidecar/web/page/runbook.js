@@ -7,7 +7,11 @@ const texts = {};
 
 export async function load(page, section = "") {
   const name = FILES[page];
-  texts[name] ??= await (await fetch(name)).text();
+  if (!texts[name]) {
+    const response = await fetch(name);
+    if (!response.ok) throw new Error(`the sidecar’s answer did not arrive (HTTP ${response.status})`);
+    texts[name] = await response.text();
+  }
   return { text: texts[name], section: section.toLowerCase() };
 }
 
@@ -98,7 +102,7 @@ export function show({ text, section }, _, page) {
   const parts = uncommented.split(/(^```.*?^```)/ms);
   const blocks = parts.flatMap((part, index) => (index % 2 ? part : part.trim().split(/\n{2,}/)));
   return [
-    h("p", null, h("a", { href: "#/" }, "All jobs")),
+    h("p", null, h("a", { href: "#/" }, "Overview")),
     h(
       "article",
       null,

@@ -1,6 +1,6 @@
 // The banner that marks an outdated view, because the sidecar has no majority or does not respond.
 
-import { ApiError, call, setStale } from "./api.js";
+import { call, checkAccess, setStale } from "./api.js";
 import { $, h } from "./dom.js";
 import { duration } from "./units.js";
 
@@ -12,21 +12,22 @@ let silent = false;
 
 export const isStale = () => silent || Boolean(status?.stale);
 
-// Check whether the sidecar's state is current, and update the banner. Return true if the answer has changed.
-export async function checkStaleness() {
+// Check the access token and whether the sidecar's state is current, and update the banner. Return true on a change.
+export async function checkSidecar() {
+  const hasNewAccess = await checkAccess(STATUS_TIMEOUT_MS);
   const before = isStale();
   try {
     status = await call("ClusterService.GetStatus", {}, STATUS_TIMEOUT_MS);
     statusAt = Date.now();
     silent = false;
   } catch (error) {
-    silent = !(error instanceof ApiError); // a rejection is reported by the view's own call
+    silent = !error.status; // a rejection is reported by the view's own call
   }
   setStale(isStale());
   $("#stale").hidden = !isStale();
   const describeProblem = silent ? describeSilence : describeLostMajority;
   $("#stale").replaceChildren(isStale() ? h("p", null, describeProblem()) : "");
-  return isStale() !== before;
+  return hasNewAccess || isStale() !== before;
 }
 
 function describeAge() {
@@ -38,17 +39,18 @@ function describeAge() {
     : `This is its last known state, from ${ago}.`;
 }
 
+const nameNode = (peer) => `${peer.nodeId} on ${peer.address?.replace(/:\d+$/, "") ?? "an unknown host"}`;
+
 const describeLostMajority = () => [
   h("b", { role: "alert" }, `${status.nodeId} is not in sync with a majority of the cluster.`),
+  status.peers?.filter((peer) => !peer.connected).map((peer) => ` It cannot reach ${nameNode(peer)}.`),
   ` ${describeAge()} Actions are disabled. `,
-  h("a", { href: "#/cluster/no-majority" }, "Restore a majority"),
+  h("a", { href: "#/oncall/a-node-is-down" }, "Restore a majority"),
 ];
 
 function describeSilence() {
   if (!status) return h("b", { role: "alert" }, "The sidecar is not responding.");
-  const others = (status.peers ?? []).map(
-    (peer) => `${peer.nodeId} on ${peer.address?.replace(/:\d+$/, "") ?? "an unknown host"}`,
-  );
+  const others = (status.peers ?? []).map(nameNode);
   return [
     h("b", { role: "alert" }, `${status.nodeId} is not responding.`),
     ` ${describeAge()} Actions are disabled.`,

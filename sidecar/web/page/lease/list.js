@@ -1,6 +1,6 @@
 // The leases view, and the overview's section on leases: who leads, who waits, and what a switch has stopped.
 
-import { killLease, releaseLease, resume } from "../actions.js";
+import { getSwitch, killLease, releaseLease, resume } from "../actions.js";
 import { call, canAct } from "../api.js";
 import { button } from "../dialog.js";
 import {
@@ -140,7 +140,7 @@ function leaseRow(lease, reload, isFolded) {
       "div",
       { class: "acts" },
       canAct() && [
-        lease.switchId && button("Resume…", () => resumeLease(lease, reload), `the lease ${subject}`),
+        lease.switchId && button("Resume…", async () => resume(await getSwitch(lease), reload), `the lease ${subject}`),
         lease.switchMode !== "kill" &&
           canHaveSwitch(lease.name) &&
           button("Kill…", () => killLease(lease, reload), `the lease ${subject}`),
@@ -152,11 +152,3 @@ function leaseRow(lease, reload, isFolded) {
 
 // A switch takes only a name that a job could have.
 const canHaveSwitch = (name) => !/\/|\*$/.test(name);
-
-async function resumeLease({ tenant, switchId }, reload) {
-  // A switch that the tenant does not have is the fleet's.
-  const found = await call("SwitchService.GetSwitch", { tenant, switchId }).catch(() =>
-    call("SwitchService.GetSwitch", { switchId }),
-  );
-  resume(found.switch, reload);
-}

@@ -1,6 +1,6 @@
 // The list of occurrences across jobs. Its filters are part of the URL, so that a search can be shared.
 
-import { call, canAct } from "../api.js";
+import { call, hasRole } from "../api.js";
 import { choice, field } from "../dialog.js";
 import { briefError, HELD, h, jobLink, occurrenceUrl, outcome, pluralize } from "../dom.js";
 import { describeNotDone, withoutHidden } from "../reasons.js";
@@ -47,7 +47,7 @@ export async function load(job = "", state = "", key = "", page = "") {
 
 export function show({ filter, page, rows, remembered, next, problem }) {
   document.title = "Occurrences · Tenure";
-  const keyHint = canAct()
+  const keyHint = hasRole("AGENT")
     ? "Whole words and numbers of a key match only in the history. For older work, enter the whole key. "
     : "With read-only access, enter the whole key, with any prefix. ";
   const none = [
@@ -135,7 +135,7 @@ function filterForm({ job, state, key }) {
         type: "search",
         name: "key",
         value: key,
-        placeholder: canAct() ? "order-4821, or 4821" : "the whole key",
+        placeholder: hasRole("AGENT") ? "order-4821, or 4821" : "the whole key",
         autocapitalize: "off",
       }),
     ),

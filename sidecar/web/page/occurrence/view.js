@@ -1,7 +1,7 @@
 // The occurrence view: what happened, the call that failed, the next action, and the timeline.
 
-import { backfill, interrupt, pause, resume, trigger } from "../actions.js";
-import { call, canAct, listAll } from "../api.js";
+import { backfill, getSwitch, interrupt, pause, resume, trigger } from "../actions.js";
+import { call, canAct, canChange, hasRole } from "../api.js";
 import { decide, renderFacts } from "../approvals.js";
 import { budgetsOf, isSpent, raise } from "../budgets.js";
 import { button } from "../dialog.js";
@@ -20,10 +20,7 @@ let memory = {};
 export async function load(tenant, job, dueWallMs, sequence = "0") {
   const of = { tenant, job, dueWallMs, sequence };
   try {
-    const [found, access] = await Promise.all([
-      call("StoryService.GetStory", of),
-      call("AccessService.CheckAccess", { call: "GetStoredValue", jobTenant: tenant, job }),
-    ]);
+    const found = await call("StoryService.GetStory", of);
     const { story, occurrence } = found;
     setClock(Number(found.wallMs));
     const periodsAndCalls = (story.periods ?? []).flatMap((period) => [period, ...(period.calls ?? [])]);
@@ -36,7 +33,7 @@ export async function load(tenant, job, dueWallMs, sequence = "0") {
     return {
       ...found,
       of,
-      isOperator: access.allowed,
+      isOperator: hasRole("OPERATOR"),
       approval: asked?.approvals?.[0],
       live: !number(occurrence.endedWallMs),
     };
@@ -212,16 +209,12 @@ const DIALOGS = {
   INTERRUPT: ({ row, reload }) => interrupt(row, reload),
   pause: ({ job, reload }) => pause(job, reload),
   SETTLE_COST: () => location.assign("#/budgets"),
-  END_SWITCH: async ({ reload }, action) => {
-    const active = (await listAll("SwitchService.ListSwitches", {}, "switches")).find(
-      (each) => each.switchId === action.subject,
-    );
-    if (active) resume(active, reload);
-  },
+  END_SWITCH: async ({ row, reload }, action) =>
+    resume(await getSwitch({ tenant: row.tenant, switchId: action.subject }), reload),
   RAISE_BUDGET: async ({ row, definition, reload }) => {
     const own = await budgetsOf([{ tenant: row.tenant, cost: definition.cost }]);
     const budget = own.length === 1 ? own[0] : own.find(isSpent);
-    if (budget) raise(budget, reload);
+    if (budget && canChange(budget)) raise(budget, reload);
     else location.assign("#/budgets");
   },
 };
