@@ -104,7 +104,7 @@ class WaitCause(StrEnum):
     FREE_SLOT = "free slot"
 
 
-SWITCHED = (Why.PAUSED, Why.DRAINING, Why.KILLED)
+SWITCHED: tuple[str, ...] = (Why.PAUSED, Why.DRAINING, Why.KILLED)
 OVERLAPPED = (Why.OVERLAP, Why.OVERLAP_BUFFER_FULL)
 NO_ACKNOWLEDGEMENT = "no acknowledgement"
 # This follows the size of a result that was not kept. It is replicated state, so its wording must not change.
