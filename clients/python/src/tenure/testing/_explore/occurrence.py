@@ -330,7 +330,8 @@ class Occurrence:
             self._job.varying.add(call, names, why, is_held=consequence != "rerun")
             if consequence == "loss" or call.name not in scenario.varying:
                 scenario.varying[call.name] = consequence
-                scenario.add_sentence(f'"{call.name}" is called again, and {names[0]} {why}.', essential=True)
+                sentence = f'"{call.name}" is called again, and {names[0]} {why}. Only this test ignores that.'
+                scenario.add_sentence(sentence, essential=True)
         return True
 
     def _is_approved(self) -> bool:
