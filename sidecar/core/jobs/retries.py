@@ -88,8 +88,11 @@ class Retries(Part):
             return Done(revision=self._context.revision)
 
         key = (row.tenant, row.job)
-        # The retry withdraws these outcomes from the job's totals, so that no occurrence succeeds twice.
-        if row.state in (OccurrenceState.UNKNOWN, OccurrenceState.SUCCEEDED):
+        # The retry withdraws the outcome from the job's totals, so that each occurrence counts once.
+        is_withdrawn = row.state in (OccurrenceState.UNKNOWN, OccurrenceState.SUCCEEDED)
+        if self._context.has(Feature.RETRIED_TOTALS):  # An earlier job of this name had its own totals.
+            is_withdrawn |= row.ended_wall_ms >= self._jobs.table[key].created_wall_ms
+        if is_withdrawn:
             self._jobs.count(key, row.state.name.lower(), -1)
 
         step = self._steps.of(progress_key(row)).get(command.drop_from_step)

@@ -152,3 +152,12 @@ def test_work_that_is_accepted_after_a_restore_has_no_doubts():
     world.clear(world.machine.effective_switch("t", "j").switch, tenant="")
     world.trigger()
     assert world.begin("ann").outcome is BeginOutcome.NEW
+
+
+@pytest.mark.parametrize(("level", "failures"), [(9, 1), (10, 0)])
+def test_retried_occurrence_counts_once(level, failures):
+    world = failed(level=level)
+    world.retry()
+    world.do(c.CompleteRun(**world.holder))
+    job = world.machine.job("t", "j")
+    assert (job.succeeded, job.failed) == (1, failures)
