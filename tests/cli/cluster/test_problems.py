@@ -82,9 +82,10 @@ async def list_switches():
 async def test_repair_never_names_a_kill_since_the_scan(scene):
     await scene.paused_itself()
     scene.patch.setattr(operations, "SCAN_INTERVAL_S", 600)
-    await paste("tenure status --all")
+    repair = await scene.advice("Repeated failures")
     await paste("tenure kill mail")
-    await paste(await scene.advice("Repeated failures"))
+    assert "Repeated failures" not in (await paste("tenure status")).text
+    await paste(repair)
     assert await list_switches() == [("mail", "kill")]
 
 
