@@ -212,21 +212,18 @@ class Overviews(Resource):
 
     def _scan_jobs(self, tenant: str, scan: _Scan, names: set[str] | None, from_bucket: int) -> Iterator[None]:
         """Replace the entries of these jobs, or of all. Yield after each batch, so that the event loop can run."""
+        held = set(self._machine.jobs_with_history(tenant, "", "", held=True))
         if names is None:
-            jobs = self._machine.jobs(tenant, "", "", sys.maxsize)
-            names = {
-                *scan.found,
-                *(job.name for job in jobs),
-                *self._machine.jobs_with_history(tenant, "", "", held=True),
-            }
+            names = {*scan.found, *held, *(job.name for job in self._machine.jobs(tenant, "", "", sys.maxsize))}
         if not names:
             return
         before = _list_problems(scan.found, names)
         scan.found = dict(scan.found)  # Responses that are being built still use the old ones.
         scan.held = scan.held.copy()
         work = 0
-        for name in names:
-            found = yield from self._scan_holds(tenant, name, scan)
+        for name in sorted(names):
+            scan.held.pop(name, None)
+            found = (yield from self._scan_holds(tenant, name, scan)) if name in held else []
             if job := self._machine.job(tenant, name):
                 found = self._health_check.assess(job, found)
                 self._occurrence_counts.update_job(job, from_bucket)
@@ -234,7 +231,7 @@ class Overviews(Resource):
                 scan.found[name] = found
             else:
                 scan.found.pop(name, None)
-            work += 1 + scan.held[name]
+            work += 1 + scan.held.get(name, 0)
             if work >= JOBS_STEP or self._machine.has_sweep(tenant, name):  # A sweep can take as long as a batch.
                 work = 0
                 yield
@@ -245,18 +242,15 @@ class Overviews(Resource):
 
     def _scan_holds(self, tenant: str, name: str, scan: _Scan) -> Generator[None, None, list[JobHealth]]:
         """Return a job's held problems, and count its holds in ``scan``. Yield after each HOLDS_STEP of them."""
-        scan.held.pop(name, None)
-        rows = self._machine.occurrences(tenant, name, None, HOLDS_STEP, held=True)
-        if not rows:
-            return []
         holds = JobHolds(self._machine, tenant, name)
-        while rows:
+        before = None
+        while rows := self._machine.occurrences(tenant, name, before, HOLDS_STEP, held=True):
             for row in rows:
                 holds.add(row)
             scan.held[name] += len(rows)
             if len(rows) == HOLDS_STEP:
                 yield
-            rows = self._machine.occurrences(tenant, name, (rows[-1].due_ms, rows[-1].sequence), HOLDS_STEP, held=True)
+            before = (rows[-1].due_ms, rows[-1].sequence)
         return list(holds.describe())
 
     def _scan_budgets(self, tenant: str, scan: _Scan, old: _Scan) -> Iterator[None]:
