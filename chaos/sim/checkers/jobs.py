@@ -86,6 +86,7 @@ class JobModel:
     revision: int
     settled_ms: int
     counts: dict[str, int] = field(default_factory=dict)
+    counted: set[OccurrenceKey] = field(default_factory=set)  # unlike those that ended under an earlier job
 
     @property
     def spec(self) -> JobSpec:
@@ -523,7 +524,7 @@ class JobChecker:
         if not self.accepted.is_past_reminder(event):
             self._settlement_events.append(event)
         self._missed[_key(event)] = None
-        self._count((event.tenant, event.subject), "missed", event.count)
+        self._count(_key(event), "missed", event.count)
 
     def _on_occurrence_ended(self, host: str, event: Event) -> None:
         key = _key(event)
@@ -543,7 +544,7 @@ class JobChecker:
         row.state = event.cause
         row.reason = event.reason
         del self._open[key]
-        self._count(key[:2], event.cause, 1)
+        self._count(key, event.cause, 1)
         if event.cause == "succeeded":
             self.effects.check_complete(host, key, recorded=event.reason == "record_completed")
 
@@ -561,7 +562,7 @@ class JobChecker:
         if row.state != "unknown":
             self.violation("outcome-changed", host, f"{key} is resolved {event.cause}, it was {row.state}")
         self.reach(f"resolved: {event.cause}")
-        self._count(key[:2], "unknown", -1)
+        self._count(key, "unknown", -1)
         if event.cause == "retry":
             if row.reason != IN_DOUBT:  # Any other hold ends by an operator's order, which overrides a deferral.
                 row.not_before_ms = 0
@@ -576,7 +577,7 @@ class JobChecker:
         else:
             row.state = event.cause
             row.reason = "resolved"
-            self._count(key[:2], event.cause, 1)
+            self._count(key, event.cause, 1)
 
     def _on_occurrence_retried(self, host: str, key: OccurrenceKey, event: Event) -> None:
         if key in self._missed:
@@ -591,8 +592,8 @@ class JobChecker:
             self.violation("outcome-changed", host, f"{key} is retried, it was {row.state}")
         if self.progress.in_doubt(key):
             self.violation("doubt-ignored", host, f"{key} is retried with an effect in doubt")
-        if row.state in ("unknown", "succeeded"):
-            self._count(key[:2], row.state, -1)
+        if row.state in ("unknown", "succeeded") or (self._level >= 10 and key in self.jobs[key[:2]].counted):
+            self._count(key, row.state, -1)
         self.reach(f"retried: {row.state}")
         if row.checkpoint:
             self.reach("retried with a checkpoint")
@@ -615,9 +616,10 @@ class JobChecker:
         row.asked = row.asked or event.cause == "action"
         row.waits_a_day = event.cause == "action" and row.model.spec.approval is None
 
-    def _count(self, key: JobKey, outcome: str, count: int) -> None:
-        model = self.jobs.get(key)
+    def _count(self, key: OccurrenceKey, outcome: str, count: int) -> None:
+        model = self.jobs.get(key[:2])
         if model is not None:
+            model.counted.add(key)
             model.counts[outcome] = max(0, model.counts.get(outcome, 0) + count)
 
     # ---- runs ----------------------------------------------------------------------------------------------------
