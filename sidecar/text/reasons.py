@@ -50,7 +50,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.AT_MOST_ONCE: "the job runs at most once",
     Why.ATTEMPTS_USED: "its attempts are used up",
     Why.WORKERS_LOST: "too many of its attempts were lost or handed back",
-    Why.CRASHES: "it crashes each replica that runs it",
+    Why.CRASHES: "it probably crashes each replica that runs it",
     Why.OVER_CAP: "it reached the job's cap on cost",
     Why.RESOLVED: "",  # its subject makes it a phrase
 }

@@ -150,7 +150,7 @@ async def test_poison_among_documents_costs_five_crashes(tmp_path, monkeypatch):
         assert supervisor.exits == [-signal.SIGABRT] * 5
         await eventually(is_first_problem)
         story = await paste("tenure explain index")
-        assert "poison" in story.text and "it crashes each replica that runs it" in story.text
+        assert "poison" in story.text and "it probably crashes each replica that runs it" in story.text
         for view in ("status", "status --all -o wide", "explain index", "explain index -o wide", "job held"):
             text = (await paste(f"tenure {view}")).text
             assert "job retry" not in text and "by itself" not in text

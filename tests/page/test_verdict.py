@@ -185,9 +185,9 @@ async def test_crashing_occurrence_is_offered_a_pause(scene, browser, server, to
 
 async def test_occurrence_held_for_crashes_is_offered_no_retry(scene, browser, server, token):
     await scene.crashed()
-    await scene.advice("it crashes each replica")
+    await scene.advice("it probably crashes each replica")
     page = await open_dashboard(browser, server, token)
-    await expect(page.locator(".attention > li").first).to_contain_text("it crashes each replica that runs it")
+    await expect(page.locator(".attention > li").first).to_contain_text("it probably crashes each replica that runs it")
     await expect(page.get_by_role("button", name="Retry")).to_have_count(0)
     await page.get_by_role("button", name="Settle…").click()
     await expect(page.locator(".advice button")).to_have_text(["Give up…"])

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from tenure.v1 import job_pb2, lease_pb2, overview_pb2, switch_pb2
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
+from sidecar.core.commands import SwitchMode
 from sidecar.core.extensions.access.audit import AuditEntry
 from sidecar.core.extensions.budgets.budgets import Budget
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
@@ -520,7 +521,8 @@ class Overviews(Resource):
         if health.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
             return "it does not run until the budget is created"
         if switch := self._machine.effective_switch(job.tenant, job.name):
-            return f"it does not run again until switch {switch.switch} ends"
+            what = "starts no new occurrence" if switch.mode is SwitchMode.DRAIN else "does not run again"
+            return f"it {what} until switch {switch.switch} ends"
         if health.shortage is not None and not health.shortage.is_spent:
             return "it continues if other runs leave enough of what they have reserved"
         if health.shortage is not None and health.shortage.is_unconfirmed:

@@ -220,7 +220,7 @@ async def test_notification_of_crashes_advises_no_retry(scene):
     )  # fmt: skip
     diagnosed = diagnose(runtime.proposer.machine, StoryReader(runtime).tell, [held])
     text = json.loads(render(diagnosed, Sender(0)).body)["text"]
-    assert "it crashes each replica" in text and "Actions: Give up." in text and "retry" not in text.lower()
+    assert "it probably crashes each replica" in text and "Actions: Give up." in text and "retry" not in text.lower()
 
 
 @pytest.mark.gate

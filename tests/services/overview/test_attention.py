@@ -50,7 +50,8 @@ async def test_switch_hides_no_failure(cluster: Cluster, monkeypatch: pytest.Mon
     await set_switch(cluster.stubs(), switch_pb2.SWITCH_SCOPE_TENANT, switch_mode, tenant="other")
     now = await overview_with(cluster, failed=2)
     assert [each.text for each in now.attention] == ["3 occurrences failed"] and now.troubled_total == 2
-    assert now.groups[0].example.otherwise == f"it does not run again until switch {now.switches[0].switch_id} ends"
+    what = "starts no new occurrence" if mode == "DRAIN" else "does not run again"  # A drain lets retries continue.
+    assert now.groups[0].example.otherwise == f"it {what} until switch {now.switches[0].switch_id} ends"
     assert [bool(each.retry_state) for each in now.groups] == [mode != "KILL"]
     assert now.jobs[-1].condition == overview_pb2.JOB_CONDITION_STOPPED
 
