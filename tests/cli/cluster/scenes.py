@@ -69,7 +69,7 @@ CASES = {
     "unproven_replica": ("all 2 failures were on one replica, inbox on web-1 (pid 4711).", "disk full", ""),
     "dying_agent": ("(pid 4711) was lost while running mail; that agent keeps losing replicas", "DYING", ""),
     "losing": ("An occurrence of mail has lost 5 replicas in a row", GONE, ""),
-    "crashed": ("is held for review: it probably crashes each replica that runs it", "would probably crash another", ""),
+    "crashed": ("is held for review: it probably crashes each replica that runs it", "probably crash another", ""),
     "lost_for_good": ("1 occurrence of mail may or may not have finished", "Do not run it again before", ""),
     "stuck_handler": ("is stuck", "is stuck", ""),
     "stuck_loop": ("is stuck", "mail.py:7", ""),
