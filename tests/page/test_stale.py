@@ -39,6 +39,9 @@ async def test_a_banner_gives_the_age_of_the_state_and_actions_are_disabled(brow
             await expect(banner).to_contain_text(age, timeout=WAIT_MS)
             await expect(page.locator("#live")).to_have_text("Not live", timeout=WAIT_MS)
             await expect(banner).to_contain_text("It cannot reach n2 on 127.0.0.1. It cannot reach n3 on 127.0.0.1.")
+            problems = page.locator("li.problem")
+            await expect(problems).to_contain_text(["Node n2 is unreachable", "Node n3 is unreachable", "with n2, n3"])
+            await expect(problems.first).to_contain_text("whether the others are down or it is partitioned")
             # The node cannot tell whether a token that it does not know is valid.
             stranger = await open_dashboard(browser, server, "tenure_unknown")
             await expect(stranger.locator("#stale")).to_contain_text(age, timeout=WAIT_MS)

@@ -1,6 +1,7 @@
 """Tests of the status for stuck and lost voters, slow disks and wrong clocks."""
 
 import json
+import re
 import signal
 from unittest.mock import AsyncMock
 
@@ -42,6 +43,23 @@ def test_only_working_voters_count(monkeypatch, capsys, tmp_path, form, peers, r
     assert run(["status", "--all", *form, "--address", f"unix:{tmp_path}/s"]) == status
     text = capsys.readouterr().out
     assert said in text and unsaid not in text
+
+
+@pytest.mark.parametrize("form", [[], ["-o", "wide"]])
+@pytest.mark.parametrize(("survivors", "missing"), [(["n1"], ["n2", "n3"]), (["n1", "n2"], ["n3", "n4", "n5"])])
+def test_lost_majority_points_at_the_missing_nodes(monkeypatch, capsys, tmp_path, form, survivors, missing):
+    now = overview_pb2.GetOverviewResponse(
+        status={"node_id": "n1", "not_ready_reason": "no leader is known"},
+        nodes=[{"node_id": name, "not_ready_reason": "no leader is known", **UP} for name in survivors]
+        + [{"node_id": name} for name in missing],
+    )
+    monkeypatch.setattr(calls, "send", AsyncMock(return_value=now))
+    assert run(["status", "--all", *form, "--address", f"unix:{tmp_path}/s"]) == 1
+    text = capsys.readouterr().out
+    assert re.findall(r"Node (n\d)", text)[: len(missing)] == missing
+    assert "cannot tell whether the others are down or it is partitioned" in text
+    # The others may be a majority, and still work.
+    assert "work stops" not in text and "repair it" not in text
 
 
 def test_draining_voter_needs_no_attention(monkeypatch, capsys, tmp_path):
