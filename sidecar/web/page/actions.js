@@ -1,6 +1,6 @@
 // Operator actions on jobs, leases and the cluster. Each action shows a preview first, and most offer an undo.
 
-import { access, call, canAct, freshId, listAll } from "./api.js";
+import { access, call, canAct, freshId, isAllowed, listAll } from "./api.js";
 import { button, checkbox, choice, confirmAction, field, showNotice, warning } from "./dialog.js";
 import { differences } from "./differences.js";
 import { author, fullName, h, jobName, pluralize } from "./dom.js";
@@ -8,9 +8,14 @@ import { duration, renderTime } from "./units.js";
 
 const HOUR = 3_600_000;
 
+// To end or replace a switch needs the role that has set it, which only the sidecar knows.
+export const canResume = (of) => isAllowed("ClearSwitch", of.switchId, () => (of.scope ? of : getSwitch(of)));
+export const canStop = ({ tenant, name, switchId }, role) =>
+  canAct(role) && (!switchId || isAllowed("SetSwitch", [tenant, name, switchId], () => ({ tenant, job: name })));
+
 // A deleted job, whose holds remain, has no revision. A paused or draining job can still be killed.
 export function stopButton(job, reload, subject = fullName(job), role = "OPERATOR") {
-  if (!canAct(role) || !job.revision || job.switchMode === "SWITCH_MODE_KILL") return false;
+  if (!job.revision || job.switchMode === "SWITCH_MODE_KILL" || !canStop(job, role)) return false;
   if (job.switchId) return button("Kill…", () => stop(job, reload, { KILL: MODES.KILL }), subject);
   return button("Stop…", () => stop(job, reload), subject);
 }
@@ -45,6 +50,8 @@ export async function stop(job, reload, modes = MODES) {
     needsReason: false,
     fields,
     preview: async ({ tenant, mode }) => {
+      const check = !job && (await call("AccessService.CheckAccess", { call: "SetSwitch", jobTenant: tenant }));
+      if (check.reason) throw new Error(`You may not stop these jobs: ${check.reason}.`);
       const now = job && (await call("JobService.GetJob", { tenant: job.tenant, name: job.name })).job;
       const activeRuns = now ? (now.running ?? 0) : await countTenantRuns(tenant);
       const queueSize = now ? `The queue has ${pluralize(now.pending ?? 0, "occurrence")}. ` : "";
@@ -108,8 +115,6 @@ export function resume(each, reload) {
     reload,
     preview: async () => {
       const now = await getSwitch(each);
-      // Only the cluster knows whether a higher role has set the switch.
-      await call("SwitchService.ClearSwitch", { ...of, dryRun: true, actor: access.identity, reason: "preview" });
       const stoppedBy = `It was stopped by ${author(now.identity, now.actor)} ${now.reason ? `with the reason “${now.reason}”` : "without giving a reason"}.`;
       if (now.ofLease) return [stoppedBy, "Its replicas can elect a leader again."];
       return [

@@ -47,8 +47,33 @@ export const hasRole = (role) => ROLES.indexOf(access.role?.replace("ACCESS_ROLE
 // Return whether actions that need `role` are possible now.
 export const canAct = (role = "OPERATOR") => !stale && hasRole(role);
 
-// Like `canAct`, for a switch, budget or limit. One without a tenant is the fleet's, and needs a role in all tenants.
+// Like `canAct`, for a budget or limit. One without a tenant is the fleet's, and needs a role in all tenants.
 export const canChange = ({ tenant }, role) => canAct(role) && Boolean(tenant || !access.ofTenant);
+
+const ANSWER_MS = 30_000;
+const answers = new Map();
+const openQuestions = [];
+
+// Return whether the sidecar allows `method` where the role alone does not decide, or false until it has answered.
+// `findTarget` returns the `tenant` and `job` that the call would affect, and `key` identifies them.
+export function isAllowed(method, key, findTarget) {
+  if (!canAct("AGENT")) return false;
+  const question = JSON.stringify([access, method, key]);
+  const known = answers.get(question) ?? { allowed: false, askedAt: 0 };
+  answers.set(question, known);
+  async function ask() {
+    known.askedAt = Date.now();
+    const { tenant, job } = await findTarget();
+    const { allowed = false } = await call("AccessService.CheckAccess", { call: method, jobTenant: tenant, job });
+    known.allowed = allowed;
+  }
+  // A question that has failed is asked again when the view is next drawn.
+  if (Date.now() - known.askedAt > ANSWER_MS) openQuestions.push(ask().catch(() => answers.delete(question)));
+  return known.allowed;
+}
+
+// Wait for the answers that `isAllowed` has requested. Return whether there were any.
+export const awaitAnswers = async () => (await Promise.all(openQuestions.splice(0))).length > 0;
 
 // For each request id of a caller: the id that is sent, whether a try may have taken effect, and the answer.
 const tries = new Map();

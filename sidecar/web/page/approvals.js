@@ -1,6 +1,6 @@
 // The list of occurrences and actions that await approval, and the dialog that approves or rejects one.
 
-import { access, call, canAct } from "./api.js";
+import { access, call, canAct, isAllowed } from "./api.js";
 import { button, confirmAction, field } from "./dialog.js";
 import {
   author,
@@ -96,6 +96,11 @@ export function renderFacts(approval) {
   );
 }
 
+// A request about a budget of the fleet needs an operator of all tenants.
+export const canDecide = ({ tenant, job, cause }) =>
+  canAct() &&
+  (cause !== "APPROVAL_CAUSE_BUDGET" || isAllowed("DecideApproval", [tenant, job], () => ({ tenant, job })));
+
 export function approvals(waiting, total, reload) {
   const actionButton = (approval, verb) =>
     button(`${verb}…`, () => decide(approval, verb, reload), `${jobName(approval)}, ${approval.approvalId}`);
@@ -125,7 +130,7 @@ export function approvals(waiting, total, reload) {
       h(
         "div",
         { class: "acts" },
-        canAct() && [actionButton(each, "Approve"), actionButton(each, "Reject")],
+        canDecide(each) && [actionButton(each, "Approve"), actionButton(each, "Reject")],
         link(each.runbookUrl, "Job runbook"),
       ),
     ),

@@ -1,6 +1,6 @@
 // Renders the overview's problems. Their order, wording and repairs are decided in sidecar/story/problems.
 
-import { backfill, pause, releaseLease, resume, retireElection, rollBack, stopButton } from "./actions.js";
+import { backfill, canStop, pause, releaseLease, resume, retireElection, rollBack, stopButton } from "./actions.js";
 import { call, canAct, canChange } from "./api.js";
 import { describeUsage, raise } from "./budgets.js";
 import { button, confirmAction } from "./dialog.js";
@@ -40,6 +40,8 @@ const HANDLERS = {
   release: ({ lease }, reload) => releaseLease(lease, lease.holders[0], reload),
   retire: ({ lease }, reload) => retireElection(lease, reload),
 };
+// The actions that the operator role alone does not allow.
+const CONDITIONS = { pause: ({ job }) => canStop(job), raise: ({ budget }) => canChange(budget ?? {}) };
 // Every other state has the icon "late".
 const SHAPES = {
   node: "failing",
@@ -56,7 +58,7 @@ const SUMMARIES = { node: "Node unavailable", "no leader": "No leader" };
 // `about` has the job, group, lease or budget to act on. `subject` completes the buttons' accessible names.
 export const repairButtons = (actions, about, subject, reload) =>
   actions
-    .filter(({ name }) => name in HANDLERS && (name === "raise" ? canChange(about.budget ?? {}) : canAct()))
+    .filter(({ name }) => name in HANDLERS && (CONDITIONS[name]?.(about) ?? canAct()))
     .map(({ name, label }) => button(`${label}…`, () => HANDLERS[name](about, reload), subject));
 
 export const guideLink = ({ guide }) => h("a", { href: `#/oncall/${guide.split("#")[1]}` }, "What to do");

@@ -27,7 +27,7 @@ import {
 import { doubtCount } from "./occurrence/doubts.js";
 import { dueTime, listUrl, nameOccurrence, summarize } from "./occurrence/list.js";
 import { switchList } from "./overview.js";
-import { splitClauses } from "./reasons.js";
+import { isResolved, splitClauses } from "./reasons.js";
 import { retry } from "./retry.js";
 import { cost, dayAndTime, duration, renderTime, renderTimes, unconfirmed } from "./units.js";
 import { prepareValue } from "./values.js";
@@ -74,11 +74,9 @@ async function loadJob(tenant, name) {
     condition: "JOB_CONDITION_FINE",
   };
   const stoppedBy = job.switchId && (await getSwitch(job));
-  const resuming = stoppedBy && { call: "ClearSwitch", jobTenant: stoppedBy.tenant, job: stoppedBy.job };
   return {
     job,
     stoppedBy,
-    mayResume: resuming && (await call("AccessService.CheckAccess", resuming)).allowed,
     occurrences,
     hasOlder,
     revisions,
@@ -92,7 +90,7 @@ async function loadJob(tenant, name) {
 }
 
 export function show(
-  { job, stoppedBy, mayResume, occurrences, hasOlder, revisions, runs, next, summary, waiting, waitingTotal, held },
+  { job, stoppedBy, occurrences, hasOlder, revisions, runs, next, summary, waiting, waitingTotal, held },
   reload,
 ) {
   document.title = `${job.name} · Tenure`;
@@ -152,13 +150,13 @@ export function show(
         { class: "acts" },
         repair && h("span", { class: "primary" }, repair),
         alternatives,
-        stopButton(job, reload, fullName(job), spec.protected || stoppedBy ? "OPERATOR" : "AGENT"),
+        stopButton(job, reload, fullName(job), spec.protected ? "OPERATOR" : "AGENT"),
         runButtons,
         summary.problem && guideLink(summary.problem),
         link(spec.runbookUrl, "Job runbook"),
       ),
     ),
-    stoppedBy && switchList([stoppedBy], 1, reload, () => mayResume && canAct("AGENT")),
+    stoppedBy && switchList([stoppedBy], 1, reload),
     waiting.length > 0 && approvals(waiting, waitingTotal, reload),
     h(
       "div",
@@ -249,7 +247,9 @@ function occurrenceRow(job, row, held, reload) {
   const hasNotSucceeded = BACKFILLABLE.includes(row.state.replace("OCCURRENCE_STATE_", "")) && !row.rejected;
   const isDueTimeHeld = held.some((each) => each.dueWallMs === row.dueWallMs);
   const canBackfill = !row.canRetry && hasNotSucceeded && !Number(row.sequence) && !isDueTimeHeld;
-  const retryRole = /_(FAILED|MISSED)$/.test(row.state) && !row.held ? "AGENT" : "OPERATOR";
+  const repeats = job.spec.delivery === "DELIVERY_AT_MOST_ONCE" && row.mayHaveStarted;
+  const needsOperator = !/_(FAILED|MISSED)$/.test(row.state) || row.held || repeats || isResolved(row);
+  const retryRole = needsOperator ? "OPERATOR" : "AGENT";
   const actions = [
     canAct(retryRole) && row.canRetry && !row.rejected && button("Retry…", () => retry(job, row, reload), subject),
     canAct() && row.held && button("Settle…", () => location.assign(occurrenceUrl(row)), subject),

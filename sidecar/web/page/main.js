@@ -1,7 +1,7 @@
 // The dashboard's entry point. It routes to a view, and refreshes the view every five seconds while the tab is visible.
 
 import { stop } from "./actions.js";
-import { access, canAct } from "./api.js";
+import { access, awaitAnswers, canAct } from "./api.js";
 import * as budgets from "./budgets.js";
 import { showNotice } from "./dialog.js";
 import { $, h, patch, setTenants } from "./dom.js";
@@ -79,6 +79,7 @@ async function refresh() {
     // A slow response delays the next request, so that a long story does not keep the sidecar busy.
     clearTimeout(liveTimer);
     if (data.live) liveTimer = setTimeout(poll, LIVE_MS + 2 * (Date.now() - started));
+    if (await awaitAnswers()) redraw();
   } catch (error) {
     if (isOutdated()) return;
     // The last view stays through an outage, unless it is another one, or the caller may no longer see it.

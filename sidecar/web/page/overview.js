@@ -1,7 +1,7 @@
 // The overview: what needs attention, then elections, recent changes and the cluster.
 
-import { resume, stopButton } from "./actions.js";
-import { call, canChange } from "./api.js";
+import { canResume, resume, stopButton } from "./actions.js";
+import { call } from "./api.js";
 import { approvals } from "./approvals.js";
 import { attentionList, withCommands } from "./attention.js";
 import { changeList, timelineMarks } from "./changes.js";
@@ -159,7 +159,7 @@ function describeSwitch(each) {
   return [skipped, cancelled, expiry];
 }
 
-export function switchList(switches, total, reload, mayResume = canChange) {
+export function switchList(switches, total, reload) {
   const rows = switches.map((each) =>
     h(
       "li",
@@ -175,7 +175,7 @@ export function switchList(switches, total, reload, mayResume = canChange) {
       h(
         "div",
         { class: "acts" },
-        mayResume(each) && button("Resume…", () => resume(each, reload), `switch ${each.switchId}`),
+        canResume(each) && button("Resume…", () => resume(each, reload), `switch ${each.switchId}`),
       ),
     ),
   );

@@ -1,6 +1,6 @@
 // The leases view, and the overview's section on leases: who leads, who waits, and what a switch has stopped.
 
-import { getSwitch, killLease, releaseLease, resume } from "../actions.js";
+import { canResume, canStop, getSwitch, killLease, releaseLease, resume } from "../actions.js";
 import { call, canAct } from "../api.js";
 import { button } from "../dialog.js";
 import {
@@ -140,9 +140,12 @@ function leaseRow(lease, reload, isFolded) {
       "div",
       { class: "acts" },
       canAct() && [
-        lease.switchId && button("Resume…", async () => resume(await getSwitch(lease), reload), `the lease ${subject}`),
+        lease.switchId &&
+          canResume(lease) &&
+          button("Resume…", async () => resume(await getSwitch(lease), reload), `the lease ${subject}`),
         lease.switchMode !== "kill" &&
           canHaveSwitch(lease.name) &&
+          canStop(lease) &&
           button("Kill…", () => killLease(lease, reload), `the lease ${subject}`),
         holders.map(releaseButton),
       ],

@@ -1,8 +1,8 @@
 // The occurrence view: what happened, the call that failed, the next action, and the timeline.
 
-import { backfill, getSwitch, interrupt, pause, resume, trigger } from "../actions.js";
+import { backfill, canResume, canStop, getSwitch, interrupt, pause, resume, trigger } from "../actions.js";
 import { call, canAct, canChange, hasRole } from "../api.js";
-import { decide, renderFacts } from "../approvals.js";
+import { canDecide, decide, renderFacts } from "../approvals.js";
 import { budgetsOf, isSpent, raise } from "../budgets.js";
 import { button } from "../dialog.js";
 import { describe, facts, h, jobLink, link, outcome, section } from "../dom.js";
@@ -30,8 +30,11 @@ export async function load(tenant, job, dueWallMs, sequence = "0") {
     const asked =
       occurrence.approvalId &&
       (await call("ApprovalService.ListApprovals", { tenant, approvalId: occurrence.approvalId }).catch(() => null));
+    const mayRaise = story.actions?.some((each) => kindOf(each) === "RAISE_BUDGET");
+    const budgets = mayRaise ? await budgetsOf([{ tenant, cost: found.job?.cost }]) : [];
     return {
       ...found,
+      budget: budgets.length === 1 ? budgets[0] : budgets.find(isSpent),
       of,
       isOperator: hasRole("OPERATOR"),
       approval: asked?.approvals?.[0],
@@ -191,16 +194,23 @@ function nextActions(view) {
     questions.map((each, at) => renderQuestion(row, each, hasNewNotes(each, at), reload)),
     afterwards && h("p", { class: "soft" }, afterwards),
     actions
-      .filter((action) => !action.blocked && dialogFor(action))
-      .map((action) => button(`${action.label}…`, () => dialogFor(action)(view, action))),
+      .filter((action) => !action.blocked && kindOf(action) in DIALOGS)
+      .filter((action) => CONDITIONS[kindOf(action)]?.(view, action) ?? true)
+      .map((action) => button(`${action.label}…`, () => DIALOGS[kindOf(action)](view, action))),
   ];
 }
 
-const dialogFor = (action) => DIALOGS[action.kind?.replace("NEXT_ACTION_", "") ?? action.name];
+const kindOf = (action) => action.kind?.replace("NEXT_ACTION_", "") ?? action.name;
+// The actions that the operator role alone does not allow.
+const CONDITIONS = {
+  DECIDE_APPROVAL: ({ approval }) => Boolean(approval) && canDecide(approval),
+  pause: ({ definition }) => canStop(definition ?? {}),
+  END_SWITCH: ({ row }, action) => canResume({ tenant: row.tenant, switchId: action.subject }),
+  RAISE_BUDGET: ({ budget }) => !budget || canChange(budget),
+};
 const DIALOGS = {
   SETTLE_OCCURRENCE: ({ row, reload }, action) => confirmAnswer(row, action, reload),
-  DECIDE_APPROVAL: ({ approval, reload }, action) =>
-    approval ? decide(approval, action.name === "approve" ? "Approve" : "Reject", reload) : reload(),
+  DECIDE_APPROVAL: ({ approval, reload }, action) => decide(approval, action.label, reload),
   RETRY: ({ job, row, story, reload }, action) =>
     retry(job, row, reload, action.retryOccurrence.dropFromStep && story.lastInput),
   BACKFILL: ({ job, row, reload }, action) =>
@@ -211,12 +221,7 @@ const DIALOGS = {
   SETTLE_COST: () => location.assign("#/budgets"),
   END_SWITCH: async ({ row, reload }, action) =>
     resume(await getSwitch({ tenant: row.tenant, switchId: action.subject }), reload),
-  RAISE_BUDGET: async ({ row, definition, reload }) => {
-    const own = await budgetsOf([{ tenant: row.tenant, cost: definition.cost }]);
-    const budget = own.length === 1 ? own[0] : own.find(isSpent);
-    if (budget && canChange(budget)) raise(budget, reload);
-    else location.assign("#/budgets");
-  },
+  RAISE_BUDGET: ({ budget, reload }) => (budget ? raise(budget, reload) : location.assign("#/budgets")),
 };
 
 const labelled = (title, content) => content && h("div", { "data-key": title }, h("h3", null, title), content);
