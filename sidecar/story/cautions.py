@@ -21,7 +21,7 @@ FALLBACK = (
     "A call whose error the handler caught may be tried again. If a fallback has already done its work, both happen."
 )
 CRASHES = "An occurrence that is held for crashing its replicas will crash five more, unless the cause is fixed."
-CHANGES_MISSING = "Any change that it makes to its arguments or to an agent's state is missing, even with a result."
+CHANGES_MISSING = "The function does not run again, so a change that it makes to an argument or a loop's state is lost."
 AFTER_BACKUP = "may have run after the backup that this cluster was restored from."
 RESTORED = (
     "In a retry, each effect that the backup has no record of is in doubt, until you answer that the old cluster "

@@ -83,7 +83,7 @@ def quote_position(text: str, line: int, column: int) -> str:
     """Describe where a parser stopped, with the text that it found there. Both numbers start at 1."""
     content = "".join(text.split("\n", line)[line - 1 : line]).rstrip()
     found = content[column - 1 : column - 1 + QUOTED_MAX]
-    return f"in column {column}, at {found!r}" if found else "at the end of the line"
+    return f"in column {column}, at {found!r}" if found else f"at the end of {content.lstrip()[:QUOTED_MAX]!r}"
 
 
 def locate_toml_error(text: str, error: ValueError) -> tuple[str, int, int]:

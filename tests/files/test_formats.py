@@ -144,6 +144,7 @@ def test_toml_reports_all_errors_of_a_job_in_order(load):
         ("TOML", '[[jobs]]\nname = "a”\n', 2, "it has ”"),
         ("TOML", '[[jobs]]\r\nname = "a",\r\n', 2, "at ','"),
         ("TOML", '[[jobs]]\nname: "a"', 2, "expected '=' after a key"),
+        ("TOML", '[[jobs]]\nname = "a"\nname = "b"\n', 3, "cannot overwrite a value at the end of 'name = .b.'"),
         ("TOML", "[[jobs]]\npaused = True", 2, "invalid value in column 10, at 'True'"),
         ("TOML", "[[jobs]]\nowner = ${USER}", 2, r"at '\$.USER"),
         ("TOML", "[[jobs]]\n<<<<<<< HEAD", 2, "at '<<<<<<< HEAD'"),

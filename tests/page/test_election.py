@@ -21,7 +21,7 @@ async def test_terms_show_errors_only_to_operators(
     page = await open_dashboard(browser, server, token, width)
     await page.locator(".attention").get_by_role("link", name="mail/poller").click()
     await expect(page.locator("li.term .state")).to_have_text(["Failed"] * 3)
-    await open_details(page, "terms in a row")
+    await open_details(page, "recent terms")
     text = await page.locator("main").inner_text()
     assert text.count(f"KeyError: {HOSTILE}") == (4 if token else 0)
     assert f"Owner: {HOSTILE}" in text and "(a value)" not in text and not await page.locator("main img").count()

@@ -8,7 +8,8 @@ Features that level 9 lacks
     in one apply. A retry from an unnamed step records that step's key in the timeline and the audit log.
   * EVEN_REQUESTS: a shared limit does not space requests, so it grants a whole step's part at once.
   * FAMILIES: a tenant has at most 200 elections, and further campaigns hold plain leases. A vacancy goes to the first
-    waiter, nothing is balanced, and checkpoints have no total limit. Each election has its own incident.
+    waiter, nothing is balanced, and checkpoints have no total limit. Each election has its own incident, which
+    says that its terms have failed "in a row".
   * FINAL_ANSWERS: no rejection in ``CAPACITY_REASONS`` is cached. A wait that ends with its caller's deadline is
     forgotten like a cancelled one. No round of a begin or a claim is marked as the last.
   * FIRST_TRIES: an effect's placement has no ``inputs``. Each attempt stores its own ``arguments``, even if an earlier

@@ -62,7 +62,7 @@ CASES = {
     "waiting": ("has waited for over a minute", "waits for the occurrence", "JOB_CAUSE_WAITING"),
     "clock_was_ahead": ("A clock was ahead, so mail is not due", "clock-repair.yaml", ""),
     "overdue": ("mail is overdue", "should have succeeded", "JOB_CAUSE_OVERDUE"),
-    "failing_terms": ("3 terms in a row", "KeyError", "ELECTION_PROBLEM_FAILING ATTENTION_KIND_ELECTIONS"),
+    "failing_terms": ("3 recent terms", "KeyError", "ELECTION_PROBLEM_FAILING ATTENTION_KIND_ELECTIONS"),
     "no_leader": ("there is no leader", "tenure lease retire", "ELECTION_PROBLEM_NO_LEADER"),
     "stalled": ("its leader is stalled", GONE, "ELECTION_PROBLEM_STALLED"),
     "failing_replica": ("keeps failing", "disk full", "ATTENTION_KIND_REPLICAS"),

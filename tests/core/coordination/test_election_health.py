@@ -52,6 +52,8 @@ def test_failing_ends_with_a_lasting_term() -> None:
     e.acquire(e.b)
     e.wait(59_999)
     assert e.state == "failing, alerting" and "app on a" in describe_cause(e.row)
+    assert describe_cause(e.row).startswith("3 recent terms have failed")
+    assert describe_cause(e.row, level=9).startswith("3 terms in a row have failed")
     e.wait(1)
     assert (e.state, e.row.failed_terms) == ("none", 0)
 

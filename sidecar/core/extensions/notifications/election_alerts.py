@@ -88,7 +88,7 @@ class ElectionAlerts(ElectionListener):
     def _notify_problem(self, row: Election) -> None:
         incident = self.table.setdefault(row.key, ElectionIncident(row.key, row.problem_since_wall_ms))
         if row.problem not in incident.notified:
-            self.table[row.key] = self._send(incident, row, describe_cause(row))
+            self.table[row.key] = self._send(incident, row, describe_cause(row, level=self._context.level))
 
     def _notify_for_family(self, row: Election) -> None:
         key = group_of(row.key)
