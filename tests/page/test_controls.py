@@ -138,6 +138,17 @@ async def test_rejection_names_who_rejected(
     assert (await explain(stubs, "refund")).occurrences[0].reason.endswith(f"by {actor}")
 
 
+async def test_stop_through_a_link_names_its_user(browser: Browser, server: DashboardServer, cluster: Cluster) -> None:
+    page = await open_dashboard(browser, server, await create_token(cluster, "page-0123abcd"))
+    await visit(page, "job/default/well")
+    await page.get_by_role("button", name="Stop… default/well").click()
+    await page.get_by_label("Your name").fill("Eve")
+    await confirm(page, "Stop", "smoke")
+    await expect(page.locator("main")).to_contain_text('a dashboard user ("Eve")')
+    await page.get_by_role("button", name="Resume…").click()
+    await expect(page.get_by_label("Your name")).to_have_value("Eve")
+
+
 async def test_undo_of_a_trigger_keeps_other_work(browser: Browser, server: DashboardServer, cluster: Cluster) -> None:
     stubs = cluster.stubs(local=True)
     await apply(stubs, definition("orders", "other"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -132,7 +133,7 @@ async def test_rejection_stays_in_the_dialog(browser: Browser, server: Dashboard
     by = {"tenant": "other", "actor": "ann", "reason": "maintenance"}
     await propose_all(cluster, [commands.SetSwitch(**by, job="nobody", mode=commands.SwitchMode.KILL)])
     await submit(page, "Run")
-    await expect(page.get_by_role("alert")).to_contain_text("maintenance")
+    await expect(page.get_by_role("alert")).to_contain_text(re.compile("^Not done: .*maintenance"))
     await expect(page.locator("body")).not_to_contain_text(UNKNOWN)
     switch = machine(cluster).effective_switch("other", "nobody")
     await propose_all(cluster, [commands.ClearSwitch(**by, switch=switch.switch)])
@@ -152,6 +153,27 @@ async def test_kill_and_its_undo_survive_lost_answers(
     await lose_answer(page, "SwitchService.ClearSwitch")
     await page.locator("#notice").get_by_role("button", name="Resume").click()
     await try_again(page, "Undone.")
+    assert not (await get_job(cluster.stubs(), "well")).switch_id
+
+
+async def test_notice_shows_what_the_cluster_has_applied(
+    browser: Browser, server: DashboardServer, cluster: Cluster
+) -> None:
+    page = await open_dashboard(browser, server, TOKEN)
+    notice = page.locator("#notice")
+    await visit(page, "job/default/well")
+    await page.get_by_role("button", name="Stop… default/well").click()
+    await page.route("**/SwitchService.SetSwitch", lambda route: route.abort(), times=1)
+    await submit(page, "Stop", "smoke")
+    await expect(notice).to_contain_text("has applied no change of yours so far")
+    await lose_answer(page, "SwitchService.SetSwitch")
+    await try_again(page, "has applied these changes of yours")
+    await expect(notice).to_contain_text("stopped default/well")
+
+    switch = machine(cluster).effective_switch("default", "well").switch
+    await propose_all(cluster, [commands.ClearSwitch(tenant="default", actor="ann", reason="fine", switch=switch)])
+    await try_again(page, "This try or an earlier one took effect")
+    await expect(notice).not_to_contain_text("is stopped")
     assert not (await get_job(cluster.stubs(), "well")).switch_id
 
 

@@ -1,19 +1,8 @@
 // The list of occurrences and actions that await approval, and the dialog that approves or rejects one.
 
-import { access, call, canAct, isAllowed } from "./api.js";
-import { button, confirmAction, field } from "./dialog.js";
-import {
-  author,
-  h,
-  isSharedIdentity,
-  jobLink,
-  jobName,
-  link,
-  occurrenceUrl,
-  pluralize,
-  section,
-  state,
-} from "./dom.js";
+import { call, canAct, isAllowed } from "./api.js";
+import { button, confirmAction } from "./dialog.js";
+import { author, h, jobLink, jobName, link, occurrenceUrl, pluralize, section, state } from "./dom.js";
 import { cost, renderTime, renderTimes } from "./units.js";
 import { formatJson } from "./values.js";
 
@@ -161,18 +150,14 @@ function summarize(waiting, total) {
 
 export function decide(approval, verb, reload) {
   const { tenant, approvalId } = approval;
-  // The handler's error names whoever rejects, and the token of a link names nobody.
-  const name = h("input", { name: "actor", required: true, maxlength: 60, autocomplete: "name" });
-  // Fetch this once. A preview that waits after a change of the name would disable the button during a click.
-  const request = call("ApprovalService.ListApprovals", { tenant, approvalId });
   confirmAction({
     question: `${verb} ${describeSubject(approval)}?`,
     submitLabel: verb,
     outcomeText: `The request is ${verb === "Approve" ? "approved" : "rejected"}.`,
     reload,
-    fields: isSharedIdentity(access.identity) ? [field("Your name", name)] : [],
+    needsName: true, // The handler's error names whoever rejects.
     preview: async () => {
-      const [now] = (await request).approvals;
+      const [now] = (await call("ApprovalService.ListApprovals", { tenant, approvalId })).approvals;
       const runOutcome =
         verb === "Approve"
           ? "It will run once, as soon as an agent is free."
@@ -184,10 +169,9 @@ export function decide(approval, verb, reload) {
         "The decision is final.",
       ];
     },
-    perform: async (by, named) => {
+    perform: async (by) => {
       await call("ApprovalService.DecideApproval", {
         ...by,
-        ...named,
         tenant,
         approvalId,
         decision: `DECISION_${verb.toUpperCase()}`,

@@ -1,7 +1,12 @@
 // The confirmation dialog for actions, and the notice that reports the result and offers an undo.
 
-import { access, freshId } from "./api.js";
-import { $, h } from "./dom.js";
+import { access, call, canAct, freshId } from "./api.js";
+import { changeList } from "./changes.js";
+import { $, h, isSharedIdentity, patch } from "./dom.js";
+import { now } from "./units.js";
+
+const NAME = "tenure-name";
+const CHECK_MS = 2_000;
 
 export const field = (text, input) => h("label", { class: "field" }, h("span", null, text), input);
 // `subject` completes the accessible name, so that no two buttons of a view have the same name.
@@ -31,11 +36,14 @@ export function confirmAction({
   perform,
   reload,
   needsReason = true,
+  needsName = false,
 }) {
   const dialog = $("dialog");
   const errorText = h("p", { class: "wrong", role: "alert" });
   const previewList = h("ul", { "aria-live": "polite" });
   const reason = h("input", { name: "reason", maxlength: 1000, required: needsReason, autocomplete: "off" });
+  // The token of a link names nobody.
+  const name = h("input", { required: needsName, maxlength: 60, value: sessionStorage.getItem(NAME) ?? "" });
   const submit = h("button", { class: "go" }, submitLabel);
   const cancel = button("Cancel", () => dialog.close());
   const progressText = h("p", { class: "sent", role: "status" });
@@ -71,6 +79,7 @@ export function confirmAction({
     errorText.textContent = "";
     cancel.textContent = "Hide"; // Closing the dialog does not stop the action, so the button must not promise that.
     const chosen = values();
+    sessionStorage.setItem(NAME, name.value.trim());
     const rejection = await attempt(question, reason.value, reload, async (by) => {
       const outcome = await perform(by, chosen, progress);
       return typeof outcome === "string" ? [`Done. ${outcome}`] : [`Done. ${outcomeText}`, outcome];
@@ -78,7 +87,7 @@ export function confirmAction({
     // The user may have hidden this form and opened another one in the same dialog.
     if (!dialog.open || !form.isConnected) return rejection && showNotice(`Not done: ${rejection}`);
     if (!rejection) return dialog.close();
-    errorText.textContent = rejection;
+    errorText.textContent = `Not done: ${rejection}`;
     cancel.textContent = "Cancel";
     fieldGroup.inert = false;
     submit.disabled = false;
@@ -90,6 +99,7 @@ export function confirmAction({
     h("h2", { id: "question" }, question),
     fieldGroup,
     previewList,
+    isSharedIdentity(access.identity) && field(needsName ? "Your name" : "Your name (optional)", name),
     field(needsReason ? "Reason (visible to others)" : "Reason (optional)", reason),
     progressText,
     errorText,
@@ -105,13 +115,18 @@ export function confirmAction({
 // action for certain. `perform(by)` returns the sentence for a success, and optionally an undo as [label, function].
 function attempt(title, reason, reload, perform) {
   // Each try sends the same request, so an action whose response was lost is not performed twice.
-  const by = { actor: access.identity, reason, requestId: freshId() };
+  const actor = (isSharedIdentity(access.identity) && sessionStorage.getItem(NAME)) || access.identity;
+  const by = { actor, reason, requestId: freshId() };
+  const sentAt = now() - CHECK_MS; // The leader's clock can be a little behind this node's.
   let inDoubt = false;
   async function tryOnce() {
     if (inDoubt) showNotice("Trying again…");
     try {
       const [text, undo] = await perform(by);
-      showNotice(text, undo && button(undo[0], () => takeBack(undo, reload)));
+      // A repeat gets the first try's answer, which a later change may have outdated.
+      const shown =
+        inDoubt && undo ? "Done. This try or an earlier one took effect. See the current state above." : text;
+      showNotice(shown, undo && button(undo[0], () => takeBack(undo, reload)));
     } catch (error) {
       inDoubt ||= !error.definite;
       if (!inDoubt) return error.message;
@@ -120,12 +135,27 @@ function attempt(title, reason, reload, perform) {
         ? `An earlier try may have taken effect, so check the dashboard. This try changed nothing: ${error.message}.`
         : `Your request may still take effect, and the dashboard will show if it does. It is safe to try again. Cause: ${error.message}.`;
       const heading = h("b", { class: "unknown" }, `The outcome of “${title.replace(/\?$/, "")}” is unknown. `);
-      showNotice([heading, text], !error.final && button("Try again", tryOnce));
+      const changes = h("div");
+      showNotice([heading, text, changes], !error.final && button("Try again", tryOnce));
+      listOwnChanges(changes, sentAt);
     } finally {
       reload();
     }
   }
   return tryOnce();
+}
+
+// Show what the cluster has recorded for this caller since a time, for as long as `place` is on the screen.
+async function listOwnChanges(place, sinceWallMs) {
+  if (!place.isConnected) return;
+  const request = { person: access.identity, sinceWallMs: Math.floor(sinceWallMs) };
+  const found = canAct("VIEWER") && (await call("AuditService.ListChanges", request).catch(() => null));
+  if (found) {
+    const applied = (found.changes ?? []).filter((each) => !each.refusal);
+    const text = applied.length ? "has applied these changes of yours:" : "has applied no change of yours so far.";
+    patch(place, [h("b", null, `The cluster is answering, and ${text}`), changeList(applied)]);
+  }
+  setTimeout(listOwnChanges, CHECK_MS, place, sinceWallMs);
 }
 
 async function takeBack([label, undo], reload) {

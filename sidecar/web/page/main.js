@@ -147,6 +147,7 @@ function updateLiveStatus() {
 function updateActions() {
   $("#stop").hidden = !canAct();
   $("#signed-out").hidden = !access.signedOut;
+  if (access.signedOut) $("#notice span + button:not(:last-child)")?.remove();
   if (canAct()) $("#who").textContent = "actions enabled";
   else if (canAct("AGENT")) $("#who").textContent = "an agent’s actions only";
   else $("#who").textContent = access.signedOut ? "signed out" : "read only";
