@@ -146,7 +146,7 @@ class _Doubt(NamedTuple):
 
 _DOUBTS = {
     job_pb2.DOUBT_CAUSE_AGENT_LOST: _Doubt(
-        why="its agent was lost or disconnected before it reported an outcome",
+        why="its agent was lost or disconnected",
         answers=_OUTCOMES,
         remark=f"{_KILLED_IN_DEPLOY} {_ONLY_READS}",
     ),

@@ -56,7 +56,7 @@ async def night(terminal):
 )
 async def test_printed_commands_settle_one_group(terminal, night, answer, state):
     text = (await terminal.paste(f"job held {night.jobs}")).out
-    assert "3  email in 3 jobs: it raised an error" in text and len(text.splitlines()) == 7
+    assert "3  email in 3 jobs: it ended without a definite outcome" in text and len(text.splitlines()) == 7
     assert "@tenure.step" in (await terminal.paste(printed(text, "look up"))).out
     preview = (await terminal.paste(printed(text, "email") + " -o wide")).out
     assert [name for name, key in night.keys.items() if key in preview] == ["ann", "bob", "eve"]
