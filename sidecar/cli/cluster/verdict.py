@@ -43,7 +43,7 @@ def print_verdict(
     if now is None:
         output.line(f"What needs attention is not known: tenure status --all{target.connection_flags}")
     elif total:
-        output.line(format_total(total))
+        output.line(format_total(total) + (f" That includes {node}." if len(others) < len(problems) else ""))
     elif status.ready and (switches or warnings):
         output.line(f"{node} is ready, but {'some work is switched off' if switches else 'there are warnings'}.")
     elif status.ready:

@@ -58,6 +58,7 @@ def test_lost_majority_points_at_the_missing_nodes(monkeypatch, capsys, tmp_path
     text = capsys.readouterr().out
     assert re.findall(r"Node (n\d)", text)[: len(missing)] == missing
     assert "cannot tell whether the others are down or it is partitioned" in text
+    assert form or f"{len(now.nodes)} problems need attention. That includes n1." in text
     # The others may be a majority, and still work.
     assert "work stops" not in text and "repair it" not in text
 
