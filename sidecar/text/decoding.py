@@ -23,7 +23,8 @@ MISTAKES = (
     (r"\b(schedule|cron): +[@*]", "has a schedule that starts with @ or *; quote it"),
 )
 # Strings and comments, which may contain anything. A typographic quote that seems to close a string stays outside it.
-_FREE_TEXT = re.compile(r""""{3}(?s:.*?)(?:"{3}|\Z)|"(?:[^"\\”\n]++|\\.|”(?![,:\r\n]|\Z))*+"?|'[^'\n]*+'?|#.*""")
+# The group is not possessive, because Python before 3.11.5 then keeps the characters of a branch that has failed.
+_FREE_TEXT = re.compile(r""""{3}(?s:.*?)(?:"{3}|\Z)|"(?:[^"\\”\n]++|\\.|”(?![,:\r\n]|\Z)){0,999}"?|'[^'\n]*+'?|#.*""")
 QUOTED_MAX = 20
 
 

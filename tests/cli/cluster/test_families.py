@@ -56,7 +56,7 @@ async def test_one_troubled_member_keeps_its_own_problem(scene):
     await lead_family(scene.cluster, (12,))
     await fail_terms(scene.cluster, "connector:ann", "token revoked")
     text = await do("status")
-    assert "1 problem needs" in text and "In election connector:ann, 3 terms" in text and "(token revoked)" in text
+    assert "1 problem needs" in text and "In election connector:ann, 3 recent" in text and "(token revoked)" in text
 
 
 async def test_many_troubled_members_are_one_problem(scene):
