@@ -55,7 +55,7 @@ class Queue(World):
         self.clear(switch)
 
     def run_out_of_budget(self):
-        """What is left would suffice for b, but not for the next call of a."""
+        """The remaining budget would suffice for b, but not for the next call of a."""
         self.fail(not_now=True, spent=Cost(MICROS // 2), needed=Cost(MICROS * 3 // 4))
         self.wait(60_000)
         assert not self.running()

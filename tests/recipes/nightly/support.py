@@ -21,7 +21,7 @@ FAULTS = [*[(status, False) for status in (401, 403, 404, 413, 422)], (502, True
 class Provider(stand_in.Provider):
     """Bills the highest possible cost. ``on_purchase`` has functions that may each replace one purchase's answer.
 
-    A batch's validation ends with the first poll or listing, because the clock stands still while a run waits for it.
+    A batch's validation ends with the first poll or listing, because the clock is paused while a run waits for it.
     """
 
     def __init__(self, hours, webhook_url=""):
