@@ -19,7 +19,7 @@ import { connect } from "./support/connections.js";
 import { createServer } from "./support/scripted-server.js";
 
 const PAGE = readFileSync(resolve(__dirname, "../../../../docs/reference/errors.md"), "utf8");
-const ERRORS = [...PAGE.matchAll(/^\| `([A-Z_]+)` \| ([A-Z_]+)(, \*\*not final\*\*)? \|/gm)].map(
+const ERRORS = [...PAGE.matchAll(/^\* `([A-Z_]+)` \(([A-Z_]+)(, \*\*not final\*\*)?(?:, \d+ ms)?\)/gm)].map(
   ([, reason, code, mark]) => ({
     code: status[code as keyof typeof status],
     // No call has the time for this delay, so each ends with this error.
@@ -27,6 +27,7 @@ const ERRORS = [...PAGE.matchAll(/^\| `([A-Z_]+)` \| ([A-Z_]+)(, \*\*not final\*
     isFinal: !mark,
   }),
 );
+assert.deepEqual(new Set(ERRORS.map(({ isFinal }) => isFinal)), new Set([true, false]));
 
 test("a unary call keeps its id and its doubt", async (t) => {
   const directory = mkdtempSync(`${tmpdir()}/tn-`);
@@ -46,7 +47,6 @@ test("a unary call keeps its id and its doubt", async (t) => {
   await promisify(server.bindAsync.bind(server))(`unix:${directory}/s`, ServerCredentials.createInsecure());
   const { connection } = connect(t, `unix:${directory}/s`);
 
-  assert.ok(ERRORS.some(({ isFinal }) => !isFinal));
   for (const { code, detail, isFinal } of ERRORS) {
     const metadata = new Metadata();
     const rich = create(RichStatusSchema, { details: [anyPack(ErrorDetailSchema, detail)] });
