@@ -25,6 +25,7 @@ const block = (ms: number) => Atomics.wait(new Int32Array(new SharedArrayBuffer(
 
 interface Family {
   size?: number;
+  separator?: string;
   fn?: (lease: Lease) => unknown;
   leader?: LeaderOptions;
   agent?: AgentOptions;
@@ -33,14 +34,14 @@ interface Family {
 
 /** Starts a replica that campaigns for `FAMILY:0` and so on. */
 function replica(t: TestContext, address: string, family: string, options: Family = {}) {
-  const { size = SIZE, fn = untilStopped, handleSignals = false } = options;
+  const { size = SIZE, separator = ":", fn = untilStopped, handleSignals = false } = options;
   const lines: string[] = [];
   const write = (line: string): void => void lines.push(line);
   const logger = { info: write, warn: write, error: write };
   const agent = new Agent("tests", { address, ...PATIENT, logger, ...options.agent });
   const terms: Lease[] = [];
   for (let n = 0; n < size; n++) {
-    agent.leader(`${family}:${n}`, options.leader ?? {}, (lease) => terms.push(lease) && fn(lease));
+    agent.leader(`${family}${separator}${n}`, options.leader ?? {}, (lease) => terms.push(lease) && fn(lease));
   }
   const stop = new AbortController();
   const running = agent.run({ handleSignals, signal: stop.signal });
@@ -55,8 +56,8 @@ function recordMessages(t: TestContext): () => ToThread[][] {
   return () => mock.calls.map((each) => each.arguments[0]);
 }
 
-async function allWait(cluster: Elections, family: string): Promise<void> {
-  for (let n = 0; n < SIZE; n++) await cluster.standby(`${family}:${n}`);
+async function allWait(cluster: Elections, family: string, separator = ":"): Promise<void> {
+  for (let n = 0; n < SIZE; n++) await cluster.standby(`${family}${separator}${n}`);
 }
 
 async function closeSessionOf(cluster: Elections, name: string): Promise<void> {
@@ -210,10 +211,11 @@ describe("a family", () => {
   }
 
   test("no term changes when the sidecar restarts", async (t) => {
-    const one = start(t, "restart");
+    const separator = "-"; // After 30 s, the cluster would spread a real family.
+    const one = start(t, "restart", { separator });
     await one.leads();
-    const two = start(t, "restart");
-    await allWait(cluster, "restart");
+    const two = start(t, "restart", { separator });
+    await allWait(cluster, "restart", separator);
     await cluster.sidecar.restart();
     await Promise.all(one.terms.map((lease) => lease.checkpoint(lease.name)));
     assert.deepEqual([one.terms.length, one.terms.filter(causeOf), two.terms], [SIZE, [], []]);
