@@ -24,6 +24,7 @@ class World:
     """A cluster with one job and one worker. Every command is also applied to a twin made from a snapshot."""
 
     followed = None
+    clock_error_ms = 0
 
     def __init__(self, limits=None, level=3, **spec):
         self.machine = Machine()
@@ -52,7 +53,7 @@ class World:
 
     def do(self, command, by=None, key=None):
         self.now_ms += 1
-        stamp = c.Stamp(self.now_ms, EPOCH_MS + self.now_ms)
+        stamp = c.Stamp(self.now_ms, EPOCH_MS + self.now_ms + self.clock_error_ms)
         request = c.Request(command=command, by=by, key=key)
         result = self._apply_with_twins(stamp, request) if HAS_TWINS else self.machine.apply(stamp, request)[0]
         check_occurrences(self.machine)

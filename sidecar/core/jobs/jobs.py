@@ -142,6 +142,12 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     # The cluster time and the fencing token of the job's latest run. They decide its queue time (turns.py).
     last_start: Annotated[tuple[int, int], Since(Feature.JOB_ROTATION)] = (0, 0)
     cap_setters: Annotated[kept_caps.Setters, Since(Feature.KEPT_CAPS)] = ()
+    # The cluster time of its creation, which no wrong clock affects. 0 if the job is older than that feature.
+    created_ms: Annotated[int, Since(Feature.RETRIED_TOTALS)] = 0
+
+    def has_counted(self, ended_ms: int, ended_wall_ms: int) -> bool:
+        """Return whether an outcome is in this job's totals, rather than in those of a deleted job of the same name."""
+        return ended_ms >= self.created_ms if self.created_ms else ended_wall_ms >= self.created_wall_ms
 
     def queue_time(self, ready_ms: int) -> QueueTime:
         return max((ready_ms, 0), self.last_start)
@@ -507,6 +513,7 @@ class Jobs(Part):
             revision=1,
             spec=definition.spec,
             created_wall_ms=wall_ms,
+            created_ms=self._context.now_ms if self._context.has(Feature.RETRIED_TOTALS) else 0,
             changed_wall_ms=wall_ms,
             changed_by=actor,
             settled_ms=self._settled_ms(definition.spec, job=None),

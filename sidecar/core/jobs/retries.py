@@ -90,8 +90,8 @@ class Retries(Part):
         key = (row.tenant, row.job)
         # The retry withdraws the outcome from the job's totals, so that each occurrence counts once.
         is_withdrawn = row.state in (OccurrenceState.UNKNOWN, OccurrenceState.SUCCEEDED)
-        if self._context.has(Feature.RETRIED_TOTALS):  # An earlier job of this name had its own totals.
-            is_withdrawn |= row.ended_wall_ms >= self._jobs.table[key].created_wall_ms
+        if self._context.has(Feature.RETRIED_TOTALS):
+            is_withdrawn |= self._jobs.table[key].has_counted(row.ended_ms, row.ended_wall_ms)
         if is_withdrawn:
             self._jobs.count(key, row.state.name.lower(), -1)
 

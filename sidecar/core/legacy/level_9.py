@@ -21,7 +21,8 @@ Features that level 9 lacks
   * LONG_DEFERRALS: no deferral extends the starting deadline.
   * QUEUED_OPERATIONS: a session's results stay until they are acknowledged, so a full cache rejects its operations. An
     acknowledged acquire is forgotten, even while it is queued.
-  * RETRIED_TOTALS: a job's totals keep a failure, a miss or a cancellation after its occurrence is retried.
+  * RETRIED_TOTALS: a job's totals keep a failure, a miss or a cancellation after its occurrence is retried. No job
+    has a ``created_ms``.
   * SPARED_WORK: ``history_count`` removes a trigger at once, so no row is ``surplus``. Eviction spares neither undone
     payloads nor recent rows. Only an unknown outcome can be resolved, and that ends no alert about a failure.
   * TRUE_TIMES: an interval without an anchor counts from 1970. An omitted longest backoff is a minute, and an omitted

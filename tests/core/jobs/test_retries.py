@@ -161,3 +161,29 @@ def test_retried_occurrence_counts_once(level, failures):
     world.do(c.CompleteRun(**world.holder))
     job = world.machine.job("t", "j")
     assert (job.succeeded, job.failed) == (1, failures)
+
+
+def test_retry_withdraws_a_failure_that_ended_while_the_clock_was_behind():
+    world = World(level=10)
+    world.trigger()
+    world.clock_error_ms = -5_000
+    world.fail(retryable=False)
+    world.retry()
+    assert world.machine.job("t", "j").failed == 0
+
+
+@pytest.mark.parametrize(("level", "clock_error_ms"), [(9, 0), (10, 0), (10, -5_000)])
+def test_retry_of_a_deleted_jobs_failure_keeps_its_successors(level, clock_error_ms):
+    world = failed(level=level)
+    old = world.row
+    world.delete()
+    world.clock_error_ms = clock_error_ms
+    world.define()
+    if level < 10:
+        world.upgrade(10)
+    world.clock_error_ms = 0
+    world.trigger()
+    world.fail(retryable=False)
+    result = world.do(c.RetryOccurrence(tenant="t", job="j", due_ms=old.due_ms, sequence=old.sequence, **WHO))
+    assert isinstance(result, results.Done)
+    assert world.machine.job("t", "j").failed == 1
