@@ -7,6 +7,7 @@ a request that arrives after someone has checked for it.
 from __future__ import annotations
 
 import asyncio
+import weakref
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -50,7 +51,8 @@ class Sender(Client):
         program.tap = partial(self._on_message, program)
         with suppress(tenure.TenureError):
             async with tenure.connect(self._addresses, **self._draw_options()) as client:
-                client.job("*")(partial(self._handle, world.now_us // _RELEASE_US))
+                # The proxy keeps the client's search for the handler's objects from walking the simulated world.
+                client.job("*")(partial(Sender._handle, weakref.proxy(self), world.now_us // _RELEASE_US))
                 stop = asyncio.Event()
                 working = asyncio.ensure_future(client.work(slots=2, stop=stop, finish_timeout=0.1))
                 while not (working.done() or self.leaving):

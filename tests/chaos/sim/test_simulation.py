@@ -246,9 +246,9 @@ for profile in {_PROFILES!r}:
 
 def _run_with(hash_seed: str) -> str:
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-    done = subprocess.run(
-        [sys.executable, "-c", _PROGRAM], env=environment, capture_output=True, text=True, check=True, timeout=120
-    )
+    command = [sys.executable, "-c", _PROGRAM]
+    limit_s = 60 * len(_PROFILES)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=limit_s)
     return done.stdout
 
 
