@@ -31,7 +31,7 @@ def test_repeated_web_request_starts_one_occurrence(monkeypatch: pytest.MonkeyPa
     setup = 'import tenure\nfrom fastapi import FastAPI, Response\nagent = tenure.Agent("shop")\n'
     source = f"{setup}app = FastAPI(lifespan=agent.lifespan)\n{block('guide/python.md', 'key=order, payload')}"
     runs = []
-    with testing.sidecar() as sidecar:
+    with testing.sidecar(limits_occurrences_max=100) as sidecar:
         monkeypatch.setenv("TENURE_ADDRESS", sidecar.address)
         shop = load("shop", source, monkeypatch)
         shop.agent.job("invoice")(lambda run: runs.append(run.run_id) or run.json())
@@ -40,7 +40,7 @@ def test_repeated_web_request_starts_one_occurrence(monkeypatch: pytest.MonkeyPa
                 client.apply_job("invoice", owner=owner, runbook_url="https://wiki.example")
                 assert web.post("/orders/7/invoice").json() == {"order": "7"}
             assert len(runs) == 1
-            # A busy day pushes the order out of the history. The sidecar then keeps its result for a minute.
+            # A full store evicts the order from the history. The sidecar then keeps its result for a minute.
             assert {web.post(f"/orders/{order}/invoice").status_code for order in range(100, 220)} == {200}
             wait_until(lambda: web.post("/orders/7/invoice").status_code == 410, 180)
     assert len(runs) == 121
