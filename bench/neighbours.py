@@ -49,6 +49,7 @@ from bench.clusters import Tenure
 from bench.command import EXIT_FAILED, EXIT_SIGNALLED, at_least, check_cpu_load, parse_options, run_until_signal
 from bench.jobs import until
 from bench.schedulers import NotMeasured
+from sidecar.core.coordination.record_space import EFFECTS_PART
 from sidecar.core.coordination.tenants import QUOTA_KINDS
 from sidecar.dev.processes import Process
 from sidecar.dev.state_dir import StateDir
@@ -81,6 +82,7 @@ SETTINGS = {
 # The measurement starts when each of these is filled to at least the fraction FULL.
 FILLED = {*LIMITS, "holders", "watches", "notifications", "audit_rows"} - {"starts_per_second"}
 FULL = 0.9
+FULL_OF_KEYS = 1 - 1 / EFFECTS_PART  # The cluster keeps its other records for effects.
 FILL_S = 45.0
 URGENT = 30
 LOCKERS = 16
@@ -116,6 +118,10 @@ async def list_uses(channel: grpc.aio.Channel, tenant: str = NOISY) -> Sequence[
     stub = tenant_pb2_grpc.TenantServiceStub(channel)
     response: tenant_pb2.ListTenantsResponse = await stub.ListTenants(tenant_pb2.ListTenantsRequest(), timeout=CALL_S)
     return next(each.uses for each in (*response.tenants, response.cluster) if each.tenant == tenant)
+
+
+def is_full(use: tenant_pb2.Use) -> bool:
+    return use.used >= use.most * (FULL_OF_KEYS if use.kind == "records" else FULL)
 
 
 async def set_quotas(channel: grpc.aio.Channel, quotas: dict[str, int]) -> None:
@@ -323,7 +329,7 @@ class Measurement:
             cluster.require_running(noisy)
             uses = await list_uses(channel)
             # The quiet tenant's history occupies a part of the cluster's limits.
-            full = {use.kind for use in (*uses, *await list_uses(channel, "")) if use.used >= FULL * use.most}
+            full = {use.kind for use in (*uses, *await list_uses(channel, "")) if is_full(use)}
             if not (missing := FILLED - full):
                 break
             if time.monotonic() > deadline_s:

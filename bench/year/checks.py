@@ -9,6 +9,7 @@ import msgspec
 from tenure.v1 import overview_pb2
 
 from bench.year.driver import DAY_MS, MONTH_MS, ROUND_MS, TENANT, Customer, Key
+from sidecar.core.jobs.turns import TURNS, Starts
 from sidecar.core.kernel.snapshot import Table
 from sidecar.services.diagnoses.remembered_keys import describe_key
 
@@ -99,12 +100,22 @@ class Checker:
             if not isinstance(table, Table):
                 values.append(content)
                 continue
+            if table is TURNS:
+                name = f"{table.place} (turns)"
+                self.table_bytes[name].append(sum(self._measure_turns(*row) for row in content))
+                continue
             held = [row for row in content if _occurrence_of(row) in self._customer.held] if self._customer.held else []
             held_bytes = sum(len(msgspec.msgpack.encode(row)) for row in held)
             self.held_bytes += held_bytes
             name = f"{table.place} ({get_args(table.rows)[0].__name__})"
             self.table_bytes[name].append(len(msgspec.msgpack.encode(list(content))) - held_bytes)
         self.table_bytes["of single values"].append(len(msgspec.msgpack.encode(values)))
+
+    def _measure_turns(self, budget: object, starts: tuple[Starts, ...]) -> int:
+        """Return the size of a budget with one entry. It may have another whenever its starts have doubled."""
+        if len(starts) > sum(each.number for each in starts).bit_length():
+            self.faults["a budget's turns grow faster than the logarithm of its starts"] += 1
+        return len(msgspec.msgpack.encode((budget, starts[-1])))
 
     async def finish(self) -> None:
         await self.check_keys(everything=True)

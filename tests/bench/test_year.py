@@ -5,6 +5,7 @@ import pytest
 from bench.year.command import simulate
 from bench.year.customers import Support, Tasks
 from sidecar.core.coordination.steps import Steps
+from sidecar.core.jobs.turns import Starts, Turns
 from sidecar.core.kernel.context import Context
 from sidecar.services import cluster
 from sidecar.services.calls.rejection import ApiError
@@ -50,6 +51,15 @@ async def test_tasks_see_no_rejection_and_are_warned_of_short_history():
     runs, checker = await simulate("tasks", scale=SCALE)
     assert runs > 2 * 90 * 54 and not checker.faults
     assert min(checker.kept_days.values()) >= 1 and checker.first_loss_day < 14
+
+
+async def test_checks_find_turns_that_are_never_merged(monkeypatch):
+    def append(turns, budget, queued, start):
+        turns.table[budget] = (*turns.table.get(budget, ()), Starts(queued, start, 1))
+
+    monkeypatch.setattr(Turns, "record_start", append)
+    _, checker = await simulate("tasks", 45, SCALE)
+    assert "a budget's turns grow faster than the logarithm of its starts" in checker.faults
 
 
 def test_tasks_have_the_settings_of_their_guide():
