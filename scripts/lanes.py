@@ -142,7 +142,7 @@ def print_plan(lanes: Mapping[str, Lane], reasons: Mapping[str, str]) -> None:
     known = [lane.seconds for lane in lanes.values() if lane.seconds is not None]
     if known:
         rest = f", plus {len(lanes) - len(known)} not measured" if len(known) < len(lanes) else ""
-        print(f"{'together':<13}{sum(known) / 60:>8.1f} min  on two idle cores{rest}")
+        print(f"{'together':<13}{sum(known) / 60:>8.1f} min  on two cores{rest}")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

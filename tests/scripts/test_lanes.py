@@ -183,7 +183,7 @@ def test_runner_prints_times_first_and_totals_last(project):
     first, _, rest = run_shell(project, "bash .ci/run all").stdout.partition("====")
     assert [" ".join(line.split()) for line in first.strip().splitlines()] == [
         *("gate 1.5 min", "a not measured", "a-b 0.5 min", "c not measured"),
-        "together 2.0 min on two idle cores, plus 2 not measured",
+        "together 2.0 min on two cores, plus 2 not measured",
     ]
     totals = dict(re.findall(r"^(\S+) +\d+  (\w+)$", rest, re.MULTILINE))
     assert totals == {"setup": "passed", "gate": "passed", "a": "FAILED", "a-b": "passed", "c": "passed"}
