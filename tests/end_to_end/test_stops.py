@@ -106,7 +106,7 @@ async def test_deploy_leaves_work_for_the_next_replica(nodes: Nodes, kind: str, 
         nodes[0].kill()
         nodes[0].start()
         await sidecars.all_ready(nodes)
-        assert "stopped" in await command("explain", job, address=nodes[0].address)
+        assert "its agent was stopping" in await command("explain", job, address=nodes[0].address)
         (tmp_path / "go").touch()
         async with replica(nodes[1], job, kind, tmp_path):
             assert await result_of(client, job) == (b"all", 2)
