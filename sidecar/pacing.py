@@ -10,7 +10,9 @@ import asyncio
 from collections import deque
 
 # The pause after a full slice. Accepting a call takes several iterations, so one free iteration would not be enough.
+# After a longer slice, the pause is as long as the slice, so that a node with little CPU time keeps some for renewals.
 REST_S = 0.01
+REST_MAX_S = 1.0
 # The cost of writing a message to a stream, in units of building one of its rows.
 WRITE_COST = 25
 
@@ -27,7 +29,7 @@ class Pace:
         """Return when work of this positive cost may start. That is at once, unless the current slice is full."""
         loop = asyncio.get_running_loop()
         if not self._spent:
-            loop.call_soon(self._end_slice)
+            loop.call_soon(self._end_slice, loop.time())
         if self._spent < self._slice_max:
             self._spent += cost
             return
@@ -35,9 +37,10 @@ class Pace:
         self._waiting.append((cost, admitted))
         await admitted
 
-    def _end_slice(self) -> None:
+    def _end_slice(self, started_s: float) -> None:
         if self._waiting:
-            asyncio.get_running_loop().call_later(REST_S, self._start_slice)
+            loop = asyncio.get_running_loop()
+            loop.call_later(max(REST_S, min(loop.time() - started_s, REST_MAX_S)), self._start_slice)
         else:
             self._spent = 0
 
@@ -49,4 +52,5 @@ class Pace:
                 self._spent += cost
                 admitted.set_result(None)
         if self._spent:
-            asyncio.get_running_loop().call_soon(self._end_slice)  # This runs after the admitted tasks.
+            loop = asyncio.get_running_loop()
+            loop.call_soon(self._end_slice, loop.time())  # This runs after the admitted tasks.

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from sidecar.pacing import Pace
 
 
@@ -39,3 +41,22 @@ async def test_work_continues_after_all_waiters_have_left():
     for task in tasks:
         task.cancel()
     await asyncio.wait_for(asyncio.gather(pace.admit(1), pace.admit(1)), 30)
+
+
+@pytest.mark.parametrize(("slice_s", "rest_s"), [(0, 0.01), (0.25, 0.25), (64, 1)])
+async def test_slow_slice_is_followed_by_an_equal_rest(monkeypatch, slice_s, rest_s):
+    loop = asyncio.get_running_loop()
+    pace = Pace(1)
+    now_s = 0
+    rests = []
+
+    async def work():
+        nonlocal now_s
+        await pace.admit(1)
+        now_s += slice_s
+
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "time", lambda: now_s)
+        patch.setattr(loop, "call_later", lambda delay, callback: rests.append(delay) or loop.call_soon(callback))
+        await asyncio.gather(work(), work(), work())
+    assert rests == [rest_s, rest_s]
