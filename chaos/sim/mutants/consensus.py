@@ -66,7 +66,9 @@ def vote_with_an_empty_disk() -> Patches:
 def count_lives_anew() -> Patches:
     """Reset a node's count of process starts on a new disk, so that old log entries seem to answer new requests."""
     yield log_store, "next_incarnation", lambda last, wall_ms: last + 1
-    yield Raft, "needs_snapshot", lambda self: False  # An empty node applies such entries under an older leader.
+    # An empty node then applies all such entries, and takes requests meanwhile.
+    yield compaction.Compaction, "start_if_due", lambda self: None
+    yield Proposer, "_check_enabled", lambda self, command: None
 
 
 @register_mutant("lost-disks", breaks="storm")
