@@ -68,7 +68,7 @@ def vouch_for_every_later_restore() -> Patches:
 # ---- forgotten work --------------------------------------------------------------------------------------------------
 
 
-@register_mutant("effects", breaks="ran-after-success")
+@register_mutant("effects", breaks="ran-after-success step-twice")
 def backfill_a_forgotten_success() -> Patches:
     """Take a due time that has left the history for one that never ran."""
     yield Repeats, "forget", lambda self, key, spans: None
