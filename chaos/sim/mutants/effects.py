@@ -100,7 +100,7 @@ def ignore_another_occurrences_doubt() -> Patches:
 def skip_the_lookup_after_another_occurrence() -> Patches:
     """Number an effect with job scope as a first try, although another occurrence's try may have happened."""
     begin = Records.begin
-    yield Records, "begin", lambda self, command, earlier_tries=0: begin(self, command)
+    yield Records, "begin", lambda self, command, earlier_tries=0, first_key="": begin(self, command, 0, first_key)
 
 
 # ---- the client ------------------------------------------------------------------------------------------------------

@@ -103,3 +103,14 @@ def test_unknown_mutant_suggests_similar_names(capsys: pytest.CaptureFixture[str
     assert "forget-requests" in capsys.readouterr().err
     assert hunt.main(["--list"]) == 0
     assert "forget-requests" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_replacements_accept_the_arguments_of_their_originals(name):
+    for owner, attribute, replacement in MUTANTS[name].patches():
+        original = inspect.getattr_static(owner, attribute)
+        if inspect.isfunction(original) and inspect.isfunction(replacement):
+            parameters = inspect.signature(original).parameters.values()
+            positional = [None for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+            keywords = {each.name: None for each in parameters if each.kind is each.KEYWORD_ONLY}
+            assert inspect.signature(replacement).bind(*positional, **keywords)
