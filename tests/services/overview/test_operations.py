@@ -186,7 +186,8 @@ async def test_each_node_reports_status_of_all_nodes(trio: Cluster) -> None:
 @pytest.mark.gate
 async def test_overview_shows_contended_leases_and_lost_agents(cluster: Cluster) -> None:
     stubs = cluster.stubs(local=True)
-    holder, *others = [await open_session(stubs, info={"agent": f"a{number}", "host": "h"}) for number in range(3)]
+    infos = [{"agent": f"a{number}", "host": "h"} for number in range(3)]
+    holder, *others = [await open_session(stubs, ttl_ms=600_000, info=info) for info in infos]
     await acquire(stubs, holder, "ledger")
     waiting = [asyncio.create_task(acquire(stubs, each, "ledger", wait_ms=60_000)) for each in others]
 
@@ -197,7 +198,7 @@ async def test_overview_shows_contended_leases_and_lost_agents(cluster: Cluster)
     await eventually(in_line)
     for task in waiting:
         task.cancel()
-    async with agent(stubs, ttl_ms=500, disconnect_grace_ms=0, info={"agent": "b", "host": "h"}):
+    async with agent(stubs, ttl_ms=60_000, disconnect_grace_ms=0, info={"agent": "b", "host": "h"}):
         pass
 
     async def told() -> bool:
