@@ -68,10 +68,13 @@ def vouch_for_every_later_restore() -> Patches:
 # ---- forgotten work --------------------------------------------------------------------------------------------------
 
 
-@register_mutant("effects", breaks="ran-after-success step-twice")
+@register_mutant("effects", breaks="ran-after-success")
 def backfill_a_forgotten_success() -> Patches:
     """Take a due time that has left the history for one that never ran."""
     yield Repeats, "forget", lambda self, key, spans: None
+    # Most of these due times precede a restore, which would be a second obstacle.
+    obstacle = Repeats.obstacle
+    yield Repeats, "obstacle", lambda self, *args, restored: obstacle(self, *args, restored=False)
 
 
 @register_mutant("effects", breaks="effect-twice")
