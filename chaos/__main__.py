@@ -8,7 +8,7 @@ import os
 import sys
 import traceback
 
-from chaos.sim.releases import ReleaseError
+from scripts.releases import ReleaseError
 
 # The help text of each command, and the module whose ``main`` runs it. A module is imported only when it is needed.
 COMMANDS = {

@@ -28,9 +28,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
-from chaos.sim.releases import RELEASES
 from scripts.dist import ROOT, SUMS, find_helm, read_version
 from scripts.release import CHANGELOG, parse
+from scripts.releases import RELEASES
 from scripts.source_files import list_source_files
 from sidecar.dev.ports import free_ports
 from tests.docs.page import block, parts, split_readme

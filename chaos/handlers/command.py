@@ -25,7 +25,7 @@ from chaos.handlers.mutants import MUTANTS
 from chaos.handlers.shrink import shrink
 from chaos.handlers.trees import Case
 from chaos.handlers.waits import disable_waits
-from chaos.sim.releases import LATEST
+from scripts.releases import LATEST
 
 Play = Callable[[Case], list[Event]]
 

@@ -16,7 +16,7 @@ from chaos.handlers.events import Event, Kind
 from chaos.handlers.on_call import Status, attend
 from chaos.handlers.released import finish
 from chaos.handlers.trees import Case
-from chaos.sim import releases
+from scripts import releases
 
 CLIENT = releases.ROOT / "clients/typescript"
 RUNNER = "build/test/handlers"

@@ -24,7 +24,7 @@ import tenure
 from chaos.handlers.events import Event
 from chaos.handlers.on_call import ATTEMPTS_MAX
 from chaos.handlers.trees import Case
-from chaos.sim import releases
+from scripts import releases
 
 # The test double keeps a live view of its open requests. Only job scope reads it, and no generated handler has that.
 copyreg.pickle(type({}.values()), lambda view: (tuple, (tuple(view),)))  # type: ignore[arg-type, return-value]

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from chaos.live import namespaces, tampered
 from chaos.live.namespaces import Namespace
-from chaos.sim import releases
+from scripts import releases
 from sidecar.dev.links import Link, LinkConditions
 from sidecar.dev.ports import free_ports
 from sidecar.dev.sidecars import SERVE

@@ -10,7 +10,7 @@ import random
 from dataclasses import dataclass, replace
 from typing import Any
 
-from chaos.sim.releases import LATEST, LATEST_OF_LOWER_LEVEL, RELEASES, level_of
+from scripts.releases import LATEST, LATEST_OF_LOWER_LEVEL, RELEASES, level_of
 from sidecar.core.kernel.levels import Feature
 
 MILLISECOND = 1_000

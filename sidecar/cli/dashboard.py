@@ -11,7 +11,7 @@ from sidecar.cli.terminal.commands import Option
 from sidecar.cli.terminal.dashboard_url import At, find_dashboard
 from sidecar.cli.terminal.options import Actor, OneOf, duration
 from sidecar.cli.terminal.target import Target
-from sidecar.link_tokens import generate_link_name
+from sidecar.text.link_tokens import generate_link_name
 
 
 @calling

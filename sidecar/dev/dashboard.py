@@ -10,7 +10,7 @@ import grpc
 from tenure.v1 import access_pb2, access_pb2_grpc
 
 from sidecar.dev.errors import DevError
-from sidecar.link_tokens import generate_link_name
+from sidecar.text.link_tokens import generate_link_name
 
 if TYPE_CHECKING:
     from sidecar.dev.cluster import DevCluster

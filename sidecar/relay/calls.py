@@ -16,6 +16,7 @@ import grpc
 from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.host.open_files import OpenFiles
+from sidecar.host.version import FROM_CLI
 from sidecar.relay import lag, rejections
 from sidecar.relay.pacing import Pacing
 from sidecar.relay.rejections import Code, Context
@@ -24,7 +25,6 @@ from sidecar.relay.voters import Voters
 from sidecar.services.calls.disconnects import OUTLIVE_S
 from sidecar.services.calls.message_memory import SMALL_BYTES, MessageMemory, drop_frames
 from sidecar.services.calls.rejection import ApiError
-from sidecar.version import FROM_CLI
 
 VOTER_WAIT_S = 2.0
 # An agent that uses only unary calls has no stream to show that it is connected. The relay counts such an agent as

@@ -9,10 +9,10 @@ from prometheus_client import CollectorRegistry, Metric, ProcessCollector, gener
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.registry import Collector
 
+from sidecar.host.version import VERSION
 from sidecar.relay.calls import Calls
 from sidecar.relay.identity import Identity
 from sidecar.relay.voters import Voters
-from sidecar.version import VERSION
 
 
 class RelayMetrics(Collector):

@@ -22,6 +22,7 @@ from sidecar.config.values import split_address
 from sidecar.host.event_loop import EventLoop
 from sidecar.host.open_files import limit_connections
 from sidecar.host.stop_signals import StopSignals, list_sidecar_signals
+from sidecar.host.version import VERSION
 from sidecar.observability import logs
 from sidecar.observability.checks import Checks
 from sidecar.relay.calls import Calls
@@ -32,7 +33,6 @@ from sidecar.server.listeners import ListenError, UnixSocket
 from sidecar.server.systemd import notify_started
 from sidecar.services.calls.wire import OWN_QUEUES, SERVER_OPTIONS
 from sidecar.tls.contexts import CertificateError
-from sidecar.version import VERSION
 from sidecar.web.health import Health, HealthServer
 
 log = logs.Log("tenure.relay")

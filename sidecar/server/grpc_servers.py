@@ -14,7 +14,6 @@ import grpc
 from sidecar.config.settings import Settings
 from sidecar.core.kernel.identity import Role
 from sidecar.host.open_files import limit_connections
-from sidecar.runtime import Runtime
 from sidecar.server.listeners import ListenError, TcpCertificates, UnixSocket, add_tcp_port
 from sidecar.services.calls.access.authentication import (
     ANYBODY,
@@ -24,8 +23,9 @@ from sidecar.services.calls.access.authentication import (
 )
 from sidecar.services.calls.caller import Access
 from sidecar.services.calls.open_calls import UNCOUNTED_MAX
+from sidecar.services.calls.stream_quotas import with_reserve
 from sidecar.services.registration import SERVER_OPTIONS, Api
-from sidecar.stream_quotas import with_reserve
+from sidecar.services.runtime import Runtime
 
 OWNER_ONLY = 0o600
 GROUP_TOO = 0o660

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from sidecar.core.commands import Limits
 from sidecar.core.kernel.levels import Feature
 from sidecar.duties.vitals import memory_bytes
-from sidecar.runtime import Runtime
 from sidecar.server.sizing import MB, memory_needed
+from sidecar.services.runtime import Runtime
 
 LOWERED = ("records_max", "record_bytes_max", "occurrences_max", "job_bytes_max", "step_bytes_max", "leases_max")
 COUNTED = (*LOWERED, "jobs_max", "sessions_max")

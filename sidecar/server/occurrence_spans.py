@@ -17,12 +17,12 @@ from sidecar.core.jobs import reasons
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, TimelineEntry
 from sidecar.core.jobs.reasons import EndCause, Why
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.host.version import VERSION
 from sidecar.observability import logs
 from sidecar.observability.traces import Spans, is_disabled
-from sidecar.runtime import Runtime
 from sidecar.services.calls.access.secret_text import conceal, mark_stored
+from sidecar.services.runtime import Runtime
 from sidecar.services.translate import traces
-from sidecar.version import VERSION
 
 log = logs.Log("tenure.server")
 

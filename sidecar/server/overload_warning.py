@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from sidecar.observability.overload import WAIT_LONG_S, Source
-from sidecar.runtime import Runtime
 from sidecar.services.calls.rejection import shorten
+from sidecar.services.runtime import Runtime
 
 RUNBOOK = "docs/operate/runbook-sidecars.md#overload"
 # Keeps the warning within the length that a health report can carry.

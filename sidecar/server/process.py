@@ -39,6 +39,7 @@ from sidecar.consensus.transport import TransportError
 from sidecar.host.event_loop import EventLoop
 from sidecar.host.open_files import OpenFiles
 from sidecar.host.stop_signals import StopSignals, list_sidecar_signals
+from sidecar.host.version import VERSION
 from sidecar.observability import logs
 from sidecar.observability.metrics import Metrics
 from sidecar.server import single
@@ -57,7 +58,6 @@ from sidecar.server.sizing import describe_small_disk
 from sidecar.server.systemd import notify_started
 from sidecar.services.calls.access.roles import ROUTES
 from sidecar.tls.contexts import CertificateError, CertificateExpired, PeerContexts, peer_contexts
-from sidecar.version import VERSION
 from sidecar.web.health import Health, HealthServer
 from sidecar.web.server import DashboardServer
 

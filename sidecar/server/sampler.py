@@ -19,10 +19,10 @@ from sidecar.core.jobs.reasons import Why, parse
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.duties.host_warnings import warn_of_clocks
 from sidecar.duties.timer import round_to_beat
+from sidecar.host.version import VERSION
 from sidecar.observability.checks import Checks
 from sidecar.observability.logs import Log
 from sidecar.observability.overload import read_busy_s
-from sidecar.runtime import Runtime
 from sidecar.server.budget_metrics import BudgetMetrics
 from sidecar.server.cert_reload import CertReload, find_expiring
 from sidecar.server.election_metrics import ElectionMetrics
@@ -30,8 +30,8 @@ from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
 from sidecar.server.outcome_metrics import OutcomeMetrics
 from sidecar.server.overload_warning import describe_overload
+from sidecar.services.runtime import Runtime
 from sidecar.services.translate.webhooks import warn_of_drops
-from sidecar.version import VERSION
 
 PROBE_S = 0.1
 # The sampler wakes up every PROBE_S seconds, or every REST_PROBES * PROBE_S seconds while the node is idle. A node does

@@ -20,7 +20,7 @@ from sidecar.consensus.files import UNFINISHED, new_file
 from sidecar.consensus.ports import StoreError
 from sidecar.consensus.snapshots import Header, read_header
 from sidecar.observability.logs import Log
-from sidecar.runtime import Runtime
+from sidecar.services.runtime import Runtime
 
 log = Log("tenure.backup")
 

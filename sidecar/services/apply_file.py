@@ -14,7 +14,6 @@ from tenure.v1 import budget_pb2
 from sidecar.core import commands
 from sidecar.core.jobs.jobs import Growth
 from sidecar.core.kernel import field_bounds, results
-from sidecar.runtime import Runtime
 from sidecar.services.budgets import budget_command
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import object_of, with_audit_log
@@ -24,6 +23,7 @@ from sidecar.services.calls.resource import respond_to_outcome
 from sidecar.services.calls.waiting import Running
 from sidecar.services.jobs import Jobs, RetryWhileBehind, growth_in
 from sidecar.services.limits import limit_command
+from sidecar.services.runtime import Runtime
 from sidecar.services.translate.webhooks import budget_warnings
 
 

@@ -15,7 +15,7 @@ from sidecar.consensus.ports import TRANSFER_TIMED_OUT, StoreError
 from sidecar.core import commands
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.kernel import field_bounds
-from sidecar.runtime import Runtime
+from sidecar.host.version import VERSION
 from sidecar.scheduling.ahead import waits_for_clock
 from sidecar.scheduling.zones import tzdata_version
 from sidecar.services import levels, members
@@ -28,9 +28,9 @@ from sidecar.services.calls.resource import Resource, is_linearizable
 from sidecar.services.diagnoses.clock_warnings import describe_repair
 from sidecar.services.diagnoses.history_warnings import warn_of_shortened_history
 from sidecar.services.diagnoses.token_warnings import warn_of_tokens
+from sidecar.services.runtime import Runtime
 from sidecar.services.translate import job_specs, webhooks
 from sidecar.text import display, durations
-from sidecar.version import VERSION
 
 BACKUP_CONFIRM_MS = 10_000
 BACKUP_PART_BYTES = 1 << 20

@@ -14,9 +14,9 @@ import grpc
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from sidecar.runtime import Runtime
 from sidecar.services.calls.caller import Caller, Peer
 from sidecar.services.calls.handlers import Context, Writer, require_parsed
+from sidecar.services.runtime import Runtime
 
 Status = health_pb2.HealthCheckResponse
 # Watchers are notified as soon as the runtime reports a change. Polling at this interval catches any other change.

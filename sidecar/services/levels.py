@@ -12,11 +12,11 @@ from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED, RELEASES, FeatureLevel
 from sidecar.duties.levels import Upgrade, is_capped
 from sidecar.proposer import Failed, Failure
-from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_failure
 from sidecar.services.calls.resource import Resource
+from sidecar.services.runtime import Runtime
 from sidecar.text import durations
 
 

@@ -31,7 +31,6 @@ from tenure.v1 import (
     watch_pb2,
 )
 
-from sidecar.runtime import Runtime
 from sidecar.services.access import AccessControl
 from sidecar.services.apply_file import Files
 from sidecar.services.approvals import Approvals
@@ -61,6 +60,7 @@ from sidecar.services.overview.operations import Overviews
 from sidecar.services.progress import Steps
 from sidecar.services.records import Records
 from sidecar.services.runs import Runs
+from sidecar.services.runtime import Runtime
 from sidecar.services.sessions.operations import Sessions
 from sidecar.services.sessions.stream import Streams
 from sidecar.services.stories import Stories

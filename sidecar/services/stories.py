@@ -15,7 +15,6 @@ from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import ENDED, WAITING, Occurrence, OccurrenceState, Origin
 from sidecar.core.jobs.reasons import SWITCHED
 from sidecar.core.kernel import field_bounds
-from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.secret_text import mark_stored
 from sidecar.services.calls.caller import Answer, Caller
@@ -25,6 +24,7 @@ from sidecar.services.diagnoses import doubtful_successes
 from sidecar.services.diagnoses.explain import Explainer
 from sidecar.services.diagnoses.later_effects import find_later_effects
 from sidecar.services.progress import list_progress
+from sidecar.services.runtime import Runtime
 from sidecar.services.translate import unconfirmed_costs
 from sidecar.services.translate.excerpts import excerpt_of
 from sidecar.services.translate.job_views import Views

@@ -14,8 +14,8 @@ from sidecar.services.calls.errors import ApiError, Problem, problem
 from sidecar.services.calls.handlers import Writer
 from sidecar.services.calls.notices import FLEET
 from sidecar.services.calls.resource import Resource
-from sidecar.stream_quotas import StreamsFullError
-from sidecar.watch import (
+from sidecar.services.calls.stream_quotas import StreamsFullError
+from sidecar.services.streams.watch_hub import (
     CompactedError,
     FutureRevisionError,
     SlowWatcherError,

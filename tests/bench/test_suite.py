@@ -23,7 +23,7 @@ from bench.figures import Machine, Results, format_markdown, format_plain, table
 from bench.load import LOAD_STARTED, WORKS, Load, Measured
 from bench.schedulers import NotMeasured
 from bench.workloads import APART, FOLLOWER, LEADER, QUICK, Context, require_resources
-from chaos.sim import releases
+from scripts import releases
 from sidecar.dev.state_dir import StateDir
 from tests.support.waiting import eventually
 

@@ -9,7 +9,7 @@ from typing import Any, get_type_hints
 import msgspec
 import pytest
 
-from chaos.sim.releases import RELEASES, level_of
+from scripts.releases import RELEASES, level_of
 from sidecar.core import commands as c
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.snapshot import Table

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from tenure import postgres
 
-from chaos.sim import releases
+from scripts import releases
 from tests.databases import servers
 from tests.databases.postgres_drivers import DRIVERS, psycopg_
 from tests.support.waiting import eventually

@@ -14,7 +14,7 @@ import tenure
 from tenure import postgres
 from tenure.postgres import fence
 
-from chaos.sim import releases
+from scripts import releases
 from sidecar.cli import app
 from tests.databases.postgres_drivers import psycopg_
 from tests.support.waiting import eventually

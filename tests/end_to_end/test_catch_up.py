@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 import tenure
 
-from chaos.sim import releases
+from scripts import releases
 from tests.cli.jobs.test_commands import CLEAN
 from tests.client.conftest import folder as folder
 from tests.support import sidecars

@@ -12,7 +12,7 @@ import tenure
 from tenure.v1.cluster_pb2 import GetStatusRequest
 from tenure.v1.cluster_pb2_grpc import ClusterServiceStub
 
-from chaos.sim.releases import LATEST
+from scripts.releases import LATEST
 from sidecar.cli.app import run
 from sidecar.cli.terminal.failures import REFUSED
 from sidecar.core.kernel.levels import LEVEL

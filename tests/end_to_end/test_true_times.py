@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 import pytest
 import tenure
 
-from chaos.sim import releases
+from scripts import releases
 from tests.client.conftest import folder as folder
 from tests.client.sidecar_helpers import working
 from tests.end_to_end.test_catch_up import cli, run_python

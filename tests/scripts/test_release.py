@@ -29,7 +29,7 @@ def find_forgotten(texts, version):
     mention = re.compile(rf"{re.escape(version)}(?<![\d.].{{{len(version)}}})(?!\.?\d)", re.DOTALL)
     forgotten = []
     for name, text in texts.items():
-        if version in text and name != "chaos/sim/releases.py":
+        if version in text and name != "scripts/releases.py":
             # In a lock file, only the start describes our own package.
             rest = set_version(name, text, "X.Y.Z").partition('\n    "node_modules/')[0]
             leads = [rest[: found.start()][-60:] for found in mention.finditer(rest)]

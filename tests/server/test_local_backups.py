@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from sidecar import runtime
 from sidecar.consensus.ports import StoreError
+from sidecar.services import runtime
 from tests.consensus.harness import Cluster
 
 

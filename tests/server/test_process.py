@@ -38,11 +38,11 @@ from sidecar.consensus.versions import VoterVersion
 from sidecar.core.commands import Tick
 from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED
 from sidecar.dev.ports import free_ports
+from sidecar.host.version import VERSION
 from sidecar.server.assembly import node_settings
 from sidecar.server.listeners import ListenError, UnixSocket
 from sidecar.server.process import Sidecar, Status
 from sidecar.tls.issue import write_certificates
-from sidecar.version import VERSION
 from tests.support.sidecars import Process, all_ready, leases, one, sessions, three
 from tests.support.stops import signal_until_exit
 from tests.support.waiting import eventually

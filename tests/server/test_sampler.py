@@ -7,9 +7,9 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from sidecar.consensus import node
-from sidecar.runtime import Runtime
 from sidecar.server import sampler
 from sidecar.server.assembly import Assembly
+from sidecar.services.runtime import Runtime
 
 
 @pytest.mark.gate

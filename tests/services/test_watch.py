@@ -12,7 +12,7 @@ from tenure.v1 import switch_pb2, watch_pb2
 
 from sidecar.core.commands import Limits
 from sidecar.services.calls import handlers
-from sidecar.watch import WatchHub
+from sidecar.services.streams.watch_hub import WatchHub
 from tests.services.api import Code, acquire, open_session, refused, refused_stream, release
 from tests.services.cluster import Cluster, Stubs, running_cluster
 from tests.services.work import apply, assigned, clear_switch, complete, definition, set_switch, trigger, worker

@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 
 import tenure
 
-from chaos.sim import releases
+from scripts import releases
 from tests.support.bad_hosts import WAIT_S, Hosts
 from tests.support.sidecars import base_environment
 from tests.support.waiting import wait_until

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from chaos.sim.releases import LATEST, RELEASES, ROOT
+from scripts.releases import LATEST, RELEASES, ROOT
 from tests.upgrade.manual import unpack
 
 README = "clients/typescript/README.md"

@@ -16,7 +16,7 @@ import grpc.aio
 import pytest
 from tenure.v1 import access_pb2, access_pb2_grpc, cluster_pb2
 
-from chaos.sim import releases
+from scripts import releases
 from scripts.relays import relay_environment
 from sidecar.dev.processes import tie_to_parent
 from tests.support import sidecars

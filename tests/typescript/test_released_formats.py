@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tenure.v1 import job_pb2
 
-from chaos.sim import releases
+from scripts import releases
 from tests.upgrade.cluster import NOW, Cluster, cluster
 from tests.upgrade.fleet import start
 from tests.upgrade.test_replay import SHOPPER, Worker, continue_all, list_occurrences, run_until_idle, trigger_all

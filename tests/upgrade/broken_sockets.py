@@ -12,7 +12,7 @@ from dataclasses import replace
 import pytest
 from tenure.v1 import job_pb2
 
-from chaos.sim import releases
+from scripts import releases
 from scripts.relays import relay_environment
 from sidecar.dev.processes import tie_to_parent
 from tests.services.api import acquire, get_lease, open_session, refused

@@ -17,14 +17,14 @@ from chaos.history import Header, History, Line, Operation, join, read_lines
 from chaos.live.requests import Access
 from chaos.live.schedule import Schedule
 from chaos.live.workload import Workload
-from chaos.sim.releases import Release
 from scripts.relays import voter_environment
+from scripts.releases import Release
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import Process
 from sidecar.dev.sidecars import Sidecar
 from sidecar.dev.state_dir import StateDir
+from sidecar.host.version import VERSION
 from sidecar.tls.issue import write_development_certificates
-from sidecar.version import VERSION
 from tests.support.sidecars import start_tls_voter
 from tests.support.waiting import eventually
 

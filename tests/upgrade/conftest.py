@@ -2,7 +2,7 @@
 
 import pytest
 
-from chaos.sim.releases import LATEST, RELEASES
+from scripts.releases import LATEST, RELEASES
 
 pytest.register_assert_rewrite("tests.upgrade.deploys")
 

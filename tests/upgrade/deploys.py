@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import tenure
 
-from chaos.sim import releases
+from scripts import releases
 from tests.client.durable.support import Mail
 from tests.upgrade.cluster import NOW, Cluster, cluster
 from tests.upgrade.fleet import start

@@ -15,7 +15,7 @@ import grpc
 import tenure
 from tenure.v1 import cluster_pb2, session_pb2
 
-from chaos.sim.releases import Release, level_of
+from scripts.releases import Release, level_of
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.processes import tie_to_parent
 from tests.support.sidecars import sessions

@@ -7,7 +7,7 @@ import sys
 import tarfile
 from pathlib import Path
 
-from chaos.sim.releases import LATEST, RELEASES, ROOT
+from scripts.releases import LATEST, RELEASES, ROOT
 
 PATHS = ("README.md", "clients/python/README.md", "docs", "tests/docs/*.script")
 # The changelog's steps for these programs, as a page, its old text and the new one. No other program may need one.

@@ -18,7 +18,7 @@ import grpc.aio
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.descriptor import MethodDescriptor
 
-from chaos.sim import releases
+from scripts import releases
 from tests.upgrade.cluster import STOP_S
 
 TENANT = "default"

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import grpc.aio
 
-from chaos.sim import releases
-from chaos.sim.releases import Release
+from scripts import releases
+from scripts.releases import Release
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.ports import Entry, StoreIdentity
 from tests.support.waiting import eventually

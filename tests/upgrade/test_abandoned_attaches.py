@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from chaos.sim import releases
+from scripts import releases
 from scripts.relays import relay_environment
 from tests.services.api import agent
 from tests.services.cluster import Stubs

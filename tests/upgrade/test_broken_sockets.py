@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tenure.v1 import session_pb2, watch_pb2
 
-from chaos.sim import releases
+from scripts import releases
 from tests.services.api import agent
 from tests.services.cluster import Stubs
 from tests.upgrade.broken_sockets import assert_one_leader, has_workers, start_sidecars, with_wait

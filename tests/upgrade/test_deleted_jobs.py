@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import tenure
 
-from chaos.sim import releases
+from scripts import releases
 from sidecar.cli.app import run
 from sidecar.dev.processes import tie_to_parent
 from tests.support.waiting import eventually

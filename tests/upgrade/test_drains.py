@@ -7,7 +7,7 @@ import threading
 import pytest
 from tenure.v1 import job_pb2
 
-from chaos.sim import releases
+from scripts import releases
 from tests.client.durable.support import Mail, triggered
 from tests.client.jobs.test_begun_effects import logs, replica
 from tests.upgrade.cluster import NOW, SETTINGS, STOP_S, cluster

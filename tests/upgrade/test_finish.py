@@ -13,8 +13,8 @@ import pytest
 import tenure
 from tenure.v1 import job_pb2, job_pb2_grpc
 
-from chaos.sim import releases
-from chaos.sim.releases import Release, level_of
+from scripts import releases
+from scripts.releases import Release, level_of
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from tests.cli.agent import agent
 from tests.support.waiting import eventually

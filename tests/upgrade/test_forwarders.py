@@ -15,9 +15,9 @@ import grpc
 import pytest
 from tenure.v1 import session_pb2
 
-from chaos.sim import releases
-from chaos.sim.releases import Release
+from scripts import releases
 from scripts.relays import relay_environment
+from scripts.releases import Release
 from sidecar.dev.processes import tie_to_parent
 from tests.support import sidecars
 from tests.support.forwarder import Forwarder, forwarding

@@ -6,7 +6,7 @@ import sys
 import pytest
 import tenure
 
-from chaos.sim import releases
+from scripts import releases
 from sidecar.core.commands import Request, Stamp, Tick
 from sidecar.core.coordination.records import RECORDS
 from sidecar.core.kernel.levels import LEVEL

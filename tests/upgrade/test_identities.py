@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.sim import releases
+from scripts import releases
 from tests.client.durable.support import triggered
 from tests.support import sidecars
 

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 import tenure
 
-from chaos.sim import releases
+from scripts import releases
 from scripts.relays import relay_environment
 from tests.cli.console import Console
 from tests.support.sidecars import running, running_relay

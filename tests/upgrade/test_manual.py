@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from chaos.sim import releases
+from scripts import releases
 from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED
-from sidecar.version import VERSION
+from sidecar.host.version import VERSION
 from tests.docs.page import block
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import NODES, NOW, STOP_S, Cluster, cluster

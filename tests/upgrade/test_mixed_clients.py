@@ -9,7 +9,7 @@ import grpc.aio
 import pytest
 from tenure.v1 import dedup_pb2, dedup_pb2_grpc
 
-from chaos.sim import releases
+from scripts import releases
 from tests.services.work import BY
 from tests.upgrade.cluster import NOW, STOP_S, cluster
 from tests.upgrade.fleet import JOB, RESULTS, fleet_of, start, start_worker

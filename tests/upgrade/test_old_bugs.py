@@ -8,7 +8,7 @@ import sys
 import pytest
 from tenure.v1 import cluster_pb2
 
-from chaos.sim import releases
+from scripts import releases
 from sidecar.dev.processes import base_environment
 from tests.end_to_end.test_members import site as site
 from tests.end_to_end.test_restarts import (

@@ -7,7 +7,7 @@ import signal
 import grpc.aio
 import pytest
 
-from chaos.sim import releases
+from scripts import releases
 from sidecar.core.kernel.levels import OLDEST_SERVED
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import base_environment

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from tenure.v1 import cluster_pb2
 
-from chaos.sim import releases
-from chaos.sim.releases import Release
+from scripts import releases
+from scripts.releases import Release
 from sidecar.dev.processes import tie_to_parent
 from tests.client.jobs.frozen import assert_lost_run_is_not_started
 from tests.upgrade.cluster import NOW, Cluster, cluster, program_environment

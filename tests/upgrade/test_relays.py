@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.sim import releases
+from scripts import releases
 from scripts.relays import relay_environment
 from tests.support.sidecars import running_relay
 from tests.support.waiting import eventually

@@ -6,7 +6,7 @@ import sys
 import pytest
 import tenure
 
-from chaos.sim import releases
+from scripts import releases
 from tests.client.sidecar_helpers import MANUAL, working
 from tests.upgrade.cluster import NOW, STOP_S, cluster, program_environment
 from tests.upgrade.fleet import start

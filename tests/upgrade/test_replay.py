@@ -12,8 +12,8 @@ import grpc.aio
 import pytest
 from tenure.v1 import job_pb2, job_pb2_grpc
 
-from chaos.sim import releases
-from chaos.sim.releases import Release
+from scripts import releases
+from scripts.releases import Release
 from sidecar.dev.processes import tie_to_parent
 from tests.services.work import BY, definition
 from tests.support.waiting import eventually

@@ -10,8 +10,8 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from chaos.sim import releases
-from chaos.sim.releases import Release
+from scripts import releases
+from scripts.releases import Release
 from tests.cli.cluster.test_backup import KEPT
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import NOW, STOP_S, Cluster, cluster

@@ -13,7 +13,7 @@ from urllib.request import urlopen
 import pytest
 import tenure
 
-from chaos.sim import releases
+from scripts import releases
 from scripts.relays import relay_environment
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.processes import tie_to_parent

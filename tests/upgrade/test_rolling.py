@@ -13,8 +13,8 @@ from tenure.v1 import cluster_pb2, dedup_pb2
 
 from chaos.checking import check_history
 from chaos.history import History
-from chaos.sim import releases
-from chaos.sim.releases import Release
+from scripts import releases
+from scripts.releases import Release
 from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import agent
 from tests.support.waiting import eventually

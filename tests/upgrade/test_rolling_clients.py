@@ -4,7 +4,7 @@ import pytest
 import tenure
 from tenure.v1 import job_pb2
 
-from chaos.sim import releases
+from scripts import releases
 from tests.upgrade.cluster import NOW, cluster
 from tests.upgrade.fleet import start
 from tests.upgrade.test_replay import BILLER, SHOPPER, Worker, continue_all, list_occurrences, trigger_all, work

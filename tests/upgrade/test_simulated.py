@@ -8,10 +8,11 @@ import msgspec
 import pytest
 
 from chaos import __main__ as chaos
-from chaos.sim import releases, thresholds
+from chaos.sim import thresholds
 from chaos.sim.nodes.versions import CURRENT_PACKAGE, SHARED, load_current, load_release
 from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
+from scripts import releases
 from sidecar.core.commands import OpenSession, Request, SaveStep
 from sidecar.core.kernel.levels import LEVEL
 

@@ -10,7 +10,7 @@ import pytest
 import tenure
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
-from chaos.sim import releases
+from scripts import releases
 from sidecar.dev.processes import tie_to_parent
 from tests.services.api import agent
 from tests.services.cluster import Stubs

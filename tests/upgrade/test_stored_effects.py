@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tenure.v1 import job_pb2
 
-from chaos.sim import releases
+from scripts import releases
 from sidecar.core.kernel.levels import Feature
 from sidecar.dev.processes import Process
 from tests.support.waiting import eventually

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.sim import releases
+from scripts import releases
 from tests.upgrade import deploys
 from tests.upgrade.cluster import NOW, program_environment
 from tests.upgrade.deploys import OLD, SIDECARS, TODAY, deploy_of

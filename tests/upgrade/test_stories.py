@@ -4,7 +4,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from chaos.sim import releases
+from scripts import releases
 from tests.upgrade.cluster import NOW, cluster
 from tests.upgrade.fleet import JOB, fleet_of, start, start_worker
 from tests.upgrade.test_finish import command, exchange

@@ -8,7 +8,7 @@ import tenure
 from tenure._session.connection.session import Session
 from tenure.v1 import access_pb2, access_pb2_grpc
 
-from chaos.sim import releases
+from scripts import releases
 from scripts.relays import relay_environment
 from tests.support.sidecars import running_relay
 from tests.upgrade.cluster import CLUSTER_ID, NOW, STOP_S, cluster

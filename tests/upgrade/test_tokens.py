@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.sim import releases
+from scripts import releases
 from tests.upgrade.cluster import NOW, STOP_S, cluster
 from tests.upgrade.fleet import start
 from tests.upgrade.test_finish import exchange

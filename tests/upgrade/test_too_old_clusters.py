@@ -15,7 +15,7 @@ import pytest
 import tenure
 from tenure.v1 import access_pb2, access_pb2_grpc, cluster_pb2
 
-from chaos.sim import releases
+from scripts import releases
 from scripts.relays import relay_environment
 from tests.support.sidecars import running_relay
 from tests.support.waiting import eventually

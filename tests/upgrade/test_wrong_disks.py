@@ -2,7 +2,7 @@
 
 import pytest
 
-from chaos.sim.releases import LATEST
+from scripts.releases import LATEST
 from tests.support.disks import Disks
 
 pytestmark = pytest.mark.process

@@ -17,7 +17,7 @@ from chaos.live.overload import checker, report
 from chaos.live.overload.deployment import Deployment, Setup
 from chaos.live.overload.figures import Figures
 from chaos.live.overload.phases import PHASES, measure_capacity
-from chaos.sim import releases
+from scripts import releases
 from sidecar.core.kernel.levels import OLDEST_SERVED
 from sidecar.dev.errors import DevError
 

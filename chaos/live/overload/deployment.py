@@ -26,7 +26,7 @@ from chaos.live.election.replicas import ElectionPlan, Replicas
 from chaos.live.election.store import FencedStore
 from chaos.live.overload import clients
 from chaos.live.overload.figures import TTL_S, Holders, Leader
-from chaos.sim import releases
+from scripts import releases
 from scripts.cpu_limit import CpuLimit, read_cpu_seconds
 from scripts.relays import RelayProcess, relay_environment, voter_environment
 from sidecar.dev.errors import DevError

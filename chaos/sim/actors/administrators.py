@@ -13,13 +13,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from chaos.sim import releases, thresholds
+from chaos.sim import thresholds
 from chaos.sim.actors.agents import CALL_TIMEOUT_MS, Step, Wait
 from chaos.sim.actors.operators import MANUAL, Operator
 from chaos.sim.checkers.leases import HistoryChecker
 from chaos.sim.nodes.sidecar import TENANT, TENANTS, CoreProcess, limits_of
 from chaos.sim.profiles import MILLISECOND, SECOND
 from chaos.sim.world.world import Host, World
+from scripts import releases
 from sidecar.core import commands as c
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, WebhookTargets

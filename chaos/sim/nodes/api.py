@@ -15,10 +15,10 @@ from sidecar.duties.levels import Levels
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.vitals import VitalsDuty
 from sidecar.proposer import AsyncProposer
-from sidecar.runtime import Runtime
 from sidecar.services.calls.access.authentication import ANYBODY, Authenticator, RelayAuthenticator
 from sidecar.services.registration import Api
-from sidecar.watch import WatchHub
+from sidecar.services.runtime import Runtime
+from sidecar.services.streams.watch_hub import WatchHub
 
 TENANTS = ("sim", "two")
 _DRAIN_POLL_MS = 50

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from chaos.sim import releases
+from scripts import releases
 from sidecar.consensus.messages import Change
 from sidecar.core.commands import Limits, Request, Stamp
 from sidecar.core.kernel.levels import LEVEL, omit_added_defaults

@@ -120,7 +120,7 @@ async def call(target: Target, channel: grpc.aio.Channel, request: Any) -> Any:
 
 
 def _find_marked_rpc(channel: grpc.aio.Channel, request: Any) -> Any:
-    from sidecar.version import FROM_CLI
+    from sidecar.host.version import FROM_CLI
 
     return partial(find_rpc(channel, request), metadata=(FROM_CLI,))
 

@@ -9,9 +9,9 @@
 from __future__ import annotations
 
 from sidecar.proposer import Failed, Failure
-from sidecar.runtime import Runtime
 from sidecar.services.calls.caller import Operation, Peer
 from sidecar.services.calls.errors import ApiError, error_from_failure
+from sidecar.services.runtime import Runtime
 
 RETRY_DELAY_MS = 200
 _CLUSTER_SERVICES = ("ClusterService", "OverviewService")

@@ -30,7 +30,6 @@ from sidecar.core.extensions.access.tokens import Token
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.results import Reason
-from sidecar.link_tokens import is_link_name
 from sidecar.observability.overload import Source
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access import authority, roles
@@ -39,6 +38,7 @@ from sidecar.services.calls.message_memory import MessageMemory
 from sidecar.services.calls.open_calls import OpenCalls
 from sidecar.services.calls.unicode import NameNormalizer, names_in
 from sidecar.services.calls.unknown_fields import ITEMS_MAX, reject_unknown_fields
+from sidecar.text.link_tokens import is_link_name
 
 log = logging.getLogger("tenure.audit")
 

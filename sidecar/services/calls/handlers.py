@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from msgspec.structs import replace
 
-from sidecar.runtime import Runtime
+from sidecar.host.version import FROM_CLI
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.authentication import OPEN, Authenticator
 from sidecar.services.calls.access.authentication import Context as Context
@@ -36,7 +36,7 @@ from sidecar.services.calls.queued_calls import QueuedCall
 from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.waiting import Running
 from sidecar.services.calls.wire import OWN_QUEUES
-from sidecar.version import FROM_CLI
+from sidecar.services.runtime import Runtime
 
 log = logging.getLogger("tenure.services")
 

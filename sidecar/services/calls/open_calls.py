@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls.errors import error_from_failure
-from sidecar.stream_quotas import StreamQuota, StreamsFullError
+from sidecar.services.calls.stream_quotas import StreamQuota, StreamsFullError
 
 UNCOUNTED_MAX = 1_024
 

@@ -16,13 +16,13 @@ from sidecar.core.jobs.jobs import Growth
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Rejected
 from sidecar.proposer import Failed, Outcome
-from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import object_of, with_audit_log, write_audit_line
 from sidecar.services.calls.caller import Answer, Caller, build_or_error
 from sidecar.services.calls.errors import error_from_outcome
 from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.reads import Reads
+from sidecar.services.runtime import Runtime
 
 # Builds the response from a command's result. May raise ApiError.
 BuildResponse = Callable[[Any], Message]

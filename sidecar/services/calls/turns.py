@@ -24,9 +24,9 @@ from typing import Protocol
 
 from sidecar.observability.overload import Source
 from sidecar.proposer import Failed, Failure
-from sidecar.runtime import Runtime
 from sidecar.services.calls.errors import ApiError, Problem, error_from_failure, problem
 from sidecar.services.calls.window import Owner, Window
+from sidecar.services.runtime import Runtime
 
 log = logging.getLogger("tenure.services")
 

@@ -17,8 +17,8 @@ from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from sidecar.core.kernel.field_bounds import APPLY_JOBS_MAX
+from sidecar.host.version import VERSION
 from sidecar.services.calls.errors import Problem, problem
-from sidecar.version import VERSION
 
 ITEMS_MAX = APPLY_JOBS_MAX
 

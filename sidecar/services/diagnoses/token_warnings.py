@@ -12,10 +12,10 @@ from collections.abc import Iterable
 from sidecar.core.extensions.access.tokens import Token
 from sidecar.core.kernel.field_bounds import INFO_FIELD_BYTES_MAX
 from sidecar.core.kernel.identity import Role
-from sidecar.link_tokens import is_link_name
 from sidecar.services.calls.caller import Peer
 from sidecar.text.display import pasteable, pluralize
 from sidecar.text.durations import utc
+from sidecar.text.link_tokens import is_link_name
 
 DAY_MS = 86_400_000
 WARN_BEFORE_MS = 30 * DAY_MS

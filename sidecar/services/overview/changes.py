@@ -8,8 +8,8 @@ from itertools import groupby, islice
 from tenure.v1 import audit_pb2
 
 from sidecar.core.extensions.access.audit import AuditEntry
-from sidecar.link_tokens import is_link_name
 from sidecar.services.audit import change_message
+from sidecar.text.link_tokens import is_link_name
 
 CHANGES_MAX = 12
 MERGED_MAX = 100

@@ -16,7 +16,7 @@ from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
-from sidecar.runtime import Runtime
+from sidecar.services.runtime import Runtime
 
 EVERY_MS = 5 * 60_000
 BUCKETS = 36

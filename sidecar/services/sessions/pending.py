@@ -27,7 +27,6 @@ from tenure.v1 import session_pb2
 
 from sidecar.core.kernel.levels import Feature
 from sidecar.observability.overload import Source
-from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Admission, Answer, Operation, Peer
 from sidecar.services.calls.errors import ApiError, Problem, outcome_unknown, problem
@@ -36,6 +35,7 @@ from sidecar.services.calls.queued_calls import QueuedCall
 from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.unknown_fields import reject_unknown_fields
 from sidecar.services.calls.wire import WINDOW_BYTES
+from sidecar.services.runtime import Runtime
 from sidecar.services.sessions.outbox import Outbox
 
 log = logging.getLogger("tenure.services")

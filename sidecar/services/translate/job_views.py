@@ -13,7 +13,6 @@ from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.specification import Delivery, JobSpec, Overlap
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import AppliedJob, JobChange
-from sidecar.runtime import Runtime
 from sidecar.scheduling import zones
 from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import implied_anchor_ms
@@ -22,6 +21,7 @@ from sidecar.services.diagnoses.caveats import describe_caveat, has_merged_effec
 from sidecar.services.diagnoses.clock_warnings import warn_of_clock
 from sidecar.services.diagnoses.schedule_warnings import warn_of_new_zone
 from sidecar.services.progress import count_progress, describe_loss
+from sidecar.services.runtime import Runtime
 from sidecar.services.translate import budget_views, job_specs, traces, webhooks
 from sidecar.services.translate.budget_specs import cost_message
 from sidecar.services.translate.excerpts import excerpt_of

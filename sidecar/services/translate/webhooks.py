@@ -21,10 +21,10 @@ from sidecar.core.machine import Machine
 from sidecar.duties import webhook_urls
 from sidecar.duties.approval_links import why_no_link
 from sidecar.duties.webhooks import why_not_sent
-from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.calls.errors import Problem
+from sidecar.services.runtime import Runtime
 from sidecar.text.display import pluralize
 from sidecar.text.durations import utc
 from sidecar.text.redacted import HIDDEN, hide_url, is_placeholder

@@ -9,7 +9,7 @@ import pytest
 from chaos.handlers.command import FORMS, Play, Variant, check
 from chaos.handlers.comparison import Outcome, assign_attempts
 from chaos.handlers.in_memory import has_tasks
-from chaos.sim.releases import LATEST
+from scripts.releases import LATEST
 
 pytestmark = pytest.mark.process
 

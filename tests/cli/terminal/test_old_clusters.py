@@ -15,7 +15,7 @@ import grpc
 import pytest
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc, job_pb2, job_pb2_grpc, switch_pb2, switch_pb2_grpc
 
-from chaos.sim import releases
+from scripts import releases
 from sidecar.cli.terminal import old_clusters
 from sidecar.cli.terminal.stubs import find_rpc
 from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED, RELEASES

@@ -14,7 +14,7 @@ from tenure._durable.journal import entries
 from tenure._inspection.codec.error_classes import find_error_class
 from tenure._inspection.codec.loaded_classes import ClassFinder, reference_to
 
-from chaos.sim import releases
+from scripts import releases
 
 LIST_REFERENCES = """
 import importlib, json, pkgutil, sys, tenure

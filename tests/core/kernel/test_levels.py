@@ -21,7 +21,7 @@ from sidecar.core.kernel.levels import (
     required_level,
 )
 from sidecar.core.machine import Machine, SnapshotError
-from sidecar.version import VERSION
+from sidecar.host.version import VERSION
 from tests.core.derived import restored
 
 

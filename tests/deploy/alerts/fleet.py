@@ -16,8 +16,8 @@ from sidecar.duties.scheduler import Scheduler, SchedulerSettings
 from sidecar.duties.vitals import VitalsDuty
 from sidecar.observability.metrics import Metrics
 from sidecar.proposer import Failed, Proposer, ProposerSettings
-from sidecar.runtime import Runtime
 from sidecar.server.sampler import Sampler
+from sidecar.services.runtime import Runtime
 from tests.consensus.harness import Cluster
 from tests.core.job_specs import MANUAL
 from tests.core.job_world import WHO

@@ -19,12 +19,12 @@ from tenure.v1 import lease_pb2, lease_pb2_grpc, session_pb2
 
 from sidecar.config.settings import Settings
 from sidecar.dev.ports import free_ports
+from sidecar.host.version import VERSION
 from sidecar.server.process import Sidecar
 from sidecar.services.calls.caller import Admission, Caller
 from sidecar.services.calls.errors import ApiError, Problem, problem
 from sidecar.services.registration import API
 from sidecar.tls.issue import write_certificates
-from sidecar.version import VERSION
 from tests.services.api import DEADLINE_S, Agent, Code, Refusal, agent, refused
 from tests.services.asked import asked
 from tests.services.cluster import Cluster, Stubs

@@ -14,7 +14,7 @@ from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Reason
 from sidecar.proposer import proposer
 from sidecar.services.calls import errors, fields
-from sidecar.stream_quotas import StreamQuota, StreamsFullError
+from sidecar.services.calls.stream_quotas import StreamQuota, StreamsFullError
 from tests.core.job_world import WHO, World
 
 

@@ -4,9 +4,9 @@ import re
 
 from sidecar.core.extensions.access.audit import AuditEntry
 from sidecar.core.kernel.identity import Role
-from sidecar.link_tokens import generate_link_name
 from sidecar.services.overview.changes import HOUSEKEEPING, list_changes
 from sidecar.services.registration import API
+from sidecar.text.link_tokens import generate_link_name
 from tests.support.sidecars import ROOT
 
 

@@ -10,9 +10,9 @@ import pytest
 from tenure.v1 import cluster_pb2, overview_pb2
 
 from sidecar.files.times import rfc3339
+from sidecar.host.version import FROM_CLI
 from sidecar.services.diagnoses.health import HealthCheck
 from sidecar.services.overview import operations
-from sidecar.version import FROM_CLI
 from tests.cli.agent import agent
 from tests.cli.cluster.scenes import YEARLY, paste
 from tests.cli.cluster.scenes import scene as scene

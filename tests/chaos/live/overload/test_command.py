@@ -8,7 +8,7 @@ import pytest
 
 from chaos.live import command as live
 from chaos.live.overload import command
-from chaos.sim.releases import ROOT
+from scripts.releases import ROOT
 
 
 def test_make_chaos_includes_overload() -> None:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from sidecar.pacing import Pace
+from sidecar.services.streams.pacing import Pace
 
 
 async def test_slices_are_bounded_and_in_order():

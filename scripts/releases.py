@@ -38,7 +38,7 @@ RELEASES = {
 # Packages that the releases import but the current code does not. They are installed as test dependencies.
 PACKAGES = ("typer",)
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[1]
 CACHE = ROOT / ".tenure" / "releases"
 FOLDERS = ("sidecar", "clients/python/src", "docs")  # "docs" is needed because the dashboard serves the runbook
 

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from sidecar.stream_readers import CROWD, GROWTH, ROUND_S, TRUST_MAX_S, StreamReaders
+from sidecar.services.streams.readers import CROWD, GROWTH, ROUND_S, TRUST_MAX_S, StreamReaders
 
 
 class Node:

@@ -13,7 +13,7 @@ Rules:
    from. If the revision advances but no event matches the filter, an empty delivery is sent every few seconds.
 5. The watchers are paced, so their number delays only themselves. That wait does not count as being busy. An event
    costs nothing for the idle watchers that it does not match.
-6. In a crowd, a watcher can also get ``SlowWatcherError`` as a test of whether anybody reads it (stream_readers.py).
+6. In a crowd, a watcher can also get ``SlowWatcherError`` as a test of whether anybody reads it (readers.py).
 7. One commit can emit more events than the history retains, as when a replica that leads thousands of elections dies.
    The hub keeps such a *burst* for a while, so that watchers which were up to date continue.
 """
@@ -31,10 +31,10 @@ import msgspec
 from sidecar.core.coordination.tenants import OBSERVERS, WATCHES
 from sidecar.core.kernel.event_history import EventHistory
 from sidecar.core.kernel.events import RECORD_KINDS, Event, Kind
-from sidecar.pacing import WRITE_COST, Pace
 from sidecar.proposer import Failed, Subscriber
-from sidecar.stream_quotas import StreamQuota
-from sidecar.stream_readers import StreamReaders
+from sidecar.services.calls.stream_quotas import StreamQuota
+from sidecar.services.streams.pacing import WRITE_COST, Pace
+from sidecar.services.streams.readers import StreamReaders
 from sidecar.text.short_keys import hide_key
 
 

@@ -14,8 +14,8 @@ from sidecar.core.commands import Limits, OpenSession, Request, SetLimits, Stamp
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
 from sidecar.proposer import Failed, Failure, Subscriber
-from sidecar.stream_quotas import StreamsFullError
-from sidecar.watch import (
+from sidecar.services.calls.stream_quotas import StreamsFullError
+from sidecar.services.streams.watch_hub import (
     CompactedError,
     Delivery,
     FutureRevisionError,

@@ -19,13 +19,13 @@ from sidecar.duties.member_health import MemberHealth
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.vitals import TEXT_MAX, WARNINGS_MAX, Vitals, VitalsDuty, memory_bytes
 from sidecar.host.open_files import OpenFiles
+from sidecar.host.version import VERSION
 from sidecar.observability.metrics import Metrics
 from sidecar.observability.overload import Overload
 from sidecar.observability.traces import Spans
 from sidecar.proposer import AsyncProposer
+from sidecar.services.streams.watch_hub import WatchHub
 from sidecar.text.frozen.api import DRAINING
-from sidecar.version import VERSION
-from sidecar.watch import WatchHub
 
 APPLY_WAIT_S = 60.0  # how long a backup waits for the log to be applied; the CLI gives up after twice as long
 APPLY_POLL_S = 0.02

@@ -1,0 +1,1 @@
+"""What watches and lease observers share: their delivery and its pace."""
