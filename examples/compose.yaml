@@ -9,7 +9,7 @@
 name: tenure
 
 x-sidecar: &sidecar
-  image: tenure:0.10.0
+  image: tenure:0.11.0
   # Both images are built here. A registry's image of the same name would be somebody else's.
   pull_policy: never
   depends_on:
@@ -47,7 +47,7 @@ services:
   # wait for it. It writes to the image's data directory, because the image's user owns that directory.
   certificates:
     build: ..
-    image: tenure:0.10.0
+    image: tenure:0.11.0
     pull_policy: never
     command: [certs, n1, n2, n3, --cluster, demo, --out, /var/lib/tenure]
     healthcheck: {disable: true}

@@ -53,7 +53,7 @@ spec:
           value: /etc/tenure/tls/tls.crt
         - name: TENURE_JOIN_TLS_KEY
           value: /etc/tenure/tls/tls.key
-        image: tenure:0.10.0
+        image: tenure:0.11.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           httpGet:

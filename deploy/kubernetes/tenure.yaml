@@ -94,7 +94,7 @@ subjects:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: "tenure-certs-1-754ed0"
+  name: "tenure-certs-1-8cac77"
   namespace: "tenure"
   labels:
     app.kubernetes.io/part-of: tenure
@@ -110,7 +110,7 @@ spec:
         - python3
         - -m
         - sidecar.certs_job
-        image: tenure:0.10.0
+        image: tenure:0.11.0
         imagePullPolicy: IfNotPresent
         name: certs
         resources:
@@ -168,7 +168,7 @@ spec:
             - python3
             - -m
             - sidecar.certs_job
-            image: tenure:0.10.0
+            image: tenure:0.11.0
             imagePullPolicy: IfNotPresent
             name: certs
             resources:
@@ -366,7 +366,7 @@ spec:
           value: /etc/tenure/tls/tls.key
         - name: TENURE_TENANTS
           value: default
-        image: tenure:0.10.0
+        image: tenure:0.11.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -441,7 +441,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.name
-        image: tenure:0.10.0
+        image: tenure:0.11.0
         imagePullPolicy: IfNotPresent
         name: certificate
         resources:

@@ -1,3 +1,3 @@
 """The version of both the client and the sidecar package."""
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
