@@ -34,6 +34,7 @@ RELEASES = {
     "0.7.0": "24c4611f6593bc54209b8e0c1c381776152b45d5",
     "0.8.0": "48a95cf28fc5ee17de7ee7bf91ae4520e6eb3484",
     "0.9.0": "a4affa0adb13988b36f849a7c75320359ac61cee",
+    "0.10.0": "aecc9fe79144143788a5aa0f0c656d1b376e590c",
 }
 # Packages that the releases import but the current code does not. They are installed as test dependencies.
 PACKAGES = ("typer",)

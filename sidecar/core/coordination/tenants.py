@@ -55,7 +55,7 @@ BUILT_IN_QUOTAS = {"tokens": 1_000}
 # The name of the quota on a tenant's write requests per second. Each node counts these requests itself, so the counts
 # are not replicated.
 REQUESTS = "requests"
-# The quotas on a tenant's open watches and lease observers. Each node counts these itself (sidecar/services/calls/stream_quotas.py).
+# The quotas on a tenant's open watches and lease observers. Each node counts these itself (stream_quotas.py).
 WATCHES = "watches"
 OBSERVERS = "observers"
 # The quota on a tenant's retained events. Exceeding it evicts events, and rejects nothing (event_history.py).

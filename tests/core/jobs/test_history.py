@@ -67,6 +67,11 @@ RELEASES = {
     "0_9_budgets": Expected("e5347ac1dbdd9566dae83395e80ea8bb5b5349e19c71eb0c74387e6afbecaae5", 455, 57),
     "0_9_limits": Expected("d1cd067cef730bdb3c78c6eb66f1d7ce2abd1a4a7703c8b8039802c7334fdd55", 806, 88),
     "0_9_effects": Expected("adb8d5e22e8a6115fcec94f30df48d7812a1e28e7d50ced5d1e94387fd097433", 696, 81),
+    "0_10": Expected("64212177a607c578ad9772c49ec1dc595703cf111c4e10bb58f4e03b2b3ac917", 1309, 204),
+    "0_10_jobs": Expected("95a6a1690d2e6e58e5db8ebc3c2ac8fb57c7518de1e2cccf41cf72b11af7cc84", 3166, 210),
+    "0_10_budgets": Expected("21720a022b6c2add045b8c4113888372bc2e8f338d1d6b03d8912bbf29fd00ef", 498, 50),
+    "0_10_limits": Expected("3d1e90580473c7195524bff1d7fdfeaad92a74eeaf24177a28a2b909b4e34fdd", 769, 99),
+    "0_10_effects": Expected("f7ed03436a9cea1dd740410428c0d94f1b5558809375e1597dae4b7474a66848", 515, 60),
 }
 
 
