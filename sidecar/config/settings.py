@@ -36,9 +36,7 @@ from sidecar.host.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
 
 PREFIX = "TENURE_"
 DEFAULT_SOCKET = "/run/tenure/tenure.sock"
-# Files in the data directory.
-LOG_FILE = "log.sqlite3"
-TWO_SOCKETS = "two-sockets"  # After a rollback, release 0.9.0 gives agents full access unless this marker exists.
+LOG_FILE = "log.sqlite3"  # in the data directory
 
 
 @dataclass(frozen=True)
@@ -229,7 +227,7 @@ class Settings:
         "how long all nodes must run a new release before its features are enabled permanently",
     )
     feature_level_max: int = _number(
-        0, 0, 1_000, "highest feature level to use, from 9; on one node, it caps the whole cluster; 0 for no limit"
+        0, 0, 1_000, "highest feature level to use, from 10; on one node, it caps the whole cluster; 0 for no limit"
     )
     accept_mismatch: int = _number(
         0,

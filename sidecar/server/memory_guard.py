@@ -14,7 +14,6 @@ from math import ceil
 from msgspec.structs import replace
 
 from sidecar.core.commands import Limits
-from sidecar.core.kernel.levels import Feature
 from sidecar.duties.vitals import memory_bytes
 from sidecar.server.sizing import MB, memory_needed
 from sidecar.services.runtime import Runtime
@@ -37,7 +36,7 @@ class MemoryGuard:
     def fit(self, configured: Limits) -> Limits:
         """Return the limits that the cluster should have now."""
         memory, _ = self._find_smallest()
-        if not memory or self._machine.level < Feature.LASTING_KEYS:
+        if not memory:
             return configured
         usage = self._machine.usage
         used = replace(configured, **{name: usage[name.removesuffix("_max")].total for name in COUNTED})

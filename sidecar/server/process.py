@@ -31,7 +31,7 @@ import uvloop
 
 from sidecar.config.addresses import describe_stale_listeners
 from sidecar.config.loading import Loaded
-from sidecar.config.settings import LOG_FILE, TWO_SOCKETS, Settings
+from sidecar.config.settings import Settings
 from sidecar.config.values import split_address
 from sidecar.consensus.files import ForeignStore, LockedStore, disk_space
 from sidecar.consensus.ports import StoreError
@@ -202,11 +202,7 @@ class Sidecar:
                 assembly.why_closed = str(expired)
 
         self._cleanup.push_async_callback(assembly.stop)
-        is_new = not (settings.data_dir / LOG_FILE).exists()
         assembly.build(tls)
-        # An existing data directory whose settings still use the single ``socket`` stays unmarked.
-        if is_new or not settings.socket:
-            self._mark_two_sockets()
         assembly.transport.on_displaced = self._on_displaced
         self._node = assembly.node
         self.runtime = assembly.runtime
@@ -216,14 +212,6 @@ class Sidecar:
         guard = MemoryGuard(self.runtime)
         self.runtime.proposer.fit_limits = guard.fit
         self.runtime.warnings.append(guard.warnings)
-
-    def _mark_two_sockets(self) -> None:
-        """Write the marker that keeps agent and operator sockets apart after a rollback."""
-        mark = self.settings.data_dir / TWO_SOCKETS
-        try:
-            mark.touch()
-        except OSError as error:
-            raise StoreError(f"{mark}: {error.strerror or error}") from error
 
     def _load_peer_tls(self, *, ignore_dates: bool = False) -> PeerContexts:
         settings = self.settings

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from sidecar.config.settings import LOG_FILE, TWO_SOCKETS, Settings
+from sidecar.config.settings import LOG_FILE, Settings
 from sidecar.consensus import backup
 from sidecar.consensus.files import CorruptStore
 from sidecar.consensus.log_store import SqliteLogStore
@@ -103,4 +103,3 @@ def restore(settings: Settings, header: Header, machine: Machine, mark: Restored
     identity = StoreIdentity(settings.cluster_id, settings.node_id)
     state = Captured(machine.capture(), []).encode()
     backup.create_data_dir(settings.data_dir, identity, tuple(sorted(settings.peers)), header, state)
-    (settings.data_dir / TWO_SOCKETS).touch()

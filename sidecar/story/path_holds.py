@@ -50,7 +50,7 @@ _CAUSES = {
     "inputs-state": job_pb2.DOUBT_CAUSE_OTHER_INPUTS,
 }
 OF_ONE_CALL = frozenset(_CAUSES.values())
-# A hold for other inputs also ends like one for state, so that release 0.9.0 takes it for a hold of one call.
+# A hold for other inputs also ends like one for state, so that older clients take it for a hold of one call.
 _CALL_KEY = re.compile(r"-(merge|state|inputs-state)-(\d+)\Z")
 _ACCEPTANCES = ("answered_new_path", "answered_new_work", "answered_same_work")
 

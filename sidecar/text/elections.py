@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from tenure.v1.lease_pb2 import Lease
 
 START_OR_RETIRE = "Start a replica. If the election is no longer needed, delete it and any checkpoint"
-FINISH_UPGRADE = "cluster upgrade --finish --reason upgraded"
 
 
 def retire_command(tenant: str, name: str, shell: Shell | None = None) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from sidecar.core.kernel.levels import Feature
 from sidecar.text.display import pluralize
 from sidecar.text.durations import rounded_duration
 
@@ -28,7 +27,7 @@ def list_warnings(status: GetStatusResponse, nodes: Iterable[NodeSummary], limit
         *status.warnings,
         *_list_peer_warnings(status, nodes),
     )
-    return list(dict.fromkeys((*found, *_warn_of_limits(limits, status.feature_level.level))))
+    return list(dict.fromkeys((*found, *_warn_of_limits(limits))))
 
 
 def warn_of_paused_scheduling(reason: str) -> str:
@@ -65,22 +64,21 @@ def _list_peer_warnings(status: GetStatusResponse, nodes: Iterable[NodeSummary])
     return [f"{', '.join(names)}: {warning}" for warning, names in reporters.items()]
 
 
-def _warn_of_limits(limits: Iterable[LimitUse], level: int) -> Iterator[str]:
+def _warn_of_limits(limits: Iterable[LimitUse]) -> Iterator[str]:
     # A limit that has turned a campaign away is listed as a problem.
     nearly_full = [limit for limit in limits if limit.used > NEARLY_FULL * limit.of and not limit.turned_away]
-    yield from (_warn_of_limit(limit, level) for limit in nearly_full[:LIMITS_SHOWN_MAX])
+    yield from (_warn_of_limit(limit) for limit in nearly_full[:LIMITS_SHOWN_MAX])
     if rest := nearly_full[LIMITS_SHOWN_MAX:]:
         yield f"and {pluralize(len(rest), 'more limit')}: `tenure tenant ls`"
 
 
-def _warn_of_limit(limit: LimitUse, level: int) -> str:
+def _warn_of_limit(limit: LimitUse) -> str:
     scope = f"tenant {limit.tenant}" if limit.tenant else "the cluster"
     retire = "retire unused elections: see `tenure lease retire --help`"
     if limit.limit == "elections":
-        remedy = retire if level >= Feature.FAMILIES else "finish the upgrade: see `tenure cluster upgrade`"
         return (
             f"{scope} has {limit.used:,} of at most {limit.of:,} elections, and leaders beyond that get no "
-            f"checkpoint and no alerts. To make space, {remedy}"
+            f"checkpoint and no alerts. To make space, {retire}"
         )
     percent = 100 * limit.used // max(1, limit.of)
     if limit.limit == "checkpoint_bytes":

@@ -43,7 +43,7 @@ NEXT_STEPS = {
     "JOB_REVISION_MISMATCH": "review the latest change, then apply again. To see who made it:\ntenure job history JOB",
     "NOT_ALLOWED": "'tenure auth whoami' shows your role. Operators use operator.sock in the data directory",
     "OCCURRENCE_NOT_FOUND": "to list the retained occurrences:\ntenure job occurrences JOB",
-    "OCCURRENCE_NOT_HELD": "see 'tenure job held'. From feature level 10, --as failed also gives up failed work",
+    "OCCURRENCE_NOT_HELD": "see 'tenure job held'. --as failed also gives up failed work",
     "RUN_NOT_FOUND": "'tenure runs' lists the current runs",
     "SWITCHED_OFF": "'tenure switch ls' shows what is stopped and why",
     "SWITCH_NOT_FOUND": "'tenure switch ls --all' lists active and recently ended switches",

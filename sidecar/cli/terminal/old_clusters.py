@@ -25,8 +25,8 @@ from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.stubs import Channel, cluster_pb2, find_rpc
 
 # These repeat core/kernel/levels.py, which is slow to import.
-LEVEL_NEEDED = 9
-RELEASE_NEEDED = "0.9.0"
+LEVEL_NEEDED = 10
+RELEASE_NEEDED = "0.10.0"
 # The first words of the commands that an upgrade or a rescue needs.
 EXEMPT = (["cluster"], ["health"], ["backup", "save"])
 WAIT_S = 1.0

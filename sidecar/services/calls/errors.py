@@ -109,7 +109,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.EXPIRED_REQUEST: _row(Code.UNAVAILABLE, "The caller's deadline passed before the cluster processed this try, so the try was not applied.", retry_ms=100),
     Reason.REQUEST_ID_REUSED: _row(Code.INVALID_ARGUMENT, "This request id was already used for a different request. Every distinct request needs its own id."),
     Reason.REQUEST_FORGOTTEN: _row(Code.FAILED_PRECONDITION, "The client has acknowledged this operation id, so its outcome was discarded. Operation ids must increase."),
-    Reason.REQUESTS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The cluster has reached its limit of remembered requests (`limits_requests_max`). Slow down. At feature level 9, `limits_stream_requests_max` also limits a session's unacknowledged operations.", retry_ms=1_000),
+    Reason.REQUESTS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The cluster has reached its limit of remembered requests (`limits_requests_max`). Slow down.", retry_ms=1_000),
     Reason.INVALID_COMMAND: _row(Code.INVALID_ARGUMENT, "A value in the request is out of bounds. The sidecar usually detects this earlier and returns a more specific error."),
     Reason.SESSION_NOT_FOUND: _row(Code.NOT_FOUND, "The session never existed, has expired or was closed. Its leases and runs are lost; open a new session."),
     Reason.SESSION_FOREIGN: _row(Code.PERMISSION_DENIED, "The session belongs to another tenant."),
@@ -147,7 +147,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.JOB_IN_DOUBT: _row(Code.FAILED_PRECONDITION, "The job has a held occurrence or an effect in doubt, which an erasure would hide. Nothing was deleted. Resolve it as `tenure status` advises, and erase the job again."),
     Reason.JOB_BEHIND: _row(Code.UNAVAILABLE, "The scheduler has not yet processed all due times of the job's current schedule, and a change would lose them. Or an earlier job of that name is still being erased. The sidecar retries until the deadline, and you can retry after that.", retry_ms=100),
     Reason.OCCURRENCE_NOT_FOUND: _row(Code.NOT_FOUND, "There is no such occurrence: the job was not due then, or the occurrence is no longer in its history. `tenure explain JOB TIME` shows which."),
-    Reason.OCCURRENCE_NOT_HELD: _row(Code.FAILED_PRECONDITION, "Only an occurrence with an unknown outcome can be resolved. From feature level 10, a failed or missed one can be given up, once."),
+    Reason.OCCURRENCE_NOT_HELD: _row(Code.FAILED_PRECONDITION, "Only an occurrence with an unknown outcome can be resolved. A failed or missed one can be given up, once."),
     Reason.OCCURRENCES_FULL: _row(Code.RESOURCE_EXHAUSTED, "Unfinished and held occurrences fill `limits_occurrences_max`, or their data and the jobs' revisions fill `limits_job_bytes_max`. Finish, cancel or resolve some, or raise the limit.", retry_ms=5_000),
     Reason.RUN_NOT_FOUND: _row(Code.NOT_FOUND, "The run never existed, or was ended by a timeout, a switch, the loss of its session or an earlier report. Discard the work."),
     Reason.RUN_STALE: _row(Code.FAILED_PRECONDITION, "The fencing token does not match the run, or the run belongs to another session. Discard the work."),
@@ -232,8 +232,6 @@ def _explain_limit(message: str, facts: Mapping[str, str]) -> str:
     if name.startswith("share of "):
         return f"{message}. An operator can raise that quota: see `tenure tenant share --help`"
     message = message.replace(f"the limit {name} of", "the limit of")
-    if name == "stream_requests_max":
-        return f"{message}. To lift it, run `tenure cluster upgrade --finish --reason upgraded`, or raise limits_{name}"
     if name in Limits.__struct_fields__:
         remedy = f"raise the setting limits_{name} on every node, or add memory if `tenure status` asks for it"
         return f"{message}. To allow more, {remedy}"

@@ -43,7 +43,6 @@ from sidecar.core.commands import (
     FailRun,
     RequestKey,
 )
-from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer import AsyncProposer, Failed, Failure, Outcome
 from sidecar.services.calls.caller import Answer
@@ -117,8 +116,7 @@ class WaitingCall(ABC, Generic[C]):
         return max(1, int((self._deadline_s - self._loop.time()) * 1000))
 
     def _is_forgotten(self, outcome: Outcome) -> bool:
-        is_forgotten = isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_FORGOTTEN
-        return is_forgotten and self._proposer.machine.level >= Feature.QUEUED_OPERATIONS
+        return isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_FORGOTTEN
 
     def _start_waiting(self, remove_callback: Callable[[], None], on_timeout: Callable[[], None]) -> None:
         self._wait_cleanups = [remove_callback, self._loop.call_at(self._wait_until_s, on_timeout).cancel]
@@ -150,16 +148,13 @@ class PollingCall(WaitingCall[P]):
     def _latest_round(self) -> int:
         return self._proposer.machine.latest_round(self._first_key, derive_key(self._first_key, 1))
 
-    def _marks_last_round(self) -> bool:
-        return self._repeatable and self._proposer.machine.level >= Feature.FINAL_ANSWERS
-
     def _may_wait(self) -> bool:
         return not (self._command.is_last or self._given_up or self._dropped) and self._loop.time() < self._wait_until_s
 
     def _propose_round(self, number: int) -> None:
         self._round = number
         self._key = derive_key(self._first_key, number) if number else self._first_key
-        is_last = self._loop.time() >= self._wait_until_s and self._marks_last_round()
+        is_last = self._loop.time() >= self._wait_until_s and self._repeatable
         self._propose(self._on_round, is_last=is_last)
 
     def _propose(self, done: Callable[[Outcome], None], *, is_last: bool) -> None:
@@ -167,7 +162,7 @@ class PollingCall(WaitingCall[P]):
         self._proposer.submit(self._command, done, timeout_ms=self._left_ms(), key=self._key)
 
     def _on_round(self, outcome: Outcome) -> None:
-        if isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_ID_REUSED and self._marks_last_round():
+        if isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_ID_REUSED and self._repeatable:
             # Another try may have proposed this round with the other mark.
             self._propose(self._on_outcome, is_last=not self._command.is_last)
         else:
@@ -182,7 +177,7 @@ class PollingCall(WaitingCall[P]):
         self._stop_waiting()
         self._wait_until_s = 0
         has_gone = self._dropped or (self._given_up and not self._first_key.origin)
-        if self._command.is_last or has_gone or not self._marks_last_round():
+        if self._command.is_last or has_gone or not self._repeatable:
             self._respond_with_nothing()
         else:
             self._next_round()

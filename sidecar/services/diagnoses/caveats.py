@@ -8,8 +8,6 @@ from tenure.v1.job_pb2 import CALL_NOTICE_MERGED
 
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
-from sidecar.core.jobs.specification import DAY_MS
-from sidecar.core.kernel.levels import Feature
 from sidecar.core.machine import Machine
 from sidecar.text.reasons import EFFECTS_MERGED
 
@@ -21,21 +19,15 @@ _UNDONE = {
 }
 
 
-def failures_since_ms(machine: Machine, now_ms: int) -> int:
-    """Return the cluster time from which failed triggers are listed. Until they can be given up, a day ends that."""
-    return 0 if machine.level >= Feature.SPARED_WORK else now_ms - DAY_MS
-
-
 def has_merged_effects(machine: Machine, row: Occurrence) -> bool:
     return row.state is OccurrenceState.SUCCEEDED and machine.has_call_notice(row, CALL_NOTICE_MERGED)
 
 
-def describe_caveat(machine: Machine, job: Job, recent: Sequence[Occurrence], now_ms: int) -> str:
+def describe_caveat(machine: Machine, job: Job, recent: Sequence[Occurrence]) -> str:
     """Return a text such as "2 held for review, 9 failed". ``recent`` has the finished occurrences, newest first."""
-    since_ms = failures_since_ms(machine, now_ms)
     counts = {"held for review": machine.count_held(job)}
     for state, words in _UNDONE.items():
-        counts[words], _ = machine.undone_triggers(job, state, since_ms)
+        counts[words], _ = machine.undone_triggers(job, state, 0)
     parts = [f"{count} {words}" for words, count in counts.items() if count]
     if recent and has_merged_effects(machine, recent[0]):
         parts.append(EFFECTS_MERGED)

@@ -22,7 +22,6 @@ from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.machine import Machine
 from sidecar.scheduling.ahead import waits_for_clock
 from sidecar.scheduling.expected import expected_ms
-from sidecar.services.diagnoses.caveats import failures_since_ms
 from sidecar.services.diagnoses.doubts import DoubtKind
 from sidecar.services.diagnoses.replica_views import describe_backoff
 from sidecar.services.translate.job_views import Views
@@ -193,12 +192,7 @@ class HealthCheck:
         since_ms = min(row.ended_wall_ms for row in (*streak, *triggers.examples))
 
         # Count the failures of the streak that ``triggers`` does not count already.
-        start_ms = failures_since_ms(self._machine, self._views.now_ms())
-        others = 0
-        for row in streak:
-            is_in_triggers = row.is_undone_trigger and row.ended_ms >= start_ms
-            if not is_in_triggers:
-                others += row.count
+        others = sum(row.count for row in streak if not row.is_undone_trigger)
         return _describe_failure(job, streak[0], since_ms, triggers, others)
 
     def _find_failed_triggers(self, job: Job) -> FailedTriggers:
@@ -208,8 +202,7 @@ class HealthCheck:
         """
         if not (job.failed or job.missed or job.unknown):
             return FailedTriggers()
-        since_ms = failures_since_ms(self._machine, self._views.now_ms())
-        found = [self._machine.undone_triggers(job, state, since_ms) for state in _BAD_STATES]
+        found = [self._machine.undone_triggers(job, state, 0) for state in _BAD_STATES]
         examples = sorted((row for _, rows in found for row in rows), key=lambda row: row.ended_wall_ms, reverse=True)
         return FailedTriggers(sum(count for count, _ in found), tuple(examples))
 

@@ -465,7 +465,7 @@ class Overviews(Resource):
             free_slots=free_slots,
             recent=[job_pb2.OccurrenceState.ValueType(shown_state(self._machine, row)) for row in reversed(recent)],
             recent_held=[row.held for row in reversed(recent)],
-            caveat=describe_caveat(self._machine, job, recent, self._views.now_ms()),
+            caveat=describe_caveat(self._machine, job, recent),
             awaiting_approval=self._machine.count_approvals((job.tenant,), job.name),
             revision=job.revision,
             cost=budget_views.job_cost(self._machine, job),

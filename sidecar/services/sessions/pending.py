@@ -8,7 +8,7 @@ Rules:
    every id that this stream may have started before. After a resume, it also covers the first operations, as many as
    an earlier stream can have left unanswered, because an agent resends those first.
 4. An acquire or begin that waits in the cluster does not count against OPERATIONS_MAX, nor does its resend. The agent
-   is told of the wait as soon as the feature level lets acknowledgements pass it.
+   is told of the wait, so that its acknowledgements can pass it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 from tenure.v1 import session_pb2
 
-from sidecar.core.kernel.levels import Feature
 from sidecar.observability.overload import Source
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Admission, Answer, Operation, Peer
@@ -75,7 +74,6 @@ class PendingOperations:
         self._source = Source("")
         self._pending: dict[int, tuple[session_pb2.Operation, QueuedCall]] = {}
         self._waits: set[int] = set()
-        self._unannounced: set[int] = set()
         self._reads: set[asyncio.Task[None]] = set()
         # These free the memory that is counted for large requests, by id, and for the large responses in the outbox.
         self._large: dict[int, Callable[[], None]] = {}
@@ -103,13 +101,6 @@ class PendingOperations:
         for number in request.cancelled_ids:
             if number in self._pending:
                 self._pending[number][1].give_up()
-
-    def announce_waits(self) -> None:
-        if self._services.runtime.proposer.machine.level >= Feature.QUEUED_OPERATIONS:
-            for number in sorted(self._unannounced):
-                push = session_pb2.Push(queued_id=number)
-                self._outbox.reserve(push).pushes.append(push)
-            self._unannounced.clear()
 
     def includes(self, body: str) -> bool:
         return any(operation.WhichOneof("body") == body for operation, _ in self._pending.values())
@@ -216,8 +207,8 @@ class PendingOperations:
     def _on_queued(self, number: int) -> None:
         if number in self._pending and (number in self._waits or len(self._waits) < WAITS_MAX):
             self._waits.add(number)
-            self._unannounced.add(number)
-            self.announce_waits()
+            push = session_pb2.Push(queued_id=number)
+            self._outbox.reserve(push).pushes.append(push)
 
     def _answer(
         self, operation: session_pb2.Operation, body: str, arrived_s: float, result: Message | ApiError
@@ -227,9 +218,7 @@ class PendingOperations:
         self._pending.pop(number, None)
         # One commit can grant or end all the waits of a stream.
         was_campaign = number in self._waits and body == "acquire_lease"
-        if number in self._waits:
-            self._waits.remove(number)
-            self._unannounced.discard(number)
+        self._waits.discard(number)
         if number in self._large:
             self._large.pop(number)()
         if not isinstance(result, ApiError) and (size := result.ByteSize()) > SMALL_BYTES and not self._outbox.ended:

@@ -11,7 +11,6 @@ from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.jobs.reasons import Why, parse
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.specification import Delivery, JobSpec, Overlap
-from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import AppliedJob, JobChange
 from sidecar.scheduling import zones
 from sidecar.scheduling.expected import expected_ms
@@ -71,15 +70,14 @@ class Views:
         wall_ms = self.wall_ms()
         defined_by_code, definers = machine.job_definers(row.tenant, row.name)
         recent = self._recent(row)
-        has_true_times = machine.level >= Feature.TRUE_TIMES
         return job_pb2.Job(
             tenant=row.tenant,
             name=row.name,
             revision=row.revision,
             spec=job_specs.spec_message(row.spec, with_payload=not listed),
             schedule_text=job_specs.text_of(row.spec),
-            implied_anchor_wall_ms=implied_anchor_ms(row.spec.schedule) if has_true_times else 0,
-            default_catch_up_window_ms=self._default_window_ms(row) if has_true_times else 0,
+            implied_anchor_wall_ms=implied_anchor_ms(row.spec.schedule),
+            default_catch_up_window_ms=self._default_window_ms(row),
             next_due_wall_ms=max(0, row.next_due_ms),  # negative until the leader has computed it
             settled_wall_ms=row.settled_ms,
             created_wall_ms=row.created_wall_ms,
@@ -96,7 +94,7 @@ class Views:
             runs=[self.run(run, listed=True) for run in runs],
             recent=[self.occurrence(each, listed=True, with_excerpt=not listed) for each in recent],
             awaiting_approval=machine.count_approvals((row.tenant,), row.name),
-            caveat=describe_caveat(machine, row, recent, self.now_ms()),
+            caveat=describe_caveat(machine, row, recent),
             warnings=[
                 *job_specs.warnings_of(row.spec, wall_ms, row.flag_since_ms),
                 *(() if listed else warn_of_clock(row, wall_ms)),

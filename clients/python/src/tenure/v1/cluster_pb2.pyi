@@ -138,7 +138,7 @@ Global___VoterVersion: _TypeAlias = VoterVersion  # noqa: Y015
 @_typing.final
 class FeatureLevel(_message.Message):
     """The feature level determines which features the cluster uses. All nodes enable the features of a new release at the
-    same log entry. This API describes level 9 and later. A client must do no work in a cluster below level 9, whose
+    same log entry. This API describes level 10 and later. A client must do no work in a cluster below level 10, whose
     sidecars may ignore fields. A node that is not ready may not know its cluster's level yet.
     """
 

@@ -213,9 +213,8 @@ class Placement(_message.Message):
     """
     inputs: _builtins.str
     """Digests of the call's inputs by their names, which only clients compare. At most 2,048 bytes. Hidden from viewers.
-    Send it only if `Run.feature_level` is at least 10: before, it is ignored, or rejected as unknown by release 0.9.0.
-    From that level, an attempt that follows tries which may have happened keeps the `arguments` and `inputs` of the
-    first, also if another occurrence has made it.
+    An attempt that follows tries which may have happened keeps the `arguments` and `inputs` of the first, also
+    if another occurrence has made it.
     """
     def __init__(
         self,
@@ -307,8 +306,8 @@ class Record(_message.Message):
     payload_excerpt: _builtins.str
     """Occurrence.payload_excerpt of the record's occurrence. Set only by GetRecord and ListRecords, for a record in doubt."""
     first_key: _builtins.str
-    """With job scope, from feature level 10: the key of another occurrence's record, if that occurrence made the first of
-    the tries that may have happened. Send the receiver the idempotency key that this first try sent.
+    """With job scope: the key of another occurrence's record, if that occurrence made the first of the tries that may
+    have happened. Send the receiver the idempotency key that this first try sent.
     """
     @_builtins.property
     def fence(self) -> Global___Fence: ...

@@ -1016,7 +1016,7 @@ Global___ApprovalPolicy: _TypeAlias = ApprovalPolicy  # noqa: Y015
 class JobSpec(_message.Message):
     """The specification of a job. An unset field takes its default. A field that is not marked `optional` counts as unset
     if it is 0. When you read an applied job, its specification has the defaults filled in.
-    From feature level 10, an agent that omits the budget, a cap, the limits or a webhook keeps an operator's value.
+    An agent that omits the budget, a cap, the limits or a webhook keeps an operator's value.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1318,10 +1318,10 @@ class JobDefinition(_message.Message):
     """The job file that defines the job, at most 256 bytes. Used to detect jobs that were removed from the file."""
     is_edit: _builtins.bool
     """True if `spec` is the stored specification with some changes. An omitted field then never keeps an operator's
-    value, and a new time cancels a one-shot occurrence that has not started. It needs feature level 10.
+    value, and a new time cancels a one-shot occurrence that has not started.
     """
     clears_limits: _builtins.bool
-    """True if `spec.limits` is empty on purpose. Below feature level 10 it is ignored, or rejected by release 0.9.0."""
+    """True if `spec.limits` is empty on purpose."""
     @_builtins.property
     def spec(self) -> Global___JobSpec: ...
     def __init__(
@@ -1443,7 +1443,7 @@ class Job(_message.Message):
     implied_anchor_wall_ms: _builtins.int
     """For an interval without an anchor, the anchor that a new job needs to get the same due times. 0 if it needs none."""
     default_catch_up_window_ms: _builtins.int
-    """The catch-up window that the job would have if its definition omitted that. 0 below feature level 10."""
+    """The catch-up window that the job would have if its definition omitted that."""
     @_builtins.property
     def spec(self) -> Global___JobSpec: ...
     @_builtins.property
@@ -2582,7 +2582,7 @@ class GetJobResponse(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     REMINDER_WAITS_FIELD_NUMBER: _builtins.int
     feature_level: _builtins.int
-    """The cluster's feature level. 0 before release 0.10.0."""
+    """The cluster's feature level."""
     reminder_waits: _builtins.bool
     """True if the job's one-shot time has come, and its occurrence has yet to start. Enabling the job then runs it."""
     @_builtins.property
@@ -2903,7 +2903,7 @@ class TriggerJobRequest(_message.Message):
     """The caller's W3C trace context, if any. The spans of the runs become its descendants."""
     follow_up: _builtins.bool
     """If true, the overlap policy does not skip the trigger. It queues one follow-up instead, which later triggers with
-    this field return until it starts. Below feature level 10 it is ignored, or rejected as unknown by release 0.9.0.
+    this field return until it starts.
     """
     def __init__(
         self,
@@ -2984,7 +2984,7 @@ class TriggerJobOnceRequest(_message.Message):
     """
     retention_ms: _builtins.int
     """From 1 second to 90 days. After it, the key stays only while its occurrence is unfinished or held. A repeat does not
-    change it. It needs feature level 10.
+    change it.
     """
     def __init__(
         self,
@@ -4240,9 +4240,7 @@ class FailRunRequest(_message.Message):
     retryable: _builtins.bool
     """True if another attempt may succeed."""
     retry_after_ms: _builtins.int
-    """The minimum delay before the next attempt in milliseconds, for example from a Retry-After header. At most 30 days,
-    or a day below feature level 10.
-    """
+    """The minimum delay before the next attempt in milliseconds, for example from a Retry-After header. At most 30 days."""
     request_id: _builtins.str
     worker_stopped: _builtins.bool
     """Set to hand back a run whose work is not at fault, as at a shutdown or after a call to Tenure got no answer. State

@@ -229,7 +229,7 @@ class JobServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ResolveOccurrence(self, request, context):
-        """Lets an operator resolve an occurrence whose outcome is unknown. From feature level 10, the resolution FAILED also
+        """Lets an operator resolve an occurrence whose outcome is unknown. The resolution FAILED also
         gives up a failed or missed one, which then no longer needs attention. Audited.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -63,7 +63,7 @@ class JobServiceStub:
     ExplainOccurrence: _grpc.UnaryUnaryMultiCallable[_job_pb2.ExplainOccurrenceRequest, _job_pb2.ExplainOccurrenceResponse]
     """Explains what happened at a due time, or why nothing ran."""
     ResolveOccurrence: _grpc.UnaryUnaryMultiCallable[_job_pb2.ResolveOccurrenceRequest, _job_pb2.ResolveOccurrenceResponse]
-    """Lets an operator resolve an occurrence whose outcome is unknown. From feature level 10, the resolution FAILED also
+    """Lets an operator resolve an occurrence whose outcome is unknown. The resolution FAILED also
     gives up a failed or missed one, which then no longer needs attention. Audited.
     """
     ServeJobs: _grpc.UnaryUnaryMultiCallable[_job_pb2.ServeJobsRequest, _job_pb2.ServeJobsResponse]
@@ -126,7 +126,7 @@ class JobServiceAsyncStub(JobServiceStub):
     ExplainOccurrence: _aio.UnaryUnaryMultiCallable[_job_pb2.ExplainOccurrenceRequest, _job_pb2.ExplainOccurrenceResponse]  # type: ignore[assignment]
     """Explains what happened at a due time, or why nothing ran."""
     ResolveOccurrence: _aio.UnaryUnaryMultiCallable[_job_pb2.ResolveOccurrenceRequest, _job_pb2.ResolveOccurrenceResponse]  # type: ignore[assignment]
-    """Lets an operator resolve an occurrence whose outcome is unknown. From feature level 10, the resolution FAILED also
+    """Lets an operator resolve an occurrence whose outcome is unknown. The resolution FAILED also
     gives up a failed or missed one, which then no longer needs attention. Audited.
     """
     ServeJobs: _aio.UnaryUnaryMultiCallable[_job_pb2.ServeJobsRequest, _job_pb2.ServeJobsResponse]  # type: ignore[assignment]
@@ -276,7 +276,7 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _job_pb2.ResolveOccurrenceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_job_pb2.ResolveOccurrenceResponse, _abc.Awaitable[_job_pb2.ResolveOccurrenceResponse]]:
-        """Lets an operator resolve an occurrence whose outcome is unknown. From feature level 10, the resolution FAILED also
+        """Lets an operator resolve an occurrence whose outcome is unknown. The resolution FAILED also
         gives up a failed or missed one, which then no longer needs attention. Audited.
         """
 

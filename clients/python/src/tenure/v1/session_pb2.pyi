@@ -1071,7 +1071,7 @@ class Push(_message.Message):
     """This acquire or begin now waits in the cluster. Until its result, it no longer counts against the limit of pending
     operations, and `acknowledged_id` may pass it (requirement 15). Resend it after an attach all the same: an acquire
     keeps its place in the queue, or gets its grant. If its wait has ended without the lease, it fails with LEASE_HELD
-    and the fact `wait_forgotten`. Sent from feature level 10, and possibly more than once.
+    and the fact `wait_forgotten`. It may be sent more than once.
     """
     @_builtins.property
     def granted(self) -> Global___LeaseGranted: ...

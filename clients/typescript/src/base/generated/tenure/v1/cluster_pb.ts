@@ -97,7 +97,7 @@ export const VoterVersionSchema: GenMessage<VoterVersion> = /*@__PURE__*/
 
 /**
  * The feature level determines which features the cluster uses. All nodes enable the features of a new release at the
- * same log entry. This API describes level 9 and later. A client must do no work in a cluster below level 9, whose
+ * same log entry. This API describes level 10 and later. A client must do no work in a cluster below level 10, whose
  * sidecars may ignore fields. A node that is not ready may not know its cluster's level yet.
  *
  * @generated from message tenure.v1.FeatureLevel

@@ -121,9 +121,8 @@ export type Placement = Message<"tenure.v1.Placement"> & {
 
   /**
    * Digests of the call's inputs by their names, which only clients compare. At most 2,048 bytes. Hidden from viewers.
-   * Send it only if `Run.feature_level` is at least 10: before, it is ignored, or rejected as unknown by release 0.9.0.
-   * From that level, an attempt that follows tries which may have happened keeps the `arguments` and `inputs` of the
-   * first, also if another occurrence has made it.
+   * An attempt that follows tries which may have happened keeps the `arguments` and `inputs` of the first, also
+   * if another occurrence has made it.
    *
    * @generated from field: string inputs = 9;
    */
@@ -292,8 +291,8 @@ export type Record = Message<"tenure.v1.Record"> & {
   payloadExcerpt: string;
 
   /**
-   * With job scope, from feature level 10: the key of another occurrence's record, if that occurrence made the first of
-   * the tries that may have happened. Send the receiver the idempotency key that this first try sent.
+   * With job scope: the key of another occurrence's record, if that occurrence made the first of the tries that may
+   * have happened. Send the receiver the idempotency key that this first try sent.
    *
    * @generated from field: string first_key = 27;
    */

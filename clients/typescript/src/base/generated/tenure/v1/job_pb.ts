@@ -480,7 +480,7 @@ export const ApprovalPolicySchema: GenMessage<ApprovalPolicy> = /*@__PURE__*/
 /**
  * The specification of a job. An unset field takes its default. A field that is not marked `optional` counts as unset
  * if it is 0. When you read an applied job, its specification has the defaults filled in.
- * From feature level 10, an agent that omits the budget, a cap, the limits or a webhook keeps an operator's value.
+ * An agent that omits the budget, a cap, the limits or a webhook keeps an operator's value.
  *
  * @generated from message tenure.v1.JobSpec
  */
@@ -803,14 +803,14 @@ export type JobDefinition = Message<"tenure.v1.JobDefinition"> & {
 
   /**
    * True if `spec` is the stored specification with some changes. An omitted field then never keeps an operator's
-   * value, and a new time cancels a one-shot occurrence that has not started. It needs feature level 10.
+   * value, and a new time cancels a one-shot occurrence that has not started.
    *
    * @generated from field: bool is_edit = 6;
    */
   isEdit: boolean;
 
   /**
-   * True if `spec.limits` is empty on purpose. Below feature level 10 it is ignored, or rejected by release 0.9.0.
+   * True if `spec.limits` is empty on purpose.
    *
    * @generated from field: bool clears_limits = 7;
    */
@@ -1052,7 +1052,7 @@ export type Job = Message<"tenure.v1.Job"> & {
   impliedAnchorWallMs: bigint;
 
   /**
-   * The catch-up window that the job would have if its definition omitted that. 0 below feature level 10.
+   * The catch-up window that the job would have if its definition omitted that.
    *
    * @generated from field: int64 default_catch_up_window_ms = 38;
    */
@@ -2464,7 +2464,7 @@ export type GetJobResponse = Message<"tenure.v1.GetJobResponse"> & {
   read?: ReadInfo | undefined;
 
   /**
-   * The cluster's feature level. 0 before release 0.10.0.
+   * The cluster's feature level.
    *
    * @generated from field: int32 feature_level = 3;
    */
@@ -2850,7 +2850,7 @@ export type TriggerJobRequest = Message<"tenure.v1.TriggerJobRequest"> & {
 
   /**
    * If true, the overlap policy does not skip the trigger. It queues one follow-up instead, which later triggers with
-   * this field return until it starts. Below feature level 10 it is ignored, or rejected as unknown by release 0.9.0.
+   * this field return until it starts.
    *
    * @generated from field: bool follow_up = 9;
    */
@@ -2945,7 +2945,7 @@ export type TriggerJobOnceRequest = Message<"tenure.v1.TriggerJobOnceRequest"> &
 
   /**
    * From 1 second to 90 days. After it, the key stays only while its occurrence is unfinished or held. A repeat does not
-   * change it. It needs feature level 10.
+   * change it.
    *
    * @generated from field: optional int64 retention_ms = 10;
    */
@@ -4413,8 +4413,7 @@ export type FailRunRequest = Message<"tenure.v1.FailRunRequest"> & {
   retryable: boolean;
 
   /**
-   * The minimum delay before the next attempt in milliseconds, for example from a Retry-After header. At most 30 days,
-   * or a day below feature level 10.
+   * The minimum delay before the next attempt in milliseconds, for example from a Retry-After header. At most 30 days.
    *
    * @generated from field: int64 retry_after_ms = 7;
    */
@@ -5844,7 +5843,7 @@ export const JobService: GenService<{
     output: typeof ExplainOccurrenceResponseSchema;
   },
   /**
-   * Lets an operator resolve an occurrence whose outcome is unknown. From feature level 10, the resolution FAILED also
+   * Lets an operator resolve an occurrence whose outcome is unknown. The resolution FAILED also
    * gives up a failed or missed one, which then no longer needs attention. Audited.
    *
    * @generated from rpc tenure.v1.JobService.ResolveOccurrence
