@@ -15,6 +15,7 @@ from pathlib import Path
 
 from scripts.call_classes import CallClasses
 from sidecar.core.jobs import specification as s
+from sidecar.core.kernel.field_bounds import WALL_MAX_MS
 from sidecar.core.kernel.levels import LEVEL
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -54,7 +55,7 @@ def python_ranges() -> str:
         f'"""{RANGES_NOTE}"""\n\n'
         f"INTERVAL_MS = ({s.INTERVAL_MIN_MS:_}, {s.INTERVAL_MAX_MS:_})\n"
         f"SELECTOR_VALUES_MAX = {s.SELECTOR_VALUES_MAX}\n"
-        f"WALL_MAX_MS = {s.WALL_MAX_MS:_}\n"
+        f"WALL_MAX_MS = {WALL_MAX_MS:_}\n"
         "# The lowest and highest value of a number, size of a text in bytes, or number of entries.\n"
         f"RANGES = {{\n{rows}}}\n"
     )

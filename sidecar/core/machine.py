@@ -61,12 +61,12 @@ from sidecar.core.commands import (
 from sidecar.core.coordination.election_balance import ElectionBalance
 from sidecar.core.coordination.election_health import ElectionHealth
 from sidecar.core.coordination.requests import fingerprint_of
+from sidecar.core.coordination.restored import Restored, next_safe_value
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs.erasure import Erasure
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
-from sidecar.core.jobs.restored import Restored, next_safe_value
 from sidecar.core.jobs.runs.ends import RunEnds
 from sidecar.core.jobs.runs.progress import Progress
 from sidecar.core.jobs.runs.starts import RunStarts

@@ -6,7 +6,8 @@ from collections.abc import Iterable
 from functools import cache
 from typing import TYPE_CHECKING
 
-from sidecar.core.jobs.specification import WALL_MAX_MS, Schedule
+from sidecar.core.jobs.specification import Schedule
+from sidecar.core.kernel.field_bounds import WALL_MAX_MS
 from sidecar.files import times
 from sidecar.scheduling.schedules import compile_schedule
 from sidecar.services.translate.job_specs import schedule_of

@@ -18,11 +18,11 @@ from sidecar.core.jobs.specification import (
     HOUR_MS,
     INTERVAL_MAX_MS,
     INTERVAL_MIN_MS,
-    WALL_MAX_MS,
     DstPolicy,
     Schedule,
     ScheduleKind,
 )
+from sidecar.core.kernel.field_bounds import WALL_MAX_MS
 from sidecar.scheduling import cron
 from sidecar.scheduling.changes import Rule, Times, ZonedPattern
 from sidecar.scheduling.days import EveryDays

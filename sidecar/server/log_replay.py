@@ -1,7 +1,7 @@
 """Checks that a single node gets the recorded outcomes when it applies its log again, before it writes anything.
 
 No other node could repair it, so after a mismatch it does not start. An operator can accept the new state. That state
-may lack acknowledged writes, as a backup does, so it gets the protections of a restore (core/jobs/restored.py).
+may lack acknowledged writes, as a backup does, so it gets the protections of a restore (core/coordination/restored.py).
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from sidecar.config.settings import Settings
 from sidecar.consensus.node import Node
 from sidecar.consensus.ports import StoreError
-from sidecar.core.jobs.restored import Restored
+from sidecar.core.coordination.restored import Restored
 from sidecar.core.machine import Machine
 from sidecar.observability.logs import Log
 from sidecar.server.restoring import describe_review

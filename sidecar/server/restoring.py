@@ -17,7 +17,7 @@ from sidecar.consensus.messages import MalformedFrame
 from sidecar.consensus.ports import LogStore, Origin, SnapshotStore, StoreError, StoreIdentity
 from sidecar.consensus.snapshots import FORMAT, Header, decode_backup
 from sidecar.core.commands import Request, SetLevel
-from sidecar.core.jobs.restored import Restored
+from sidecar.core.coordination.restored import Restored
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.machine import Machine, SnapshotError
 from sidecar.proposer import MalformedBatch

@@ -14,9 +14,9 @@ from tenure.v1 import lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey
-from sidecar.core.jobs.specification import URL_BYTES_MAX, Decision, notify_of
+from sidecar.core.jobs.specification import Decision, notify_of
 from sidecar.core.kernel import field_bounds
-from sidecar.core.kernel.field_bounds import NAME_BYTES_MAX
+from sidecar.core.kernel.field_bounds import NAME_BYTES_MAX, URL_BYTES_MAX
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.results import Reason
 from sidecar.duties.approval_links import digest_of, new_link

@@ -50,13 +50,13 @@ import msgspec
 from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
 from sidecar.core.coordination.records import RecordState
+from sidecar.core.coordination.restored import Restored
 from sidecar.core.extensions.budgets.budgets import Budget
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.jobs import specification as spec
 from sidecar.core.jobs.jobs import Job, JobRevision
 from sidecar.core.jobs.occurrence_rows import Occurrence
-from sidecar.core.jobs.restored import Restored
 from sidecar.core.kernel import costs, field_bounds, results
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.levels import RELEASES

@@ -4,7 +4,7 @@ import os
 
 from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
-from sidecar.core.jobs.restored import Restored
+from sidecar.core.coordination.restored import Restored
 from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.identity import Author, Role

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from sidecar.core import commands as c
+from sidecar.core.coordination.restored import Restored
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.jobs import sweeps
 from sidecar.core.jobs.occurrence_rows import row_key
-from sidecar.core.jobs.restored import Restored
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Overlap, Schedule, ScheduleKind
 from sidecar.core.kernel.costs import Cost, Unit
 from sidecar.core.kernel.field_bounds import TTL_MAX_MS

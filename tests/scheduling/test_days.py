@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sidecar.core.jobs.specification import WALL_MAX_MS, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import Schedule, ScheduleKind
+from sidecar.core.kernel.field_bounds import WALL_MAX_MS
 from sidecar.scheduling.schedules import compile_schedule, problems
 from sidecar.scheduling.zones import DAY_MS, zone
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from sidecar.core.jobs.specification import DAY_MS, HOUR_MS, WALL_MAX_MS, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import DAY_MS, HOUR_MS, Schedule, ScheduleKind
+from sidecar.core.kernel.field_bounds import WALL_MAX_MS
 from sidecar.scheduling.density import longest_span_ms, most_due
 from sidecar.scheduling.schedules import RECENT_MS, compile_schedule
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from sidecar.core.jobs.specification import WALL_MAX_MS, DstPolicy, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import DstPolicy, Schedule, ScheduleKind
+from sidecar.core.kernel.field_bounds import WALL_MAX_MS
 from sidecar.scheduling.cron import pattern
 from sidecar.scheduling.schedules import ScheduleError, clock_change_marks, compile_schedule
 from tests.scheduling.times import DAY, HOUR, MINUTE, K, N, S, V, compiled, cron, every, iso, ms, once

@@ -7,7 +7,8 @@ from cronsim import CronSim, CronSimError
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from sidecar.core.jobs.specification import INTERVAL_MAX_MS, WALL_MAX_MS, DstPolicy, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import INTERVAL_MAX_MS, DstPolicy, Schedule, ScheduleKind
+from sidecar.core.kernel.field_bounds import WALL_MAX_MS
 from sidecar.scheduling import cron as crontab
 from sidecar.scheduling.schedules import Problem, ScheduleError, compile_schedule, problems
 from tests.scheduling.times import DAY, N, cron, every, ms, once

@@ -10,7 +10,8 @@ from cronsim import CronSim
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from sidecar.core.jobs.specification import WALL_MAX_MS, DstPolicy, Schedule
+from sidecar.core.jobs.specification import DstPolicy, Schedule
+from sidecar.core.kernel.field_bounds import WALL_MAX_MS
 from sidecar.scheduling.changes import CORRECTION_MS
 from sidecar.scheduling.schedules import Compiled, compile_schedule, problems
 from sidecar.scheduling.zones import Change, names, zone

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from sidecar.core.jobs.specification import WALL_MAX_MS
+from sidecar.core.kernel.field_bounds import WALL_MAX_MS
 from sidecar.scheduling.zones import Change, UnknownZoneError, _load, local, names, tzdata_version, zone
 from tests.scheduling.times import DAY, ms
 

@@ -16,7 +16,7 @@ from chaos.sim.world.world import Host, World
 from sidecar.config.settings import Settings
 from sidecar.consensus import backup
 from sidecar.consensus.ports import StoreIdentity
-from sidecar.core.jobs.restored import Restored
+from sidecar.core.coordination.restored import Restored
 from sidecar.server import restoring
 
 _KEEPS_COMMAND_PER_THOUSAND = 800

@@ -172,7 +172,7 @@ def restore(context: click.Context) -> None:
     given = parser.parse_args(context.args)
     from sidecar.config.checks import CLUSTER_SIZES
     from sidecar.consensus.ports import StoreError
-    from sidecar.core.jobs.restored import Restored
+    from sidecar.core.coordination.restored import Restored
     from sidecar.core.machine import Machine
     from sidecar.server import restoring
 

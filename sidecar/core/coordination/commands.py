@@ -524,3 +524,14 @@ class SetQuotas(Command, frozen=True, tag=80):
         )
         valid = len(self.most) <= bounds.QUOTAS_MAX and all(each_valid)
         return None if valid else f"most must be at most {bounds.QUOTAS_MAX} kinds, each with a number from 0 on"
+
+
+class SetClusterIdentity(Command, frozen=True, tag=4):
+    """Give the cluster its identity, unless it has one. See restored.py."""
+
+    LEVEL = Feature.SAFE_RESTORE
+    REPEATABLE = True
+    IS_DUTY = True
+    REQUIRED = ("identity",)
+
+    identity: Name

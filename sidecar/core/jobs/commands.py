@@ -194,9 +194,9 @@ class Settlement(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             and bounds.fits(self.name, 1, bounds.JOB_NAME_BYTES_MAX)
         ):
             return "tenant and name must be those of a job"
-        if not 0 <= start_ms <= end_ms <= specification.WALL_MAX_MS:
-            return f"times must be in order, and 0 to {specification.WALL_MAX_MS}"
-        if next_ms and not end_ms < next_ms <= specification.WALL_MAX_MS:
+        if not 0 <= start_ms <= end_ms <= bounds.WALL_MAX_MS:
+            return f"times must be in order, and 0 to {bounds.WALL_MAX_MS}"
+        if next_ms and not end_ms < next_ms <= bounds.WALL_MAX_MS:
             return "next_due_ms must be after through_ms, or 0"
         if len(self.due) > bounds.DUE_MAX or len(self.missed) > bounds.DUE_MAX:
             return f"due and missed must be at most {bounds.DUE_MAX}"
@@ -303,10 +303,10 @@ class BackfillJob(Command, frozen=True, tag=46):
         due_ms = self.due_ms
         if not 1 <= len(due_ms) <= bounds.BACKFILL_MAX:
             return f"due_ms must be 1 to {bounds.BACKFILL_MAX} times"
-        is_in_range = due_ms[0] >= 0 and due_ms[-1] <= specification.WALL_MAX_MS
+        is_in_range = due_ms[0] >= 0 and due_ms[-1] <= bounds.WALL_MAX_MS
         is_ascending = all(earlier < later for earlier, later in pairwise(due_ms))
         if not (is_in_range and is_ascending):
-            return f"due_ms must be in order, distinct, and 0 to {specification.WALL_MAX_MS}"
+            return f"due_ms must be in order, distinct, and 0 to {bounds.WALL_MAX_MS}"
         return None
 
 
@@ -323,17 +323,6 @@ class SetClusterName(Command, frozen=True, tag=48):
 
     # The name is partly random, so that two clusters that are configured with the same id still get different names.
     cluster: Name
-
-
-class SetClusterIdentity(Command, frozen=True, tag=4):
-    """Give the cluster its identity, unless it has one. See restored.py."""
-
-    LEVEL = Feature.SAFE_RESTORE
-    REPEATABLE = True
-    IS_DUTY = True
-    REQUIRED = ("identity",)
-
-    identity: Name
 
 
 class OccurrenceResolution(IntEnum):

@@ -76,6 +76,7 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import Record, RecordState
+from sidecar.core.coordination.restored import Restoration
 from sidecar.core.coordination.switches import WORDS, Switch, Switches, switched_off
 from sidecar.core.jobs import deferrals, protection, reasons, sweeps, trigger_payloads
 from sidecar.core.jobs.commands import BackfillJob, SetClusterName, SettleDue, TriggerJob
@@ -102,7 +103,6 @@ from sidecar.core.jobs.occurrence_rows import (
 from sidecar.core.jobs.occurrence_table import JobIndex, OccurrenceTable, history_age_ms
 from sidecar.core.jobs.reasons import SWITCHED, Waiting, Why
 from sidecar.core.jobs.repeats import OUTCOME_LOST, SUPERSEDED, Obstacle, Repeats, merged
-from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.commands import FailRun
 from sidecar.core.jobs.seams import OldEvidence, OldKeys
 from sidecar.core.jobs.specification import HOUR_MS, STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from sidecar.core.coordination.restored import Restoration
 from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
@@ -51,7 +52,6 @@ from sidecar.core.jobs.repeats import (
     may_have_started,
     not_retryable,
 )
-from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind

@@ -25,6 +25,8 @@ from sidecar.core.kernel.field_bounds import (
     LABELS_MAX,
     PRIORITY_MAX,
     PRIORITY_MIN,
+    URL_BYTES_MAX,
+    WALL_MAX_MS,
     Bound,
     Info,
     Name,
@@ -34,7 +36,6 @@ from sidecar.core.kernel.levels import Feature, Since
 HOUR_MS = 3_600_000
 DAY_MS = 86_400_000
 TEXT_BYTES_MAX = 256  # for the owner, the time zone and the cron expression
-URL_BYTES_MAX = 1_024
 PAYLOAD_BYTES_MAX = 65_536
 INTERVAL_MIN_MS = 1_000
 INTERVAL_MAX_MS = 366 * DAY_MS
@@ -53,8 +54,6 @@ SHARED_LIMITS_MAX = 8  # per job
 EXCLUDE_MAX = 200  # excluded dates and windows per schedule
 EXCLUDE_BYTES_MAX = 64
 AFTER_MAX_MS = 10 * 366 * DAY_MS
-# The latest supported time: the last millisecond of the year 9998, so that adding a day still gives a valid date.
-WALL_MAX_MS = 253_370_764_799_999
 
 WallTime = Annotated[int, Bound(0, WALL_MAX_MS)]
 Deadline = Annotated[int, Bound(STARTING_DEADLINE_MIN_MS, STARTING_DEADLINE_MAX_MS)]

@@ -25,6 +25,9 @@ RETENTION_DEFAULT_MS = 86_400_000
 # because duplicate messages about payments and emails can arrive days later.
 RETENTION_LONG_MS = 30 * 86_400_000
 NAME_BYTES_MAX = 256
+URL_BYTES_MAX = 1_024
+# The latest supported time: the last millisecond of the year 9998, so that adding a day still gives a valid date.
+WALL_MAX_MS = 253_370_764_799_999
 JOB_NAME_BYTES_MAX = 128
 KEY_BYTES_MAX = 512
 KEY_WORDS_BYTES_MAX = 192

@@ -18,9 +18,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
-from sidecar.core.jobs.specification import URL_BYTES_MAX, WALL_MAX_MS
 from sidecar.core.kernel import field_bounds
-from sidecar.core.kernel.field_bounds import JOB_NAME_BYTES_MAX
+from sidecar.core.kernel.field_bounds import JOB_NAME_BYTES_MAX, URL_BYTES_MAX, WALL_MAX_MS
 from sidecar.services.calls.errors import ApiError, Problem, problem, shorten
 
 SESSION_ID_BYTES_MAX = 128

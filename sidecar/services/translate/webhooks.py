@@ -16,7 +16,8 @@ from sidecar.core.extensions.notifications.receivers import (
 )
 from sidecar.core.extensions.notifications.webhooks import is_job
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.specification import URL_BYTES_MAX, JobSpec, notify_of
+from sidecar.core.jobs.specification import JobSpec, notify_of
+from sidecar.core.kernel.field_bounds import URL_BYTES_MAX
 from sidecar.core.machine import Machine
 from sidecar.duties import webhook_urls
 from sidecar.duties.approval_links import why_no_link

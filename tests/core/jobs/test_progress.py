@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from sidecar.core import commands as c
+from sidecar.core.coordination.restored import Restored
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
 from sidecar.core.jobs.reasons import WaitCause, Waiting
-from sidecar.core.jobs.restored import Restored
 from sidecar.core.jobs.specification import Delivery, HolderLoss, Retry
 from sidecar.core.kernel import results
 from tests.core.job_world import DAY_MS, WHO, World

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from sidecar.core import commands as c
+from sidecar.core.coordination.restored import Restored, next_safe_value
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
-from sidecar.core.jobs.restored import Restored, next_safe_value
 from sidecar.core.kernel.results import BeginOutcome
 from sidecar.core.machine import Machine
 from tests.core.derived import check_derived, restored

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from sidecar.core import commands as c
 from sidecar.core.jobs import specification as s
 from sidecar.core.jobs import specification_checks as bounds
+from sidecar.core.kernel.field_bounds import WALL_MAX_MS
 from sidecar.core.kernel.levels import LEVEL
 
 SPEC = s.JobSpec(
@@ -129,7 +130,7 @@ def test_valid_settlement_is_accepted() -> None:
         {"through_ms": 99},
         {"next_due_ms": 200},
         {"next_due_ms": -1},
-        {"through_ms": s.WALL_MAX_MS + 1, "next_due_ms": 0},
+        {"through_ms": WALL_MAX_MS + 1, "next_due_ms": 0},
         {"due": (c.Due(100),)},
         {"due": (c.Due(201),)},
         {"due": (c.Due(150), c.Due(150))},

@@ -5,7 +5,8 @@ from itertools import pairwise
 
 import pytest
 
-from sidecar.core.jobs.specification import DAY_MS, HOUR_MS, WALL_MAX_MS
+from sidecar.core.jobs.specification import DAY_MS, HOUR_MS
+from sidecar.core.kernel.field_bounds import WALL_MAX_MS
 from sidecar.scheduling import zones
 from sidecar.scheduling.schedules import RECENT_MS, compile_schedule
 from sidecar.services.diagnoses.option_warnings import warnings

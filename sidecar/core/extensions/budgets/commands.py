@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from sidecar.core.extensions.budgets import windows
 from sidecar.core.extensions.budgets.specification import BudgetSpec
 from sidecar.core.extensions.budgets.windows import UTC, Offsets
-from sidecar.core.jobs import specification
 from sidecar.core.jobs.runs.commands import HolderCommand
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
@@ -48,9 +47,7 @@ class SetBudget(Command, frozen=True, tag=93):
         if problem := _offsets_problem(self.offsets):
             return problem
 
-        texts = tuple(
-            (name, 0, specification.URL_BYTES_MAX) for name in ("zone", "parent", "owner", "runbook_url", "notify")
-        )
+        texts = tuple((name, 0, bounds.URL_BYTES_MAX) for name in ("zone", "parent", "owner", "runbook_url", "notify"))
         amounts = (Cost(cap.amount) for cap in spec.caps)
         return bounds.texts_problem(spec, "", texts) or costs_problem(spec.default_estimate, *amounts)
 
@@ -128,7 +125,7 @@ def _offsets_problem(offsets: Offsets) -> str | None:
     if not has_valid_count or not is_ascending:
         return f"offsets must be 1 to {windows.OFFSETS_MAX}, in order"
     for from_ms, ahead_ms in offsets:
-        has_valid_start = 0 <= from_ms <= specification.WALL_MAX_MS
+        has_valid_start = 0 <= from_ms <= bounds.WALL_MAX_MS
         if not has_valid_start or abs(ahead_ms) >= windows.DAY_MS:
             return "each offset must be less than a day"
     return None

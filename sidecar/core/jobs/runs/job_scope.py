@@ -26,9 +26,9 @@ from msgspec.structs import asdict, replace
 
 from sidecar.core.coordination.commands import BeginRecord, OwnerLoss
 from sidecar.core.coordination.records import ProgressKey, Record, Records, RecordState, reject_other_payload
+from sidecar.core.coordination.restored import Restoration
 from sidecar.core.jobs.interfaces import start_checks
 from sidecar.core.jobs.occurrence_rows import progress_key
-from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.commands import ActionRequest
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.scope_index import ScopeIndex

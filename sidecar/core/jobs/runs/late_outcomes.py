@@ -18,11 +18,11 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import CompleteRecord, FailRecord, OwnerLoss
 from sidecar.core.coordination.records import Record, Records, RecordState
+from sidecar.core.coordination.restored import Restoration
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.occurrence_rows import UNFINISHED
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.progress import Progress
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.part import Handlers, Part

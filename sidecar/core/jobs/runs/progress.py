@@ -29,11 +29,11 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import BeginRecord, OwnerLoss, Resolution, ResolveRecord
 from sidecar.core.coordination.records import Effect, ProgressKey, Record, Records, RecordState
+from sidecar.core.coordination.restored import Restoration
 from sidecar.core.coordination.steps import Steps, StoredStep
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, OccurrenceState, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.commands import CheckpointRun, SaveStep
 from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.rows import Run

@@ -24,10 +24,11 @@ Rules
 
 from __future__ import annotations
 
+from typing import Protocol
+
 import msgspec
 
-from sidecar.core.jobs.commands import SetClusterIdentity
-from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.coordination.commands import SetClusterIdentity
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
@@ -57,6 +58,15 @@ CLUSTER_IDENTITY = Value(15, str, "", since=Feature.SAFE_RESTORE)
 RESTORED_EARLIER_AT = Value(17, int, 0, since=Feature.SAFE_REPEATS)
 
 
+class DueWork(Protocol):
+    """The fields of an occurrence that decide whether a restore concerns it."""
+
+    @property
+    def due_ms(self) -> int: ...
+    @property
+    def nothing_since_backup(self) -> bool: ...
+
+
 class Restoration(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -80,7 +90,7 @@ class Restoration(Part):
         self.cluster_identity = self.cluster_identity or command.identity
         return Done(revision=self._context.revision)
 
-    def may_have_run(self, row: Occurrence) -> bool:
+    def may_have_run(self, row: DueWork) -> bool:
         """Return whether the occurrence may have run in the old cluster after the backup was taken."""
         return self.covers(row.due_ms) and not row.nothing_since_backup
 
