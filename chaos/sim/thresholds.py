@@ -129,7 +129,7 @@ CONSTANTS = {
     "kernel.ordering._RUN_KEYS_MAX": 4,
     "kernel.snapshot._PART_ROWS": 200,
     "kernel.snapshot._SHARED_BYTES_MIN": 10,
-    "machine.PAUSE_ERROR_MAX": 10,
+    "wiring.PAUSE_ERROR_MAX": 10,
 }
 # The same for the fields of ``Limits``. A profile's ``Shape`` sets the start rate.
 LIMITS = {

@@ -4,7 +4,7 @@ A backup is a snapshot file (see snapshots.py) whose header also records the rel
 data directory can therefore be used as a backup.
 
 Every node of the new cluster is restored from the same file. A restored node does not vote until all its peers confirm
-that, or a leader admits it (bootstrap.py). core/coordination/restored.py describes what the new cluster changes in the state.
+that, or a leader admits it (bootstrap.py). core/coordination/restored.py describes what the new cluster changes.
 """
 
 from __future__ import annotations

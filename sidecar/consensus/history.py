@@ -6,7 +6,7 @@ its settings, but they keep dialling it.
 1. Before a node bootstraps, it listens for ``listen_s``. If a member of an existing cluster calls, this process never
    bootstraps. That cluster's leader admits it instead (bootstrap.py). Time during which the process was paused does
    not count as listening.
-2. The first leader commits a random identity for the cluster (core/coordination/restored.py). Each node also keeps it on disk,
+2. The first leader commits a random identity for the cluster (restored.py of the core). Each node keeps it on disk too,
    so that it knows the identity before it has replayed its log. Nodes with different identities reject each other. A
    missing identity is no mismatch.
 3. A node is *alone* if it is the only member that its cluster has ever had. No other node can have its entries, so a

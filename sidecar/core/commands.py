@@ -1,13 +1,12 @@
-"""All commands of the state machine, for the layers above it, and the request that carries one through the log.
+"""All commands of the state machine, for the layers above it.
 
 Each directory declares its own commands. kernel/commands.py has the rules for them.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Self, Union
+from typing import TYPE_CHECKING, Self, Union
 
-import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import *
@@ -23,10 +22,9 @@ from sidecar.core.jobs.limits.commands import SetSharedLimit
 from sidecar.core.jobs.runs.commands import *
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import *
-from sidecar.core.kernel.commands import Command, RequestKey
+from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.field_bounds import Actor, ReasonText, Tenant
-from sidecar.core.kernel.identity import Author
-from sidecar.core.kernel.levels import Feature, Since
+from sidecar.core.kernel.levels import Feature
 
 
 class ApplyFile(Command, frozen=True, tag=111):
@@ -71,42 +69,8 @@ def _tagged(base: type[Command]) -> list[type[Command]]:
     return found
 
 
-# The decoder of the log needs the union of all command classes.
+# Decoding a request needs the union of all command classes.
 if TYPE_CHECKING:
     AnyCommand = Command
 else:
     AnyCommand = Union[*_tagged(Command)]
-
-
-def _is_valid_key(key: RequestKey) -> bool:
-    if not bounds.fits(key.tenant, 0, bounds.TENANT_BYTES_MAX):
-        return False
-    if not bounds.fits(key.origin, 0, bounds.NAME_BYTES_MAX):
-        return False
-    if key.name:
-        return bounds.fits(key.name, 1, bounds.REQUEST_ID_BYTES_MAX)
-    return bool(key.origin)  # An operation on a stream has a session instead of a name.
-
-
-class Request(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """A command, together with its deduplication key, deadline and author."""
-
-    command: AnyCommand
-    # None if applying the command twice is harmless, as for ticks, renewals, attach, detach and cancelled waits.
-    key: RequestKey | None = None
-    # The caller's deadline in cluster time, or 0 for none. After the deadline, the command is not applied.
-    not_after_ms: int = 0
-    # The author, if the change goes into the audit log. It is ignored when a retry is compared with the original.
-    by: Annotated[Author | None, Since(Feature.ACCESS_CONTROL)] = None
-
-    def problem(self, level: int) -> str | None:
-        """Return the reason why the request is out of bounds at a feature level, or None if it is valid."""
-        if found := self.command.out_of_bounds(level):
-            return found
-        if self.key is not None and not _is_valid_key(self.key):
-            return f"the request id must be 1 to {bounds.REQUEST_ID_BYTES_MAX} bytes of UTF-8"
-        if self.by is not None:
-            texts = (self.by.identity, self.by.address, self.by.call, self.by.object)
-            if not all(bounds.fits(text, 0, bounds.REASON_BYTES_MAX) for text in texts):
-                return f"who asks must be told in at most {bounds.REASON_BYTES_MAX} bytes of UTF-8 each"
-        return self.command.problem()

@@ -11,10 +11,12 @@ the applied numbers after it.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any, Generic, Union
 
 import msgspec
+from msgspec.msgpack import Decoder
 
-from sidecar.core.commands import Request, Stamp
+from sidecar.core.kernel.commands import C_co, Command, Request, Stamp
 from sidecar.core.kernel.levels import omit_added_defaults
 from sidecar.proposer.checksums import Checksum
 
@@ -33,7 +35,7 @@ class MalformedBatch(Exception):
     """A committed entry is not a batch that this version understands. This breaks an invariant: the node must stop."""
 
 
-class Item(msgspec.Struct, frozen=True, array_like=True):
+class Item(msgspec.Struct, Generic[C_co], frozen=True, array_like=True):
     """One request in a batch.
 
     ``origin`` ("<node id>/<incarnation>") and ``sequence`` identify the caller that waits for the result. An item with
@@ -42,12 +44,12 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
 
     origin: str
     sequence: int
-    request: Request
+    request: Request[C_co]
 
 
-class Batch(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class Batch(msgspec.Struct, Generic[C_co], frozen=True, array_like=True, tag=1):
     stamp: Stamp
-    items: list[Item]
+    items: list[Item[C_co]]
     # Both are omitted while they hold their defaults, as they always do below feature level 6.
     checksum: Checksum | None = None  # the leader's latest, of an earlier entry
     compare: bool = False  # the nodes compare their states after this entry
@@ -64,13 +66,11 @@ class _Forwarded(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_batch_decoder = msgspec.msgpack.Decoder(Batch)
-_stamp_decoder = msgspec.msgpack.Decoder(_StampOnly)
-_forwarded_decoder = msgspec.msgpack.Decoder(_Forwarded)
-_item_decoder = msgspec.msgpack.Decoder(Item)
+_stamp_decoder = Decoder(_StampOnly)
+_forwarded_decoder = Decoder(_Forwarded)
 
 
-def encode_item(item: Item) -> bytes:
+def encode_item(item: Item[Command]) -> bytes:
     request = item.request
     if request.by is not None:
         return _encoder.encode(omit_added_defaults(item))
@@ -87,13 +87,6 @@ def encode_batch(
     return _encoder.encode((Batch.__struct_config__.tag, stamp, [msgspec.Raw(item) for item in items], *added))
 
 
-def decode_batch(payload: bytes) -> Batch:
-    try:
-        return _batch_decoder.decode(payload)
-    except msgspec.MsgspecError as error:
-        raise MalformedBatch(f"a committed entry of {len(payload)} bytes is not a batch: {error}") from error
-
-
 def decode_stamp(payload: bytes) -> Stamp:
     """Return the stamp of a batch without decoding its items."""
     try:
@@ -106,20 +99,33 @@ def encode_forwarded(items: Sequence[bytes]) -> bytes:
     return _encoder.encode(_Forwarded([msgspec.Raw(item) for item in items]))
 
 
-def decode_forwarded(payload: bytes) -> list[tuple[Item | None, bytes]]:
-    """Decode a forwarded frame into pairs of an item and its encoded bytes.
+class ItemDecoder:
+    """Decodes the items of entries and of forwarded frames. It knows only the given commands."""
 
-    An item that this version cannot decode is returned as None. It must not enter the log, but the other items may.
-    Raise msgspec.MsgspecError if the frame itself cannot be decoded.
-    """
-    return [(_try_decode_item(raw), bytes(raw)) for raw in _forwarded_decoder.decode(payload).items]
+    def __init__(self, commands: Sequence[type[Command]]) -> None:
+        known: Any = Union[*commands]
+        self._batches: Decoder[Batch[Command]] = Decoder(Batch[known])
+        self._items: Decoder[Item[Command]] = Decoder(Item[known])
 
+    def decode_batch(self, payload: bytes) -> Batch[Command]:
+        try:
+            return self._batches.decode(payload)
+        except msgspec.MsgspecError as error:
+            raise MalformedBatch(f"a committed entry of {len(payload)} bytes is not a batch: {error}") from error
 
-def _try_decode_item(raw: msgspec.Raw) -> Item | None:
-    try:
-        return _item_decoder.decode(raw)
-    except msgspec.MsgspecError:
-        return None
+    def decode_forwarded(self, payload: bytes) -> list[tuple[Item[Command] | None, bytes]]:
+        """Decode a forwarded frame into pairs of an item and its encoded bytes.
+
+        An item that this version cannot decode is returned as None. It must not enter the log, but the other items may.
+        Raise msgspec.MsgspecError if the frame itself cannot be decoded.
+        """
+        return [(self._try_decode_item(raw), bytes(raw)) for raw in _forwarded_decoder.decode(payload).items]
+
+    def _try_decode_item(self, raw: msgspec.Raw) -> Item[Command] | None:
+        try:
+            return self._items.decode(raw)
+        except msgspec.MsgspecError:
+            return None
 
 
 # ---- deduplication --------------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from typing import Protocol, TypeVar
 
 from sidecar.core.commands import Command, RequestKey
 from sidecar.proposer.outcomes import Failed, Failure, Outcome
-from sidecar.proposer.proposer import Proposer, ProposerNode
+from sidecar.proposer.proposer import M_co, Proposer, ProposerNode
 
 T = TypeVar("T")
 
@@ -24,7 +24,7 @@ class FacadeNode(ProposerNode, Protocol):
     def status(self) -> LeaderContact: ...
 
 
-class AsyncProposer(Proposer):
+class AsyncProposer(Proposer[M_co]):
     """A proposer bound to one event loop, which must be the loop that runs the consensus node."""
 
     BARRIER_WAIT_MS = 1_800  # a read barrier fails with NO_LEADER after this long, or later on slow disks

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from sidecar.core.commands import Request
+from sidecar.core.commands import Command, Request
 from sidecar.proposer.outcomes import Done
 
 
@@ -23,7 +23,7 @@ class Waiter(msgspec.Struct, eq=False):
 class Pending(Waiter, kw_only=True):
     """A proposal of this node that has no result yet."""
 
-    request: Request
+    request: Request[Command]
     tenant: str
     patient: bool
     sequence: int = 0

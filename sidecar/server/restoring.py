@@ -19,7 +19,8 @@ from sidecar.consensus.snapshots import FORMAT, Header, decode_backup
 from sidecar.core.commands import Request, SetLevel
 from sidecar.core.coordination.restored import Restored
 from sidecar.core.kernel.levels import LEVEL, RELEASES
-from sidecar.core.machine import Machine, SnapshotError
+from sidecar.core.kernel.snapshot import SnapshotError
+from sidecar.core.machine import Machine
 from sidecar.proposer import MalformedBatch
 from sidecar.proposer.proposer import Captured, decode_snapshot
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.coordination import records
+from sidecar.core.coordination.late_outcomes import Report
 from sidecar.core.coordination.records import Record, RecordState
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.runs.ends import RunEnds
-from sidecar.core.jobs.runs.late_outcomes import LateOutcomes, Report
+from sidecar.core.jobs.runs.progress import Progress
 
 
 @register_mutant("jobs-deploys", breaks="attempts")
@@ -37,7 +38,7 @@ def let_a_late_outcome_override_an_operator() -> Patches:
 @register_mutant("jobs-deploys", breaks="doubt-stuck")
 def stay_held_after_a_late_outcome() -> Patches:
     """Store a late outcome, but leave its occurrence held."""
-    yield LateOutcomes, "_continue_occurrence", lambda self, before: None
+    yield Progress, "_continue_occurrence", lambda self, before: None
 
 
 @register_mutant("jobs-deploys", breaks="job-rotation")

@@ -331,7 +331,7 @@ class OldRetention(ABC):
 
 
 class Records(Part):
-    """The table of records. Its commands arrive through progress.py and late_outcomes.py."""
+    """The table of records. Its commands arrive through record_commands.py."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -55,7 +55,7 @@ from sidecar.core.jobs.occurrence_rows import (
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.seams import OldEviction, OldHistory
 from sidecar.core.jobs.specification import JobSpec
-from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, SLICE_MS, SWEEPS, Backlog, Group, Sweep
+from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, SLICE_MS, SWEEPS, WAITING_GROUPS, Backlog, Group, Sweep
 from sidecar.core.jobs.trimmed import Trimmed
 from sidecar.core.jobs.waits import Wait, Waiter
 from sidecar.core.kernel.agenda import Rank
@@ -352,6 +352,13 @@ class OccurrenceTable(Part, ABC):
     def count(self, key: Key, groups: Container[Group]) -> int:
         index = self.by_job.get(key)
         return 0 if index is None else index.backlog.count(groups)
+
+    def count_unfinished(self, key: Key) -> tuple[int, int]:
+        """Return the numbers of a job's waiting and running occurrences."""
+        index = self.by_job.get(key)
+        if index is None:
+            return 0, 0
+        return index.backlog.count(WAITING_GROUPS), index.running
 
     def count_pending(self) -> int:
         """Count the PENDING rows of all jobs, without those that a sweep is to end."""

@@ -13,12 +13,13 @@ they only ensure that no log entry, whatever its origin, can break an invariant 
 from __future__ import annotations
 
 from functools import cache
-from typing import Annotated, ClassVar, Self, get_type_hints
+from typing import Annotated, ClassVar, Generic, Self, TypeVar, get_type_hints
 
 import msgspec
 
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.field_bounds import Actor, Bound, Info, ReasonText
+from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import LEVEL, Becomes, Feature, Since
 
 
@@ -171,3 +172,43 @@ class RequestKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
     sequence: int = 0
     acknowledged: int = 0
+
+
+C_co = TypeVar("C_co", bound=Command, covariant=True)
+
+
+def _is_valid_key(key: RequestKey) -> bool:
+    if not bounds.fits(key.tenant, 0, bounds.TENANT_BYTES_MAX):
+        return False
+    if not bounds.fits(key.origin, 0, bounds.NAME_BYTES_MAX):
+        return False
+    if key.name:
+        return bounds.fits(key.name, 1, bounds.REQUEST_ID_BYTES_MAX)
+    return bool(key.origin)  # An operation on a stream has a session instead of a name.
+
+
+class Request(msgspec.Struct, Generic[C_co], frozen=True, kw_only=True, array_like=True):
+    """A command, together with its deduplication key, deadline and author.
+
+    To decode a request, pass the union of the possible commands as the type parameter.
+    """
+
+    command: C_co
+    # None if applying the command twice is harmless, as for ticks, renewals, attach, detach and cancelled waits.
+    key: RequestKey | None = None
+    # The caller's deadline in cluster time, or 0 for none. After the deadline, the command is not applied.
+    not_after_ms: int = 0
+    # The author, if the change goes into the audit log. It is ignored when a retry is compared with the original.
+    by: Annotated[Author | None, Since(Feature.ACCESS_CONTROL)] = None
+
+    def problem(self, level: int) -> str | None:
+        """Return the reason why the request is out of bounds at a feature level, or None if it is valid."""
+        if found := self.command.out_of_bounds(level):
+            return found
+        if self.key is not None and not _is_valid_key(self.key):
+            return f"the request id must be 1 to {bounds.REQUEST_ID_BYTES_MAX} bytes of UTF-8"
+        if self.by is not None:
+            texts = (self.by.identity, self.by.address, self.by.call, self.by.object)
+            if not all(bounds.fits(text, 0, bounds.REASON_BYTES_MAX) for text in texts):
+                return f"who asks must be told in at most {bounds.REASON_BYTES_MAX} bytes of UTF-8 each"
+        return self.command.problem()

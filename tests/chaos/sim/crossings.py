@@ -17,7 +17,8 @@ from chaos.sim import thresholds
 from chaos.sim.checkers.twin import Twins
 from sidecar.core.commands import Limits, Request, SetLimits, Stamp
 from sidecar.core.kernel.context import LIMITS
-from sidecar.core.machine import Captured, Machine
+from sidecar.core.kernel.snapshot import Captured
+from sidecar.core.machine import Machine
 
 SHIPPED = {name: thresholds.read(name) for name in thresholds.CONSTANTS}
 LIFTED = 10**12

@@ -47,7 +47,7 @@ NOT_DRAWN = {
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS
         *.BACKOFF_MIN_MS *.BACKOFF_MAX_MS *.deferrals.DELAY_MIN_MS *.deferrals.POLL_MIN_MS *.STEP_MS *.WINDOW_STEPS
         *.RAMP_UP_MS *.REPORT_WAIT_MAX_MS *.NOT_NOW_SPREAD_MAX_MS *.DISTURBED_WAIT_MS *.RECORD_BUSY_MS
-        *.backoff.DELAY_M??_MS *.sweeps.SLICE_MS machine._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
+        *.backoff.DELAY_M??_MS *.sweeps.SLICE_MS *.coordinator._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
         *.backoff.START_SLACK_MS *.jobs.AHEAD_MS *.webhooks.DROPS_SHOWN_MS *.shared_limits.AHEAD_MS *.BEAT_MS
         *.crashes.*_MS *.CRASH_BEAT_MS *.election_alerts.QUIET_MS
     """,
@@ -210,7 +210,7 @@ NAMED = {
     "core/testdata/attempts.txt": ["jobs.occurrence_rows.TIMELINE_MAX", "jobs.occurrence_rows.TIMELINE_TEXT_MAX"],
     "core/testdata/budgets.txt": ["extensions.budgets.budgets.REVISIONS_MAX"],
     "core/testdata/dedup.txt": ["kernel.snapshot._SHARED_BYTES_MIN"],
-    "core/testdata/definitions.txt": ["jobs.definitions.REMEMBERED_MAX", "machine.PAUSE_ERROR_MAX", "switches_max"],
+    "core/testdata/definitions.txt": ["jobs.definitions.REMEMBERED_MAX", "wiring.PAUSE_ERROR_MAX", "switches_max"],
     "core/testdata/disturbed.txt": [
         "jobs.runs.ends.DISTURBED_MAX",
         "jobs.runs.ends.DISTURBED_TOTAL_MAX",

@@ -8,8 +8,8 @@ from sidecar.core.coordination.lease_rows import Holder, Lease, Waiter, WaiterRo
 from sidecar.core.coordination.leases import WAITERS
 from sidecar.core.extensions.budgets.portions import PORTIONS
 from sidecar.core.kernel.levels import _structs_in, has_added_fields
-from sidecar.core.kernel.snapshot import Table
-from sidecar.core.machine import Captured, Machine
+from sidecar.core.kernel.snapshot import Captured, Table
+from sidecar.core.machine import Machine
 from tests.core.derived import restored
 from tests.core.job_world import World
 

@@ -20,7 +20,8 @@ from sidecar.core.kernel.levels import (
     omit_added_defaults,
     required_level,
 )
-from sidecar.core.machine import Machine, SnapshotError
+from sidecar.core.kernel.snapshot import SnapshotError
+from sidecar.core.machine import Machine
 from sidecar.host.version import VERSION
 from tests.core.derived import restored
 

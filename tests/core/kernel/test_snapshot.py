@@ -16,7 +16,8 @@ from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
 from sidecar.core.kernel import snapshot
 from sidecar.core.kernel.levels import LEVEL, FeatureLevel
 from sidecar.core.kernel.results import Result
-from sidecar.core.machine import Machine, SnapshotError
+from sidecar.core.kernel.snapshot import SnapshotError
+from sidecar.core.machine import Machine
 from tests.core.derived import check_derived, restored
 from tests.core.history import Step, random_history
 

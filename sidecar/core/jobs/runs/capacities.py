@@ -11,6 +11,8 @@ from sidecar.core.coordination.sessions import Session
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.runs.groups import Group, Selector, attribute_of, matches_selector
 from sidecar.core.jobs.runs.workers import Workers
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.part import Part
 
 Connected = tuple[Session, int]  # a worker's session, and its free slots
 
@@ -39,13 +41,14 @@ class _Pool:
         return [worker for value in dict.fromkeys(values) for worker in self._by_attribute[key].get(value, ())]
 
 
-class Capacities:
-    def __init__(self, workers: Workers) -> None:
-        self._workers = workers
+class Capacities(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._workers = context.part(Workers)
         self._pools: dict[Group, _Pool] = {}
         self._totals: dict[tuple[Group, ...], dict[Selector, tuple[int, int]]] = {}
 
-    def forget(self) -> None:
+    def before_request(self) -> None:
         if self._totals:
             self._pools.clear()
             self._totals.clear()

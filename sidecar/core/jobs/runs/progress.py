@@ -46,6 +46,7 @@ from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, RecordShared, Rejected, reject
 
 UNRECORDED = "the cluster was restored from a backup, and the effect may have happened after that backup was taken"
+_OUTCOMES = {RecordState.COMPLETED: "happened", RecordState.FAILED: "failed", RecordState.RETRYABLE: "can be retried"}
 
 
 def _name_answer(command: ResolveRecord, effect: Effect) -> str:
@@ -79,22 +80,20 @@ class Progress(Part):
         self._scope_index = context.part(ScopeIndex)
 
     def handlers(self) -> Handlers:
-        return {
-            BeginRecord: self.begin_record,
-            ResolveRecord: self.resolve_record,
-            SaveStep: self.save_step,
-            CheckpointRun: self.checkpoint,
-        }
+        return {SaveStep: self.save_step, CheckpointRun: self.checkpoint}
 
-    def begin_record(self, command: BeginRecord) -> RecordBegun | Rejected:
-        """Begin an idempotency record. If its key belongs to a run of the session, link it to that run as an effect."""
-        before = self._records.find(command.tenant, command.key)
+    def begin_effect(self, command: BeginRecord) -> RecordBegun | Rejected | None:
+        """Begin a record whose key belongs to a run of the session, and link it to that run. Return None for others."""
         run = self._runs.owner_of_key(command.session, command.key) if self._context.has(Feature.EFFECTS) else None
-        if run is not None and self._scope.is_inherited(progress_key(run), command.key):
+        if run is None:
+            return self._scope.begin(command, None, "") if command.placement.job_scope else None
+
+        before = self._records.find(command.tenant, command.key)
+        if self._scope.is_inherited(progress_key(run), command.key):
             command = replace(command, placement=replace(command.placement, job_scope=True))
 
         first_key = ""
-        if run is not None and (earlier := self._find_open_try(command, run, before)):
+        if earlier := self._find_open_try(command, run, before):
             assert earlier.effect is not None
             first_key = earlier.first_key or earlier.key
             first = earlier.effect.placement
@@ -106,7 +105,7 @@ class Progress(Part):
         else:
             begun = self._records.begin(command, first_key=first_key)
         # A shared record belongs to another occurrence, so it is not linked to this one.
-        if run is None or isinstance(begun, Rejected | RecordShared):
+        if isinstance(begun, Rejected | RecordShared):
             return begun
 
         # A new effect is progress. A ``whole_path`` record is only a question to an operator.
@@ -154,16 +153,16 @@ class Progress(Part):
                 if record.state is RecordState.IN_PROGRESS and record.owner_loss is not OwnerLoss.RETRY:
                     self._records.put_in_doubt(record.tenant, record.key, UNRECORDED)
 
-    def resolve_record(self, command: ResolveRecord) -> Done | Rejected:
-        """Apply an operator's decision about a record. If it is an effect, also update and continue its occurrence."""
-        before = self._records.find(command.tenant, command.key)
-        if before is not None and before.effect is not None and self._adds_result(command, before):
+    def resolve_effect(self, command: ResolveRecord, before: Record) -> Done | Rejected:
+        """Apply an operator's decision about an effect, and update and continue its occurrence."""
+        assert before.effect is not None
+        if self._adds_result(command, before):
             return self._add_result(command, before, before.effect.occurrence)
         if command.resolution is Resolution.FORGET and (run := self._find_replaying_run(before)):
             message = f"run {run} may already have read the result for its replay: forget it when that run has ended"
             return reject(Reason.RUN_ACTIVE, message, run=run)
         resolved = self._records.resolve(command)
-        if isinstance(resolved, Rejected) or before is None or before.effect is None:
+        if isinstance(resolved, Rejected):
             return resolved
 
         # The operator states that the old cluster's run stopped before this effect, so the restore has lost no later
@@ -172,12 +171,12 @@ class Progress(Part):
             self._trust_records(before.effect.occurrence)
         if self._context.has(Feature.PAST_DOUBTS):
             self._note_answer(command, before.effect)
-        self.on_settled(before, command.actor, command.reason)
+        self._on_settled(before, command.actor, command.reason)
         return Done(revision=self._context.revision)
 
-    def _find_replaying_run(self, record: Record | None) -> str:
+    def _find_replaying_run(self, record: Record) -> str:
         """Return the id of an active run that may replay the record without asking again, or "" if there is none."""
-        if record is None or record.effect is None or not self._context.has(Feature.READ_AHEAD):
+        if record.effect is None or not self._context.has(Feature.READ_AHEAD):
             return ""
         if record.state is not RecordState.COMPLETED or not record.effect.placement.decorated:
             return ""
@@ -202,7 +201,26 @@ class Progress(Part):
             if row.attempt and self._restoration.may_have_run(row):
                 self._occurrences.put(replace(row, nothing_since_backup=True))
 
-    def on_settled(self, before: Record, actor: str, reason: str) -> None:
+    def on_reported(self, before: Record) -> None:
+        """Continue what has waited for the outcome that an effect's owner has reported. ``before`` predates that."""
+        assert before.effect is not None
+        if before.orphaned:  # Only a record that the end of its session has changed can have held up its occurrence.
+            self._continue_occurrence(before)
+        else:  # An effect can outlast the run that began it.
+            self._holds.finish_cancellations(before.effect.occurrence, "", "its replica reported the outcome")
+
+    def _continue_occurrence(self, before: Record) -> None:
+        """Add a late outcome to the timeline, and continue the occurrence. ``before`` predates the report."""
+        outcome = _OUTCOMES.get(self._records.table[before.tenant, before.key].state)
+        if before.effect is None or outcome is None:  # The record has no occurrence, or is still in doubt.
+            return
+        text = f"{before.effect.name or 'an effect'} {outcome}"
+        for row in self._occurrences.sharing_progress(before.effect.occurrence):
+            if row.held or row.state in UNFINISHED:
+                self._occurrences.put(self._occurrences.with_timeline_entry(row, "late_outcome", reason=text))
+        self._on_settled(before, "", "its replica reported the outcome")
+
+    def _on_settled(self, before: Record, actor: str, reason: str) -> None:
         """Continue the occurrence of an effect that has got an outcome. ``before`` is its record until then."""
         assert before.effect is not None
         run = self._runs.table.get(before.effect.run)

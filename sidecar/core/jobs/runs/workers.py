@@ -15,7 +15,6 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import SetUnreachableNodes
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job
@@ -50,7 +49,7 @@ class Workers(JobListener):
             self.assignment.join(worker.session, worker.tenant, worker.jobs)
 
     def handlers(self) -> Handlers:
-        return {ServeJobs: self.serve, SetUnreachableNodes: self.set_nodes_away}
+        return {ServeJobs: self.serve}
 
     def collect_state(self) -> Saved:
         return {WORKERS: list(self.table.values())}
@@ -104,16 +103,11 @@ class Workers(JobListener):
         """Make a session available for runs after its stream has connected or reconnected."""
         self.assignment.on_slot_freed(session)
 
-    def set_nodes_away(self, command: SetUnreachableNodes) -> Done:
-        """Store the unreachable nodes, and offer work again to the workers of the nodes that are back."""
-        before = self._sessions.nodes_away
-        self._sessions.nodes_away = command.nodes
-        back = [node for node in before if node not in command.nodes]
-        if back:
-            for session in self.table:
-                if self._sessions.table[session].node in back:
-                    self.assignment.on_slot_freed(session)
-        return Done(revision=self._context.revision)
+    def on_nodes_returned(self, nodes: list[str]) -> None:
+        """Offer work again to the workers of the nodes that the leader can reach again."""
+        for session in self.table:
+            if self._sessions.table[session].node in nodes:
+                self.assignment.on_slot_freed(session)
 
     def takes_runs(self, session: str) -> bool:
         worker = self.table.get(session)

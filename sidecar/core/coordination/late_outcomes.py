@@ -17,62 +17,29 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import CompleteRecord, FailRecord, OwnerLoss
-from sidecar.core.coordination.records import Record, Records, RecordState
+from sidecar.core.coordination.records import Record
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.coordination.sessions import Sessions
-from sidecar.core.jobs.holds import Holds
-from sidecar.core.jobs.occurrence_rows import UNFINISHED
-from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.runs.progress import Progress
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Reason, Rejected, Result, reject
+from sidecar.core.kernel.results import Reason, Rejected, reject
 
 Report = CompleteRecord | FailRecord
 
-_OUTCOMES = {RecordState.COMPLETED: "happened", RecordState.FAILED: "failed", RecordState.RETRYABLE: "can be retried"}
 
-
-class LateOutcomes(Part):
+class LateOutcomes:
     def __init__(self, context: Context) -> None:
-        super().__init__(context)
         self._sessions = context.part(Sessions)
-        self._records = context.part(Records)
         self._restoration = context.part(Restoration)
-        self._occurrences = context.part(Occurrences)
-        self._progress = context.part(Progress)
-        self._holds = context.part(Holds)
 
-    def handlers(self) -> Handlers:
-        return {CompleteRecord: self.report, FailRecord: self.report}
-
-    def report(self, command: Report) -> Result:
-        """Store the outcome of an attempt. A late outcome needs further checks, and continues its occurrence."""
-        is_late = bool(command.lost_session)
-        if not is_late:
-            return self._store(command)
-        before = self._records.find(command.tenant, command.key)
-        if before is None:  # ``Records`` rejects the unknown key.
-            return self._store(command)
-        if refusal := self._check_reporter(command, before):
+    def accept(self, command: Report, record: Record) -> Report | Rejected:
+        """Return the report to store, or a rejection."""
+        if refusal := self._check_reporter(command, record):
             return refusal
         if isinstance(command, FailRecord) and not command.attempt:
             # The agent never learned of its attempt, so it cannot have started the effect.
-            never_happened = not self._may_have_happened_earlier(before)
-            command = replace(command, attempt=before.attempt, rejected=never_happened)
-        result = self._store(command)
-        # Only a record that the end of its session has changed (``orphaned``) can have held up its occurrence.
-        if before.orphaned and not isinstance(result, Rejected):
-            self._continue_occurrence(before)
-        return result
-
-    def _store(self, command: Report) -> Result:
-        record = self._records.find(command.tenant, command.key)
-        result = self._records.complete(command) if isinstance(command, CompleteRecord) else self._records.fail(command)
-        # An effect can outlast the run that began it.
-        if record is not None and record.effect and not record.orphaned and not isinstance(result, Rejected):
-            self._holds.finish_cancellations(record.effect.occurrence, "", "its replica reported the outcome")
-        return result
+            never_happened = not self._may_have_happened_earlier(record)
+            return replace(command, attempt=record.attempt, rejected=never_happened)
+        return command
 
     def _check_reporter(self, command: Report, record: Record) -> Rejected | None:
         """Return a rejection if this session may not report a late outcome for the record."""
@@ -107,17 +74,6 @@ class LateOutcomes(Part):
             return False
         _, _, due_ms, _ = record.effect.occurrence
         return self._restoration.covers(due_ms)
-
-    def _continue_occurrence(self, before: Record) -> None:
-        """Add a late outcome to the timeline, and continue the occurrence. ``before`` predates the report."""
-        outcome = _OUTCOMES.get(self._records.table[before.tenant, before.key].state)
-        if before.effect is None or outcome is None:  # The record has no occurrence, or is still in doubt.
-            return
-        text = f"{before.effect.name or 'an effect'} {outcome}"
-        for row in self._occurrences.sharing_progress(before.effect.occurrence):
-            if row.held or row.state in UNFINISHED:
-                self._occurrences.put(self._occurrences.with_timeline_entry(row, "late_outcome", reason=text))
-        self._progress.on_settled(before, "", "its replica reported the outcome")
 
 
 def _leave_to_operator(record: Record, why: str) -> Rejected:
