@@ -56,7 +56,7 @@ class Customer(ABC):
         self.scale = scale
         self.call = partial(node.call, tenant=TENANT)
         self.sessions: list[str] = []
-        self._templates: dict[str, c.Request] = {}
+        self._templates: dict[str, c.Request[c.Command]] = {}
         # The ledger. Its times are those of the node's clock.
         self.runs = 0
         self.keys: deque[Key] = deque()

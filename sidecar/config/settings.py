@@ -30,7 +30,7 @@ from sidecar.config.values import (
     parse_urls,
     whole_number,
 )
-from sidecar.core.commands import Limits
+from sidecar.core.kernel.commands import Limits
 from sidecar.core.kernel.levels import latest_defaults
 from sidecar.host.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
 

@@ -57,6 +57,9 @@ class ApplyFile(Command, frozen=True, tag=111):
                 return found
         return None
 
+    def names_by_tenant(self) -> dict[str, list[str]]:
+        return {} if self.jobs is None else self.jobs.names_by_tenant()
+
 
 def _tagged(base: type[Command]) -> list[type[Command]]:
     """Return the subclasses of ``base`` that have a tag, which are the ones that can be in the log."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from sidecar.core import commands as c
 from sidecar.core.coordination.switches import Switches
+from sidecar.core.coordinator.wiring import CoordinatorWiring
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.jobs.erasure import Erasure
 from sidecar.core.jobs.jobs import Growth, Job, Jobs
@@ -64,7 +65,8 @@ def _check(context: Context, command: c.Command, by: Author, earlier: Growth) ->
         case c.SetSwitch() if command.reason_for:  # It only replaces the reason of that switch.
             return switches.find_changeable(command.tenant, command.reason_for, by)
         case c.SetSwitch():
-            return jobs.check_switch(command, by) or switches.check_set(command, by)
+            wiring = context.part(CoordinatorWiring)  # type: ignore[type-abstract]
+            return wiring.check_switch(command, by) or switches.check_set(command, by)
         case c.ClearSwitch():
             return switches.find_changeable(command.tenant, command.switch, by)
         case c.SetSharedLimit():

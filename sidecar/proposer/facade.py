@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
-from sidecar.core.commands import Command, RequestKey
+from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.proposer.outcomes import Failed, Failure, Outcome
 from sidecar.proposer.proposer import M_co, Proposer, ProposerNode
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from sidecar.core.commands import Command, Request
+from sidecar.core.kernel.commands import Command, Request
 from sidecar.proposer.outcomes import Done
 
 

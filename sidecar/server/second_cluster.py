@@ -13,6 +13,7 @@ from sidecar.config.settings import Settings
 from sidecar.consensus.files import sync_folder
 from sidecar.consensus.history import ListenPeriod, OtherClusters
 from sidecar.consensus.ports import Clock
+from sidecar.core.machine import Machine
 from sidecar.observability.logs import Log
 from sidecar.proposer import Proposer
 
@@ -25,7 +26,7 @@ POLL_S = 0.1
 class SecondClusterGuard:
     """Call ``start`` on the event loop, before the node's first cycle."""
 
-    def __init__(self, settings: Settings, others: OtherClusters, proposer: Proposer, clock: Clock) -> None:
+    def __init__(self, settings: Settings, others: OtherClusters, proposer: Proposer[Machine], clock: Clock) -> None:
         self._node_id = settings.node_id
         self._marker = settings.data_dir / MARKER
         self._others = others

@@ -16,7 +16,7 @@ from sidecar.core.jobs.jobs import Growth
 from sidecar.core.kernel import field_bounds, results
 from sidecar.services.budgets import budget_command
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.access.audit_log import object_of, with_audit_log
+from sidecar.services.calls.access.audit_log import with_audit_log
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, problem
 from sidecar.services.calls.resource import respond_to_outcome
@@ -49,7 +49,7 @@ class Files:
             else:
                 jobs_caller = self._admit("RollbackJob", request.rollback, caller)
                 jobs, build_jobs_response = self._jobs.prepare_rollback(request.rollback, jobs_caller)
-            by = jobs_caller.author(object_of(proposer.machine, jobs))
+            by = jobs_caller.author(self._jobs.object_of(jobs))
             command = replace(command, jobs=jobs, tenant=jobs_caller.tenant, actor=jobs.actor, reason=jobs.reason)
 
         if request.dry_run:

@@ -24,7 +24,8 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Access, Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, rejection
 from sidecar.services.calls.pages import Page
-from sidecar.services.calls.resource import Resource, revision_response
+from sidecar.services.calls.resource import revision_response
+from sidecar.services.machine_resource import MachineResource
 from sidecar.services.translate import approval_views, webhooks
 
 LISTED_MAX = 500
@@ -33,7 +34,7 @@ LINK_BYTES_MAX = 256
 _POSITION_FORM = r"(\d{1,19}/){4}[^/]+/.+"
 
 
-class Approvals(Resource):
+class Approvals(MachineResource):
     @allows_empty_tenant
     def list_approvals(self, request: pb.ListApprovalsRequest, caller: Caller, answer: Answer) -> None:
         """Return a page of open requests, or the one that ``approval_id`` names in full."""

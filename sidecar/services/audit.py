@@ -10,10 +10,10 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.notices import FLEET
 from sidecar.services.calls.pages import Page
-from sidecar.services.calls.resource import Resource
+from sidecar.services.machine_resource import MachineResource
 
 
-class Audit(Resource):
+class Audit(MachineResource):
     @allows_empty_tenant
     def list_changes(self, request: audit_pb2.ListChangesRequest, caller: Caller, answer: Answer) -> None:
         since_ms = check.number(request.since_wall_ms, "since_wall_ms", 0, check.TOKEN_MAX)

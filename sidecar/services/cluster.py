@@ -24,10 +24,11 @@ from sidecar.services.calls.caller import Caller
 from sidecar.services.calls.errors import Problem, outcome_unknown, problem
 from sidecar.services.calls.handlers import Writer
 from sidecar.services.calls.pages import SCAN_STEP, in_batches, walk
-from sidecar.services.calls.resource import Resource, is_linearizable
+from sidecar.services.calls.resource import is_linearizable
 from sidecar.services.diagnoses.clock_warnings import describe_repair
 from sidecar.services.diagnoses.history_warnings import warn_of_shortened_history
 from sidecar.services.diagnoses.token_warnings import warn_of_tokens
+from sidecar.services.machine_resource import MachineResource
 from sidecar.services.runtime import Runtime
 from sidecar.services.translate import job_specs, webhooks
 from sidecar.text import display, durations
@@ -65,7 +66,7 @@ def describe_stale_state(runtime: Runtime) -> cluster_pb2.StaleState | None:
     return cluster_pb2.StaleState(age_ms=age_ms, restarted=True)
 
 
-class Cluster(Resource):
+class Cluster(MachineResource):
     def _set_up(self) -> None:
         self._job_warnings: list[str] = []
         self._job_warnings_at_ms = 0

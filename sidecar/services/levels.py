@@ -15,12 +15,12 @@ from sidecar.proposer import Failed, Failure
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_failure
-from sidecar.services.calls.resource import Resource
+from sidecar.services.machine_resource import MachineResource
 from sidecar.services.runtime import Runtime
 from sidecar.text import durations
 
 
-class Levels(Resource):
+class Levels(MachineResource):
     def raise_feature_level(
         self, request: cluster_pb2.RaiseFeatureLevelRequest, caller: Caller, answer: Answer
     ) -> None:

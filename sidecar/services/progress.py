@@ -20,8 +20,9 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls import read_ahead
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_rejection
-from sidecar.services.calls.resource import Resource, revision_response
+from sidecar.services.calls.resource import revision_response
 from sidecar.services.diagnoses import doubts
+from sidecar.services.machine_resource import MachineResource
 from sidecar.text.brief_errors import shorten
 
 ENTRIES_MAX = 1_000
@@ -36,7 +37,7 @@ _EFFECT_STATES = {
 }
 
 
-class Steps(Resource):
+class Steps(MachineResource):
     def save_step(self, request: job_pb2.SaveStepRequest, caller: Caller, answer: Answer) -> None:
         command = commands.SaveStep(
             **caller.as_holder(request),

@@ -6,25 +6,21 @@ import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from sidecar.config.settings import Settings
 from sidecar.consensus import backup
 from sidecar.consensus.files import DiskSpace, disk_space
-from sidecar.consensus.node import Node
-from sidecar.consensus.ports import Clock, StoreError, StoreIdentity
+from sidecar.consensus.ports import StoreError, StoreIdentity
 from sidecar.consensus.snapshots import give_way
+from sidecar.core.machine import Machine
 from sidecar.duties.host_warnings import warn_of_clocks, warn_of_disks
 from sidecar.duties.levels import Levels
 from sidecar.duties.lost_majority import LostMajority
 from sidecar.duties.member_health import MemberHealth
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.vitals import TEXT_MAX, WARNINGS_MAX, Vitals, VitalsDuty, memory_bytes
-from sidecar.host.open_files import OpenFiles
 from sidecar.host.version import VERSION
-from sidecar.observability.metrics import Metrics
-from sidecar.observability.overload import Overload
 from sidecar.observability.traces import Spans
 from sidecar.proposer import AsyncProposer
-from sidecar.services.streams.watch_hub import WatchHub
+from sidecar.services.node_runtime import NodeRuntime
 from sidecar.text.frozen.api import DRAINING
 
 APPLY_WAIT_S = 60.0  # how long a backup waits for the log to be applied; the CLI gives up after twice as long
@@ -32,28 +28,14 @@ APPLY_POLL_S = 0.02
 
 
 @dataclass
-class Runtime:
-    """The components and state of one running sidecar.
+class Runtime(NodeRuntime):
+    """The components and state of one running sidecar, with jobs and all background tasks."""
 
-    ``draining`` becomes true on SIGTERM. The sidecar then rejects new sessions but keeps serving connected agents.
-    """
-
-    settings: Settings
-    clock: Clock
-    node: Node
-    proposer: AsyncProposer
-    hub: WatchHub
+    proposer: AsyncProposer[Machine]
     scheduler: Scheduler
     levels: Levels
     vitals: VitalsDuty
-    metrics: Metrics = field(default_factory=Metrics)
-    overload: Overload = field(default_factory=Overload)
-    open_files: OpenFiles = field(default_factory=OpenFiles)
     spans: Spans | None = None  # set before the API is served, if this node exports traces
-    draining: bool = False
-    drain_ends_s: float = 0.0  # on the monotonic clock
-    # Set just before the gRPC server stops. From then on, a broken stream does not mean that its agent failed.
-    stopping: bool = False
     # Readiness checks. Each returns a description of a problem, or "" if there is none. Components register separate
     # checks, because with one shared string they would clear each other's problems.
     readiness_checks: list[Callable[[], str]] = field(default_factory=list)
@@ -71,12 +53,6 @@ class Runtime:
     # The dashboard's URL on this machine, or the reason why there is none.
     dashboard_url: str = ""
     dashboard_problem: str = "it has not started"
-    # A callback for each open agent stream, by connection id. The callback takes ``stops_in_ms`` and notifies the
-    # stream that this node is shutting down.
-    streams: dict[str, Callable[[int], None]] = field(default_factory=dict)
-    # Called with the service, method, status code and duration in seconds of each finished call. The duration is None
-    # for streams, where it is not meaningful.
-    observe_request: Callable[[str, str, str, float | None], None] = lambda service, method, code, seconds: None
     # Called with the new reason ("" when ready) whenever readiness changes.
     on_ready_change: list[Callable[[str], None]] = field(default_factory=list)
 

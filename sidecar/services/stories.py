@@ -19,10 +19,11 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.secret_text import mark_stored
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_rejection
-from sidecar.services.calls.resource import Resource, revision_response
+from sidecar.services.calls.resource import revision_response
 from sidecar.services.diagnoses import doubtful_successes
 from sidecar.services.diagnoses.explain import Explainer
 from sidecar.services.diagnoses.later_effects import find_later_effects
+from sidecar.services.machine_resource import MachineResource
 from sidecar.services.progress import list_progress
 from sidecar.services.runtime import Runtime
 from sidecar.services.translate import unconfirmed_costs
@@ -39,7 +40,7 @@ from sidecar.text.frozen.stored import without_advice
 from sidecar.text.short_keys import hide_key
 
 
-class Stories(Resource):
+class Stories(MachineResource):
     def _set_up(self) -> None:
         self._reader = StoryReader(self._runtime)
 

@@ -14,14 +14,15 @@ from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem
-from sidecar.services.calls.resource import Resource, revision_response
+from sidecar.services.calls.resource import revision_response
+from sidecar.services.machine_resource import MachineResource
 from sidecar.services.translate import webhooks
 from sidecar.text.redacted import hide_url
 
 QUOTA_MAX = 2**53
 
 
-class Tenants(Resource):
+class Tenants(MachineResource):
     def list_tenants(self, request: tenant_pb2.ListTenantsRequest, caller: Caller, answer: Answer) -> None:
         def produce(info: lease_pb2.ReadInfo) -> tenant_pb2.ListTenantsResponse:
             default = self._machine.quotas.get("")

@@ -13,8 +13,8 @@ from sidecar.services.calls.caller import Caller, allows_empty_tenant
 from sidecar.services.calls.errors import ApiError, Problem, problem
 from sidecar.services.calls.handlers import Writer
 from sidecar.services.calls.notices import FLEET
-from sidecar.services.calls.resource import Resource
 from sidecar.services.calls.stream_quotas import StreamsFullError
+from sidecar.services.machine_resource import MachineResource
 from sidecar.services.streams.watch_hub import (
     CompactedError,
     FutureRevisionError,
@@ -27,7 +27,7 @@ from sidecar.services.streams.watch_hub import (
 _KIND_NAMES = {int(number): name for name, number in watch_pb2.EventKind.items() if number}
 
 
-class Watches(Resource):
+class Watches(MachineResource):
     @allows_empty_tenant
     async def watch(self, request: watch_pb2.WatchRequest, caller: Caller, writer: Writer) -> None:
         wanted = WatchFilter(

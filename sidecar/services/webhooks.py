@@ -20,13 +20,13 @@ from sidecar.duties.webhooks import Attempt, Webhooks
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem
-from sidecar.services.calls.resource import Resource
 from sidecar.services.jobs import job_gone
+from sidecar.services.machine_resource import MachineResource
 from sidecar.services.translate import webhooks
 from sidecar.text.redacted import HIDDEN, hide_url
 
 
-class TestMessages(Resource):
+class TestMessages(MachineResource):
     def _set_up(self) -> None:
         self._webhooks = Webhooks(
             self._runtime.settings.hooks_allowed, self._runtime.settings.hooks_key, self._runtime.clock

@@ -28,7 +28,7 @@ from tests.core.job_lives import World
 
 DATA = Path(__file__).parent / "testdata"
 
-Step = tuple[c.Stamp, c.Request]
+Step = tuple[c.Stamp, c.Request[c.AnyCommand]]
 
 NAMES = ("jobs/a", "jobs/b", "gpu")
 KEYS = ("k1", "k2", "k3", "k4")
@@ -39,7 +39,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
     """Several requests under one stamp, as one entry of the log holds them."""
 
     stamp: c.Stamp
-    requests: tuple[c.Request, ...]
+    requests: tuple[c.Request[c.AnyCommand], ...]
 
 
 def random_history(seed: int, length: int) -> list[Step]:

@@ -36,7 +36,7 @@ TEST_ENTRIES_MAX = 2 * ENTRIES_MAX
 
 class Entry(msgspec.Struct, array_like=True):
     stamp: c.Stamp
-    request: c.Request
+    request: c.Request[c.AnyCommand]
     digest: str  # the first digits of the state's digest after the request
 
 

@@ -28,14 +28,14 @@ import sys
 import msgspec
 
 from sidecar.core.kernel import levels
-from sidecar.core.commands import Request, SetLevel, SetStock, Stamp, TakeStock
+from sidecar.core.commands import AnyCommand, Request, SetLevel, SetStock, Stamp, TakeStock
 from sidecar.core.machine import Machine
 from sidecar.core.kernel.results import Done, Reason
 from sidecar.services.calls import errors
 
 def apply(command):
     entry = msgspec.msgpack.encode(Request(command=command))
-    return machine.apply(Stamp(1, 1), msgspec.msgpack.decode(entry, type=Request))[0]
+    return machine.apply(Stamp(1, 1), msgspec.msgpack.decode(entry, type=Request[AnyCommand]))[0]
 
 machine = Machine()
 assert machine.digest() == sys.argv[1], "an unused table must not change the snapshot"

@@ -442,7 +442,7 @@ class AgainstModel(RuleBasedStateMachine):
         replayed = Machine()
         for stamp, request, result in self.log:
             wire = msgspec.msgpack.encode((stamp, request))
-            stamp, request = msgspec.msgpack.decode(wire, type=tuple[c.Stamp, c.Request])
+            stamp, request = msgspec.msgpack.decode(wire, type=tuple[c.Stamp, c.Request[c.AnyCommand]])
             assert replayed.apply(stamp, request)[0] == result
         replayed.apply(self.machine.stamp, c.Request(command=c.Tick()))
         self.machine.apply(self.machine.stamp, c.Request(command=c.Tick()))

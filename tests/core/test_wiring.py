@@ -11,8 +11,11 @@ import pytest
 
 import sidecar.core
 from sidecar.core import machine, wiring
+from sidecar.core.coordination.record_commands import RecordCommands
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.switches import Switches
+from sidecar.core.coordinator import wiring as coordinator_wiring
+from sidecar.core.coordinator.wiring import CoordinatorWiring
 from sidecar.core.extensions.approvals.approvals import Approvals
 from sidecar.core.extensions.approvals.changes import JobChanges
 from sidecar.core.extensions.gates import Gates
@@ -27,10 +30,11 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.machine import Machine
 from sidecar.core.wiring import PARTS, Wiring
 
-CALLBACKS = sorted(name for protocol in Wiring.__bases__ for name in vars(protocol) if not name.startswith("_"))
+PROTOCOLS = (*CoordinatorWiring.__bases__, *Wiring.__bases__[1:])
+CALLBACKS = sorted(name for protocol in PROTOCOLS for name in vars(protocol) if not name.startswith("_"))
 
 
-@pytest.mark.parametrize("kind", [Sessions, Switches, SharedLimits, Jobs, Occurrences])
+@pytest.mark.parametrize("kind", [Sessions, Switches, RecordCommands, SharedLimits, Jobs, Occurrences])
 def test_component_cannot_be_constructed_without_its_callbacks(kind: Any) -> None:
     with pytest.raises(TypeError, match="callbacks"):
         kind(Context())
@@ -38,14 +42,16 @@ def test_component_cannot_be_constructed_without_its_callbacks(kind: Any) -> Non
 
 @pytest.mark.parametrize("name", CALLBACKS)
 def test_wiring_class_missing_a_callback_cannot_be_constructed(name: str) -> None:
-    methods = {key: value for key, value in vars(Wiring).items() if inspect.isfunction(value) and key != name}
-    incomplete = type("Incomplete", Wiring.__bases__, methods)
+    (kind,) = (each for each in (CoordinatorWiring, Wiring) if name in vars(each))
+    methods = {key: value for key, value in vars(kind).items() if inspect.isfunction(value) and key != name}
+    incomplete = type("Incomplete", kind.__bases__, methods)
+    assert name in incomplete.__abstractmethods__
     with pytest.raises(TypeError, match=name):
         incomplete(Context(), PARTS)
 
 
 @pytest.mark.parametrize(
-    "missing", [Approvals, Gates, JobChanges, Holds, Notifications, LimitQueues, Occurrences, Runs]
+    "missing", [Approvals, Gates, JobChanges, Holds, Notifications, LimitQueues, Occurrences, Runs, RecordCommands]
 )
 def test_machine_missing_required_component_cannot_be_constructed(
     missing: type, monkeypatch: pytest.MonkeyPatch
@@ -57,10 +63,13 @@ def test_machine_missing_required_component_cannot_be_constructed(
         Machine()
 
 
-@pytest.mark.parametrize("rule", ["Level1Keys", "Level1History", "Level2Doubts", "Level3Evidence", "Level8Eviction"])
+@pytest.mark.parametrize(
+    "rule", ["Level1Keys", "Level1History", "Level2Doubts", "Level3Evidence", "Level8Eviction", "Level9Retention"]
+)
 def test_machine_missing_a_seam_cannot_be_constructed(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    (seam,) = getattr(wiring, rule).__bases__
-    monkeypatch.setattr(wiring, rule, lambda *_: object())
+    module = wiring if hasattr(wiring, rule) else coordinator_wiring
+    (seam,) = getattr(module, rule).__bases__
+    monkeypatch.setattr(module, rule, lambda *_: object())
     with pytest.raises(KeyError, match=seam.__name__):
         Machine()
 

@@ -14,8 +14,10 @@ from sidecar.cli import entry
 from sidecar.consensus.node import Node
 from sidecar.consensus.transport import TcpPeerTransport
 from sidecar.core.machine import Machine
-from sidecar.proposer.batches import decode_batch
+from sidecar.proposer.batches import ItemDecoder
 from sidecar.proposer.proposer import FIRST_RAISE, Proposer
+
+DECODER = ItemDecoder(Machine().commands)
 
 
 def die(*_: object) -> None:
@@ -27,7 +29,7 @@ def die_when_appended() -> None:
 
     def next_entry_and_prepare(self):
         payload = next_entry(self)
-        if payload is not None and decode_batch(payload).items[0].request.command == FIRST_RAISE:
+        if payload is not None and DECODER.decode_batch(payload).items[0].request.command == FIRST_RAISE:
             TcpPeerTransport.send = lambda *_: True  # A leader sends its entries before it syncs them.
             Node.end_cycle = die  # This follows the sync.
         return payload

@@ -67,7 +67,8 @@ from sidecar.core.kernel.results import (
     SessionOpened,
 )
 from sidecar.proposer import Failed
-from sidecar.services.sessions.run_feed import RUN_EVENTS, RunFeed
+from sidecar.services.sessions.run_feed import RunFeed
+from sidecar.services.sessions.stream import RUN_EVENTS
 from sidecar.services.translate.job_views import Views
 
 _CALL_TIMEOUT_MS = 1_500

@@ -125,7 +125,7 @@ class BudgetChecker:
         self,
         host: str,
         wall_ms: int,
-        request: c.Request,
+        request: c.Request[c.Command],
         result: results.Result,
         events: Sequence[Event],
         specs: Mapping[Key, JobSpec],

@@ -36,6 +36,7 @@ from sidecar.core.commands import (
     CancelOccurrence,
     CheckpointRun,
     ClaimRun,
+    Command,
     DelaySource,
     DeliverRun,
     FailRun,
@@ -230,7 +231,9 @@ class JobChecker:
 
     # ---- applied requests ----------------------------------------------------------------------------------------
 
-    def on_apply(self, host: str, stamp: Stamp, request: Request, result: Result, events: Sequence[Event]) -> None:
+    def on_apply(
+        self, host: str, stamp: Stamp, request: Request[Command], result: Result, events: Sequence[Event]
+    ) -> None:
         command = request.command
         if self.tables is not None:
             events = self._sweeps.without_late_ends(host, events)

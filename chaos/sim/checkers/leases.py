@@ -44,7 +44,7 @@ from sidecar.core.machine import Machine
 _EVENT_FIELDS = ("session", "waiter", "token", "attempt", "due_ms", "sequence", "run", "cause", "reason")
 _REPEATS_TOLERATED = 500  # up to this many repeated proposals are never reported as a "storm" violation
 
-Applied = tuple[Stamp, Request, Result, Sequence[Event]]
+Applied = tuple[Stamp, Request[Command], Result, Sequence[Event]]
 # Another checker, which gets each entry once: with the host, the log index, the requests and the resulting state.
 Observer = Callable[[str, int, list[Applied], Machine], None]
 
@@ -187,7 +187,9 @@ class HistoryChecker:
             text = f"{event.session} expires, its agent relies on it for {left_ms} ms more"
             self.checkers.violation("expired-early", host, text)
 
-    def _request(self, host: str, stamp: Stamp, request: Request, result: Result, events: Sequence[Event]) -> None:
+    def _request(
+        self, host: str, stamp: Stamp, request: Request[Command], result: Result, events: Sequence[Event]
+    ) -> None:
         command = request.command
         key = request.key
         self._results.setdefault(name_of(command, key), []).append(result)

@@ -33,7 +33,7 @@ class LimitChecker:
         self._repeats = Repeats()
 
     def on_apply(
-        self, host: str, now_ms: int, request: c.Request, result: results.Result, events: Sequence[Event]
+        self, host: str, now_ms: int, request: c.Request[c.Command], result: results.Result, events: Sequence[Event]
     ) -> None:
         """Track an applied request.
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from chaos.sim.checkers.twin import Divergence, Twins, restored
 from chaos.sim.world.world import World
-from sidecar.core.commands import Request, Stamp
+from sidecar.core.commands import Command, Request, Stamp
 from sidecar.core.kernel.events import Event
 from sidecar.core.machine import Machine
 
@@ -24,7 +24,7 @@ class RestartChecker:
         self._twins = Twins(self.machine, twins_max=1)
         self._requests_left = self._rng.randint(*_LIFETIME)
 
-    def on_apply(self, host: str, stamp: Stamp, request: Request, events: Sequence[Event]) -> None:
+    def on_apply(self, host: str, stamp: Stamp, request: Request[Command], events: Sequence[Event]) -> None:
         result, expected = self.machine.apply(stamp, request)
         if list(events) != list(expected):
             text = f"{request.command} causes {events}, and without any restart {expected}"

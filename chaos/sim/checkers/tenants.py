@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from chaos.sim.checkers.repeats import Repeats
 from chaos.sim.world.invariants import Checkers
-from sidecar.core.commands import RenewSessions, Request, SetQuotas, SetSwitch, SettleDue, Tick
+from sidecar.core.commands import Command, RenewSessions, Request, SetQuotas, SetSwitch, SettleDue, Tick
 from sidecar.core.coordination.switches import WORDS
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import Rejected, Result
@@ -35,7 +35,12 @@ class TenantChecker:
         self._scopes: dict[str, tuple[str, str]] = {}  # switch id -> (tenant, job), including ended switches
 
     def on_apply(
-        self, host: str, request: Request, result: Result, events: Sequence[Event], prompt: Callable[[Event], bool]
+        self,
+        host: str,
+        request: Request[Command],
+        result: Result,
+        events: Sequence[Event],
+        prompt: Callable[[Event], bool],
     ) -> None:
         """Check an applied request.
 

@@ -39,7 +39,7 @@ from typing import Any
 import msgspec
 
 from chaos.sim.checkers.backoff import is_backing_off
-from sidecar.core.commands import Request, Stamp, SwitchMode
+from sidecar.core.commands import Command, Request, Stamp, SwitchMode
 from sidecar.core.coordination import tenants
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
@@ -64,6 +64,8 @@ NOT_COMPARED = {
     "Agenda._kinds": "it holds only callbacks",
     "EventHistory._recent": "it is trimmed in batches, and the digest covers the events that count",
     "EventHistory._start": "it is a position in ``_recent``",
+    "Capacities._pools": "it is a cache that no command reads",
+    "Capacities._totals": "it is a cache that no command reads",
     "Occurrences.trimmed": "it is a cache that no command reads",
     "Occurrences.changed": "a load marks every job, and ``find_startable`` shows a missing mark",
     "SharedLimits.opened": "``find_startable`` shows a missing mark",
@@ -159,7 +161,7 @@ class Twins:
         self._twins_max = twins_max
         self._twins: list[Machine] = []
 
-    def follow(self, stamp: Stamp, request: Request, result: Result, events: Sequence[Event]) -> None:
+    def follow(self, stamp: Stamp, request: Request[Command], result: Result, events: Sequence[Event]) -> None:
         """Apply to the twins the request that the live machine has just applied."""
         with self._checking(f"after {type(request.command).__name__}"):
             if _has_frozen_fault(self.machine):

@@ -85,7 +85,9 @@ def acknowledge_renewals_without_a_commit() -> Patches:
     """Acknowledge a keepalive before the cluster has committed it."""
     renew = Proposer.renew
 
-    def acknowledge_early(self: Proposer, session: str, done: Any, *, timeout_ms: int, connection: str = "") -> None:
+    def acknowledge_early(
+        self: Proposer[Machine], session: str, done: Any, *, timeout_ms: int, connection: str = ""
+    ) -> None:
         renew(self, session, lambda _: None, timeout_ms=timeout_ms, connection=connection)
         done(SessionsRenewed())
 

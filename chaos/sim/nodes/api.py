@@ -11,6 +11,7 @@ from chaos.sim.world.wire import Server
 from chaos.sim.world.world import Host
 from sidecar.config.settings import Settings
 from sidecar.core.kernel.identity import Role
+from sidecar.core.machine import Machine
 from sidecar.duties.levels import Levels
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.vitals import VitalsDuty
@@ -28,7 +29,7 @@ _STOP_GRACE_S = 1.0
 class ApiProcess(CoreProcess):
     def __init__(self, host: Host, checker: HistoryChecker) -> None:
         super().__init__(host, checker)
-        proposer = cast(AsyncProposer, self.proposer)
+        proposer = cast(AsyncProposer[Machine], self.proposer)
         hub = WatchHub(proposer.machine, proposer, proposer.read_barrier, now_s=host.clock.monotonic_s)
         duties = {type(duty): duty for duty in self.duties}
         runtime = self._runtime = Runtime(
@@ -70,4 +71,4 @@ class ApiProcess(CoreProcess):
         host.after(0, lambda: host.crash("graceful shutdown"))
 
     def _attach(self, host: Host) -> None:
-        cast(AsyncProposer, self.proposer).start(self._node, self._runner.wake)
+        cast(AsyncProposer[Machine], self.proposer).start(self._node, self._runner.wake)

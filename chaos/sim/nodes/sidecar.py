@@ -15,13 +15,13 @@ from chaos.sim.profiles import Shape
 from chaos.sim.world.disk import SimLogStore
 from chaos.sim.world.world import Host
 from sidecar.consensus.ports import Role
-from sidecar.core.commands import Command, Limits, OpenSession, Request, RequestKey
+from sidecar.core.commands import AnyCommand, Command, Limits, OpenSession, Request, RequestKey
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Reason, Rejected, Result
 from sidecar.core.machine import Machine
 from sidecar.proposer import Done, Failed, Outcome, Proposer
-from sidecar.proposer.batches import decode_batch
+from sidecar.proposer.batches import Batch
 
 TENANT = "sim"
 TENANTS = (TENANT, "two")
@@ -94,14 +94,16 @@ class CoreProcess(NodeProcess):
     def _attach(self, host: Host) -> None:
         self.proposer.attach(self._node, self._runner.wake, Alarm(host, self.proposer.poll).set)
 
-    def _make_application(self, host: Host, store: SimLogStore) -> Proposer:
+    def _make_application(self, host: Host, store: SimLogStore) -> Proposer[Machine]:
         """Create this version's proposer and state machine, and wrap their methods to report to the checkers."""
         version = self._version
         shape = host.world.shape
         machine = version.Machine(version.from_current(limits_of(shape)))
         self.machine: Machine = machine if version is load_current() else mirror(machine, limits_of(shape))
         settings = version.ProposerSettings(entry_bytes_max=entry_bytes_max(shape.append_bytes_max))
-        self.proposer: Proposer = version.Proposer(machine, host.clock, host.name, store.incarnation, settings=settings)
+        self.proposer: Proposer[Machine] = version.Proposer(
+            machine, host.clock, host.name, store.incarnation, settings=settings
+        )
         proposer: Any = self.proposer  # Typed as Any, so that the type checker allows its methods to be replaced below.
         apply_request = machine.apply
         apply_entry = proposer.apply
@@ -143,7 +145,7 @@ class CoreProcess(NodeProcess):
         self._applied_index = index
         batch = self._batch
         self._batch = []
-        items = len(decode_batch(payload).items)
+        items = len(msgspec.msgpack.decode(payload, type=Batch[AnyCommand]).items)
         self._checker.on_apply(self._host.name, index, items, batch, self.machine)
         if self._version is load_current() and self._node.mismatches.index:
             self._world.checkers.violation("mismatch", self._host.name, self._node.mismatches.describe())
@@ -166,7 +168,9 @@ class CoreProcess(NodeProcess):
         except msgspec.ValidationError:  # this sidecar's release does not have the command
             done(Rejected(reason=Reason.INVALID_COMMAND, message="there is no such call"))
             return
-        command = self._version.to_current(request, Request).command  # An old release drops the fields that it lacks.
+        command = self._version.to_current(
+            request, Request[AnyCommand]
+        ).command  # An old release drops the fields that it lacks.
         self._request_count += 1
         number = self._request_count
         self.unanswered[number] = type(command).__name__

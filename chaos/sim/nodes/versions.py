@@ -25,7 +25,7 @@ import msgspec
 
 from scripts import releases
 from sidecar.consensus.messages import Change
-from sidecar.core.commands import Limits, Request, Stamp
+from sidecar.core.commands import AnyCommand, Limits, Request, Stamp
 from sidecar.core.kernel.levels import LEVEL, omit_added_defaults
 from sidecar.core.kernel.results import Result
 from sidecar.core.machine import Machine
@@ -58,7 +58,7 @@ class Version:
             if hasattr(node.Node, old):
                 setattr(node.Node, new, getattr(node.Node, old))
         self.NodeSettings = node.NodeSettings
-        self.Proposer: type[Proposer] = proposer.AsyncProposer
+        self.Proposer: type[Proposer[Machine]] = proposer.AsyncProposer
         self.ProposerSettings = proposer.ProposerSettings
         self.Machine = module("core.machine").Machine
         self.Scheduler = scheduler.Scheduler
@@ -101,7 +101,7 @@ def mirror(released: Any, limits: Limits) -> Machine:
 
     def apply_to_both(stamp: Any, request: Any) -> Any:
         outcome = apply(stamp, request)
-        machine.apply(*_recode((stamp, request), tuple[Stamp, Request]))
+        machine.apply(*_recode((stamp, request), tuple[Stamp, Request[AnyCommand]]))
         return outcome
 
     def load_both(payload: bytes, *args: Any) -> Callable[[], object]:

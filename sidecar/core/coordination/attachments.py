@@ -13,6 +13,7 @@ from sidecar.core.coordination.commands import BeginRecord, ResolveRecord, SetSw
 from sidecar.core.coordination.records import Record
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.switches import Switch
+from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.results import Done, RecordBegun, Rejected, RunClaimed
 
@@ -64,8 +65,8 @@ class Attachments(Protocol):
     def count_runs(self, scope: Key) -> int: ...
 
     @abstractmethod
-    def check_switch(self, command: SetSwitch) -> Rejected | None:
-        """Return a rejection if the switch names nothing, or something that its author may not stop."""
+    def check_job_switch(self, command: SetSwitch, by: Author | None) -> Rejected | None:
+        """Return a rejection if the author may not stop the job that the switch names."""
 
     @abstractmethod
     def stop_work(self, row: Switch) -> None: ...

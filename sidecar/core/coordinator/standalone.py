@@ -10,9 +10,10 @@ from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.coordinator.wiring import CoordinatorWiring
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
-from sidecar.core.kernel.results import Done, Reason, Rejected, RunClaimed, reject
+from sidecar.core.kernel.results import Done, Rejected, RunClaimed
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 
@@ -21,7 +22,7 @@ class Vacancies(Part):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        declared = [each for part in (context, *context.parts(Part)) for each in part.collect_state()]
+        declared = [*context.collect_state(), *(each for part in context.parts(Part) for each in part.collect_state())]
         tables = [each.place for each in declared if isinstance(each, Table)]
         values = [each.place for each in declared if isinstance(each, Value)]
         self._empty: Saved = {
@@ -42,6 +43,7 @@ class Standalone(CoordinatorWiring):
     def on_session_attached(self, session: str) -> None: ...
     def on_session_expiring(self, row: Session) -> None: ...
     def on_nodes_returned(self, nodes: list[str]) -> None: ...
+    def check_job_switch(self, command: SetSwitch, by: Author | None) -> None: ...
     def stop_work(self, row: Switch) -> None: ...
     def resume_work(self, row: Switch) -> None: ...
     def begin_effect(self, command: BeginRecord) -> None: ...
@@ -58,7 +60,3 @@ class Standalone(CoordinatorWiring):
 
     def count_runs(self, scope: Key) -> int:
         return 0
-
-    def check_switch(self, command: SetSwitch) -> Rejected | None:
-        is_known = not command.job or self._leases.accepts_switch((command.tenant, command.job))
-        return None if is_known else reject(Reason.JOB_NOT_FOUND, f"there is no lease {command.job}")

@@ -32,11 +32,13 @@ from sidecar.core.coordination.switches import Switch, SwitchCallbacks, Switches
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.part import EndedSession, Part
 from sidecar.core.kernel.results import (
     Done,
     Rejected,
     Result,
+    job_not_found,
 )
 from sidecar.core.kernel.snapshot import Stored
 from sidecar.core.legacy.level_2_doubts import Level2Doubts
@@ -75,6 +77,7 @@ class CoordinatorWiring(SessionCallbacks, SwitchCallbacks, Attachments):
         self._sessions = context.part(Sessions)
         self._switches = context.part(Switches)
         self._leases = context.part(Leases)
+        context.part(RecordCommands)  # fail now if it is missing
 
     def expire_session(self, row: Session) -> None:
         self.on_session_expiring(row)
@@ -88,14 +91,21 @@ class CoordinatorWiring(SessionCallbacks, SwitchCallbacks, Attachments):
         for part in self.parts:
             part.end_session(ended)
 
-    def set_switch(self, command: SetSwitch) -> Result:
-        """Set a switch, and apply it to the fencing tokens, elections and work in its scope.
+    def check_switch(self, command: SetSwitch, by: Author | None) -> Rejected | None:
+        """Return a rejection if the switch names no job or lease, or a job that the author may not stop.
 
-        An unknown name is rejected, because a kill with a mistyped name must not appear to have worked.
+        A kill with a mistyped name must not appear to have worked.
         """
+        key = (command.tenant, command.job)
+        if self.has_job(key):
+            return self.check_job_switch(command, by)
+        return None if not command.job or self._leases.accepts_switch(key) else job_not_found(command.job)
+
+    def set_switch(self, command: SetSwitch) -> Result:
+        """Set a switch, and apply it to the fencing tokens, elections and work in its scope."""
         if command.reason_for:  # The command only replaces the reason of that switch.
             return self._switches.explain(command)
-        if refusal := self.check_switch(command):
+        if refusal := self.check_switch(command, self._context.by):
             return refusal
         key = (command.tenant, command.job)
         # The name has passed the check, so if it is no job, it is a lease.

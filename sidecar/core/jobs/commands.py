@@ -95,6 +95,12 @@ class ApplyJobs(Command, frozen=True, tag=40):
                 return f"job {job.name[:100]}: {found}"
         return None
 
+    def names_by_tenant(self) -> dict[str, list[str]]:
+        names: dict[str, list[str]] = {}
+        for job in self.jobs:
+            names.setdefault(job.tenant, []).append(job.name)
+        return names
+
 
 class DeleteJob(Command, frozen=True, tag=41):
     REQUIRED = ("tenant", "name", "actor", "reason")
@@ -107,6 +113,9 @@ class DeleteJob(Command, frozen=True, tag=41):
     # seen (see tombstones.py).
     blocks_definitions: Annotated[bool, Since(Feature.TOMBSTONES)] = False
     erases: Annotated[bool, Since(Feature.ERASURE)] = False  # see erasure.py
+
+    def audit_detail(self) -> str:
+        return "with erasure" if self.erases else ""
 
 
 class RollbackJob(Command, frozen=True, tag=42):
@@ -367,6 +376,9 @@ class RetryOccurrence(Command, frozen=True, tag=49):
     nothing_since_backup: bool = False
     drop_from_step: Annotated[Key, Since(Feature.REPAIRS)] = ""
     wake: Annotated[bool, Since(Feature.WAKES)] = False
+
+    def audit_detail(self) -> str:
+        return "only a wake" if self.wake else ""
 
 
 def _definition_problem(job: JobDefinition) -> str | None:

@@ -25,7 +25,7 @@ from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import OccurrenceResolution, ResolveOccurrence
 from sidecar.core.jobs.interfaces import JobListener
-from sidecar.core.jobs.jobs import Jobs, job_not_found
+from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, append_to_timeline, is_canary, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Why
@@ -35,7 +35,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Rejected, reject
+from sidecar.core.kernel.results import Done, Reason, Rejected, job_not_found, reject
 
 # The reasons of holds whose work may have happened without a record.
 _UNRECORDED = (Why.HOLDER_LOST, Why.AT_MOST_ONCE, Why.RECORD_UNKNOWN, Why.REPEAT, Why.RESTORED)

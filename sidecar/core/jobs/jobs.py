@@ -50,8 +50,6 @@ from typing import Annotated, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import SetSwitch
-from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import kept_caps, protection
 from sidecar.core.jobs.commands import (
@@ -79,6 +77,7 @@ from sidecar.core.kernel.results import (
     JobsApplied,
     Reason,
     Rejected,
+    job_not_found,
     reject,
 )
 from sidecar.core.kernel.snapshot import Saved, Table, Value
@@ -630,16 +629,6 @@ class Jobs(Part):
             return refusal
         return job
 
-    def check_switch(self, command: SetSwitch, by: Author | None) -> Rejected | None:
-        """Return a rejection if the switch names no job or lease, or a job that the caller may not stop."""
-        if not command.job:
-            return None
-        job = self.table.get((command.tenant, command.job))
-        if job is None:
-            is_lease = self._context.part(Leases).accepts_switch((command.tenant, command.job))
-            return None if is_lease else job_not_found(command.job)
-        return protection.check_action(job.name, job.spec, f"{command.mode.name.lower()} it", by)
-
     def delete(self, job: Job) -> None:
         """Remove the job and its revisions. The caller must have ended its occurrences, whose history stays."""
         key = (job.tenant, job.name)
@@ -919,10 +908,6 @@ class Jobs(Part):
                 if used.refusal_of(rows) is None:
                     return True
         return False
-
-
-def job_not_found(name: str) -> Rejected:
-    return reject(Reason.JOB_NOT_FOUND, f"there is no job {name}", job=name)
 
 
 def revision_mismatch(job: Job, expected: int) -> Rejected:

@@ -81,7 +81,7 @@ from sidecar.core.coordination.switches import WORDS, Switch, Switches, switched
 from sidecar.core.jobs import deferrals, protection, reasons, sweeps, trigger_payloads
 from sidecar.core.jobs.commands import BackfillJob, SetClusterName, SettleDue, TriggerJob
 from sidecar.core.jobs.interfaces import JobListener, start_checks
-from sidecar.core.jobs.jobs import Job, job_not_found, revision_mismatch
+from sidecar.core.jobs.jobs import Job, revision_mismatch
 from sidecar.core.jobs.occurrence_rows import (
     UNFINISHED,
     ClusterName,
@@ -124,6 +124,7 @@ from sidecar.core.kernel.results import (
     Reason,
     Rejected,
     TriggerRepeated,
+    job_not_found,
     reject,
 )
 from sidecar.core.kernel.snapshot import Saved, Value

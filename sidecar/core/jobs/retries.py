@@ -31,7 +31,7 @@ from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import RetryOccurrence
 from sidecar.core.jobs.holds import occurrence_not_found
-from sidecar.core.jobs.jobs import Jobs, job_not_found
+from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import (
     UNFINISHED,
     Occurrence,
@@ -58,7 +58,7 @@ from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Rejected, StepsDropped
+from sidecar.core.kernel.results import Done, Reason, Rejected, StepsDropped, job_not_found
 
 
 class Retries(Part):

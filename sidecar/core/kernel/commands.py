@@ -107,6 +107,14 @@ class Command(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         """Return what else is wrong with the fields, or None. This covers what annotations cannot express."""
         return None
 
+    def audit_detail(self) -> str:
+        """Return what distinguishes this command in the audit log from others of its kind."""
+        return ""
+
+    def names_by_tenant(self) -> dict[str, list[str]]:
+        """Return the names of the objects that the command defines, if it can span several tenants."""
+        return {}
+
 
 @cache
 def _checks(kind: type[Command], level: int) -> tuple[list[bounds.Check], ...]:

@@ -366,3 +366,7 @@ Result = (
     | RunCorrected
     | ActionDecided
 )
+
+
+def job_not_found(name: str) -> Rejected:
+    return reject(Reason.JOB_NOT_FOUND, f"there is no job {name}", job=name)

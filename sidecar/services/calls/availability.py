@@ -11,13 +11,13 @@ from __future__ import annotations
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls.caller import Operation, Peer
 from sidecar.services.calls.errors import ApiError, error_from_failure
-from sidecar.services.runtime import Runtime
+from sidecar.services.node_runtime import NodeRuntime
 
 RETRY_DELAY_MS = 200
 _CLUSTER_SERVICES = ("ClusterService", "OverviewService")
 
 
-def check_available(runtime: Runtime, operation: Operation, peer: Peer) -> None:
+def check_available(runtime: NodeRuntime, operation: Operation, peer: Peer) -> None:
     """Raise ApiError if a rule in the module docstring rejects the call."""
     # ``ours`` excludes the standard gRPC services, such as health checks.
     is_relayed_work = peer.relayed and operation.ours and operation.name != "GetStatus"

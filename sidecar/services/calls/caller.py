@@ -24,10 +24,9 @@ from google.protobuf.descriptor import Descriptor, MethodDescriptor
 from google.protobuf.message import Message
 from tenure.v1._call_classes import METHOD_CLASSES
 
-from sidecar.core.commands import RequestKey
 from sidecar.core.coordination.sessions import Session
-from sidecar.core.extensions.access.tokens import Token
 from sidecar.core.kernel import field_bounds
+from sidecar.core.kernel.commands import RequestKey
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.results import Reason
 from sidecar.observability.overload import Source
@@ -38,7 +37,6 @@ from sidecar.services.calls.message_memory import MessageMemory
 from sidecar.services.calls.open_calls import OpenCalls
 from sidecar.services.calls.unicode import NameNormalizer, names_in
 from sidecar.services.calls.unknown_fields import ITEMS_MAX, reject_unknown_fields
-from sidecar.text.link_tokens import is_link_name
 
 log = logging.getLogger("tenure.audit")
 
@@ -258,14 +256,14 @@ class Admission:
         self,
         tenants: Sequence[str],
         normalizer: NameNormalizer,
-        token_of: Callable[[bytes], Token | None] = lambda _: None,
+        find_access: Callable[[bytes], Access | None] = lambda _: None,
         check_available: Callable[[Operation, Peer], None] = lambda operation, peer: None,
         catch_up: Callable[[], Awaitable[None]] | None = None,
         find_session: Callable[[str], Session | None] = lambda _: None,
         *,
         rpcs_max: int,
     ) -> None:
-        """Set up admission. ``token_of`` returns the valid access token with a given hash, or None.
+        """Set up admission. ``find_access`` returns the rights of the valid access token with a given hash, or None.
 
         ``check_available`` raises ApiError if this node cannot serve a call in its current state. ``catch_up``
         returns once this node knows all access tokens that were created before it was called.
@@ -277,7 +275,7 @@ class Admission:
         self.memory = MessageMemory()
         self._tenants = tuple(tenants)
         self._normalizer = normalizer
-        self._token_of = token_of
+        self._find_access = find_access
 
     def check(self, caller: Caller) -> None:
         """Raise ApiError if the caller may not make this call. Every call passes through this check."""
@@ -290,12 +288,12 @@ class Admission:
 
         Call this before ``admit``. Raise ApiError if the node cannot tell whether it is up to date.
         """
-        if peer.token and self._catch_up is not None and self._token_of(peer.token) is None:
+        if peer.token and self._catch_up is not None and self._find_access(peer.token) is None:
             try:
                 await self._catch_up()
             except ApiError:
                 # The failure does not matter if the token has arrived meanwhile.
-                if self._token_of(peer.token) is None:
+                if self._find_access(peer.token) is None:
                     raise
 
     def admit(
@@ -389,10 +387,9 @@ class Admission:
 
     def _with_token(self, peer: Peer) -> Peer:
         """Return the peer with the rights of its access token. Raise ApiError if the token is not valid."""
-        token = self._token_of(peer.token)
-        if token is None:
+        access = self._find_access(peer.token)
+        if access is None:
             raise problem(Problem.TOKEN_INVALID, "the token is not valid: it is unknown, expired or revoked")
-        access = Access(f"token {token.name}", token.role, token.tenant, is_link_name(token.name))
         return msgspec.structs.replace(peer, access=access)
 
     def _resolve_item_tenants(

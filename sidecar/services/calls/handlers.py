@@ -36,7 +36,7 @@ from sidecar.services.calls.queued_calls import QueuedCall
 from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.waiting import Running
 from sidecar.services.calls.wire import OWN_QUEUES
-from sidecar.services.runtime import Runtime
+from sidecar.services.node_runtime import NodeRuntime
 
 log = logging.getLogger("tenure.services")
 
@@ -129,7 +129,7 @@ class Handlers:
 
     def __init__(
         self,
-        runtime: Runtime,
+        runtime: NodeRuntime,
         admission: Admission,
         turns: Turns,
         service: ServiceDescriptor,

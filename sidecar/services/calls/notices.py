@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from typing import Generic, Protocol, TypeVar
 
-from sidecar.core.jobs.occurrence_rows import OccurrenceKey
+from sidecar.core.coordination.records import ProgressKey
+from sidecar.core.coordinator.coordinator import Coordinator
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.proposer import AsyncProposer
 from sidecar.services.calls.repeats import RecentEnds
@@ -84,12 +85,12 @@ class Registry(Generic[K]):
 
 
 class EventDispatcher:
-    def __init__(self, proposer: AsyncProposer) -> None:
+    def __init__(self, proposer: AsyncProposer[Coordinator]) -> None:
         self.waiters: Registry[str] = Registry()  # the waits for a lease or a limit, by waiter name
         self.lease_waits: Registry[tuple[str, str]] = Registry()  # by session and lease name
         self.records: Registry[NameKey] = Registry()
         self.leases: Registry[NameKey] = Registry()
-        self.outcomes: Registry[OccurrenceKey] = Registry()
+        self.outcomes: Registry[ProgressKey] = Registry()
         self.work: Registry[str] = Registry()  # by tenant
         self.switches: Registry[str] = Registry()  # by tenant, with "" for the fleet
         self.streams: dict[str, StreamSink] = {}  # by session

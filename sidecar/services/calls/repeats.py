@@ -12,11 +12,12 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import NamedTuple
 
-from sidecar.core.commands import CloseSession, Command, FailRecord, ReleaseLease, TransferLease
+from sidecar.core.coordination.commands import CloseSession, FailRecord, ReleaseLease, TransferLease
+from sidecar.core.coordinator.coordinator import Coordinator
+from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.event_index import EventIndex
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import Done, LeaseTransferred
-from sidecar.core.machine import Machine
 
 EVENTS_MAX = 10_000
 _HOLD_ENDS = (Kind.LEASE_RELEASED, Kind.LEASE_EXPIRED, Kind.LEASE_TRANSFERRED)
@@ -57,7 +58,7 @@ def _key_of(event: Event | _EventFields) -> Hashable:
 class RecentEnds:
     """The events that have recently ended a hold, an attempt or a session."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Coordinator) -> None:
         self._machine = machine
         self._index = EventIndex((*_HOLD_ENDS, Kind.RECORD_FAILED, Kind.SESSION_CLOSED), _key_of, EVENTS_MAX)
 

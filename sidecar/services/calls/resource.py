@@ -10,24 +10,21 @@ from typing import Any
 from google.protobuf.message import Message
 from tenure.v1 import lease_pb2
 
-from sidecar.core import commands
-from sidecar.core.commands import RequestKey
-from sidecar.core.jobs.jobs import Growth
+from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Rejected
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.access.audit_log import object_of, with_audit_log, write_audit_line
+from sidecar.services.calls.access.audit_log import object_of, with_audit_log
 from sidecar.services.calls.caller import Answer, Caller, build_or_error
 from sidecar.services.calls.errors import error_from_outcome
 from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.reads import Reads
-from sidecar.services.runtime import Runtime
+from sidecar.services.node_runtime import NodeRuntime
 
 # Builds the response from a command's result. May raise ApiError.
 BuildResponse = Callable[[Any], Message]
 
-AUDIT_TIMEOUT_MS = 10_000
 _CONSISTENCY_NAMES = {int(number): name for name, number in lease_pb2.Consistency.items()}
 
 
@@ -39,7 +36,7 @@ class Resource:
     stream can start a thousand of them at once.
     """
 
-    def __init__(self, runtime: Runtime, notices: EventDispatcher, reads: Reads) -> None:
+    def __init__(self, runtime: NodeRuntime, notices: EventDispatcher, reads: Reads) -> None:
         self._runtime = runtime
         self._proposer = runtime.proposer
         self._machine = runtime.proposer.machine
@@ -51,13 +48,13 @@ class Resource:
         """Create the resource's own state, if it has any."""
 
     def _change(
-        self, command: commands.Command, request: Any, caller: Caller, answer: Answer, build_response: BuildResponse
+        self, command: Command, request: Any, caller: Caller, answer: Answer, build_response: BuildResponse
     ) -> None:
         """Propose a command under the request's id, and respond with a message built from its result."""
         self._propose(command, caller.key(request.request_id), caller, answer, build_response)
 
     def _propose(
-        self, command: commands.Command, key: RequestKey, caller: Caller, answer: Answer, build_response: BuildResponse
+        self, command: Command, key: RequestKey, caller: Caller, answer: Answer, build_response: BuildResponse
     ) -> None:
         """Propose a command under ``key``, write its audit line, and respond with its result or error."""
         by = self._author(command, caller)
@@ -71,65 +68,15 @@ class Resource:
         done = with_audit_log(by, command, on_outcome)
         self._proposer.submit(command, done, timeout_ms=max(1, caller.timeout_ms), key=key, by=by)
 
-    def dry_run(
-        self,
-        command: commands.Command,
-        caller: Caller,
-        answer: Answer,
-        produce: Callable[[], Message],
-        earlier: Growth | None = None,
-    ) -> None:
-        """Check a command without applying it.
-
-        If the command would be rejected, respond with that rejection. Otherwise respond with the result of ``produce``.
-        """
-
-        def proceed(_: Caller) -> None:
-            self._raise_if_rejected(command, caller, earlier)
-            answer(produce())
-
-        self._read_then(caller, answer, proceed)
-
-    def _raise_if_rejected(self, command: commands.Command, caller: Caller, earlier: Growth | None = None) -> None:
-        by = caller.author("")
-        failure = self._proposer.check_dry_run(command)
-        if failure is not None:
-            raise error_from_outcome(failure)
-        rejected = self._machine.find_rejection(command, by, earlier or {})
-        if rejected is not None:
-            raise error_from_outcome(rejected)
-
-    def _change_or_dry_run(
-        self,
-        command: commands.Command,
-        request: Any,
-        caller: Caller,
-        answer: Answer,
-        response: Callable[..., Message],
-        build_response: BuildResponse | None = None,
-    ) -> None:
-        """Serve a request that has a ``dry_run`` field. A dry run responds with only the revision."""
-        if request.dry_run:
-            self.dry_run(command, caller, answer, lambda: response(revision=self._machine.revision))
-        else:
-            self._change(command, request, caller, answer, build_response or revision_response(response))
-
-    def _author(self, command: commands.Command, caller: Caller) -> Author | None:
+    def _author(self, command: Command, caller: Caller) -> Author | None:
         """Return the author for the audit log.
 
         Return None if the command names no actor. Routine agent calls name none, so they are not audited.
         """
-        return caller.author(object_of(self._machine, command)) if getattr(command, "actor", "") else None
+        return caller.author(self.object_of(command)) if getattr(command, "actor", "") else None
 
-    def _audit(self, caller: Caller, about: str, note: commands.AuditOperation | None = None) -> None:
-        """Audit an operation that changes no state, such as a backup.
-
-        Write a log line, and add ``note`` to the replicated audit log.
-        """
-        by = caller.author(about)
-        note = note or commands.AuditOperation()
-        write_audit_line(by, note.tenant, "done", note.actor, note.reason)
-        self._proposer.submit(note, lambda _: None, timeout_ms=AUDIT_TIMEOUT_MS, by=by)
+    def object_of(self, command: Command) -> str:
+        return object_of(self._machine, command)
 
     def _read(
         self, request: Any, caller: Caller, answer: Answer, produce: Callable[[lease_pb2.ReadInfo], Message]

@@ -26,7 +26,7 @@ from sidecar.observability.overload import Source
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls.errors import ApiError, Problem, error_from_failure, problem
 from sidecar.services.calls.window import Owner, Window
-from sidecar.services.runtime import Runtime
+from sidecar.services.node_runtime import NodeRuntime
 
 log = logging.getLogger("tenure.services")
 
@@ -65,7 +65,7 @@ def overloaded(waited_s: float) -> ApiError:
 
 
 class Turns:
-    def __init__(self, runtime: Runtime, window: Window | None = None, *, rests: bool = False) -> None:
+    def __init__(self, runtime: NodeRuntime, window: Window | None = None, *, rests: bool = False) -> None:
         self._runtime = runtime
         self._now = runtime.clock.monotonic_s
         self._window = window

@@ -12,7 +12,7 @@ from typing import Any
 
 from google.protobuf.descriptor import Descriptor
 
-from sidecar.core.machine import Machine
+from sidecar.core.coordinator.coordinator import Coordinator
 
 # The kind of name that each request field holds, by (service, field). A ``prefix`` field holds the start of a name.
 _LEASES = "lease"
@@ -46,10 +46,10 @@ def names_in(service: str, request: Descriptor, path: tuple[str, ...] = ()) -> I
 
 
 class NameNormalizer:
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Coordinator) -> None:
         self._stored: dict[str, Callable[[str, str], object]] = {
             _LEASES: machine.lease,
-            _JOBS: machine.job,
+            _JOBS: machine.has_job,
             _RECORDS: machine.record,
         }
 
@@ -85,6 +85,6 @@ class NameNormalizer:
         if has_only_one_form:
             return composed
         for form in (composed, name, decomposed):
-            if stored(tenant, form) is not None:
+            if stored(tenant, form):
                 return form
         return composed

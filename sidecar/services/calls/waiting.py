@@ -26,23 +26,14 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
-from sidecar.core.commands import (
-    BeginRecord,
-    CancelWait,
-    CancelWaits,
-    ClaimRun,
-    Command,
-    DeliverRun,
-    DetachSession,
-    FailRecord,
-    FailRun,
-    RequestKey,
-)
+from sidecar.core.coordination.commands import CancelWait
+from sidecar.core.coordinator.coordinator import Coordinator
+from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer import AsyncProposer, Failed, Failure, Outcome
 from sidecar.services.calls.caller import Answer
@@ -53,7 +44,6 @@ RETRY_PAUSE_S = 0.5
 LAST_ROUND_MS = 250  # A wait ends this long before the call's deadline.
 
 C = TypeVar("C", bound=Command)
-P = TypeVar("P", bound=BeginRecord | ClaimRun)
 
 
 class Running(Protocol):
@@ -87,7 +77,13 @@ class WaitingCall(ABC, Generic[C]):
     on_queued: Callable[[], None] | None = None  # A stream sets this, to learn that the call waits (rule 6).
 
     def __init__(
-        self, proposer: AsyncProposer, command: C, key: RequestKey, wait_ms: int, timeout_ms: int, answer: Answer
+        self,
+        proposer: AsyncProposer[Coordinator],
+        command: C,
+        key: RequestKey,
+        wait_ms: int,
+        timeout_ms: int,
+        answer: Answer,
     ) -> None:
         self._proposer = proposer
         self._command = command
@@ -127,8 +123,11 @@ class WaitingCall(ABC, Generic[C]):
             cleanup()
 
 
-class PollingCall(WaitingCall[P]):
-    """A call that is proposed in rounds, until it gets something or its wait ends (rule 5)."""
+class PollingCall(WaitingCall[C]):
+    """A call that is proposed in rounds, until it gets something or its wait ends (rule 5).
+
+    Its command needs the fields ``session`` and ``is_last``.
+    """
 
     def _start(self, *, repeatable: bool) -> None:
         """Propose the first round. ``repeatable`` means that the caller can retry an unknown outcome."""
@@ -149,7 +148,7 @@ class PollingCall(WaitingCall[P]):
         return self._proposer.machine.latest_round(self._first_key, derive_key(self._first_key, 1))
 
     def _may_wait(self) -> bool:
-        return not (self._command.is_last or self._given_up or self._dropped) and self._loop.time() < self._wait_until_s
+        return not (self._is_last or self._given_up or self._dropped) and self._loop.time() < self._wait_until_s
 
     def _propose_round(self, number: int) -> None:
         self._round = number
@@ -158,13 +157,14 @@ class PollingCall(WaitingCall[P]):
         self._propose(self._on_round, is_last=is_last)
 
     def _propose(self, done: Callable[[Outcome], None], *, is_last: bool) -> None:
+        self._is_last = is_last
         self._command = replace(self._command, is_last=is_last)
         self._proposer.submit(self._command, done, timeout_ms=self._left_ms(), key=self._key)
 
     def _on_round(self, outcome: Outcome) -> None:
         if isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_ID_REUSED and self._repeatable:
             # Another try may have proposed this round with the other mark.
-            self._propose(self._on_outcome, is_last=not self._command.is_last)
+            self._propose(self._on_outcome, is_last=not self._is_last)
         else:
             self._on_outcome(outcome)
 
@@ -177,7 +177,7 @@ class PollingCall(WaitingCall[P]):
         self._stop_waiting()
         self._wait_until_s = 0
         has_gone = self._dropped or (self._given_up and not self._first_key.origin)
-        if self._command.is_last or has_gone or not self._repeatable:
+        if self._is_last or has_gone or not self._repeatable:
             self._respond_with_nothing()
         else:
             self._next_round()
@@ -196,17 +196,17 @@ class PollingCall(WaitingCall[P]):
             elif outcome.failure is not Failure.STOPPING:
                 self._loop.call_later(RETRY_PAUSE_S, self._recall)
 
-        if self._proposer.machine.session(self._command.session) is not None:
+        if _has_live_session(self._proposer, self._command):
             self._proposer.submit(self._command, on_outcome, timeout_ms=RETRY_TIMEOUT_MS, key=self._key, recall=True)
 
 
 def propose_until_decided(
-    proposer: AsyncProposer,
-    command: CancelWait | CancelWaits | DetachSession | DeliverRun | FailRun | FailRecord,
+    proposer: AsyncProposer[Coordinator],
+    command: Command,
     done: Callable[[Outcome], None] | None = None,
     then: tuple[CancelWait, RequestKey] | None = None,
 ) -> None:
-    """Keep proposing a command until it is decided, its session ends, or this node stops.
+    """Keep proposing a session's repeatable command until it is decided, its session ends, or this node stops.
 
     ``done`` receives the outcome of each attempt. ``then`` is an optional second command with its key. It is proposed
     right after the first, and ``done`` then receives the second command's outcome.
@@ -217,7 +217,7 @@ def propose_until_decided(
         if done is not None:
             done(outcome)
         may_retry = isinstance(outcome, Failed) and outcome.failure is not Failure.STOPPING
-        if may_retry and proposer.machine.session(command.session) is not None:
+        if may_retry and _has_live_session(proposer, command):
             loop.call_later(RETRY_PAUSE_S, propose_until_decided, proposer, command, done, then)
 
     if then is None:
@@ -226,6 +226,10 @@ def propose_until_decided(
         second_command, second_key = then
         proposer.submit(command, lambda _: None, timeout_ms=RETRY_TIMEOUT_MS)
         proposer.submit(second_command, on_outcome, timeout_ms=RETRY_TIMEOUT_MS, key=second_key)
+
+
+def _has_live_session(proposer: AsyncProposer[Coordinator], command: Any) -> bool:
+    return proposer.machine.session(command.session) is not None
 
 
 def derive_key(key: RequestKey, number: int) -> RequestKey:

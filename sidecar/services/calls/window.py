@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 
+from sidecar.core.coordinator.coordinator import Coordinator
 from sidecar.observability.overload import Source
 from sidecar.proposer import Proposer
 
@@ -24,7 +25,7 @@ Owner = str | Source  # a tenant for new work, or else a caller
 
 
 class Window:
-    def __init__(self, proposer: Proposer) -> None:
+    def __init__(self, proposer: Proposer[Coordinator]) -> None:
         self._proposer = proposer
         self._taken: deque[tuple[int, Owner, int]] = deque()  # a proposal's handle, owner and slots, oldest first
         self._slots_of: dict[Owner, int] = {}

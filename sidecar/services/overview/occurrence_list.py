@@ -17,9 +17,9 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.pages import Page
-from sidecar.services.calls.resource import Resource
 from sidecar.services.diagnoses.doubts import DoubtKind, kind_of
 from sidecar.services.diagnoses.remembered_keys import describe_key
+from sidecar.services.machine_resource import MachineResource
 from sidecar.services.progress import list_entries
 from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.trigger_keys import hash_trigger_key, hash_words, trigger_record_key
@@ -30,7 +30,7 @@ REMEMBERED_MAX = 100
 _NAME_FORM = r"-?\d{1,18}/\d{1,18}/.*"
 
 
-class OccurrenceLists(Resource):
+class OccurrenceLists(MachineResource):
     def _set_up(self) -> None:
         self._views = Views(self._runtime)
 

@@ -33,7 +33,6 @@ from sidecar.services.calls.caller import Caller, allows_empty_tenant
 from sidecar.services.calls.lanes import Lane, lane_of
 from sidecar.services.calls.notices import FLEET
 from sidecar.services.calls.pages import Page, in_batches
-from sidecar.services.calls.resource import Resource
 from sidecar.services.calls.turns import overloaded
 from sidecar.services.cluster import Cluster
 from sidecar.services.diagnoses import doubtful_successes, replica_views
@@ -45,6 +44,7 @@ from sidecar.services.diagnoses.holds import JobHolds
 from sidecar.services.diagnoses.token_warnings import warn_of_tokens
 from sidecar.services.leases import Leases
 from sidecar.services.limits import Limits
+from sidecar.services.machine_resource import MachineResource
 from sidecar.services.overview.attention import count_problems, list_attention
 from sidecar.services.overview.changes import list_changes
 from sidecar.services.overview.elections import walk_examples, walk_led, walk_notable
@@ -116,7 +116,7 @@ class _Queue:
     began_s: float = 0.0
 
 
-class Overviews(Resource):
+class Overviews(MachineResource):
     def _set_up(self) -> None:
         self._cluster = Cluster(self._runtime, self._notices, self._reads)
         self._leases = Leases(self._runtime, self._notices, self._reads)

@@ -34,7 +34,7 @@ from sidecar.services.calls.queued_calls import QueuedCall
 from sidecar.services.calls.turns import Turns
 from sidecar.services.calls.unknown_fields import reject_unknown_fields
 from sidecar.services.calls.wire import WINDOW_BYTES
-from sidecar.services.runtime import Runtime
+from sidecar.services.node_runtime import NodeRuntime
 from sidecar.services.sessions.outbox import Outbox
 
 log = logging.getLogger("tenure.services")
@@ -48,7 +48,7 @@ WAITS_MAX = 30_000  # Further waits count like other operations.
 class StreamServices(NamedTuple):
     """The services that all streams share. ``by_body`` is keyed by the field names of ``Operation.body``."""
 
-    runtime: Runtime
+    runtime: NodeRuntime
     admission: Admission
     turns: Turns
     by_body: dict[str, Operation]

@@ -21,11 +21,9 @@ from tenure.v1 import session_pb2
 
 from sidecar.core.coordination.lease_rows import Lease
 from sidecar.core.coordination.sessions import Session
-from sidecar.core.jobs import reasons
-from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.coordinator.coordinator import Coordinator
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.machine import Machine
-from sidecar.services.translate.budget_views import run_allowance
+from sidecar.services.attachments import ServiceAttachments
 
 NOTIFICATIONS_MAX = 4_096
 REPEAT_FOR_TTLS = 3
@@ -43,8 +41,9 @@ _OWN_CAUSES = ("released", "transferred", "cancelled", "session_closed")
 class Notifications:
     """Recent notifications for each live session, collected from the events that this node has seen."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Coordinator, attached: ServiceAttachments) -> None:
         self._machine = machine
+        self._attached = attached
         self.on_gap()
 
     def on_gap(self) -> None:
@@ -70,9 +69,17 @@ class Notifications:
                 continue
             if event.kind in _ENDS:
                 self._by_session.pop(event.session, None)
-            elif _needs_notification(event):
+            elif self._needs_notification(event):
                 self._by_session.setdefault(event.session, deque(maxlen=NOTIFICATIONS_MAX)).append(event)
         self._revision = max(self._revision, self._machine.revision)
+
+    def _needs_notification(self, event: Event) -> bool:
+        """Return whether the event gave or took a lease, or ended a run, without the session's action (rule 3)."""
+        if event.kind is Kind.RUN_ENDED:
+            return self._attached.is_lost_run(event)
+        if event.kind is Kind.LEASE_GRANTED:
+            return event.cause == "transfer" and not event.waiter  # a waiting acquire call reports its own grant
+        return event.kind in LOSSES and event.cause not in _OWN_CAUSES
 
     def build_renewal(self, session: Session) -> session_pb2.RenewSessionResponse:
         """Build the renewal response for a session, including its notifications."""
@@ -87,17 +94,15 @@ class Notifications:
             self._by_session.pop(session.session, None)
 
         held = {(lease.name, token): lease for lease, token in machine.session_leases(session.session)}
-        delivered = [run for run in machine.session_runs(session.session) if not run.undelivered]
         # Rule 4: events that this node has missed do not matter if they are older than the session, or have expired.
         gap_precedes_session = self._complete_since_ms <= session.opened_ms
         gap_has_expired = self._complete_since_ms + repeat_ms < now_ms
         has_every_event = gap_precedes_session or gap_has_expired
         response = session_pb2.RenewSessionResponse(
             ttl_ms=session.ttl_ms,
-            interrupted_runs=[build_run_interrupted(run, now_ms) for run in delivered if run.interrupt_cause],
-            changed_shares=[build_allowance_changed(machine, run) for run in delivered if run.change.version],
             told_all=has_every_event and len(events) < NOTIFICATIONS_MAX,  # A full queue may have dropped some.
         )
+        self._attached.add_run_changes(response, session.session)
 
         for (name, token), lease in held.items():
             if is_killed(machine, lease, token):
@@ -112,32 +117,7 @@ class Notifications:
         return response
 
 
-def _needs_notification(event: Event) -> bool:
-    """Return whether the event gave or took a lease, or ended a run, without the session's own action (rule 3)."""
-    if event.kind is Kind.RUN_ENDED:
-        return reasons.parse(event.reason).unacknowledged  # It ended without a report from its holder.
-    if event.kind is Kind.LEASE_GRANTED:
-        return event.cause == "transfer" and not event.waiter  # a waiting acquire call reports its own grant
-    return event.kind in LOSSES and event.cause not in _OWN_CAUSES
-
-
-def build_run_interrupted(run: Run, now_ms: int) -> session_pb2.RunInterrupted:
-    """Build the notification that tells a holder to stop a run."""
-    return session_pb2.RunInterrupted(
-        run_id=run.run,
-        cause=run.interrupt_cause,
-        reason=run.interrupt_reason,
-        switch_id=run.interrupt_switch,
-        grace_ms=max(0, run.deadline_ms - now_ms),
-        deadline_ms=run.deadline_ms,
-    )
-
-
-def build_allowance_changed(machine: Machine, run: Run) -> session_pb2.ShareChanged:
-    return session_pb2.ShareChanged(run_id=run.run, share=run_allowance(machine, run))
-
-
-def build_lease_lost(machine: Machine, event: Event) -> session_pb2.LeaseLost:
+def build_lease_lost(machine: Coordinator, event: Event) -> session_pb2.LeaseLost:
     """Build the notification for a lost lease. The event's kind must be in LOSSES."""
     cause = _CAUSES[event.kind]
     if event.kind is Kind.LEASE_RELEASED and event.cause in ("operator", "killed"):
@@ -154,6 +134,6 @@ def build_lease_killed(name: str, token: int) -> session_pb2.LeaseLost:
     return session_pb2.LeaseLost(name=name, token=token, cause="killed")
 
 
-def is_killed(machine: Machine, lease: Lease, token: int) -> bool:
+def is_killed(machine: Coordinator, lease: Lease, token: int) -> bool:
     holders = (holder for holder in lease.holders if holder.token == token)
     return any(machine.holder_killed_by(lease.tenant, lease.name, holder) for holder in holders)

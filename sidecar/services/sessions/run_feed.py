@@ -25,14 +25,13 @@ from sidecar.core.jobs import reasons
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
-from sidecar.services.sessions.pushes import build_allowance_changed, build_run_interrupted
+from sidecar.services.translate.budget_views import run_allowance
 from sidecar.services.translate.job_views import Views
 
 # The maximum total size of the runs in the attach response, which is the first response on a stream. That response
 # lists any further runs only by id, and they are pushed in full later.
 ATTACHED_BYTES_MAX = 1 << 20
 WAITING_MAX = 8_192
-RUN_EVENTS = (Kind.RUN_ASSIGNED, Kind.RUN_INTERRUPTED, Kind.RUN_SHARE_CHANGED, Kind.RUN_ENDED)
 _ASSIGNED = "given"
 _STOPPED = "stopped"
 _LOST = "lost"
@@ -173,3 +172,19 @@ class RunFeed:
                 self._push(session_pb2.Push(share_changed=build_allowance_changed(self._machine, row)))
             else:
                 self._push(session_pb2.Push(run_interrupted=build_run_interrupted(row, self._views.now_ms())))
+
+
+def build_run_interrupted(run: Run, now_ms: int) -> session_pb2.RunInterrupted:
+    """Build the notification that tells a holder to stop a run."""
+    return session_pb2.RunInterrupted(
+        run_id=run.run,
+        cause=run.interrupt_cause,
+        reason=run.interrupt_reason,
+        switch_id=run.interrupt_switch,
+        grace_ms=max(0, run.deadline_ms - now_ms),
+        deadline_ms=run.deadline_ms,
+    )
+
+
+def build_allowance_changed(machine: Machine, run: Run) -> session_pb2.ShareChanged:
+    return session_pb2.ShareChanged(run_id=run.run, share=run_allowance(machine, run))

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from google.protobuf.message import Message
 from tenure.v1 import lease_pb2
 
-from sidecar.core.commands import TransferLease
+from sidecar.core.coordination.commands import TransferLease
+from sidecar.core.coordinator.coordinator import Coordinator
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import Reason
-from sidecar.core.machine import Machine
 from sidecar.services.calls.caller import Answer
 from sidecar.services.calls.errors import ApiError, outcome_unknown, rejection
 from sidecar.services.calls.notices import EventDispatcher
@@ -24,7 +24,7 @@ from sidecar.services.calls.waiting import FirstResponse
 
 class TransferCall:
     def __init__(
-        self, machine: Machine, notices: EventDispatcher, command: TransferLease, timeout_ms: int, answer: Answer
+        self, machine: Coordinator, notices: EventDispatcher, command: TransferLease, timeout_ms: int, answer: Answer
     ) -> None:
         self._machine = machine
         self._notices = notices

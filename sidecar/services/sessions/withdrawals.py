@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from sidecar.core.commands import AcquireLease, CancelWaits
+from sidecar.core.coordination.commands import AcquireLease, CancelWaits
+from sidecar.core.coordinator.coordinator import Coordinator
 from sidecar.core.kernel.field_bounds import CANCELLED_WAITS_MAX
 from sidecar.proposer import AsyncProposer, Failed, Failure, Outcome
 from sidecar.services.calls.waiting import propose_until_decided
@@ -15,7 +16,7 @@ Withdrawal = tuple[AcquireLease, Callable[[], None]]
 
 
 class Withdrawals:
-    def __init__(self, proposer: AsyncProposer) -> None:
+    def __init__(self, proposer: AsyncProposer[Coordinator]) -> None:
         self._proposer = proposer
         self._by_session: dict[str, list[Withdrawal]] = {}
 

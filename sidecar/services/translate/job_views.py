@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tenure.v1 import job_pb2, session_pb2, switch_pb2
+from tenure.v1 import job_pb2, switch_pb2
 
 from sidecar.core.commands import JobDefinition, SwitchMode
 from sidecar.core.coordination.switches import Switch
@@ -24,6 +24,7 @@ from sidecar.services.runtime import Runtime
 from sidecar.services.translate import budget_views, job_specs, traces, webhooks
 from sidecar.services.translate.budget_specs import cost_message
 from sidecar.services.translate.excerpts import excerpt_of
+from sidecar.services.translate.switch_views import switch_message
 from sidecar.services.translate.unconfirmed_costs import (
     booked_by,
     is_capped_by_unconfirmed,
@@ -36,10 +37,6 @@ RECENT_MAX = 5
 RECENT_SCAN_MAX = 20
 RUNS_SHOWN_MAX = 1_000
 RUNS_LISTED_MAX = 20
-# An agent receives SWITCHES_SENT_IN_FULL_MAX switches in full, and only the essentials of the others. SWITCH_BYTES_MAX
-# holds the default limit of 10,000 switches, even with the longest names and reasons.
-SWITCH_BYTES_MAX = 2_500_000
-SWITCHES_SENT_IN_FULL_MAX = 500
 
 
 class Views:
@@ -330,66 +327,9 @@ class Views:
 
     # ---- switches ---------------------------------------------------------------------------------------------------
 
-    def switches_changed(self, tenant: str) -> session_pb2.SwitchesChanged:
-        """List the active switches that affect a tenant, widest scope and strongest mode first.
-
-        If the list gets too large, its last switch is widened to the whole tenant, so that it covers the omitted ones.
-        Otherwise a client would consider their jobs active.
-        """
-        rows = sorted(self._machine.switches_concerning(tenant), key=lambda row: (bool(row.job), -row.mode, row.job))
-        shown = list[switch_pb2.Switch]()
-        size = 0
-        for index, row in enumerate(rows):
-            switch = self.switch(row, counted=False) if index < SWITCHES_SENT_IN_FULL_MAX else _brief_switch(row)
-            shown.append(switch)
-            size += switch.ByteSize()
-            if size > SWITCH_BYTES_MAX:
-                switch.scope = switch_pb2.SWITCH_SCOPE_TENANT
-                switch.job = ""
-                switch.actor = "the sidecar"
-                switch.reason = f"{len(rows) - index} job switches do not fit in the list for agents; clear some"
-                break
-        return session_pb2.SwitchesChanged(
-            switches=shown, kill_epoch=self._machine.kill_epoch, feature_level=self._machine.level
-        )
-
-    def switch(self, row: Switch, *, counted: bool = True) -> switch_pb2.Switch:
-        """Build a switch's message. With ``counted``, include the number of runs still in progress."""
-        if not row.tenant:
-            scope = switch_pb2.SWITCH_SCOPE_FLEET
-        elif row.job:
-            scope = switch_pb2.SWITCH_SCOPE_JOB
-        else:
-            scope = switch_pb2.SWITCH_SCOPE_TENANT
-        return switch_pb2.Switch(
-            switch_id=row.switch,
-            scope=scope,
-            tenant=row.tenant,
-            job=row.job,
-            mode=switch_pb2.SwitchMode.ValueType(row.mode),
-            actor=row.actor,
-            reason=row.reason,
-            set_wall_ms=row.set_wall_ms,
-            # A switch can be past its expiry time before the cluster has ended it. Report 1 ms in that case, because 0
-            # would mean that the switch never expires.
-            remaining_ms=max(1, row.expires_ms - self.now_ms()) if row.expires_ms and not row.ended_ms else 0,
-            kill_epoch=row.kill_epoch,
-            active=not row.ended_ms,
-            end_cause=row.end_cause,
-            end_actor=row.end_actor,
-            end_identity=row.end_identity,
-            end_reason=row.end_reason,
-            ended_wall_ms=row.ended_wall_ms,
-            runs_at_set=row.runs_at_set,
-            runs_ended=row.runs_ended,
-            runs_unacknowledged=row.runs_unacknowledged,
-            effect_ms=row.effect_ms,
-            suppressed=row.suppressed,
-            cancelled=row.cancelled,
-            runs_left=self._runs_left(row) if counted else 0,
-            of_lease=row.of_lease and self._machine.job(row.tenant, row.job) is None,
-            identity=row.identity,
-        )
+    def switch(self, row: Switch) -> switch_pb2.Switch:
+        """Build a switch's message, with the number of runs that are still in progress."""
+        return switch_message(self._machine, row, self.now_ms(), self._runs_left(row))
 
     def _runs_left(self, row: Switch) -> int:
         """Count the unfinished runs: for a kill those that it hit, for another active switch all in its scope."""
@@ -397,15 +337,6 @@ class Views:
             # A run reports its end only to the first kill that hit it.
             return min(max(0, row.runs_at_set - row.runs_ended), self._machine.count_runs(row.tenant, row.job))
         return 0 if row.ended_ms else self._machine.count_runs(row.tenant, row.job)
-
-
-def _brief_switch(row: Switch) -> switch_pb2.Switch:
-    """Build the fields of a job's active switch that a client needs to obey it."""
-    scope = switch_pb2.SWITCH_SCOPE_JOB
-    mode = switch_pb2.SwitchMode.ValueType(row.mode)
-    return switch_pb2.Switch(
-        switch_id=row.switch, scope=scope, job=row.job, mode=mode, set_wall_ms=row.set_wall_ms, active=True
-    )
 
 
 def _lacks_result(row: Occurrence) -> bool:

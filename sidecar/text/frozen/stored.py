@@ -22,15 +22,6 @@ _SENTENCES = (
 )
 WITH_AMOUNTS = "|".join(_SENTENCES).replace("$", r"\$[\d,]*\d(\.\d+)?")
 
-# The state machine stores three kinds of reasons that end with an agent's text. All releases write the same bytes, and
-# old data keeps them, so these reasons are marked when they are read.
-BEFORE_AGENT_TEXT = re.compile(
-    r"it failed \d+ times in a row, the last time with: "  # an automatic pause
-    r"|(?:starting_deadline: )?limit .*?: held by .*?: "  # a wait for a limit that is on hold
-    r"|result_not_kept: ",
-    re.DOTALL,
-)
-
 
 def without_command(error: str) -> str:
     """Remove the suggested CLI commands from a client's error about an effect whose outcome is unknown.

@@ -77,7 +77,7 @@ class Voter(ProposingHost):
         )
         hub = SimpleNamespace(count=0)  # A real one needs an event loop.
         duties = (self.scheduler, Levels(proposer, node, self.clock, 0), VitalsDuty(node, self.clock))
-        self.runtime = Runtime(self.settings, self.clock, node, proposer, hub, *duties, self.metrics)
+        self.runtime = Runtime(self.settings, self.clock, node, proposer, hub, *duties, metrics=self.metrics)
         self.sampler = Sampler(self.runtime, self.store, TransportCounters(), self._disk, self.certificates)
 
     def _disk(self):

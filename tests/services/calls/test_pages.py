@@ -15,7 +15,7 @@ from sidecar.core.coordination.switches import Switch
 from sidecar.core.kernel import field_bounds
 from sidecar.core.machine import Machine
 from sidecar.services.calls import pages
-from sidecar.services.translate import job_views
+from sidecar.services.translate import switch_views
 from tests.services.api import DEADLINE_S, agent, open_session, refused
 from tests.services.cluster import Cluster, running_cluster
 from tests.services.overview.reading import overview
@@ -60,7 +60,7 @@ async def test_agent_receives_the_default_maximum_of_switches(
 async def test_switches_that_do_not_fit_cover_the_tenant(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, kills: int, mode: int
 ) -> None:
-    monkeypatch.setattr(job_views, "SWITCH_BYTES_MAX", 200)
+    monkeypatch.setattr(switch_views, "SWITCH_BYTES_MAX", 200)
     names = [f"j{number}" for number in range(20)]
     stubs = cluster.stubs(local=True)
     await apply(stubs, *map(definition, names))

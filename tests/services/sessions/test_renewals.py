@@ -18,6 +18,7 @@ from tests.client.budget_helpers import set_budget
 from tests.services.api import DEADLINE_S, acquire, open_session, release
 from tests.services.cluster import Cluster, Stubs, running_cluster
 from tests.services.work import BY, apply, clear_switch, definition, set_switch, trigger
+from tests.support.standalone import Unattached
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -171,7 +172,7 @@ async def test_renewal_is_marked_incomplete_if_node_lacks_session_events() -> No
         return commands.OpenSession(tenant="default", suffix="x", ttl_ms=500, disconnect_grace_ms=0)
 
     old, new = (apply_at(now_ms, opening()).session for now_ms in (1_000, 1_100))
-    news = Notifications(machine)
+    news = Notifications(machine, Unattached())
     assert [news.build_renewal(row).told_all for session in (old, new) if (row := machine.session(session))] == [
         False,
         True,

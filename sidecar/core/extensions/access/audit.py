@@ -24,10 +24,9 @@ import msgspec
 
 from sidecar.core.coordination.commands import ClearSwitch, SetSwitch
 from sidecar.core.extensions.access.commands import AuditOperation
-from sidecar.core.jobs.commands import ApplyJobs, DeleteJob, RetryOccurrence
+from sidecar.core.kernel.audit_details import detail_of
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import format_change
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key, Sorted
@@ -38,13 +37,9 @@ from sidecar.core.kernel.results import (
     JobChange,
     JobDeleted,
     JobsApplied,
-    PauseOverridden,
     Reason,
     Rejected,
     Result,
-    RunCorrected,
-    StepsDropped,
-    TokenRevoked,
     TriggerRepeated,
 )
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -112,34 +107,6 @@ def capacity_of(section: Section) -> int:
     return larger.get(section, AGENT_PARTITION_MAX)
 
 
-def jobs_by_tenant(command: Command) -> dict[str, list[str]]:
-    """Return the names of the jobs that a command defines."""
-    # A command that applies a whole file has its ApplyJobs in the field ``jobs``.
-    inner = command if isinstance(command, ApplyJobs) else getattr(command, "jobs", None)
-    if not isinstance(inner, ApplyJobs):
-        return {}
-    names: dict[str, list[str]] = {}
-    for job in inner.jobs:
-        names.setdefault(job.tenant, []).append(job.name)
-    return names
-
-
-def detail_of(command: Command, result: object) -> str:
-    if isinstance(command, DeleteJob) and command.erases:
-        return "with erasure"
-    if isinstance(command, RetryOccurrence) and command.wake:
-        return "only a wake"
-    if isinstance(result, TokenRevoked) and result.descendants:
-        return f"descendants revoked: {len(result.descendants)}"
-    if isinstance(result, ActionDecided | StepsDropped):
-        return result.summary
-    if isinstance(result, PauseOverridden):
-        return f"overrode pause {', '.join(result.switches)}"
-    if isinstance(result, RunCorrected):
-        return f"{result.job}: {format_change(result.before, result.after)}"
-    return ""
-
-
 class Audit(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -179,7 +146,7 @@ class Audit(Part):
             return changed
 
         # A rejected apply names its jobs only in the command. Any other command has a single object.
-        defined = jobs_by_tenant(command) if self._context.has(Feature.TENANT_ISOLATION) else {}
+        defined = command.names_by_tenant() if self._context.has(Feature.TENANT_ISOLATION) else {}
         if defined:
             return defined
         tenant = getattr(command, "tenant", "")

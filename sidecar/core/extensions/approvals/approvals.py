@@ -37,7 +37,7 @@ from sidecar.core.extensions.approvals.policies import DEFAULT_POLICY, policy_fo
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs import reasons
-from sidecar.core.jobs.jobs import Job, Jobs, job_not_found
+from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Why
@@ -47,7 +47,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import ActionDecided, Done, Reason, Rejected, reject
+from sidecar.core.kernel.results import ActionDecided, Done, Reason, Rejected, job_not_found, reject
 
 LINKS_MAX = 64  # The most approval links per approval request. Creating one more link removes the oldest.
 

@@ -8,20 +8,17 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any
 
-from sidecar.core.commands import AddApprovalLink, ApplyJobs, ClearSwitch, Command, DecideApproval, InterruptRun
-from sidecar.core.extensions.access.audit import detail_of, jobs_by_tenant
+from sidecar.core.coordination.commands import ClearSwitch
+from sidecar.core.coordinator.coordinator import Coordinator
+from sidecar.core.kernel.audit_details import detail_of
+from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Rejected
-from sidecar.core.machine import Machine
 from sidecar.proposer.outcomes import Failed, Outcome
-from sidecar.services.calls.errors import shorten
 from sidecar.text.short_keys import hide_key
 
 log = logging.getLogger("tenure.audit")
-
-OBJECT_BYTES_MAX = 512
 
 
 def with_audit_log(by: Author | None, command: Command, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
@@ -34,7 +31,7 @@ def with_audit_log(by: Author | None, command: Command, done: Callable[[Outcome]
         reason = getattr(command, "reason", "")
         tenant = getattr(command, "tenant", "")
         # A command that applies jobs can span several tenants.
-        tenants = ",".join(jobs_by_tenant(command)) or tenant
+        tenants = ",".join(command.names_by_tenant()) or tenant
         write_audit_line(by, tenants, _describe_outcome(outcome), actor, reason, detail_of(command, outcome))
         done(outcome)
 
@@ -60,20 +57,12 @@ def write_audit_line(by: Author, tenant: str, outcome: str, note: str = "", reas
     log.info("change", extra={"facts": facts})
 
 
-def object_of(machine: Machine, command: Any) -> str:
+def object_of(machine: Coordinator, command: Command) -> str:
     """Return the name of the object that a command affects: its job if it has one, otherwise a lease or a key."""
     if isinstance(command, ClearSwitch):
         switch = machine.switch(command.tenant, command.switch)
         return switch.job if switch is not None else command.switch
-    if isinstance(command, InterruptRun):
-        run = machine.run(command.run)
-        return run.job if run is not None and run.tenant == command.tenant else command.run
-    if isinstance(command, DecideApproval | AddApprovalLink):
-        row = machine.approval(command.approval)
-        return row.job if row is not None and row.tenant == command.tenant else command.approval
-    if isinstance(command, ApplyJobs):
-        return shorten(", ".join(job.name for job in command.jobs), OBJECT_BYTES_MAX)
     for field in ("job", "name", "key", "run"):
         if found := getattr(command, field, ""):
-            return found
+            return str(found)
     return ""
