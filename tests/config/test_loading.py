@@ -319,7 +319,7 @@ def test_directory_of_first_release_gets_separate_sockets(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("level", range(1, OLDEST_SERVED))
 def test_level_cap_below_the_floor_is_rejected(tmp_path: Path, level: int) -> None:
-    with pytest.raises(ConfigError, match=r"feature-level-max.*must be 0 or at least 9.*docs/operate/upgrade\.md"):
+    with pytest.raises(ConfigError, match=r"feature-level-max.*must be 0 or at least 10.*docs/operate/upgrade\.md"):
         load(flags(tmp_path, feature_level_max=level))
 
 

@@ -11,14 +11,16 @@ from pathlib import Path
 import pytest
 import tenure
 
+from scripts import releases
 from sidecar.dev.ports import free_ports
+from sidecar.dev.processes import base_environment
 from tests.ageing.scenario import start_relay
-from tests.end_to_end.test_catch_up import cli
 from tests.support.sidecars import DEFAULT_TIMING, ROOT, all_ready, one, three
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
 
+CONNECTORS = str(Path(__file__).with_name("connectors.py"))
 WAIT_S = 120
 SETTLE_SOON = "from sidecar.core.coordination import election_balance as b; b.SETTLED_MS = 2_000; b.IDLE_MS = 500"
 
@@ -42,10 +44,11 @@ class Fleet:
         self._read = Counter()
         self._killed = set()
 
-    def start(self, address):
+    def start(self, address, environment=None):
         plan = json.dumps(self._plan | {"terms": str(self._file)})
-        command = ["env", f"TENURE_ADDRESS={address}", sys.executable, "-m", "tests.end_to_end.connectors", plan]
-        replica = subprocess.Popen(command, cwd=ROOT, stderr=self.stack.enter_context(self.log.open("a")))
+        command = ["env", f"TENURE_ADDRESS={address}", sys.executable, CONNECTORS, plan]
+        log = self.stack.enter_context(self.log.open("a"))
+        replica = subprocess.Popen(command, cwd=ROOT, env=environment, stderr=log)
         self.stack.callback(replica.wait)
         self.stack.callback(replica.kill)
         return replica
@@ -174,17 +177,16 @@ async def test_twenty_replicas_share_a_family():
         await fleet.until_even(replicas)
 
 
-async def test_level_9_names_the_remedy_and_the_raise_is_enough():
+async def test_family_beyond_the_limit_of_level_9_is_led_after_the_upgrade():
+    old = base_environment() | releases.get("0.10.0").environment
     async with fleet_of(210) as fleet:
-        node = await serve(fleet, [one(fleet.folder, **DEFAULT_TIMING, feature_level_max=9)])
-        replica = fleet.start(node.address)
-        await eventually(lambda: "finish the upgrade" in fleet.log.read_text(), WAIT_S)
+        node = one(fleet.folder, **DEFAULT_TIMING, feature_level_max=9)
+        node.start(environment=old)
+        fleet.stack.callback(node.kill)
+        await node.ready()
+        replica = fleet.start(node.address, old)
         await eventually(lambda: fleet.shares()[replica.pid] == 200, WAIT_S)
-        async with tenure.connect(node.address) as client, client.lease("plain") as lease:
-            with pytest.raises(tenure.NotFound, match="Feature level 10 allows 20,000"):
-                await lease.checkpoint(1)
         node.kill()
         node.settings["feature_level_max"] = None
         await serve(fleet, [node])
-        await cli(node, "cluster", "upgrade", "--finish", "--reason", "more customers")
         await fleet.until_even([replica])

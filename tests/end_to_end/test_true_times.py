@@ -9,6 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 import tenure
+from tenure.v1 import job_pb2, job_pb2_grpc
 
 from scripts import releases
 from tests.client.conftest import folder as folder
@@ -162,15 +163,14 @@ async def test_limits_follow_the_options_that_they_bound(nodes):
         await client.apply_job("new", run_timeout="730d", retry_max=1e9, **JOB)
 
 
-@pytest.mark.parametrize(("level", "days"), [(9, 1), (10, 3)])
-async def test_requested_delay_can_take_days(folder, level, days):
+async def test_requested_delay_can_take_days(folder):
     async def defer(run):
         raise tenure.NotNow(after="3d")
 
     async def is_deferred():
         return (await client.get_occurrence(occurrence)).state == "retrying"
 
-    node = sidecars.one(folder, feature_level_max=level)
+    node = sidecars.one(folder)
     try:
         await restart([node])
         async with tenure.connect(node.address) as client:
@@ -181,15 +181,26 @@ async def test_requested_delay_can_take_days(folder, level, days):
                 await eventually(is_deferred)
         await restart([node])
         start = re.search(r"starts again at (\S+ \S+Z)", await cli(node, "explain", "later", "--json"))[1]
-        assert round((datetime.fromisoformat(start).timestamp() - occurrence.due_wall_ms / 1_000) / DAY_S) == days
+        assert round((datetime.fromisoformat(start).timestamp() - occurrence.due_wall_ms / 1_000) / DAY_S) == 3
     finally:
         node.kill()
     with pytest.raises(tenure.InvalidArgument, match="at most 30 days"):
         tenure.Retry(after="31d")
 
 
-async def test_jobs_of_the_last_release_stay_unchanged(folder, caplog):
-    node = sidecars.one(folder, upgrade_after_ms=0)
+async def preview_all(node):
+    """Return the next due times of each job. This uses the stubs, because the client rejects an old cluster."""
+    async with node.channel() as channel:
+        stub = job_pb2_grpc.JobServiceStub(channel)
+        due = {}
+        for name in (*OLD_JOBS, "filed"):
+            request = job_pb2.PreviewJobRequest(tenant="default", name=name, count=2)
+            due[name] = [each.wall_ms for each in (await stub.PreviewJob(request, timeout=sidecars.START_S)).due]
+        return due
+
+
+async def test_jobs_of_level_9_stay_unchanged(folder, caplog):
+    node = sidecars.one(folder)
     old = sidecars.base_environment() | releases.get("0.9.0").environment
     file = folder / "jobs.yaml"
     file.write_text(FILE)
@@ -197,25 +208,21 @@ async def test_jobs_of_the_last_release_stay_unchanged(folder, caplog):
         await restart([node], old)
         await run_python(old, "-c", DEFINER, node.address)
         await run_python(old, "-m", "sidecar", "job", "apply", "-f", file, "--address", node.address)
-        async with tenure.connect(node.address) as client:
-            due = await list_due(client)
+        due = await preview_all(node)
         await restart([node])
-
-        async def is_raised():
-            return "anchor:" in await cli(node, "job", "export")
-
-        await eventually(is_raised)
+        assert "anchor:" in await cli(node, "job", "export")
         await boot(node, **OLD_JOBS)
         assert "is not as this program defines it" not in caplog.text
         for flags in (["--dry-run"], []):
             assert "1 unchanged" in await cli(node, "job", "apply", "-f", file, *flags)
-        assert f"{due['filed'][0].astimezone(UTC):%Y-%m-%d %H:%M}" in await cli(node, "job", "preview", "-f", file)
+        first = datetime.fromtimestamp(due["filed"][0] / 1_000, UTC)
+        assert f"{first:%Y-%m-%d %H:%M}" in await cli(node, "job", "preview", "-f", file)
         file.write_text(await cli(node, "job", "export"))
         assert "4 unchanged" in await cli(node, "job", "apply", "-f", file)
         async with tenure.connect(node.address) as client:
             assert [job.revision async for job in client.list_jobs()] == [1] * 4
             await client.edit_job("capped", owner="b")
-            assert await list_due(client) == due
+            assert await preview_all(node) == due
             await client.edit_job("week", retry_initial="20m", catch_up_max=3)
             options = (await client.get_job("week")).options
             assert (options["retry_max"], options["catch_up_window"]) == (1_200, 3 * DAY_S)

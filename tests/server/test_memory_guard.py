@@ -76,9 +76,8 @@ def test_oversized_state_keeps_everything_and_can_finish_its_work():
         lambda cluster: cluster.report("n2", 4 * MEMORY // 3),
         lambda cluster: cluster.members.pop("n2"),
         lambda cluster: cluster.usage.clear(),
-        lambda cluster: setattr(cluster.machine, "level", 9),
     ],
-    ids=["more memory", "member removed", "smaller state", "level 9"],
+    ids=["more memory", "member removed", "smaller state"],
 )
 def test_configured_limits_return(relieve):
     cluster = Cluster()

@@ -31,7 +31,7 @@ from tenure.v1 import (
     session_pb2,
 )
 
-from sidecar.config.settings import TWO_SOCKETS, Settings
+from sidecar.config.settings import Settings
 from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.ports import SnapshotMeta
 from sidecar.consensus.versions import VoterVersion
@@ -660,24 +660,6 @@ async def test_follower_applies_pending_entries_before_stopping(folder, monkeypa
             await leader.runtime.proposer.propose(Tick(), timeout_ms=10_000)
             assert not running.done()
         assert await asyncio.wait_for(running, 10) is Status.STOPPED
-
-
-async def test_directory_is_marked_for_two_sockets(folder: Path) -> None:
-    """After a rollback, release 0.9.0 takes a directory without the marker for one of 0.1.0."""
-    shared = settings(folder)
-    marker = shared.data_dir / TWO_SOCKETS
-
-    async def is_marked_by(given: Settings) -> bool:
-        marker.unlink(missing_ok=True)
-        sidecar = Sidecar(given)
-        await sidecar.start()
-        await sidecar.stop()
-        return marker.exists()
-
-    assert await is_marked_by(shared), "a new directory"
-    assert not await is_marked_by(shared), "an existing one that keeps its single socket"
-    sockets = {"agent_socket": str(folder / "a.sock"), "operator_socket": str(folder / "o.sock")}
-    assert await is_marked_by(settings(folder, peers=shared.peers, socket="", **sockets))
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,8 @@ from tests.services.test_members import change, unused
 from tests.services.work import apply, definition, machine
 from tests.support.waiting import eventually
 
-OLD = VoterVersion(level=9, release=RELEASES[9])
-NEW = VoterVersion(level=10, release=RELEASES[10])
+OLD = VoterVersion(level=10, release=RELEASES[10])
+NEW = VoterVersion(level=11, release=RELEASES[11])
 
 
 class Voters:
@@ -65,29 +65,33 @@ async def status(cluster: Cluster) -> cluster_pb2.GetStatusResponse:
 async def test_upgrade_is_reported_from_first_node_to_finish(upgraded: Cluster, voters: Voters) -> None:
     stub = upgraded.stubs().cluster
     seen = await status(upgraded)
-    assert [(v.node_id, v.release, v.feature_level) for v in seen.voters] == [("n1", "0.10.0", 10), ("n2", "0.9.0", 9)]
-    assert (seen.feature_level.level, seen.next_feature_level.level) == (9, 10)
-    assert seen.next_feature_level.release == "0.10.0"
-    assert seen.way_back == "nodes can be rolled back to release 0.9.0; the upgrade waits for n2 (0.9.0, level 9)"
+    listed = [(v.node_id, v.release, v.feature_level) for v in seen.voters]
+    assert listed == [
+        ("n1", "0.11.0", 11),
+        ("n2", "0.10.0", 10),
+    ]
+    assert (seen.feature_level.level, seen.next_feature_level.level) == (10, 11)
+    assert seen.next_feature_level.release == "0.11.0"
+    assert seen.way_back == "nodes can be rolled back to release 0.10.0; the upgrade waits for n2 (0.10.0, level 10)"
     assert seen.way_back_until_wall_ms == 0
 
     early = await refused(stub.RaiseFeatureLevel(request(), timeout=DEADLINE_S))
     assert (early.code, early.reason) == (Code.FAILED_PRECONDITION, "NOT_ENABLED_YET")
-    assert "n2 (0.9.0, level 9)" in early.message
+    assert "n2 (0.10.0, level 10)" in early.message
 
     voters.versions = {"n1": NEW, "n2": NEW}
     seen = await status(upgraded)
     assert 22 * 3_600_000 < seen.way_back_until_wall_ms - seen.wall_ms <= 23 * 3_600_000
-    assert seen.way_back.startswith("nodes can be rolled back to release 0.9.0 until 2")
+    assert seen.way_back.startswith("nodes can be rolled back to release 0.10.0 until 2")
 
     for actor in ("ann", "bob"):  # a repeat changes nothing, whoever makes it
         done = await stub.RaiseFeatureLevel(request(actor=actor), timeout=DEADLINE_S)
         feature = done.feature_level
-        assert (feature.level, feature.release, feature.actor, feature.reason) == (10, "0.10.0", "ann", "all is well")
+        assert (feature.level, feature.release, feature.actor, feature.reason) == (11, "0.11.0", "ann", "all is well")
         assert feature.raised_wall_ms > 0
     seen = await status(upgraded)
     assert seen.feature_level == feature and not seen.HasField("next_feature_level")
-    assert seen.way_back == "nodes can run release 0.10.0 or a later one"
+    assert seen.way_back == "nodes can run release 0.11.0 or a later one"
 
 
 @pytest.mark.parametrize(
@@ -141,7 +145,7 @@ async def first_of(size: int, folder: Path) -> AsyncIterator[Cluster]:
 
 
 async def test_old_level_serves_only_reads_and_renewals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Proposer, "_must_raise", lambda _: False)  # like a leader of release 0.9.0
+    monkeypatch.setattr(Proposer, "_must_raise", lambda _: False)  # like a leader of the previous release
     async with first_of(1, tmp_path) as cluster:
         await eventually(cluster[0].runtime.node.is_current_leader)
         stubs = cluster.stubs()
@@ -176,9 +180,9 @@ async def test_empty_node_reports_missing_peers_and_not_its_level(tmp_path: Path
         assert not (await get_lease(stubs, "a", consistency=lease_pb2.CONSISTENCY_LOCAL)).holders
 
 
-@pytest.mark.parametrize("other", [NEW, VoterVersion(level=9, release=NEW.release)])
+@pytest.mark.parametrize("other", [NEW, VoterVersion(level=10, release=NEW.release)])
 async def test_upgrade_names_the_cap_that_holds_it_back(voters: Voters, tmp_path: Path, other: VoterVersion) -> None:
-    voters.versions = {"n1": VoterVersion(level=9, release=NEW.release), "n2": other}
-    async with running_cluster(tmp_path, feature_level_max=9) as cluster:
-        await eventually(lambda: machine(cluster).level == 9)
-        assert "n1 (0.10.0, held at level 9 by its feature_level_max)" in (await status(cluster)).way_back
+    voters.versions = {"n1": VoterVersion(level=10, release=NEW.release), "n2": other}
+    async with running_cluster(tmp_path, feature_level_max=10) as cluster:
+        await eventually(lambda: machine(cluster).level == 10)
+        assert "n1 (0.11.0, held at level 10 by its feature_level_max)" in (await status(cluster)).way_back

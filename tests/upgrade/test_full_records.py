@@ -99,7 +99,7 @@ async def test_full_store_keeps_every_record_until_its_expiry(tmp_path, monkeypa
 
         for node in nodes.nodes:
             await nodes.stop(node)
-            await nodes.start(node, NOW)
+        await nodes.start_all(NOW)
         status, text = await command(nodes, "cluster", "upgrade", "--finish", "--reason", "test", "--timeout", "30s")
         assert status == 0, text
 

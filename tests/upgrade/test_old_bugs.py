@@ -102,7 +102,7 @@ async def test_snapshot_before_the_stop_saves_the_writes(site):
     await check_growth_loses_nothing(site)
 
 
-async def test_upgrade_through_the_previous_release_loses_nothing(site):
+async def test_upgrade_through_release_9_loses_nothing(site):
     async with after_the_drain(site, "0.9.0") as node:
         old_index = (await read_status(node)).snapshot_index
         await write_after(node, run_cli(node, "0.9.0", *FINISH))

@@ -33,8 +33,9 @@ async def until_status(address, condition):
     await eventually(holds, 2 * STOP_S, poll_s=0.1)
 
 
-async def test_node_beside_too_old_peers_waits_and_can_go_back(tmp_path):
-    stored = Stored("0.8.0")
+@pytest.mark.parametrize(("release", "level_max"), [("0.9.0", 0), ("0.10.0", 9)])
+async def test_node_beside_too_old_peers_waits_and_can_go_back(release, level_max, tmp_path):
+    stored = Stored(release, level_max)
     async with cluster(tmp_path / "c") as nodes:
         await stored.fill(nodes)
         await nodes.stop("n3")
@@ -50,7 +51,7 @@ async def test_node_beside_too_old_peers_waits_and_can_go_back(tmp_path):
         assert not status.ready and "before you replace another node" in status.way_back
 
         await nodes.stop("n3")
-        await start(nodes, stored.release, "n3")
+        await start(nodes, stored.release, "n3", feature_level_max=level_max)
         await nodes.agree()
         assert (await nodes.status("n3")).feature_level.level == stored.level
         await stored.check_intact(nodes, "n3")
@@ -59,8 +60,8 @@ async def test_node_beside_too_old_peers_waits_and_can_go_back(tmp_path):
 
 
 async def test_unfinished_upgrade_is_finished_beside_previous_release(tmp_path):
-    stored = Stored("0.5.0")
-    previous = releases.get("0.9.0")
+    stored = Stored("0.9.0")
+    previous = releases.get(releases.LATEST)
     async with cluster(tmp_path / "c") as nodes:
         await stored.fill(nodes)
         for node in nodes.nodes:
@@ -70,9 +71,9 @@ async def test_unfinished_upgrade_is_finished_beside_previous_release(tmp_path):
 
         await nodes.launch("n3", NOW, launcher())
         await until_status(nodes.address("n3"), lambda status: "upgrade --finish" in status.not_ready_reason)
-        assert "release 0.5.0 ends as soon as a node of this release leads" in (await nodes.status("n3")).way_back
+        assert "release 0.9.0 ends as soon as a node of this release leads" in (await nodes.status("n3")).way_back
         async with stored.connect_today(nodes, "n3") as api:
-            with pytest.raises(grpc.aio.AioRpcError, match="serves only from level 9"):
+            with pytest.raises(grpc.aio.AioRpcError, match="serves only from level 10"):
                 await api.open_session()
 
         async with stored.connect_today(nodes, "n1") as api:
@@ -90,7 +91,41 @@ async def test_unfinished_upgrade_is_finished_beside_previous_release(tmp_path):
         check_no_repairs(nodes)
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.8.0"])
+async def test_cap_on_another_node_is_named_and_can_be_removed(tmp_path):
+    stored = Stored("0.10.0", level_max=9)
+    async with cluster(tmp_path / "c") as nodes:
+        await stored.fill(nodes)
+        await nodes.stop("n2")
+        await start(nodes, stored.release, "n2")
+        await nodes.lead("n1")
+        await nodes.stop("n3")
+
+        new = await nodes.launch("n3", NOW, launcher())
+        await eventually(lambda: "n1 runs 0.10.0 at feature level 9" in new.log_tail(50), 2 * STOP_S, "n1 is named")
+        printed = " ".join((await command("status", address=nodes.address("n3"))).split())
+        assert "upgrade it, without feature_level_max" in printed, printed
+        async with stored.connect(nodes, "n1") as api:
+            await api.open_session(BUSY_TENANT)
+
+        await nodes.stop("n1")
+        await nodes.launch("n1", NOW, launcher())
+
+        async def is_finished():
+            """If n2 leads, the level rises only on request, and only once n2 has heard that the cap is gone."""
+            async with stored.connect(nodes, "n2") as api:
+                with contextlib.suppress(grpc.aio.AioRpcError):
+                    return await api.call("RaiseFeatureLevel", level=OLDEST_SERVED, **BY)
+
+        await eventually(is_finished, 2 * STOP_S, "the earlier upgrade is finished", poll_s=0.1)
+        for node in nodes.nodes:
+            await until_level(nodes, node, OLDEST_SERVED)
+        await nodes.agree()
+        await stored.check_intact(nodes, "n3")
+        await stored.check_use(nodes, "n3")
+        check_no_repairs(nodes)
+
+
+@pytest.mark.parametrize("release", ["0.1.0", "0.9.0"])
 async def test_opened_cluster_can_go_back_to_previous_release(release, tmp_path):
     stored = Stored(release)
     async with cluster(tmp_path / "c") as nodes:
@@ -101,7 +136,7 @@ async def test_opened_cluster_can_go_back_to_previous_release(release, tmp_path)
         for node in nodes.nodes:
             await nodes.stop(node)
 
-        await start(nodes, releases.get("0.9.0"), *nodes.nodes)
+        await start(nodes, releases.get(releases.LATEST), *nodes.nodes)
         await nodes.agree()
         for node in nodes.nodes:
             assert (await nodes.status(node)).feature_level.level == OLDEST_SERVED
@@ -111,7 +146,7 @@ async def test_opened_cluster_can_go_back_to_previous_release(release, tmp_path)
 
 
 async def test_too_low_level_cap_leaves_directory_untouched(tmp_path):
-    stored = Stored("0.8.0")
+    stored = Stored("0.10.0", level_max=9)
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await stored.fill(nodes)
         await stored.crash_alone(nodes)
@@ -120,13 +155,13 @@ async def test_too_low_level_cap_leaves_directory_untouched(tmp_path):
             return {path: path.read_bytes() for path in nodes.folder.data("n1").rglob("*") if path.is_file()}
 
         files = read_files()
-        new = await nodes.launch("n1", NOW, launcher(feature_level_max=8))
+        new = await nodes.launch("n1", NOW, launcher(feature_level_max=9))
         await eventually(lambda: not new.running, 2 * STOP_S, "the node exits")
         printed = " ".join(new.log_tail(20, since_start=True).split())
-        assert new.exit_status == 2 and "must be 0 or at least 9" in printed, printed
+        assert new.exit_status == 2 and "must be 0 or at least 10" in printed, printed
         assert files and read_files() == files
 
-        await start(nodes, stored.release, "n1", feature_level_max=8)
+        await start(nodes, stored.release, "n1", feature_level_max=9)
         await stored.check_intact(nodes, "n1")
         await stored.check_use(nodes, "n1")
 

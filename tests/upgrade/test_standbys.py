@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 import tenure
-from tenure.v1 import cluster_pb2, cluster_pb2_grpc
+from tenure.v1 import cluster_pb2, dedup_pb2
 
 from scripts import releases
-from sidecar.dev.processes import tie_to_parent
-from tests.services.api import agent
+from sidecar.dev.processes import base_environment, tie_to_parent
+from tests.services.api import acquire, agent, get_lease, open_session, release
 from tests.services.cluster import Stubs
 from tests.support.sidecars import one
 from tests.support.waiting import eventually
@@ -26,9 +26,9 @@ HOUR_MS = 3_600_000
 
 
 @asynccontextmanager
-async def rivalry(folder, limit=LIMIT, **settings):
+async def rivalry(folder, limit=LIMIT):
     """Yield a sidecar, a rival's client, and the lease and the attempt that the rival holds."""
-    node = one(folder, limits_stream_requests_max=limit, **settings)
+    node = one(folder, limits_stream_requests_max=limit)
     async with AsyncExitStack() as stack:
         stack.callback(node.kill)
         node.start()
@@ -38,11 +38,11 @@ async def rivalry(folder, limit=LIMIT, **settings):
 
 
 @asynccontextmanager
-async def standby(node, rival, release=NOW, style="async"):
+async def standby(node, client=NOW, style="async"):
     """Yield a function that sends the program a number of checkpoints to write, if any, and returns its next line."""
     process = await asyncio.create_subprocess_exec(
         *tie_to_parent([sys.executable, STANDBY, node.address, style]),
-        env=os.environ | program_environment(release),
+        env=os.environ | program_environment(client),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
@@ -53,7 +53,9 @@ async def standby(node, rival, release=NOW, style="async"):
         return (await asyncio.wait_for(process.stdout.readline(), STOP_S + checkpoints / 20)).decode().strip()
 
     async def is_waiting():
-        return (await rival.get_lease("taken")).waiter_count and (await rival.get_lease("mailer")).holders
+        stubs = Stubs(node.address)
+        async with stubs.channel:
+            return (await get_lease(stubs, "taken")).waiter_count and (await get_lease(stubs, "mailer")).holders
 
     try:
         await eventually(is_waiting, STOP_S)
@@ -77,7 +79,7 @@ async def hand_over(lease, attempt, hear):
 
 
 @pytest.mark.parametrize(
-    ("release", "style", "limit", "restarts"),
+    ("client", "style", "limit", "restarts"),
     [
         pytest.param("", "async", LIMIT, False, marks=pytest.mark.gate),
         ("", "sync", LIMIT, True),
@@ -85,10 +87,10 @@ async def hand_over(lease, attempt, hear):
         pytest.param("", "async", 10_000, True, marks=pytest.mark.slow),
     ],
 )
-async def test_standby_writes_more_checkpoints_than_the_limit(tmp_path, release, style, limit, restarts):
+async def test_standby_writes_more_checkpoints_than_the_limit(tmp_path, client, style, limit, restarts):
     async with (
-        rivalry(tmp_path, limit) as (node, rival, lease, attempt),
-        standby(node, rival, releases.get(release) if release else NOW, style) as hear,
+        rivalry(tmp_path, limit) as (node, _, lease, attempt),
+        standby(node, releases.get(client) if client else NOW, style) as hear,
     ):
         assert await hear(limit * 11 // 10) == "written"
         if restarts:
@@ -97,29 +99,52 @@ async def test_standby_writes_more_checkpoints_than_the_limit(tmp_path, release,
         await hand_over(lease, attempt, hear)
 
 
-async def test_level_rises_during_the_waits(tmp_path):
-    async with rivalry(tmp_path, 10_000, feature_level_max=9) as (node, rival, lease, attempt):
+async def test_waits_from_level_9_stop_pinning_results(tmp_path):
+    old = releases.get("0.10.0")
+    node = one(tmp_path, feature_level_max=9)
+
+    async def count_results():
+        lines = (await asyncio.to_thread(node.get, "metrics"))[1].splitlines()
+        return next(float(line.split()[1]) for line in lines if line.startswith("tenure_stored_requests "))
+
+    async def is_above(count):
+        return await count_results() > count
+
+    async def is_below(count):
+        return await count_results() < count
+
+    async with AsyncExitStack() as stack:
+        stack.callback(node.kill)
+        node.start(environment=base_environment() | old.environment)
+        await node.ready()
+        # The rival uses the stubs, because today's client rejects level 9.
+        stubs = Stubs(node.address)
+        await stack.enter_async_context(stubs.channel)
+        await until_level_9(stubs)
+        rival = await open_session(stubs, ttl_ms=120_000)
+        lease = await acquire(stubs, rival, "taken")
+        mail = {"tenant": "default", "session_id": rival, "key": "mail"}
+        await stubs.dedup.BeginRecord(dedup_pb2.BeginRecordRequest(**mail), timeout=STOP_S)
+        hear = await stack.enter_async_context(standby(node, old))
+        assert await hear(LIMIT) == "written"
+        await eventually(lambda: is_above(LIMIT))
+
         node.settings["feature_level_max"] = None
         await restart(node)
-        async with standby(node, rival) as hear, node.channel() as channel:
+        assert await hear(LIMIT) == "written"
+        await eventually(lambda: is_below(LIMIT))
+        failure = dedup_pb2.FailRecordRequest(**mail, attempt=1, retryable=True)
+        await stubs.dedup.FailRecord(failure, timeout=STOP_S, wait_for_ready=True)
+        assert await hear() == "released"
+        await release(stubs, rival, "taken", lease.token)
+        assert await hear() == "elected"
 
-            async def count_results():
-                lines = (await asyncio.to_thread(node.get, "metrics"))[1].splitlines()
-                return next(float(line.split()[1]) for line in lines if line.startswith("tenure_stored_requests "))
 
-            async def is_above(count):
-                return await count_results() > count
+async def until_level_9(stubs):
+    async def has_level():
+        return (await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=STOP_S)).feature_level.level == 9
 
-            async def is_below(count):
-                return await count_results() < count
-
-            assert await hear(LIMIT) == "written"
-            await eventually(lambda: is_above(LIMIT))
-            request = cluster_pb2.RaiseFeatureLevelRequest(level=10, actor="ann", reason="test")
-            await cluster_pb2_grpc.ClusterServiceStub(channel).RaiseFeatureLevel(request, timeout=STOP_S)
-            assert await hear(LIMIT) == "written"
-            await eventually(lambda: is_below(LIMIT))
-            await hand_over(lease, attempt, hear)
+    await eventually(has_level, STOP_S)
 
 
 async def test_client_on_stubs_that_pins_its_acknowledgement(tmp_path):

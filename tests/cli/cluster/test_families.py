@@ -5,22 +5,18 @@ import os
 import re
 import shlex
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from tenure.v1 import election_pb2, session_pb2
 
 from sidecar.core.coordination import elections
-from sidecar.core.kernel.levels import Feature
-from sidecar.services.overview import nodes, operations
+from sidecar.services.overview import nodes
 from tests.cli.cluster.scenes import paste
 from tests.cli.cluster.scenes import scene as scene
 from tests.cli.cluster.test_warnings import do
-from tests.services.api import DEADLINE_S, acquire, open_session, release
-from tests.services.cluster import running_cluster
+from tests.services.api import DEADLINE_S, acquire, release
 from tests.services.overview.sickness import depart, fail_terms, lead_family, start_replica
-from tests.services.work import machine
 from tests.support.sidecars import ROOT
 from tests.support.waiting import eventually
 
@@ -104,32 +100,18 @@ async def test_stalls_of_a_standby_are_one_problem(scene):
     assert text.startswith("1 problem needs") and "at least 11 other elections of that family" in text
 
 
-async def test_turned_away_campaign_is_a_problem_until_the_upgrade(tmp_path, monkeypatch):
-    monkeypatch.setattr(operations, "SCAN_INTERVAL_S", 0)
-    monkeypatch.setattr(operations, "SCAN_PAUSE_FACTOR", 0)
-    async with running_cluster(tmp_path, feature_level_max=9) as cluster:
-        await eventually(lambda: machine(cluster).level == 9)
-        monkeypatch.setenv("TENURE_ADDRESS", cluster.leader.address)
-        stubs = cluster.stubs(local=True)
-        session = await open_session(stubs, ttl_ms=600_000)
-        await asyncio.gather(*(acquire(stubs, session, f"c:{number}", election={}) for number in range(200)))
-        await acquire(stubs, session, "plain")
-        text = await do("status")
-        assert "problem" not in text and "finish the upgrade" in text
+async def test_full_elections_warn_until_a_campaign_is_turned_away(scene):
+    scene.patch.setattr(elections, "ELECTIONS_PER_TENANT_MAX", 5)
+    stubs, session = await start_replica(scene.cluster)
+    await asyncio.gather(*(acquire(stubs, session, f"c:{number}", election={}) for number in range(5)))
+    await acquire(stubs, session, "plain")
+    text = await do("status")
+    assert "problem" not in text and "retire unused elections" in text
 
-        await acquire(stubs, session, "c:ann", election={})
-        text = await do("status")
-        assert text.startswith("1 problem needs") and "WARNING   tenant" not in text
-        assert "limit of 200 elections, so further leaders, such as c:ann," in text and "feature_level_max" in text
-
-        await cluster[0].stop()
-        cluster[0].settings = replace(cluster[0].settings, feature_level_max=Feature.FAMILIES)
-        await cluster[0].start()
-        await cluster.ready()
-        monkeypatch.setenv("TENURE_ADDRESS", cluster.leader.address)
-        (command,) = re.findall(r"finish +(tenure .*)", await do("status -o wide"))
-        assert (await paste(command)).status == 0
-        assert (await do("status")).startswith("Nothing needs attention")
+    await acquire(stubs, session, "c:ann", election={})
+    text = await do("status")
+    assert text.startswith("1 problem needs") and "WARNING   tenant" not in text
+    assert "limit of 5 elections, so further leaders, such as c:ann," in text
 
 
 @pytest.mark.parametrize(("limit", "scope"), [("ELECTIONS_PER_TENANT_MAX", "Tenant"), ("ELECTIONS_MAX", "The cluster")])

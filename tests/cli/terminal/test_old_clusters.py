@@ -24,7 +24,7 @@ from tests.cli.console import Console
 from tests.support import sidecars
 from tests.support.waiting import wait_until
 
-TOO_OLD = "the cluster is below feature level 9, which this command needs. Upgrade it as docs/operate/upgrade.md"
+TOO_OLD = "the cluster is below feature level 10, which this command needs. Upgrade it as docs/operate/upgrade.md"
 
 
 def test_constants_match_the_core():
@@ -81,12 +81,12 @@ def fake() -> Iterator[tuple[FakeSidecar, Console]]:
 @pytest.mark.parametrize(
     ("version", "ready", "level", "is_too_old"),
     [
-        ("0.9.0", True, 9, False),
-        ("0.9.0", True, 8, True),
-        ("0.9.0", False, 1, False),
+        ("0.10.0", True, 10, False),
+        ("0.10.0", True, 9, True),
         ("0.10.0", False, 1, False),
-        ("0.10.0.dev1", False, 8, False),
-        ("0.8.0", False, 8, True),
+        ("0.11.0", False, 1, False),
+        ("0.11.0.dev1", False, 9, False),
+        ("0.9.0", False, 9, True),
         ("0.1.0", False, 0, True),
     ],
 )
@@ -152,7 +152,7 @@ def released(name: str, **settings: object) -> Iterator[Console]:
 
 @pytest.mark.process
 @pytest.mark.parametrize(
-    ("name", "settings"), [("0.1.0", {"page_listen": None}), ("0.8.0", {}), ("0.9.0", {"feature_level_max": 8})]
+    ("name", "settings"), [("0.1.0", {"page_listen": None}), ("0.9.0", {}), ("0.10.0", {"feature_level_max": 9})]
 )
 def test_old_cluster_gets_only_the_commands_of_an_upgrade(name, settings):
     with released(name, **settings) as console:
@@ -169,14 +169,14 @@ def test_old_cluster_gets_only_the_commands_of_an_upgrade(name, settings):
             assert TOO_OLD in console.tenure("cluster upgrade --finish --reason test", status=1).text
             return
         shown = console.tenure("cluster upgrade").text
-        assert "level     8" in shown and "read docs/operate/upgrade.md before you replace a node" in shown
+        assert "level     9" in shown and "read docs/operate/upgrade.md before you replace a node" in shown
         assert "n1" in console.tenure("cluster members").text
         console.tenure(f"backup save {console.folder}/backup")
 
 
 @pytest.mark.process
 def test_lock_and_worker_name_the_old_level():
-    with released("0.8.0") as console:
+    with released("0.9.0") as console:
         tenure = [sys.executable, "-m", "sidecar", "--address", console.address]
         lock = [*tenure, "lock", "x", "--wait", "1s", "--", "echo", "ran"]
         done = subprocess.run(lock, check=False, capture_output=True, text=True)
@@ -184,7 +184,7 @@ def test_lock_and_worker_name_the_old_level():
         work = [*tenure, "worker", "--job", "j", "--", "true"]
         with subprocess.Popen(work, stderr=subprocess.PIPE, text=True) as worker:
             try:
-                assert any("below feature level 9" in line for line in worker.stderr)
+                assert any("below feature level 10" in line for line in worker.stderr)
             finally:
                 worker.kill()
 
@@ -196,7 +196,7 @@ def test_oldest_served_release_answers_this_version():
         assert console.names() == ["j"]
         assert "Start its agent" in console.tenure("explain j").text
         wait_until(lambda: "1 problem needs attention" in console.tenure("status").text, sidecars.START_S)
-        assert "feature level 9" in console.tenure("status -o wide").text
+        assert "feature level 10" in console.tenure("status -o wide").text
         assert "default/j" in console.tenure("status --all -o wide", status=1).text
         assert "#token=" in console.tenure("dashboard --at http://127.0.0.1:1").text
         console.tenure("job delete j --dry-run")

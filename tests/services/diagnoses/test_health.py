@@ -74,11 +74,9 @@ async def test_succeeding_job_needs_attention_only_for_failed_payloads(cluster: 
     assert [(group.example.name, group.example.failed_triggers) for group in now.groups] == [("orders", 2)]
 
 
-@pytest.mark.parametrize(
-    ("level", "days", "is_listed"), [(9, 0, True), (9, 2, False), (LEVEL, 29, True), (LEVEL, 31, False)]
-)
-def test_failed_trigger_is_listed_for_its_history_age(level: int, days: int, is_listed: bool) -> None:
-    world = World(level=level)
+@pytest.mark.parametrize(("days", "is_listed"), [(0, True), (29, True), (31, False)])
+def test_failed_trigger_is_listed_for_its_history_age(days: int, is_listed: bool) -> None:
+    world = World(level=LEVEL)
     world.trigger(payload=b"order")
     world.fail(retryable=False)
     world.trigger()
