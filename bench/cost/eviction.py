@@ -81,7 +81,7 @@ async def measure(result_bytes: int, scale: int) -> tuple[int, list[Eviction]]:
     limits = {each: getattr(c.Limits(), each) // scale for each in ("job_bytes_max", "occurrences_max")}
     with tempfile.TemporaryDirectory() as folder:
         async with running_node(Path(folder), 8) as node:
-            # Nothing here awaits, so the proposer appends neither its limits nor the raise to level 9.
+            # Nothing here awaits, so the proposer appends neither its limits nor its first raise of the level.
             node.apply(c.SetLimits(limits=replace(node.machine.limits, **limits)))
             prepare(node)
             _fill(node, JOBS // scale, bytes(result_bytes))

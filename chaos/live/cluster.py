@@ -121,7 +121,7 @@ class Cluster:
             self.folder.close(keep=False)
 
     async def until_ready(self, timeout_s: float = 60.0) -> None:
-        """Wait until every running node is ready, at a level that clients accept. Release 0.9.0 is ready earlier.
+        """Wait until every running node is ready, at a level that clients accept. An old release is ready earlier.
 
         Raise ``TimeoutError`` after ``timeout_s``, or ``DevError`` if a node exits first.
         """

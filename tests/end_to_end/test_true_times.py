@@ -195,7 +195,7 @@ async def preview_all(node):
         due = {}
         for name in (*OLD_JOBS, "filed"):
             request = job_pb2.PreviewJobRequest(tenant="default", name=name, count=2)
-            due[name] = [each.wall_ms for each in (await stub.PreviewJob(request, timeout=sidecars.START_S)).due]
+            due[name] = [each.due_wall_ms for each in (await stub.PreviewJob(request, timeout=sidecars.START_S)).due]
         return due
 
 

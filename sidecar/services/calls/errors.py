@@ -184,7 +184,7 @@ FAILURES: Mapping[Failure, ErrorRow] = {
     Failure.DEADLINE: _row(Code.UNAVAILABLE, "The deadline passed before this try was sent to the cluster.", retry_ms=100),
     Failure.TOO_LARGE: _row(Code.INVALID_ARGUMENT, "The request does not fit into one Raft log entry (`entry_bytes_max`)."),
     Failure.OUTCOME_UNKNOWN: _row(Code.DEADLINE_EXCEEDED, "The deadline passed or the leader changed before the outcome was known, so the request may have been applied. Retry with the same request id to get the outcome.", definite=False),
-    Failure.NOT_ENABLED: _row(Code.FAILED_PRECONDITION, "The cluster is being upgraded, and some nodes do not support this request yet; the message names them. Upgrade those nodes, then try again. The clients and the command line also report this for a cluster below feature level 9."),
+    Failure.NOT_ENABLED: _row(Code.FAILED_PRECONDITION, "The cluster is being upgraded, and some nodes do not support this request yet; the message names them. Upgrade those nodes, then try again. The clients and the command line also report this for a cluster below feature level 10."),
     Failure.STOPPING: _row(Code.UNAVAILABLE, "The sidecar is shutting down. Use another sidecar.", retry_ms=1_000),
 }
 
