@@ -121,7 +121,7 @@ def _peer_row(peer: cluster_pb2.PeerStatus, *, leads: bool) -> tuple[object, ...
 
 
 def format_releases(now: cluster_pb2.GetStatusResponse) -> str:
-    """Return ``0.11.0 on all 3 nodes``, or each node's release if they differ."""
+    """Return ``X.Y.Z on all 3 nodes``, or each node's release if they differ."""
     releases = {voter.release for voter in now.voters}
     has_unknown_release = "" in releases
     if len(releases) == 1 and not has_unknown_release:
