@@ -232,8 +232,7 @@ test-released-manual: $(VENV)/.dev  ## the last release's tutorial and guides, a
 	  && $(MAKE) --no-print-directory test-frameworks TESTS="$(released_recipes:%=tests/recipes/%.py)" \
 	  && $(MAKE) --no-print-directory test-applications TESTS=tests/applications/test_server_guide.py \
 	  && $(MAKE) --no-print-directory test-databases TESTS=tests/databases/test_guides.py \
-	  && $(MAKE) --no-print-directory test-paths TESTS="tests/docs/test_leaders.py --deselect $(unreleased_program)"
-unreleased_program := tests/docs/test_leaders.py::test_connectors_follow_the_customers
+	  && $(MAKE) --no-print-directory test-paths TESTS=tests/docs/test_leaders.py
 released_recipes := test_tutorial test_loops_guide test_tools test_python_guide test_recipes test_failover test_migration \
   test_bill nightly/test_guide
 

@@ -4,7 +4,7 @@ Arguments choose among these installations. tests/typescript/test_package.py che
 
 * `readme`: the README's install commands as pasted, with the newest dependencies.
 * `tutorial`: the same, followed by the whole tutorial instead.
-* `upgrade`: the project of release 0.7.0's README, upgraded as the changelog says.
+* `upgrade`: the projects of the README of the last release and of 0.7.0, upgraded as the manual and the changelog say.
 * `again`, `uv`: the README's commands for pip or for uv, pasted for two projects and once more for the first.
 * `dist`: a rehearsal of `make release` in a clone, which lacks new files until you `git add` them. uv installs its
   wheels with the oldest dependencies, and pip and pipx install the two packages apart, from its tag at a git URL.
@@ -30,7 +30,7 @@ from pathlib import Path
 
 from scripts.dist import ROOT, SUMS, find_helm, read_version
 from scripts.release import CHANGELOG, parse
-from scripts.releases import RELEASES
+from scripts.releases import LATEST, RELEASES
 from scripts.source_files import list_source_files
 from sidecar.dev.ports import free_ports
 from tests.docs.page import block, parts, split_readme
@@ -161,11 +161,17 @@ def check_tutorial(home: Path) -> None:
 
 
 def check_upgrade(home: Path) -> None:
+    upgrade_project(home / "a", LATEST, "source ../shop/.venv/bin/activate && pip install . && cd ../shop")
+    # Its packages had other names.
+    upgrade_project(home / "b", "0.7.0", block("../CHANGELOG.md", "pip uninstall") + " && rm -r .venv/tools")
+
+
+def upgrade_project(home: Path, release: str, commands: str) -> None:
     old = home / "old"
     run(["git", "clone", "--shared", "--no-checkout", ROOT, old], ROOT)
-    run(["git", "checkout", RELEASES["0.7.0"]], old)
+    run(["git", "checkout", RELEASES[release]], old)
     install(old, next(part.text for part in parts(old / "README.md") if "pip install" in part.text), {})
-    check(copy_checkout(home), block("../CHANGELOG.md", "pip uninstall") + " && rm -r .venv/tools", {})
+    check(copy_checkout(home), commands, {})
 
 
 def check_two_projects(home: Path, commands: str, environment: Mapping[str, object]) -> None:

@@ -14,10 +14,21 @@ from tests.upgrade.manual import unpack
 
 pytestmark = pytest.mark.gate
 
+# The steps in the changelog of 0.10.0.
+STEPS = (
+    ("guide/changing-handlers.md", 'name="send", key="invoice",', 'name="send", key="invoice", varies="text",'),
+    ("start/tutorial.md", "text: ctx.deps,", 'text: ctx.deps, varies="text",'),
+    ("guide/django-and-flask.md", 'key="order_id",', 'key="order_id", varies="to",'),
+    ("reference/replay-limits.md", '@tenure.effect(key="url", in_doubt="repeat")', "@tenure.step"),
+)
+# The step of 0.11.0, without which that program does not start.
+NO_STRICT = ("guide/changing-handlers.md", ", strict=True", "")
+
 
 @pytest.fixture(params=[False, True], ids=["unchanged", "repaired"])
 def is_repaired(request, tmp_path, monkeypatch):
-    monkeypatch.setenv("MANUAL", str(unpack(tmp_path, takes_steps=request.param)))
+    steps = (NO_STRICT, *STEPS) if request.param else (NO_STRICT,)
+    monkeypatch.setenv("MANUAL", str(unpack(tmp_path, "0.9.0", steps)))
     return request.param
 
 

@@ -37,11 +37,13 @@ async def test_released_page_works_as_pasted(name, tmp_path, monkeypatch):
 
 
 def test_released_text_replaces_todays(tmp_path, monkeypatch):
-    todays = split_readme()
     monkeypatch.setenv("MANUAL", str(unpack(tmp_path)))
-    released = (tmp_path / "README.md").read_text()
-    assert split_readme() != todays
-    assert all(each.text in released for each in split_readme()[2] if each.kind == "python")
+    readme = tmp_path / "README.md"
+    # The two manuals may have the same programs, so mark the released ones.
+    readme.write_text(readme.read_text().replace("```python\n", "```python\n# released\n"))
+    programs = [each.text for each in split_readme()[2] if each.kind == "python"]
+    assert programs
+    assert all(each.startswith("# released") and each in readme.read_text() for each in programs)
 
 
 def test_names_of_the_released_reference_remain(tmp_path):
