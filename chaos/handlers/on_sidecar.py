@@ -76,12 +76,14 @@ async def _play(job: _Job, channel: grpc.Channel, until: int) -> list[Event] | N
     services = job.services
     case = services.case
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # Nobody awaits the tasks of a killed attempt.
+    # That release has today's rules only with this option.
+    options: dict[str, Any] = {"strict": True} if tenure.__version__ == "0.7.0" else {}
     async with tenure.connect(
         job.address,
         ttl_ms=SESSION_TTL_MS,
         timeout=TIMEOUT_S,
         connect_timeout=TIMEOUT_S,
-        strict=True,  # for released clients before 0.10.0
+        **options,
     ) as client:
         await client.apply_job(
             job.name,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from tenure.testing._fake.history import first_run
-from tenure.testing._fake.store import FEATURE_LEVEL, Store
+from tenure.testing._fake.store import Store
 from tenure.v1 import dedup_pb2, job_pb2
 
 from scripts.source_files import ROOT
@@ -124,7 +124,3 @@ async def test_every_view_of_a_record_has_its_first_try(real: Real) -> None:
 async def test_inputs_have_a_limit(real: Real) -> None:
     request = build_begin(real.runs["a"], "x" * 2_049)
     assert "placement.inputs" in (await refused(real.dedup.BeginRecord(request, timeout=DEADLINE_S))).message
-
-
-async def test_double_announces_the_sidecars_level(real: Real) -> None:
-    assert Double().runs["a"].feature_level == real.runs["a"].feature_level == FEATURE_LEVEL

@@ -7,7 +7,9 @@ const { Agent, NotDone, Permanent, effect, step } = load("./dist/index.js");
 const isFirst = version === "first";
 const cents = isFirst ? 20 : 50;
 const logger = { info() {}, warn: console.error, error: console.error };
-const agent = new Agent("comparer", { address, logger, strict: true, slots: 16 });
+// Release 0.9.0 has today's behaviour only with this option.
+const strict = process.env.CLIENT === "0.9.0" ? { strict: true } : {};
+const agent = new Agent("comparer", { address, logger, slots: 16, ...strict });
 const post = effect("post", (text) => console.log(text));
 const report = (what) => console.log(what);
 // Release 0.9.0 does not know this option.

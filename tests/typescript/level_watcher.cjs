@@ -5,7 +5,7 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { Agent } = require("../../clients/typescript");
 
 const TOO_OLD =
-  "the cluster is below feature level 9, which this client needs. Upgrade it as docs/operate/upgrade.md describes";
+  "the cluster is below feature level 10, which this client needs. Upgrade it as docs/operate/upgrade.md describes";
 const JOB = { owner: "tests", runbookUrl: "https://runbooks.test/job" };
 
 const warnings = [];

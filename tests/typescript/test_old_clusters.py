@@ -1,4 +1,4 @@
-"""The TypeScript client does no work in a cluster below feature level 9, and starts once that is upgraded."""
+"""The TypeScript client does no work in a cluster below feature level 10, and starts once that is upgraded."""
 
 from __future__ import annotations
 
@@ -52,31 +52,31 @@ async def assert_rejected(watcher: Worker, nodes: Cluster) -> None:
     assert (status.sessions, status.leases, status.records, status.jobs) == (0, 0, 0, 0)
 
 
-async def start_at_level_8(nodes: Cluster) -> None:
-    release = releases.get("0.9.0")
-    await nodes.start("n1", replace(release, environment=release.environment | {"TENURE_FEATURE_LEVEL_MAX": "8"}))
+async def start_at_level_9(nodes: Cluster) -> None:
+    release = releases.get("0.10.0")
+    await nodes.start("n1", replace(release, environment=release.environment | {"TENURE_FEATURE_LEVEL_MAX": "9"}))
 
     async def has_its_level() -> bool:
-        return (await nodes.status("n1")).feature_level.level == 8
+        return (await nodes.status("n1")).feature_level.level == 9
 
     await eventually(has_its_level, STOP_S)
 
 
 async def finish_upgrade(nodes: Cluster) -> None:
     await nodes.stop("n1")
-    await nodes.start("n1", releases.get("0.9.0"))
+    await nodes.start("n1", releases.get("0.10.0"))
 
     async def is_raised() -> bool:
-        request = cluster_pb2.RaiseFeatureLevelRequest(level=9, actor="ann", reason="test")
+        request = cluster_pb2.RaiseFeatureLevelRequest(level=10, actor="ann", reason="test")
         async with nodes.asking("n1") as stub:
             with suppress(grpc.aio.AioRpcError):  # The node may not lead yet.
                 await stub.RaiseFeatureLevel(request, timeout=STOP_S)
-        return (await nodes.status("n1")).feature_level.level == 9
+        return (await nodes.status("n1")).feature_level.level == 10
 
     await eventually(is_raised, STOP_S)
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.3.0", "0.8.0"])
+@pytest.mark.parametrize("release", ["0.1.0", "0.3.0", "0.9.0"])
 async def test_client_waits_for_upgrade_and_checks_again(release: str, tmp_path: Path) -> None:
     async with cluster(tmp_path / "c", ["n1"]) as nodes, watching(nodes.address("n1")) as watcher:
         await nodes.start("n1", releases.get(release))
@@ -93,7 +93,7 @@ async def test_client_waits_for_upgrade_and_checks_again(release: str, tmp_path:
 
 async def test_agent_token_waits_for_pinned_level(tmp_path: Path) -> None:
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
-        await start_at_level_8(nodes)
+        await start_at_level_9(nodes)
         token = f"tenure_{secrets.token_urlsafe(32)}"
         request = access_pb2.CreateTokenRequest(
             name="agents",
@@ -115,7 +115,7 @@ async def test_agent_token_waits_for_pinned_level(tmp_path: Path) -> None:
 async def test_relayed_client_waits_for_pinned_level(tmp_path: Path) -> None:
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         nodes.with_relays = True
-        await start_at_level_8(nodes)
+        await start_at_level_9(nodes)
         environment = relay_environment(nodes.folder, CLUSTER_ID, nodes.for_relays.values())
         async with sidecars.running_relay("r", nodes.folder, environment) as relay, watching(relay.address) as watcher:
             await assert_rejected(watcher, nodes)

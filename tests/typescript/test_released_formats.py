@@ -1,4 +1,4 @@
-"""Today's TypeScript client continues the occurrences that a release has left, and release 0.9.0 continues today's."""
+"""Today's TypeScript client continues the occurrences that a release has left, and recent releases continue today's."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from tenure.v1 import job_pb2
 
 from scripts import releases
 from tests.upgrade.cluster import NOW, Cluster, cluster
+from tests.upgrade.deploys import DEPLOYS
 from tests.upgrade.fleet import start
 from tests.upgrade.test_replay import SHOPPER, Worker, continue_all, list_occurrences, run_until_idle, trigger_all
 from tests.upgrade.test_reused_ids import assert_gets_the_freed_session
@@ -70,8 +71,8 @@ async def test_unfinished_occurrences_of_the_release_finish(build: Build, tmp_pa
         assert await list_states(nodes) == {job_pb2.OCCURRENCE_STATE_SUCCEEDED}
 
 
-@pytest.mark.parametrize("sidecar", ["0.9.0", "today"])
-@pytest.mark.parametrize(("first", "second"), [("0.9.0", "today"), ("today", "0.9.0")])
+@pytest.mark.parametrize("sidecar", [releases.LATEST, "today"])
+@pytest.mark.parametrize(("first", "second"), DEPLOYS)
 async def test_rolling_deploy_needs_no_hold(
     build: Build, first: str, second: str, sidecar: str, tmp_path: Path
 ) -> None:

@@ -7,14 +7,14 @@ import pytest
 
 from tests.typescript.test_released_formats import build  # noqa: F401  a fixture
 from tests.upgrade import deploys
-from tests.upgrade.deploys import OLD, TODAY, deploy_of
-from tests.upgrade.test_stored_inputs import all_sidecars, both_directions
+from tests.upgrade.deploys import OLD, SIDECARS, TODAY, deploy_of
+from tests.upgrade.test_stored_inputs import all_sidecars, both_directions, level_9_clients
 
 pytestmark = pytest.mark.process
 
-JOBS = ("methods", "objects", "caught", "approved", "timed-out", "unrecorded")
+JOBS = ("methods", "objects", "caught", "approved", "timed-out")
 HALVES = (
-    "draft-ann send-ann search stamp decline send-bill ship send-ida",
+    "draft-ann send-ann search stamp decline send-bill ship",
     "end-methods end-first end-caught pay-out-7 ship",
 )
 
@@ -24,8 +24,7 @@ def program(build):  # noqa: F811
     node = shutil.which("node")
     assert node is not None, "the TypeScript client's tests need Node"
     worker = str(Path(__file__).with_name("comparer.cjs"))
-    clients = {client: str(build(client)) for client in (OLD, TODAY)}
-    return lambda client: ([node, worker, clients[client]], {"CLIENT": client})
+    return lambda client: ([node, worker, str(build(client))], {"CLIENT": client})
 
 
 @all_sidecars
@@ -37,11 +36,11 @@ async def test_same_inputs_need_no_hold(program, first, second, sidecar, tmp_pat
 
 @both_directions
 async def test_approval_of_an_inner_object(program, first, second, tmp_path):
-    async with deploy_of(program, "level-9", tmp_path) as deploy:
+    async with deploy_of(program, "unfinished", tmp_path) as deploy:
         await deploys.check_further_approval(deploy, first, second)
 
 
-@all_sidecars
+@pytest.mark.parametrize("sidecar", [OLD, *SIDECARS])
 async def test_other_plain_argument_is_held_unless_it_varies(program, sidecar, tmp_path):
     async with deploy_of(program, sidecar, tmp_path) as deploy:
         await deploys.check_other_arguments(deploy)
@@ -60,6 +59,19 @@ async def test_keys_of_a_repeated_charge(program, first, second, sidecar, tmp_pa
         await deploys.check_keys(deploy, first, second)
 
 
-async def test_charge_from_before_the_upgrade_keeps_its_key(program, tmp_path):
+@level_9_clients
+async def test_charge_from_before_the_upgrade_keeps_its_key(program, first, tmp_path):
     async with deploy_of(program, OLD, tmp_path) as deploy:
-        await deploys.check_keys(deploy, OLD, TODAY, is_upgraded=True)
+        await deploys.check_keys(deploy, first, TODAY)
+
+
+@level_9_clients
+async def test_calls_from_before_the_upgrade_need_no_hold(program, first, tmp_path):
+    async with deploy_of(program, OLD, tmp_path) as deploy:
+        await deploys.check_same_inputs(deploy, first, TODAY, JOBS, HALVES)
+
+
+@level_9_clients
+async def test_approval_from_before_the_upgrade_counts(program, first, tmp_path):
+    async with deploy_of(program, OLD, tmp_path) as deploy:
+        await deploys.check_further_approval(deploy, first, TODAY)

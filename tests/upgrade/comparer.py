@@ -22,7 +22,9 @@ from tenure._models.loops.tools import Kind
 _, ADDRESS, BANK, VERSION = sys.argv
 IS_FIRST = VERSION == "first"
 CENTS = 20 if IS_FIRST else 50
-agent = tenure.Agent("comparer", ADDRESS, strict=True, slots=16)
+# Release 0.9.0 has today's rules only with this option.
+OPTIONS = {"strict": True} if tenure.__version__ == "0.9.0" else {}
+agent = tenure.Agent("comparer", ADDRESS, slots=16, **OPTIONS)
 
 
 def report(what):

@@ -1,4 +1,4 @@
-"""Rolling deploys of comparer.py, or of its twin in TypeScript, between release 0.9.0 and today's client."""
+"""Rolling deploys of comparer.py, or of its twin in TypeScript, between a released client and today's."""
 
 from __future__ import annotations
 
@@ -8,16 +8,22 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
 
+import grpc.aio
 import tenure
+from tenure.v1 import job_pb2, job_pb2_grpc
 
 from scripts import releases
+from scripts.releases import LATEST
 from tests.client.durable.support import Mail
-from tests.upgrade.cluster import NOW, Cluster, cluster
+from tests.services.work import BY, definition
+from tests.upgrade.cluster import NOW, STOP_S, Cluster, cluster
 from tests.upgrade.fleet import start
 from tests.upgrade.test_replay import list_occurrences, run_until_idle
 
 OLD, TODAY = "0.9.0", "today"
-SIDECARS = [OLD, "level-9", "level-10"]
+# Clients upgrade last, so those of the release before the latest can still run beside today's.
+DEPLOYS = [(OLD, TODAY), (TODAY, OLD), (LATEST, TODAY), (TODAY, LATEST)]
+SIDECARS = [LATEST, "unfinished", TODAY]
 # Returns the command and the variables that run the worker with one of the two clients.
 Program = Callable[[str], tuple[list[str], dict[str, str]]]
 
@@ -32,10 +38,18 @@ class Deploy:
         return tenure.connect(self.nodes.address("n1"))
 
     async def trigger(self, *jobs: str) -> None:
-        async with self.connect() as client:
+        """Trigger the jobs without today's client, which rejects the sidecar of release 0.9.0."""
+        definitions = [definition(job, retry={"attempts_max": 1}) for job in jobs]
+        async with grpc.aio.insecure_channel(self.nodes.address("n1")) as channel:
+            stub = job_pb2_grpc.JobServiceStub(channel)
+            await stub.ApplyJobs(job_pb2.ApplyJobsRequest(jobs=definitions), timeout=STOP_S)
             for job in jobs:
-                await client.apply_job(job, owner="tests", runbook_url="https://runbooks.test/job", attempts_max=1)
-                await client.trigger_job(job)
+                await stub.TriggerJob(job_pb2.TriggerJobRequest(tenant="default", name=job, **BY), timeout=STOP_S)
+
+    async def upgrade_if_too_old(self) -> None:
+        if self.nodes.releases["n1"] is releases.get(OLD):
+            await self.nodes.stop("n1")
+            await start(self.nodes, NOW)
 
     async def retry(self, *jobs: str) -> None:
         """Approve or retry the latest occurrence of each job."""
@@ -76,9 +90,9 @@ class Deploy:
 
 @asynccontextmanager
 async def deploy_of(program: Program, sidecar: str, folder: Path) -> AsyncIterator[Deploy]:
-    at_level_9 = replace(NOW, name=OLD, environment={"TENURE_FEATURE_LEVEL_MAX": "9"})
+    unfinished = replace(NOW, name=LATEST, environment={"TENURE_FEATURE_LEVEL_MAX": str(releases.level_of(LATEST))})
     async with cluster(folder / "c", ["n1"]) as nodes:
-        await start(nodes, {OLD: releases.get(OLD), "level-9": at_level_9, "level-10": NOW}[sidecar])
+        await start(nodes, {"unfinished": unfinished, TODAY: NOW}.get(sidecar) or releases.get(sidecar))
         with Mail().serving() as bank:
             yield Deploy(nodes, program, bank)
 
@@ -86,8 +100,13 @@ async def deploy_of(program: Program, sidecar: str, folder: Path) -> AsyncIterat
 async def check_same_inputs(
     deploy: Deploy, first: str, second: str, jobs: Sequence[str], halves: Sequence[str]
 ) -> None:
+    begun = halves[0].split()
+    if OLD in (first, second):  # It records no digest of this job's random ID, and compares none.
+        jobs = (*jobs, "unrecorded")
+        begun.append("send-ida")
     await deploy.trigger(*jobs)
-    assert await deploy.work(first, "first") == sorted(halves[0].split())
+    assert await deploy.work(first, "first") == sorted(begun)
+    await deploy.upgrade_if_too_old()
     await deploy.retry(*jobs)
     assert await deploy.work(second, "second") == sorted(halves[1].split())
     assert await deploy.read_states(*jobs) == dict.fromkeys(jobs, "succeeded")
@@ -96,8 +115,9 @@ async def check_same_inputs(
 async def check_further_approval(deploy: Deploy, first: str, second: str) -> None:
     """Today's verdict also covers captured variables and inner objects. Release 0.9.0 misses it, and asks once more."""
     await deploy.trigger("approved-further")
-    for client in [first] if second == TODAY else [first, second]:
+    for client in [first, second] if second == OLD else [first]:
         assert await deploy.work(client, "first") == []
+        await deploy.upgrade_if_too_old()
         await deploy.retry("approved-further")
     assert await deploy.work(second, "second") == ["pay-out-8"]
 
@@ -107,6 +127,7 @@ async def check_other_arguments(deploy: Deploy) -> None:
     held = ("amount", "new-argument", "unknown")
     await deploy.trigger(*held, "excused")
     assert await deploy.work(OLD, "first") == ["quote", *(f"refund-{job}" for job in held)]
+    await deploy.upgrade_if_too_old()
     await deploy.retry(*held, "excused")
     assert await deploy.work(TODAY, "second") == []
     assert await deploy.read_states(*held, "excused") == dict.fromkeys(held, "held") | {"excused": "succeeded"}
@@ -134,19 +155,16 @@ async def check_hold_is_of_one_call(deploy: Deploy) -> None:
     assert await deploy.read_states(*jobs) == {"amount": "succeeded", "skipping": "held"}
 
 
-async def check_keys(deploy: Deploy, first: str, second: str, *, is_upgraded: bool = False) -> None:
+async def check_keys(deploy: Deploy, first: str, second: str) -> None:
     """A charge times out, and another client repeats it, in the same occurrence and in the next."""
     await deploy.trigger("charge-same", "charge-next")
     await deploy.charge(first, 504)
-    if is_upgraded:
-        await deploy.nodes.stop("n1")
-        await start(deploy.nodes, NOW)
+    await deploy.upgrade_if_too_old()
     await deploy.retry("charge-same")
     await deploy.trigger("charge-next")
     await deploy.charge(second, 200)
 
     assert set((await deploy.read_states("charge-same", "charge-next")).values()) == {"succeeded"}
     assert deploy.count_keys("charge-same") == (2, 1)
-    # Only level 10 keeps the first key for another occurrence, and only today's client asks for it.
-    knows_first_key = second == TODAY and deploy.nodes.releases["n1"] is NOW
-    assert deploy.count_keys("charge-next") == (2, 1 if knows_first_key else 2)
+    # Release 0.9.0 does not ask for the first key of another occurrence.
+    assert deploy.count_keys("charge-next") == (2, 2 if second == OLD else 1)

@@ -25,7 +25,7 @@ def identify(environment):
     return [json.loads(line) for line in output.splitlines()]
 
 
-@pytest.mark.parametrize("release", ["0.7.0", "0.9.0"])
+@pytest.mark.parametrize("release", ["0.7.0", "0.9.0", releases.LATEST])
 def test_odd_arguments_keep_their_identities(release):
     released = identify(releases.get(release).environment)
     for ours, theirs in zip(identify({}), released, strict=True):
@@ -49,7 +49,8 @@ class Tool:
         if to == sys.argv[3]:
             raise TimeoutError
 
-agent = tenure.Agent("tools", sys.argv[1], strict=True)
+options = {"strict": True} if tenure.__version__ == "0.7.0" else {}
+agent = tenure.Agent("tools", sys.argv[1], **options)
 agent.job(sys.argv[2])(lambda run: [Tool("mail").execute(to) for to in ("ann", "bob", "cy")])
 agent.run()
 """

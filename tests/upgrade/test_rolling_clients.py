@@ -5,7 +5,9 @@ import tenure
 from tenure.v1 import job_pb2
 
 from scripts import releases
+from scripts.releases import LATEST
 from tests.upgrade.cluster import NOW, cluster
+from tests.upgrade.deploys import DEPLOYS
 from tests.upgrade.fleet import start
 from tests.upgrade.test_replay import BILLER, SHOPPER, Worker, continue_all, list_occurrences, trigger_all, work
 
@@ -30,8 +32,8 @@ async def list_unfinished(nodes):
 
 
 @pytest.mark.parametrize("worker", [BILLER, SHOPPER, KEEPER, THREADED], ids=["calls", "loops", "names", "threads"])
-@pytest.mark.parametrize("sidecar", ["0.9.0", "today"])
-@pytest.mark.parametrize(("first", "second"), [("0.9.0", "today"), ("today", "0.9.0")])
+@pytest.mark.parametrize("sidecar", [LATEST, "today"])
+@pytest.mark.parametrize(("first", "second"), DEPLOYS)
 async def test_occurrence_continues_without_a_hold(first, second, sidecar, worker, tmp_path):
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await start(nodes, find(sidecar))
@@ -48,6 +50,7 @@ async def test_occurrence_continues_without_a_hold(first, second, sidecar, worke
         ("0.6.0", "shrunk", ["mail-di"]),
         ("0.9.0", "shrunk", ["mail-di"]),
         ("0.9.0", "booked", []),
+        (LATEST, "shrunk", ["mail-di"]),
         ("0.6.0", "hidden", []),
         ("0.4.0", "caught", ["mail-gus"]),
     ],
@@ -62,7 +65,7 @@ async def test_inherited_occurrence_is_held_for_a_real_difference(first, job, do
         assert await list_unfinished(nodes) == [(job, True)]
 
 
-@pytest.mark.parametrize("second", ["0.9.0", "today"])
+@pytest.mark.parametrize("second", ["0.9.0", LATEST, "today"])
 async def test_accepted_merge_clears_no_path(second, tmp_path):
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await start(nodes, NOW)

@@ -1,4 +1,4 @@
-"""The Python client does no work in a cluster below feature level 9, says why, and starts once that is upgraded."""
+"""The Python client does no work in a cluster below feature level 10, says why, and starts once that is upgraded."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.upgrade.cluster import CLUSTER_ID, NOW, STOP_S, Cluster, cluster
 pytestmark = pytest.mark.process
 
 TOO_OLD = (
-    "the cluster is below feature level 9, which this client needs. Upgrade it as docs/operate/upgrade.md describes"
+    "the cluster is below feature level 10, which this client needs. Upgrade it as docs/operate/upgrade.md describes"
 )
 # Each rejected call retries for this long, so all of them run at once.
 WAIT_S = 4
@@ -111,26 +111,26 @@ async def check_agent_waits(nodes: Cluster, address: str, upgrade, caplog, **opt
         await check_job_runs(address, **options)
 
 
-async def start_at_level_8(nodes: Cluster) -> None:
-    release = releases.get("0.9.0")
-    await nodes.start("n1", replace(release, environment=release.environment | {"TENURE_FEATURE_LEVEL_MAX": "8"}))
+async def start_at_level_9(nodes: Cluster) -> None:
+    release = releases.get("0.10.0")
+    await nodes.start("n1", replace(release, environment=release.environment | {"TENURE_FEATURE_LEVEL_MAX": "9"}))
 
     async def has_its_level():
-        return (await nodes.status("n1")).feature_level.level == 8
+        return (await nodes.status("n1")).feature_level.level == 9
 
     await eventually(has_its_level, STOP_S)
 
 
 async def finish_upgrade(nodes: Cluster) -> None:
     await nodes.stop("n1")
-    await nodes.start("n1", releases.get("0.9.0"))
+    await nodes.start("n1", releases.get("0.10.0"))
 
     async def is_raised():
-        request = cluster_pb2.RaiseFeatureLevelRequest(level=9, actor="ann", reason="test")
+        request = cluster_pb2.RaiseFeatureLevelRequest(level=10, actor="ann", reason="test")
         async with nodes.asking("n1") as stub:
             with suppress(grpc.aio.AioRpcError):  # The node may not lead yet.
                 await stub.RaiseFeatureLevel(request, timeout=STOP_S)
-        return (await nodes.status("n1")).feature_level.level == 9
+        return (await nodes.status("n1")).feature_level.level == 10
 
     await eventually(is_raised, STOP_S)
 
@@ -140,7 +140,7 @@ async def install_this_version(nodes: Cluster) -> None:
     await nodes.start("n1", NOW)
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.3.0", "0.5.0", "0.8.0"])
+@pytest.mark.parametrize("release", ["0.1.0", "0.3.0", "0.5.0", "0.8.0", "0.9.0"])
 async def test_client_waits_until_old_sidecar_is_replaced(release, tmp_path, caplog):
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await nodes.start("n1", releases.get(release))
@@ -149,7 +149,7 @@ async def test_client_waits_until_old_sidecar_is_replaced(release, tmp_path, cap
 
 async def test_agent_token_waits_for_pinned_level(tmp_path, caplog):
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
-        await start_at_level_8(nodes)
+        await start_at_level_9(nodes)
         token = f"tenure_{secrets.token_urlsafe(32)}"
         request = access_pb2.CreateTokenRequest(
             name="agents",
@@ -168,7 +168,7 @@ async def test_agent_token_waits_for_pinned_level(tmp_path, caplog):
 async def test_relayed_client_waits_for_pinned_level(tmp_path, caplog):
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         nodes.with_relays = True
-        await start_at_level_8(nodes)
+        await start_at_level_9(nodes)
         environment = relay_environment(nodes.folder, CLUSTER_ID, nodes.for_relays.values())
         async with running_relay("r1", nodes.folder, environment) as relay:
 
@@ -190,7 +190,7 @@ async def test_reconnect_checks_the_level_again(tmp_path, caplog):
 
             await nodes.stop("n1")
             shutil.rmtree(nodes.folder.data("n1"))
-            await nodes.start("n1", releases.get("0.8.0"))
+            await nodes.start("n1", releases.get("0.9.0"))
             await eventually(lambda: f"waiting for a sidecar: {TOO_OLD}" in caplog.text, STOP_S)
             calls = [unary.occurrences("report"), worker.occurrences("report"), worker.trigger_job("report")]
             await asyncio.gather(*map(rejected, calls))
@@ -208,11 +208,11 @@ async def test_client_waits_out_the_first_level_of_a_new_cluster(session, tmp_pa
 
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         listing = asyncio.create_task(list_jobs(nodes.address("n1")))
-        await nodes.start("n1", releases.get("0.9.0"))
+        await nodes.start("n1", releases.get("0.10.0"))
         assert await listing == []
 
 
-@pytest.mark.parametrize("release", ["0.9.0", "this version"])
+@pytest.mark.parametrize("release", ["0.9.0", "0.10.0", "this version"])
 async def test_empty_node_without_leader_is_not_too_old(release, tmp_path):
     async def check(address, session):
         with pytest.raises(tenure.Unavailable) as raised:

@@ -6,7 +6,8 @@ import tenure
 
 IS_FIRST = sys.argv[-1] == "first"
 # Release 0.9.0 has today's rules only with this option.
-agent = tenure.Agent("threaded", sys.argv[1], strict=True)
+OPTIONS = {"strict": True} if tenure.__version__ == "0.9.0" else {}
+agent = tenure.Agent("threaded", sys.argv[1], **OPTIONS)
 
 
 @tenure.effect

@@ -290,22 +290,3 @@ test("rejected campaigns log ten warnings, and succeed once there is capacity", 
   await one.agent.close();
   await two.leads();
 });
-
-test("at level 9, elections beyond 200 lead, and their checkpoints name the remedy", async (t) => {
-  const sidecar = await startSidecar({ feature_level_max: 9 });
-  const one = replica(t, sidecar.address, "old");
-  await one.leads();
-  const two = replica(t, sidecar.address, "old");
-  t.after(sidecar.stop);
-  await one.agent.close();
-  await two.leads();
-  const errors = two.terms.flatMap((lease) => {
-    try {
-      return lease.lastCheckpoint ?? [];
-    } catch (error) {
-      return String(error);
-    }
-  });
-  assert.equal(errors.length, SIZE - 200);
-  assert.match(String(errors[0]), /upgrade to feature level 10, which allows 20,000 .* or retire unused elections/);
-});

@@ -61,7 +61,7 @@ describe("checkpoints", () => {
 
   test("a plain lease has none", async (t) => {
     await using lease = await cluster.candidate(t, "other").agent.lease("plain");
-    assert.throws(() => lease.lastCheckpoint, { reason: "ELECTION_NOT_FOUND" });
+    assert.throws(() => lease.lastCheckpoint, { reason: "ELECTION_NOT_FOUND", message: /Retire unused elections/ });
     await assert.rejects(lease.checkpoint(1), { reason: "ELECTION_NOT_FOUND" });
     assert.ok(lease.valid);
   });

@@ -59,7 +59,7 @@ for (const [name, use] of Object.entries({ "a unary call": read, "a session": op
     use(connect(t, node.address).connection).catch(() => {});
     await eventually(() => node.checks >= 3);
     assert.equal(node.calls, 0);
-    node.status = atLevel(9);
+    node.status = atLevel(10);
     await eventually(() => node.calls);
   });
 
@@ -71,15 +71,15 @@ for (const [name, use] of Object.entries({ "a unary call": read, "a session": op
   });
 
   test(`${name} names the low level beside unreachable addresses`, async (t) => {
-    const node = await listen(t, atLevel(8));
+    const node = await listen(t, atLevel(9));
     const { connection } = connect(t, `${node.address},${node.address}-absent`);
     const error = await failure(use, connection, "NOT_ENABLED_YET");
-    assert.match(String(error), /^Unavailable: the cluster is below feature level 9, /);
+    assert.match(String(error), /^Unavailable: the cluster is below feature level 10, /);
   });
 }
 
 test("a channel is checked once, also at a node without a leader", async (t) => {
-  const node = await listen(t, { ...atLevel(9), ready: false });
+  const node = await listen(t, { ...atLevel(10), ready: false });
   const { connection } = connect(t, node.address);
   await Promise.all(Array.from({ length: 50 }, () => read(connection)));
   await read(connection);

@@ -144,7 +144,6 @@ const campaign: Body = { case: "acquireLease", value: { election: {}, waitMs: 60
 function standBy(t: TestContext, count: number) {
   const session = queue(t);
   const { operations } = session;
-  operations.learnsOfWaits = true;
   for (let n = 0; n < count; n++) session.submit(campaign);
   const confirmAll = (): number[] => {
     const ids = operations.nextMessage().operations.map(({ id }) => id);
@@ -197,15 +196,6 @@ for (const [isResent, counts] of [
       for (const id of cancelledIds) answer(id);
     }
   });
-
-test("campaigns keep their slots until the level rises", (t) => {
-  const { operations, sent } = queue(t, ...Array(1_010).fill(campaign));
-  assert.equal(sent().length, 1_000);
-  assert.equal(operations.acknowledgedId(), 0n);
-  for (let id = 1n; id <= 1_000n; id++) operations.noteQueued(id);
-  assert.equal(sent().length, 10);
-  assert.equal(operations.acknowledgedId(), 1_000n);
-});
 
 test("a wait with an unknown outcome is repeated with its id", (t) => {
   t.mock.timers.enable({ apis: ["setTimeout"] });

@@ -1,10 +1,13 @@
 import assert from "node:assert/strict";
 import { Socket } from "node:net";
 import { after, before, type TestContext, test } from "node:test";
+import { create } from "@bufbuild/protobuf";
+import { OccurrenceSchema, OccurrenceState } from "../src/base/generated/tenure/v1/job_pb.js";
 import { Agent, effect, type Handler, Permanent, Retry } from "../src/index.js";
 import { fakeJobs } from "../src/integrations/testing/index.js";
+import { triggerJob } from "../src/jobs/client/calls.js";
 import { PATIENT } from "./support/connections.js";
-import { type Sidecar, startSidecar } from "./support/sidecar.js";
+import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
 const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/a" };
 const logger = { info() {}, warn() {}, error() {} };
@@ -105,15 +108,22 @@ test("a parent keeps its slot while it waits", async (t) => {
   assert.equal(await worker.waitForResult("family-child", { key: "a" }), "done");
 });
 
-test("level 9 skips an overlapping trigger, and rejects a retention", async (t) => {
-  const old = await startSidecar({ feature_level_max: 9 });
-  const web = new Agent("tests", { address: old.address, logger, ...PATIENT });
-  t.after(() => web.close().finally(() => old.stop()));
-  await web.applyJob("idle", JOB);
-  await web.triggerJob("idle");
-  await assert.rejects(web.waitForResult(await web.triggerJob("idle")), { name: "Skipped" });
-  await assert.rejects(web.triggerJob("idle", { mustRun: true }), { reason: "SKIPPED" });
-  await assert.rejects(web.triggerJob("idle", { key: "a", retention: "1h" }), { reason: "NOT_ENABLED_YET" });
+test("a wait reports a skipped occurrence", async (t) => {
+  const web = agent(t);
+  await web.applyJob("crowded", { ...JOB, schedule: "every 1s" });
+  const skipped = await eventually(async () => {
+    for await (const each of web.occurrences("crowded")) if (each.state === "skipped") return each;
+    return undefined;
+  });
+  await assert.rejects(web.waitForResult(skipped), { name: "Skipped" });
+  await web.deleteJob("crowded");
+});
+
+test("mustRun rejects a trigger whose occurrence was missed", async () => {
+  const occurrence = create(OccurrenceSchema, { job: "late", state: OccurrenceState.MISSED }); // A real one takes a month.
+  const connection = { tenant: "default", unary: async () => ({ occurrence, repeated: true }) } as never;
+  assert.equal((await triggerJob(connection, logger, "late", { key: "a" })).state, "missed");
+  await assert.rejects(triggerJob(connection, logger, "late", { key: "a", mustRun: true }), { reason: "SKIPPED" });
 });
 
 test("a retention needs a key and a valid time", async (t) => {

@@ -232,11 +232,9 @@ test("bad arguments name their remedy", async () => {
   await assert.rejects(agent.run(), /closed/);
 });
 
-test("strict: true is accepted, and any other value names the upgrade step", async () => {
-  for (const strict of [true, undefined] as const) await new Agent("reporter", { strict }).close();
-  const message =
-    /^strict: false is no longer supported, .* follow "Action needed" for release 0\.10\.0 in CHANGELOG\.md$/;
-  for (const strict of [false, null, 0, "true"]) {
+test("strict is rejected with any value", () => {
+  const message = /^Agent has no option "strict"/;
+  for (const strict of [true, false, undefined]) {
     assert.throws(() => new Agent("reporter", { strict } as never), { name: "InvalidArgument", message });
   }
 });

@@ -1,6 +1,5 @@
 """A program that passes no option neither repeats nor loses work."""
 
-import asyncio
 import contextlib
 import sqlite3
 
@@ -48,21 +47,9 @@ async def test_second_identical_charge_is_held(agent, address, style, mail, is_c
     assert mail.received == ["500"]
 
 
-@pytest.mark.process
-async def test_strict_true_is_accepted(address):
-    agent = tenure.Agent("shop", address, strict=True)
-    assert (await agent.connect()).session_id
-    await agent.close()
-    async with tenure.connect(address, strict=True) as client:
-        assert client.session_id
-    with await asyncio.to_thread(tenure.connect_sync, address, strict=True) as client:
-        assert client.session_id
-
-
-@pytest.mark.parametrize("value", [False, None, 1])
+@pytest.mark.parametrize("value", [True, False, None])
 @pytest.mark.parametrize("create", [tenure.Agent, tenure.connect, tenure.connect_sync])
-def test_other_value_of_strict_is_rejected_at_once(create, value, tmp_path):
+def test_strict_is_rejected_at_once(create, value, tmp_path):
     first = ["shop"] if create is tenure.Agent else []
-    with pytest.raises(tenure.InvalidArgument, match=r"Let unfinished occurrences end.*remove the option") as raised:
+    with pytest.raises(TypeError, match="has no option strict"):
         create(*first, f"unix:{tmp_path}/absent", strict=value)
-    assert raised.value.facts == {"field": "strict"}

@@ -1,40 +1,18 @@
-"""Where the digests of inputs are kept: in the record or beside the result, by the cluster's level and the size."""
+"""Where the digests of inputs are kept: in the record or beside the result, by their size."""
 
-import asyncio
 import contextlib
 import functools
-import tempfile
-from pathlib import Path
 
 import pytest
 import tenure
-from tenure._session.connection.level_check import LEVEL_NEEDED
 from tenure._session.records.attempts import RESULT_BYTES_MAX
 
 from tests.client.durable.support import fail_first, wait_for_doubts, wait_for_successes
 from tests.client.durable.test_inputs import carry
-from tests.support.sidecars import one
 
 pytestmark = pytest.mark.process
 
 CUSTOMERS = pytest.mark.parametrize("second", ["ann", "bob"])
-
-
-@pytest.fixture(scope="module", params=[LEVEL_NEEDED, 10], ids="level {}".format)
-def level(request):
-    return request.param
-
-
-@pytest.fixture(scope="module")
-def address(level):
-    with tempfile.TemporaryDirectory(prefix="tn-") as folder:
-        node = one(Path(folder), feature_level_max=level)
-        node.start()
-        try:
-            asyncio.run(node.ready())
-            yield node.address
-        finally:
-            node.kill()
 
 
 async def assert_held_unless_equal(job, second):
@@ -66,9 +44,7 @@ async def test_result_answers_only_its_customer(start, style, how, second):
 @CUSTOMERS
 @pytest.mark.parametrize("is_caught", [False, True])
 @pytest.mark.parametrize("how", ["self", "key", "closure"])
-async def test_timeout_is_repeated_only_for_its_customer(start, style, level, how, is_caught, second):
-    if level < 10 and (how, second) in (("self", "bob"), ("closure", "bob")):
-        pytest.skip("the record of a try has only the digests of its arguments")
+async def test_timeout_is_repeated_only_for_its_customer(start, style, how, is_caught, second):
     charged = []
 
     def charge(name):
@@ -105,9 +81,7 @@ async def test_later_occurrence_gets_only_its_customers_result(start, style, how
     assert charged == ["ann"]
 
 
-async def test_lookup_finds_the_try_that_it_has_taken_over(start, style, level):
-    if level < 10:
-        pytest.skip("the cluster does not report the first try")
+async def test_lookup_finds_the_try_that_it_has_taken_over(start, style):
     runs = []
     bank = {}
 

@@ -36,7 +36,6 @@ const CLOSE_CLEAN_UP_MS = 25_000;
 const AGENT_OPTIONS: Record<keyof AgentOptions, OptionType> = {
   slots: "number",
   logger: "any",
-  strict: "any",
   ...CONNECTION_OPTIONS,
 };
 
@@ -46,8 +45,6 @@ export interface AgentOptions extends ConnectionOptions {
   slots?: number;
   /** Defaults to standard error. */
   logger?: Logger;
-  /** Has no effect. It is accepted because programs of earlier releases pass it. */
-  strict?: true;
 }
 
 /** The options of `agent.run`. */
@@ -89,14 +86,7 @@ export class Agent implements AsyncDisposable {
 
   constructor(name: string, options: AgentOptions = {}) {
     checkOptions(options, "Agent", AGENT_OPTIONS);
-    const { slots = 1, logger = standardError, strict = true, ...connection } = options;
-    if (strict !== true) {
-      const message =
-        "strict: false is no longer supported, because a run could then repeat or lose work and still succeed. " +
-        'Let unfinished occurrences end on the old client, remove the option, and follow "Action needed" for ' +
-        "release 0.10.0 in CHANGELOG.md";
-      throw new InvalidArgument(message, { facts: { field: "strict" } });
-    }
+    const { slots = 1, logger = standardError, ...connection } = options;
     if (!Number.isInteger(slots) || slots < 1 || slots > SLOTS_MAX) {
       throw new InvalidArgument(`slots must be a whole number from 1 to ${SLOTS_MAX}, not ${String(slots)}`);
     }

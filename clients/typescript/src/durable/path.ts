@@ -16,7 +16,6 @@ import { OccurrenceOrigin } from "../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../jobs/context.js";
 import { persistInRun } from "../jobs/context.js";
 import { addToCounts } from "../jobs/waits.js";
-import { hasLevel10 } from "../session/connection/level.js";
 import { reloadListeners } from "../session/reloads.js";
 import { decideEffect, decideLostTurn } from "./decisions.js";
 import { type EffectCall, Facts, mayHaveHappened, type Named } from "./facts.js";
@@ -142,7 +141,7 @@ export class Path {
       standsFor,
       arguments: call.digests,
       // Without these digests, a replay compares those beside the result, or else `arguments`.
-      inputs: hasLevel10(this.context.message) && Number(call.inputs?.length) <= INPUTS_BYTES_MAX ? call.inputs : "",
+      inputs: Number(call.inputs?.length) <= INPUTS_BYTES_MAX ? call.inputs : "",
       afterLoss: this.stepNotStored,
       jobScope: call.hasJobScope,
     };

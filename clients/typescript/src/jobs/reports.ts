@@ -24,13 +24,11 @@ import { DelaySource, ResultType } from "../base/generated/tenure/v1/job_pb.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
 import { STORE_ELSEWHERE } from "../base/remedies.js";
 import { withStack } from "../base/stacks.js";
-import { hasLevel10 } from "../session/connection/level.js";
 import type { Attempt } from "./attempt.js";
 import type { Action, CostReport } from "./extensions.js";
 import { isDeferral, unwrap } from "./failures.js";
 import { holdLimit } from "./limits.js";
 
-const DAY_MS = 86_400_000;
 const RETRY_MS = 200;
 /** A reset time that the handler has read a moment earlier gives a slightly longer delay. */
 const CLOCK_TOLERANCE_MS = 1_000;
@@ -110,9 +108,7 @@ export class Report {
     const permanent = errors.find((each) => each instanceof Permanent || each instanceof ApprovalRejected);
     const delays = errors.filter((each) => each instanceof Retry || each instanceof NotNow);
     const longest = delays.toSorted((a, b) => b.afterMs - a.afterMs)[0];
-    const afterMs = longest?.afterMs ?? 0;
-    const takesLongDelays = hasLevel10(attempt.message);
-    const retryAfterMs = BigInt(takesLongDelays ? afterMs : Math.min(afterMs, DAY_MS));
+    const retryAfterMs = BigInt(longest?.afterMs ?? 0);
 
     if (permanent) return this.#fail(permanent.message || "the handler failed for good", { retryable: false });
     if (errors.every(isDeferral)) return this.#defer(errors, { retryAfterMs, workerStopped });

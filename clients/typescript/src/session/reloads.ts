@@ -12,8 +12,7 @@ interface Serving {
   /** The agent's name, tenant and addresses. */
   readonly identity: string;
   readonly jobs: ReadonlyMap<string, unknown>;
-  /** Earlier releases have none. */
-  readonly leaders?: ReadonlyMap<string, unknown>;
+  readonly leaders: ReadonlyMap<string, unknown>;
   replace(): void;
 }
 
@@ -51,5 +50,5 @@ export function startServing(agent: Serving, log: Logger): () => void {
 /** Returns the name of a job, or else of a leader, that both agents serve. */
 function findCommonName(agent: Serving, other: Serving): string | undefined {
   const job = [...agent.jobs.keys()].find((name) => other.jobs.has(name));
-  return job ?? [...(agent.leaders?.keys() ?? [])].find((name) => other.leaders?.has(name));
+  return job ?? [...agent.leaders.keys()].find((name) => other.leaders.has(name));
 }

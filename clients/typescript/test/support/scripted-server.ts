@@ -6,7 +6,7 @@ import { GetStatusResponseSchema } from "../../src/base/generated/tenure/v1/clus
 
 export type Status = MessageInitShape<typeof GetStatusResponseSchema>;
 
-export function createServer(getStatus = (): Status => ({ ready: true, featureLevel: { level: 9 } })): Server {
+export function createServer(getStatus = (): Status => ({ ready: true, featureLevel: { level: 10 } })): Server {
   const server = new Server();
   const answer = (_: unknown, done: sendUnaryData<Status>) => done(null, getStatus());
   const encode = (status: Status) =>

@@ -66,7 +66,7 @@ export function tieToThisProcess(child: ChildProcess): void {
 }
 
 /**
- * Starts a sidecar. `settings` are those of docs/reference/settings.md, such as `{ feature_level_max: 9 }`.
+ * Starts a sidecar. `settings` are those of docs/reference/settings.md, such as `{ limits_waiters_max: 1 }`.
  * `backup` is a file to restore first.
  */
 export async function startSidecar(

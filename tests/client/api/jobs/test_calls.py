@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -12,7 +13,6 @@ import pytest
 import tenure
 
 from tests.client.sidecar_helpers import MANUAL, options, until_ended, until_served, working
-from tests.support import sidecars
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
@@ -58,16 +58,17 @@ async def test_triggers_queue_and_share_a_follow_up(client: tenure.Client) -> No
     assert done == [*({"customer": customer} for customer in range(20)), b""]
 
 
-def test_level_9_skips_a_trigger_and_rejects_a_retention(caplog: pytest.LogCaptureFixture) -> None:
-    with sidecars.running_sync(feature_level_max=9) as sidecar, tenure.connect_sync(sidecar.address) as client:
-        client.apply_job("invoice", **MANUAL)
-        assert [client.trigger_job("invoice").state for _ in range(2)] == ["pending", "skipped"]
-        assert "job 'invoice' was triggered, but will not run: skipped (overlap)" in caplog.text
-        with pytest.raises(tenure.Skipped, match="overlap"):
-            client.trigger_job("invoice", must_run=True)
-        with pytest.raises(tenure.TenureError, match="NOT_ENABLED_YET"):
-            client.trigger_job("invoice", key="a", retention_ms=60_000, timeout=2)
-        assert not client.trigger_job("invoice", key="a").repeated
+async def test_repeated_trigger_reports_a_missed_occurrence(
+    client: tenure.Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.apply_job("late", **MANUAL)
+    first = await client.trigger_job("late", key="a")
+    missed = replace(first, state="missed", reason="starting_deadline")  # A real one takes a month.
+    monkeypatch.setattr("tenure._api.jobs.calls.occurrence_info", lambda *_, **__: missed)
+    assert await client.trigger_job("late", key="a") == missed
+    assert "job 'late' was triggered, but will not run: missed (starting_deadline)" in caplog.text
+    with pytest.raises(tenure.Skipped, match="starting_deadline"):
+        await client.trigger_job("late", key="a", must_run=True)
 
 
 async def test_retention_needs_a_key_and_a_valid_time(client: tenure.Client) -> None:

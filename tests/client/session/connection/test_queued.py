@@ -28,10 +28,9 @@ class Call(Operation):
         pass
 
 
-def new_session(level=10):
+def new_session():
     session = attached_session(Clock())
     session.in_flight_max = session._backlog._in_flight_max = 1_000
-    receive(session, pushes=[{"switches": {"feature_level": level}}])
     return session
 
 
@@ -110,12 +109,6 @@ async def test_other_work_overtakes_campaigns():
     submit(session, ACQUIRE, COUNT)
     submit(session, CHECK)
     assert sent(session).operations[0].HasField("check_lease")
-
-
-async def test_campaigns_are_not_paced_at_level_9():
-    session = new_session(level=9)
-    submit(session, ACQUIRE, COUNT)
-    assert len(sent(session).operations) == COUNT
 
 
 async def test_resent_begin_is_cancelled_only_once_it_waits_again():

@@ -113,8 +113,6 @@ class ConnectOptions(TypedDict, total=False):
     """
     fail_open: bool
     """Continue work when the kill switch state is unknown, and log a warning each minute. Defaults to False."""
-    strict: Literal[True]
-    """Has no effect. Any value but True is rejected."""
     credentials: grpc.ChannelCredentials | None
     """TLS credentials for a sidecar on another machine."""
     token: str | None
@@ -183,13 +181,6 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions, *
     in_flight_max = options.get("in_flight_max", IN_FLIGHT_MAX)
     if not 0 < in_flight_max <= IN_FLIGHT_MAX:
         raise ValueError(f"in_flight_max must be 1 to {IN_FLIGHT_MAX}, not {in_flight_max}")
-    if options.get("strict", True) is not True:
-        message = (
-            f"strict={options['strict']!r} is no longer supported, because a run could then repeat or lose work and "
-            "still succeed. Let unfinished occurrences end on the old client, remove the option, and follow "
-            '"Action needed" for release 0.10.0 in CHANGELOG.md'
-        )
-        raise errors.InvalidArgument(message, facts={"field": "strict"})
     token = _access_token(options.get("token"))
     where = tuple(replace(each, token=token) for each in addresses.parse_addresses(address))
     credentials = options.get("credentials")

@@ -42,7 +42,7 @@ export function followPath<T>(context: RunContext, key: string, name: string, be
     };
     // A hold must end in doubt even if this process dies, whatever the function's own policy is.
     const ownerLoss = hold ? { ownerLoss: OwnerLossPolicy.UNKNOWN } : {};
-    // Release 0.9.0 does not count such a call as reached, and would hold its return if the record were decorated.
+    // A later attempt must reach such a call before a new effect, but may succeed without it.
     const placement = { ...path.place(call, standsFor), decorated: Boolean(hold) };
     const fields = { ...description, ...ownerLoss, placement };
     const value = await begin({ fields, start });

@@ -14,7 +14,7 @@ import {
 } from "../../base/generated/tenure/v1/job_pb.js";
 import { decideOutcome, type End, type Outcome } from "./lifecycle.js";
 import { RunCap } from "./run-cap.js";
-import { FEATURE_LEVEL, type Store } from "./store.js";
+import type { Store } from "./store.js";
 
 const TIMEOUT_MS = 3_600_000n;
 const RESTARTS_MAX = 25;
@@ -71,7 +71,6 @@ export class History {
       sessionId: `s${token}`,
       attempt: this.run.attempt + 1,
       share: this.cap.startAttempt(),
-      featureLevel: FEATURE_LEVEL,
       hasEffects: this.effects.length > 0,
       hasPath: this.run.decisions.length > 0 || this.effects.some((each) => each.placement?.decorated),
     };

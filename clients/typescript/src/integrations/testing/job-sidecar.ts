@@ -139,10 +139,7 @@ export class JobSidecar {
     const costs = this.#occurrencesOf(name).map((each) => each.occurrence.cost as pb.Cost);
     const cost = { total: { usdMicros: sum(costs, "usdMicros"), tokens: sum(costs, "tokens") } };
     const pending = unfinished.length - running;
-    return {
-      job: { name, ...stored, running, pending, cost, warnings: warningsOf(stored.spec) },
-      featureLevel: FEATURE_LEVEL,
-    };
+    return { job: { name, ...stored, running, pending, cost, warnings: warningsOf(stored.spec) } };
   }
 
   /** Like the other lists, this ignores the filters that the client applies again. */

@@ -8,7 +8,6 @@ import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument, NotFound, Skipped, TenureError } from "../../base/errors.js";
 import { JobService, type Occurrence as OccurrenceMessage } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, standardError } from "../../base/log.js";
-import { fetchHasLevel10 } from "../../session/connection/level.js";
 import type { Connection } from "../../session/connection/types.js";
 import { applyDefinition } from "../definitions/definitions.js";
 import { editSpec } from "../definitions/edits.js";
@@ -43,7 +42,7 @@ export interface DeleteOptions extends ChangeOptions {
 export interface TriggerOptions extends ChangeOptions {
   /**
    * With a payload, the occurrence queues behind running ones. Without one, a busy job gets one follow-up, which further
-   * calls return until it starts. Until the upgrade to release 0.10.0 is finished, the overlap policy can skip it.
+   * calls return until it starts.
    */
   payload?: unknown;
   /**
@@ -93,7 +92,7 @@ export async function applyJob(
     name: jobName(name, connection.tenant),
     spec,
     expectedRevision: expectedRevision == null ? undefined : BigInt(whole(expectedRevision, "expectedRevision")),
-    clearsLimits: define.limits?.length === 0 && (await fetchHasLevel10(connection, signal)),
+    clearsLimits: define.limits?.length === 0,
   };
   const origin = { actor: actor ?? defaultActor() };
   const session = await connection.session({ signal });
@@ -120,7 +119,7 @@ export async function editJob(
       throw new TenureError(message, { reason: "JOB_REVISION_MISMATCH", facts: { job: own } });
     }
     const spec = editSpec(found, changes, texts(reset, "reset"));
-    const job = { tenant, name: own, spec, expectedRevision: revision, isEdit: found.hasLevel10 };
+    const job = { tenant, name: own, spec, expectedRevision: revision, isEdit: true };
     try {
       const session = await connection.session({ signal });
       const applied = await applyDefinition(session, log, job, audit(options, "changed"), { signal });
@@ -160,9 +159,8 @@ export async function triggerJob(
     traceparent,
     ...audit(options, "triggered"),
   };
-  const followUp = key === undefined && !request.payload && (await fetchHasLevel10(connection, signal));
   const response = await (key === undefined
-    ? connection.unary(JobService.method.triggerJob, { ...request, followUp }, { signal })
+    ? connection.unary(JobService.method.triggerJob, { ...request, followUp: !request.payload }, { signal })
     : connection.unary(JobService.method.triggerJobOnce, { ...request, key, retentionMs }, { signal }));
   const repeated = "repeated" in response && response.repeated;
   const found = { ...toOccurrence(response.occurrence as OccurrenceMessage), repeated };

@@ -3,7 +3,6 @@
 import { checkOptions, jobName, time, wrongValue } from "../../base/arguments.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import * as pb from "../../base/generated/tenure/v1/job_pb.js";
-import { hasLevel10 } from "../../session/connection/level.js";
 import type { Connection } from "../../session/connection/types.js";
 import { readOptions } from "../definitions/edits.js";
 import type { AppliedOptions } from "../definitions/options.js";
@@ -164,7 +163,7 @@ export async function fetchJob(connection: Connection, name: string, signal?: Ab
   const request = { name: jobName(name, connection.tenant) };
   const found = await connection.unary(pb.JobService.method.getJob, request, { signal });
   const job = found.job as pb.Job & { spec: pb.JobSpec };
-  return { ...job, hasLevel10: hasLevel10(found), reminderWaits: found.reminderWaits };
+  return { ...job, reminderWaits: found.reminderWaits };
 }
 
 export async function getJob(connection: Connection, name: string, options: { signal?: AbortSignal } = {}) {

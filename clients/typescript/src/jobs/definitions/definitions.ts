@@ -5,7 +5,6 @@ import { defaultActor } from "../../base/audit.js";
 import { InvalidArgument, LimitReached, PermissionDenied, TenureError } from "../../base/errors.js";
 import type { AppliedJob, JobSpec } from "../../base/generated/tenure/v1/job_pb.js";
 import { type Logger, warnOnce } from "../../base/log.js";
-import { fetchHasLevel10 } from "../../session/connection/level.js";
 import type { CallOptions, Connection, Session } from "../../session/connection/types.js";
 import type { AppliedOptions, JobOptions } from "./options.js";
 import { LOOKS_LIKE_CRON, unreadable } from "./schedule-text.js";
@@ -96,7 +95,7 @@ export async function deployJobs(
       spec: toJobSpec(name, options),
       // Without an expected revision, the definition also overwrites what others have changed.
       expectedRevision: options.replace ? undefined : 0n,
-      clearsLimits: options.limits?.length === 0 && (await fetchHasLevel10(connection)),
+      clearsLimits: options.limits?.length === 0,
     };
     try {
       const origin = { actor: defaultActor(), fromCode: true };
@@ -107,9 +106,7 @@ export async function deployJobs(
       }
     } catch (error) {
       if (!(error instanceof TenureError)) throw error;
-      if (error.reason === "JOB_REVISION_MISMATCH") {
-        log.warn(`${label} has another specification in the cluster, which applies; see \`tenure job show\``);
-      } else if (error.reason === "JOB_DELETED") {
+      if (error.reason === "JOB_DELETED") {
         log.warn(`${label} is not created: ${JSON.stringify(error.message)}`);
       } else if (error instanceof LimitReached || error instanceof PermissionDenied) {
         log.error(`${label} is served, but its definition was rejected: ${JSON.stringify(error.message)}`);

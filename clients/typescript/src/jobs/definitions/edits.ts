@@ -12,7 +12,7 @@ import type { AppliedOptions } from "./options.js";
 import { buildSpec, nameOf, OPTION_OF_FIELD } from "./spec.js";
 
 type Options = Record<string, unknown>;
-type Stored = { spec: JobSpec; hasLevel10: boolean; reminderWaits: boolean; defaultCatchUpWindowMs: bigint };
+type Stored = { spec: JobSpec; reminderWaits: boolean; defaultCatchUpWindowMs: bigint };
 
 const FLATTENED = ["schedule", "interval", "manual", "retry"];
 /** The stored options that no longer apply once another one changes. A follower comes before its own followers. */
@@ -71,7 +71,6 @@ export function editSpec(job: Stored, options: Options, reset: readonly string[]
   for (const name of reset) {
     if (name in given) throw invalid("reset", `reset lists "${name}". List only options that get no new value`);
   }
-  if (!job.hasLevel10) return merge(job, { ...Object.fromEntries(changes), ...resets });
 
   const isRecurring = ["cron", "interval"].includes(job.spec.schedule?.kind.case ?? "");
   if (isRecurring && "after" in given && !("schedule" in resets)) {
@@ -94,7 +93,7 @@ function merge(job: Stored, given: Options): JobSpec {
   const options: Options = { ...readOptions(stored), payload: stored.payload };
   const merged = { ...withoutOutdated(job, options, given), ...given };
   merged.enabled ??= true; // An unset field would keep the job disabled.
-  const movesWithStart = job.hasLevel10 && given.start && isDeepStrictEqual(options.anchor, options.start);
+  const movesWithStart = given.start && isDeepStrictEqual(options.anchor, options.start);
   if (movesWithStart || !/^\s*every /i.test(String(merged.schedule))) merged.anchor = given.anchor;
   const before = buildSpec(options);
   const after = buildSpec(merged);
@@ -108,7 +107,7 @@ function merge(job: Stored, given: Options): JobSpec {
 /** Leaves out the followers of the changed options, except for a value that somebody has chosen over its default. */
 function withoutOutdated(job: Stored, options: Options, changes: Options): Options {
   const isAtMostOnce = options.delivery === "at_most_once";
-  const followsInitial = job.hasLevel10 && options.retryMax !== 60_000; // An older job still has the fixed default.
+  const followsInitial = options.retryMax !== 60_000; // An older job still has the fixed default.
   const defaults: Options = {
     retryMax: Math.max(60_000, followsInitial ? Number(options.retryInitial) : 0),
     catchUpWindow: Number(job.defaultCatchUpWindowMs) || HOUR_MS,

@@ -4,7 +4,7 @@ import type { Operation } from "../../base/generated/tenure/v1/session_pb.js";
 import { CALL_CLASSES } from "./generated/classes.js";
 import { PENDING_MAX } from "./requests.js";
 
-/** Acquires can occupy every slot for hours, so calls that end work have extra slots. A sidecar accepts 1,024 in all. */
+/** Under overload, slow calls can occupy every slot, so endings have extra slots. A sidecar accepts 1,024 in all. */
 const ENDING_RESERVE = 24;
 
 export const classOf = (body: Operation["body"]) => CALL_CLASSES[`${body.case}`];

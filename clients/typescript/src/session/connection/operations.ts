@@ -67,8 +67,6 @@ export class Operations {
   /** The reason why no stream is attached. It explains timeouts. */
   problem: Failure | undefined;
   flow = new FlowControl();
-  /** Whether the sidecar reports each wait, as it does from level 10. Only then can campaigns be paced. */
-  learnsOfWaits = false;
   private lastId = 0n;
   /** The calls whose callers still wait, by their numbers. */
   private readonly awaited = new Map<number, Call>();
@@ -121,7 +119,7 @@ export class Operations {
   }
 
   private enqueue(call: Call): void {
-    (this.learnsOfWaits && isCampaign(call.body) ? this.waits.campaigns : this.unsent).add(call);
+    (isCampaign(call.body) ? this.waits.campaigns : this.unsent).add(call);
   }
 
   /** Stops a call whose caller has left. An acquire is cancelled, and then still gets an answer. */

@@ -18,7 +18,7 @@ import { type Attached, type ConnectResponse, DisconnectRule } from "../../base/
 import { Beat } from "./beat.js";
 import { dialTimeoutMs, metadataOf, openChannel, probe, socketId, unreachable } from "./channel.js";
 import { type Failure, LatestFailures, retryDelayMs } from "./failures.js";
-import { checkLevel, hasLevel10 } from "./level.js";
+import { checkLevel } from "./level.js";
 import type { Answer, Post, ThreadData, ToThread } from "./messages.js";
 import { Operations } from "./operations.js";
 import type { Address } from "./options.js";
@@ -326,7 +326,6 @@ class Keeper {
     this.link = link;
     this.sessionId = session.sessionId;
     this.validity.attached(sentAt, Number(session.ttlMs), Number(session.disconnectGraceMs));
-    this.operations.learnsOfWaits ||= !!attached.switches && hasLevel10(attached.switches);
     this.operations.resend();
     for (const run of attached.runs) this.watchdog.runs.remember(run);
 
@@ -358,7 +357,6 @@ class Keeper {
         post({ type: "event", event: kind, baton: run && this.watchdog.runs.add(run) });
       }
       if (kind.case === "draining") link.draining = true;
-      if (kind.case === "switches") this.operations.learnsOfWaits ||= hasLevel10(kind.value);
     }
     for (const ack of keepAliveAcks) {
       const sentAt = link.unanswered.get(ack.id);

@@ -39,8 +39,7 @@ export class Checkpoints {
     if (!this.#known) {
       const problem = `the checkpoint of lease ${JSON.stringify(this.name)} did not come with its grant, so it is unknown`;
       const remedy =
-        "Only the elections of agent.leader have one, and a tenant's number of them is limited. Finish the upgrade to " +
-        "feature level 10, which allows 20,000 elections instead of 200, or retire unused elections";
+        "Only the elections of agent.leader have one, and a tenant's number of them is limited. Retire unused elections";
       throw new TenureError(`${problem}. ${remedy}`, { reason: "ELECTION_NOT_FOUND" });
     }
     return decodeValue(Buffer.from(this.#known.state ?? []));

@@ -45,7 +45,6 @@ from tenure._base import errors
 from tenure._base.durations import Seconds, milliseconds, parse_milliseconds, seconds
 from tenure._base.names import job_name, normalize_name
 from tenure._session.connection.connection import Connection
-from tenure._session.connection.level_check import has_level_10
 from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary
 from tenure._session.records.records import RETENTION_MAX_MS
@@ -319,7 +318,7 @@ class JobCalls:
                         changes,
                         job.revision,
                         source=job.source,
-                        is_edit=has_level_10(found),
+                        is_edit=True,
                         reason=reason,
                         actor=actor,
                         timeout=timeout,
@@ -365,15 +364,11 @@ class JobCalls:
         definition = job_pb2.JobDefinition(
             tenant=tenant, name=name, spec=spec, expected_revision=expected_revision, source=source, is_edit=is_edit
         )
+        definition.clears_limits = options.get("limits") is not None and not spec.limits
         actor = resolve_actor(actor)
-        clears_limits = options.get("limits") is not None and not spec.limits
-
-        def build_request() -> job_pb2.ApplyJobsRequest:
-            definition.clears_limits = clears_limits and self._connection.switches.has_level_10
-            return job_pb2.ApplyJobsRequest(jobs=[definition], actor=actor, reason=reason, from_code=from_code)
-
+        request = job_pb2.ApplyJobsRequest(jobs=[definition], actor=actor, reason=reason, from_code=from_code)
         try:
-            response = await self._connection.call(APPLY_JOBS, build_request, timeout=self._state.timeout(timeout))
+            response = await self._connection.call(APPLY_JOBS, lambda: request, timeout=self._state.timeout(timeout))
         except errors.InvalidArgument as error:
             from tenure._api.jobs.checks import reword_rejection  # Most programs never need it.
 
@@ -433,9 +428,8 @@ class JobCalls:
         unless its field is excluded.
 
         With a payload, the occurrence queues behind running ones. Without one, a busy job gets one follow-up, which
-        further calls return until it starts. Until the upgrade to release 0.10.0 is finished, the overlap policy can
-        skip it instead, which logs a warning, or raises Skipped if ``must_run`` is true. ``despite_pause`` allows one
-        attempt even if the job is paused.
+        further calls return until it starts. An occurrence that will not run logs a warning, or raises Skipped if
+        ``must_run`` is true. ``despite_pause`` allows one attempt even if the job is paused.
 
         With a ``key``, such as the ID of an order, the occurrence is always queued, and the call needs no session. A
         repeat starts nothing: it returns the first occurrence with ``repeated`` set, or raises RecordMismatch if the
@@ -459,13 +453,11 @@ class JobCalls:
                 raise errors.InvalidArgument("retention_ms is how long a key is kept: pass a key, or omit it")
             fields["retention_ms"] = parse_milliseconds(retention_ms, "retention_ms", RETENTION_MAX_MS)
 
-        def build_request() -> job_pb2.TriggerJobRequest:
-            return job_pb2.TriggerJobRequest(**fields, follow_up=self._connection.switches.has_level_10)
-
         async def send() -> Any:
             if key is None:
                 self._state.need_session()
-                return await self._connection.call(TRIGGER, build_request, timeout=self._state.timeout(timeout))
+                request = job_pb2.TriggerJobRequest(**fields, follow_up=True)
+                return await self._connection.call(TRIGGER, lambda: request, timeout=self._state.timeout(timeout))
             once = job_pb2.TriggerJobOnceRequest(
                 **fields, tenant=tenant, key=check_key(key), request_id=uuid.uuid4().hex
             )

@@ -13,7 +13,6 @@ from tenure._api.jobs.defaults import with_defaults
 from tenure._api.jobs.messages import format_duration, option_of
 from tenure._api.jobs.options import JobOptions, job_spec
 from tenure._base import errors
-from tenure._session.connection.level_check import has_level_10
 from tenure.v1 import job_pb2
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -61,8 +60,6 @@ def edit_spec(found: job_pb2.GetJobResponse, changes: JobOptions, reset: Sequenc
     for name in resets:
         if name in given or name not in JobOptions.__annotations__:
             raise _invalid("reset", f"reset lists {name!r}. List only options of a job that get no new value")
-    if not has_level_10(found):
-        return _merge(found, {**changes, **resets})
 
     is_recurring = found.job.spec.schedule.WhichOneof("kind") in ("cron", "interval")
     if is_recurring and "after" in given and "schedule" not in resets:
@@ -87,7 +84,7 @@ def _merge(found: job_pb2.GetJobResponse, changes: Any) -> job_pb2.JobSpec:
     after = job_spec(cast(JobOptions, merged))
     if after.schedule.HasField("interval") and "anchor" not in changes:
         anchor_ms = stored.schedule.interval.anchor_wall_ms
-        follows_start = has_level_10(found) and anchor_ms == stored.schedule.start_wall_ms
+        follows_start = anchor_ms == stored.schedule.start_wall_ms
         is_moved = follows_start and after.schedule.start_wall_ms not in (0, anchor_ms)
         after.schedule.interval.anchor_wall_ms = 0 if is_moved else anchor_ms
     _check_reminder(before, after, is_waiting=found.reminder_waits)
@@ -111,7 +108,7 @@ def _list_outdated(found: job_pb2.GetJobResponse, options: Any, changes: JobOpti
         "catch_up_window": (found.job.default_catch_up_window_ms or HOUR_MS) / 1000,
         "retry_max": 60,
     }
-    if has_level_10(found) and options.get("retry_max") != 60:  # An older job still has the fixed default.
+    if options.get("retry_max") != 60:  # An older job still has the fixed default.
         defaults["retry_max"] = max(60, options.get("retry_initial", 0))
     # A follower comes before its own followers.
     followers = {

@@ -14,7 +14,7 @@ from tenure._inspection.codec import codec
 class ResultSerializer:
     """The default serializer of effects. It stores every result that a step can store.
 
-    It prefers the formats that older clients can read, although they lose some types. With ``exact``, it does not.
+    Unless ``exact`` is set, it prefers plain JSON, which any client can read, although that loses some types.
     """
 
     def __init__(self, function: Callable[..., Any], *, exact: bool) -> None:
@@ -24,7 +24,7 @@ class ResultSerializer:
 
     def dumps(self, value: Any, /) -> bytes:
         if not self._exact:
-            # Try the format that older clients can read. If it cannot hold the value, use the codec below.
+            # If plain JSON cannot hold the value, use the codec below.
             with suppress(Exception):  # pydantic raises many kinds
                 data = self._released.dumps(value)
                 self._released.loads(data)  # raises if a replay could not read it

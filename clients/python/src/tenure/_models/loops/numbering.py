@@ -228,7 +228,6 @@ class Numbering:
             seat.digests = digests
             seat.token = run.token
             await self._fact(run, seat, "input", [seat.token, seat.replaces, *digests]).run(driver)
-        # The times have their own step, because release 0.9.0 cannot read an input with further fields.
         if times[0 if prompt.is_agent_new else 1]["moments"]:
             seat.times = times
             await self._fact(run, seat, "times", times).run(driver)

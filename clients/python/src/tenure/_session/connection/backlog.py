@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 # Endings go first, because they free what the others may wait for. A run's last report must stay ahead of its outcome.
 GOES_FIRST: tuple[CallClass, ...] = ("ending", "report")
-# At level 9, waits can occupy every slot for hours, so endings have extra slots. A sidecar accepts 1,024 in all.
+# Under overload, slow calls can occupy every slot, so endings have extra slots. A sidecar accepts 1,024 in all.
 ENDING_RESERVE = 24
 
 

@@ -5,7 +5,7 @@ Rules:
 * An attach reports the level, so a session needs no further call. A session that was opened below the level is closed.
   Later dials of that address read the status first, so that a waiting client does not keep opening sessions.
 * Without an attached session, a channel reads the status before its first call, and again after a disconnect.
-* The error is temporary, because a new cluster of release 0.9.0 starts at level 1, and an upgrade raises the level.
+* The error is temporary, because an upgrade raises the level.
 * A node that lacks the cluster's state is at level 1 too. Its status therefore counts only while it is ready.
 """
 
@@ -18,9 +18,9 @@ import grpc
 import grpc.aio
 
 from tenure._base import errors
-from tenure.v1 import cluster_pb2, cluster_pb2_grpc, job_pb2, session_pb2, session_pb2_grpc
+from tenure.v1 import cluster_pb2, cluster_pb2_grpc, session_pb2, session_pb2_grpc
 
-LEVEL_NEEDED = 9
+LEVEL_NEEDED = 10
 REASON = "NOT_ENABLED_YET"
 CALL_TIMEOUT_S = 10.0
 # A call that is not retried has no time of its own to wait for the check.
@@ -79,8 +79,3 @@ class ChannelCheck:
                     self._has_passed = True
         except TimeoutError:
             raise errors.Unavailable("the sidecar did not report its status in time", reason="NO_ANSWER") from None
-
-
-def has_level_10(message: job_pb2.Run | job_pb2.GetJobResponse | session_pb2.SwitchesChanged) -> bool:
-    """Return whether the message's cluster accepts the fields of level 10, which a sidecar before 0.10.0 rejects."""
-    return message.feature_level > LEVEL_NEEDED

@@ -25,7 +25,6 @@ class Queued(Generic[T]):
         self.campaigns: dict[T, None] = {}  # These have no id yet.
         self._shuffled: list[T] = []  # the campaigns, and some that were discarded
         self.unconfirmed: set[T] = set()  # Each was taken, and has had neither a ``queued_id`` nor a result since.
-        self.is_announced = False  # whether the cluster sends ``queued_id``
 
     def add_campaign(self, operation: T) -> None:
         self.campaigns[operation] = None
@@ -46,7 +45,7 @@ class Queued(Generic[T]):
             yield operation, resend
 
     def take_campaigns(self) -> Iterator[T]:
-        while self.campaigns and (len(self.unconfirmed) < UNCONFIRMED_MAX or not self.is_announced):
+        while self.campaigns and len(self.unconfirmed) < UNCONFIRMED_MAX:
             if (operation := self._shuffled.pop()) in self.campaigns:
                 del self.campaigns[operation]
                 self.unconfirmed.add(operation)

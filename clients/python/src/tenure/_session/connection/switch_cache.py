@@ -19,7 +19,6 @@ from collections.abc import Callable
 
 from tenure._base import errors
 from tenure._base.clock import Clock
-from tenure._session.connection.level_check import has_level_10
 from tenure._session.connection.session import Session
 from tenure._session.switches import SwitchInfo, SwitchState, switch_info
 from tenure.v1 import session_pb2
@@ -48,7 +47,6 @@ class Switches:
         self.staleness = STALENESS_DEFAULT if staleness is None else staleness
         self.fail_open = fail_open
         self._lasts_with_session = staleness is None
-        self.has_level_10 = False
         self.on_change: Callable[[], None] = lambda: None
         self._clock = clock
         self._strongest: dict[str | None, SwitchInfo] = {}  # by job, and under None for the wider scopes
@@ -65,7 +63,6 @@ class Switches:
             job = switch.job if switch.scope == "job" else None
             strongest[job] = max(strongest.get(job, switch), switch, key=_strength)
         self._strongest = strongest
-        self.has_level_10 = has_level_10(message)
         self.on_change()
 
     def stale_at(self) -> float:

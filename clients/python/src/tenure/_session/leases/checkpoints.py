@@ -28,7 +28,7 @@ def read(lease: LeaseState) -> bytes | None:
         message = (
             f"the checkpoint of {lease.name!r} is unknown, because it did not arrive with the lease. Read it in a "
             "function with @agent.leader. If this is one, there are too many elections, as `tenure status` shows: "
-            "finish the upgrade to feature level 10, which allows 20,000 instead of 200, or retire unused ones"
+            "retire unused ones with retire_election"
         )
         raise errors.NotFound(message, reason="ELECTION_NOT_FOUND")
     return checkpoint.state or None

@@ -33,7 +33,6 @@ from tenure.testing._fake.options import check_can_trigger
 from tenure.testing._fake.runs import FakeRuns
 from tenure.testing._fake.sessions import Session, until
 from tenure.testing._fake.specs import check_spec, shortest_gap_ms
-from tenure.testing._fake.store import FEATURE_LEVEL
 from tenure.testing._fake.switches import KILL
 from tenure.v1 import dedup_pb2, job_pb2
 
@@ -133,7 +132,7 @@ class FakeJobs(FakeRuns):
             self._from_code.discard(name)
 
     def _get_job(self, session: Session, number: int, request: job_pb2.GetJobRequest) -> Any:
-        return job_pb2.GetJobResponse(job=self._describe_job(session.tenant, request.name), feature_level=FEATURE_LEVEL)
+        return job_pb2.GetJobResponse(job=self._describe_job(session.tenant, request.name))
 
     def _describe_job(self, tenant: str, name: str) -> job_pb2.Job:
         spec = self._spec(name)

@@ -24,7 +24,6 @@ from tenure.v1.dedup_pb2 import (
     Record,
 )
 
-FEATURE_LEVEL = 10  # whose rules the doubles follow
 PAGE_FULL_BYTES = 256 * 1024
 _OUTCOMES = {
     RECORD_STATE_IN_PROGRESS: dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS,
@@ -316,8 +315,7 @@ class Store:
             run.checkpoint_revision = self._next_revision()
 
     def announce_progress(self, run: job_pb2.Run) -> None:
-        """Set the fields that tell a new run about the feature level, and the progress of earlier attempts."""
-        run.feature_level = FEATURE_LEVEL
+        """Set the fields that tell a new run about the progress of earlier attempts."""
         self.scope.occurrences[run.idempotency_key] = Standing(run)
         effects = self.effects(run.idempotency_key)
         run.may_have_steps |= run.idempotency_key in self.steps or run.idempotency_key in self.pages

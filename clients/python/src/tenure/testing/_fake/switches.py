@@ -7,10 +7,10 @@ from typing import Any
 
 from tenure.testing._fake.checks import DAY_MS, check_range, check_reason, conflict, not_found, unsupported_error
 from tenure.testing._fake.sessions import FakeSessions, Session
-from tenure.testing._fake.store import FEATURE_LEVEL
 from tenure.v1 import cluster_pb2, session_pb2, switch_pb2
 
 KILL = switch_pb2.SWITCH_MODE_KILL
+FEATURE_LEVEL = 10  # whose rules the doubles follow
 
 
 class FakeSwitches(FakeSessions):
