@@ -11,6 +11,7 @@ from chaos.sim.profiles import MILLISECOND, SECOND
 from chaos.sim.world.disk import NO_SPACE
 from chaos.sim.world.world import Host, HostState, World
 from chaos.sim.wrong_disks import WrongDisks
+from sidecar.consensus.compaction import TAIL_FRACTION
 from sidecar.core.commands import SetSwitch, SettleRun, SwitchMode
 from sidecar.core.kernel.costs import Cost
 from sidecar.core.kernel.events import Event, Kind
@@ -47,6 +48,7 @@ class Faults:
             "kill": self._kill,
             "kill_in_step": self._kill_in_step,
             "kill_in_snapshot": self._kill_in_snapshot,
+            "kill_in_transfer": self._kill_in_transfer,
             "kill_voter": self._kill_voter,
             "power": self._power,
             "power_all": self._power_all,
@@ -218,6 +220,44 @@ class Faults:
         host.disk.arm(steps, only="snapshot")
         if self._world.chance(500) and host.running and host.process is not None:
             host.enter(host.process.snapshot)
+
+    def _kill_in_transfer(self) -> None:
+        """Let a follower fall behind the leader's snapshot, and kill the leader while it sends that snapshot.
+
+        The other nodes take no snapshot, so the next leader may still have the entries that the follower lacks.
+        """
+        world = self._world
+        leader = next((host for host in world.hosts.values() if host.process and host.process.is_leader()), None)
+        is_whole = all(host.process and not host.process.describe_unreadiness() for host in world.hosts.values())
+        if leader is None or (process := leader.process) is None or not is_whole:
+            return
+        follower = world.rng.choice([host for host in world.hosts.values() if host is not leader])
+        self._note(f"{follower.name} falls behind the snapshot of {leader.name}")
+        follower.crash("kill -9")  # Its clients would wait for a partition to end, and write nothing meanwhile.
+        others = [name for name in world.hosts if name != follower.name]
+        lift = world.network.partition([pair for name in others for pair in permutations((name, follower.name))])
+        beyond_tail = process.applied_index() + world.shape.compact_entries // TAIL_FRACTION + 5
+
+        def compact_when_ahead() -> None:
+            if world.calm or leader.process is not process:
+                lift()
+            elif process.applied_index() < beyond_tail:
+                world.after(10 * MILLISECOND, compact_when_ahead)
+            else:
+                leader.enter(process.snapshot)
+                world.after(50 * MILLISECOND, lift)
+                kill_when_sending()
+
+        def kill_when_sending() -> None:
+            if world.calm or leader.process is not process:
+                return
+            if follower.process is not None and follower.process.status().snapshot_missing_bytes:
+                world.reach("leader killed during a snapshot transfer")
+                leader.crash("kill -9 during a snapshot transfer")
+            else:
+                world.after(MILLISECOND, kill_when_sending)
+
+        compact_when_ahead()
 
     def _kill_voter(self) -> None:
         """Kill a host right after it sends its next vote, to test that it remembers the vote after a restart."""

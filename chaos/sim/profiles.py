@@ -273,7 +273,7 @@ _JOBS = Shape(
     agents=1,
     workers=5,
     job_count=7,
-    compact_entries=150,
+    compact_entries=60,
     snapshot_chunk_bytes=8_000,
     drift_ppm=3_000,
     wall_skew_ms=300,
@@ -342,6 +342,15 @@ PROFILES: dict[str, Profile] = {
     "snapcrash": Profile(
         "like snap, plus kills on a disk that loses no writes",
         replace(_SNAP, faults=(*_SNAP.faults, ("kill", 30), ("kill_in_snapshot", 20)), ideal_disk=True),
+    ),
+    "cut-transfers": Profile(
+        "leaders that die while they send a snapshot",
+        replace(
+            _SNAP,
+            faults=(("kill_in_transfer", 1),),
+            compact_entries=150,
+            gap_us=(3 * SECOND, 5 * SECOND),
+        ),
     ),
     "kill9": Profile(
         "kill -9 inside any storage step, ordinary sizes, compaction",

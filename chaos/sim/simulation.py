@@ -328,6 +328,7 @@ class Simulation:
                 world.note(
                     "world", f"converged {(world.now_us - end_us + self.shape.convergence_us) // MILLISECOND} ms later"
                 )
+                self._check_readiness()
                 if self.population is not None:
                     self._finish_jobs(self.population)
                 elif self.work is not None:
@@ -351,6 +352,17 @@ class Simulation:
         else:
             world.reach("too many disks are wrong to heal")
         self._compare_acknowledged()
+
+    def _check_readiness(self) -> None:
+        """Check that the voters, which have all applied the log, become ready."""
+        world = self.world
+
+        def list_unready() -> dict[str, str]:
+            reasons = {host.name: host.process.describe_unreadiness() for host in world.hosts.values() if host.process}
+            return {name: reason for name, reason in reasons.items() if reason}
+
+        if not self._wait_until(self.shape.convergence_us, lambda: not list_unready()):
+            world.checkers.violation("unready", "world", f"all entries are applied, but: {list_unready()}")
 
     def _finish_jobs(self, population: JobPopulation) -> None:
         """Wait until past due times are processed. Then end all schedules and check that every occurrence finishes."""

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import msgspec
 import pysyncobj
 import pytest
 
@@ -843,6 +844,33 @@ def test_node_elected_during_load_keeps_its_own_state() -> None:
     host.run_first_background()
     host.cycle()
     assert host.raft.leads() and host.application.restored == 0 and host.raft.incoming is None
+
+
+def receiving(index: int) -> Host:
+    """A follower that has the first bytes of a snapshot of ``index`` from n2."""
+    cluster, host = lone()
+    payload = b"".join(CapturedList([b"loaded"]).encode())
+    whole = chunk_of(cluster["n2"].snapshots.write(index, 1, 1, [payload]), payload)
+    give(host, "n2", msgspec.structs.replace(whole, data=whole.data[:3]), term=1)
+    assert host.node.status().snapshot_missing_bytes
+    return host
+
+
+def test_follower_is_ready_once_entries_overtake_a_transfer() -> None:
+    host = receiving(3)
+    give(host, "n3", Append(1, 0, 2, entries(1, 1, 2)), term=2)
+    assert host.node.status().snapshot_missing_bytes, "the snapshot is still newer than the state"
+    give(host, "n3", Append(4, 2, 4), term=2)
+    assert host.node.status().reason == ""
+    assert not host.snapshots.files, "the partial file is deleted"
+
+
+def test_node_elected_during_a_transfer_abandons_it() -> None:
+    host = receiving(3)
+    give(host, "n2", Append(1, 0, 1, entries(1, 1)), term=1)
+    give(host, "n2", TimeoutNow(), term=1)
+    give(host, "n3", Vote(), term=2)
+    assert host.raft.leads() and not host.node.status().snapshot_missing_bytes
 
 
 def test_crash_between_load_and_swap_repeats_the_transfer() -> None:

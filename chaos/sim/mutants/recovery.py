@@ -1,4 +1,4 @@
-"""Mutants of nodes that have lost their disk or were restored from a backup. Each removes the fix of a real bug."""
+"""Mutants of nodes that catch up, have lost their disk or were restored. Each removes the fix of a real bug."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from sidecar.consensus import backup
 from sidecar.consensus.node import Node
 from sidecar.consensus.ports import Introduction
 from sidecar.consensus.progress import Progress
+from sidecar.consensus.raft import Raft
 
 
 @register_mutant("restore", breaks="two-holders")
@@ -40,3 +41,9 @@ def trust_the_progress_of_an_emptied_node() -> Patches:
             on_connected(self, now_s)
 
     yield Progress, "on_connected", keep_progress
+
+
+@register_mutant("cut-transfers", breaks="unready")
+def wait_for_the_rest_of_a_snapshot() -> Patches:
+    """Keep an unfinished snapshot whose leader has died, although the next leader has sent the entries."""
+    yield Raft, "abandon_useless_transfer", lambda self: None

@@ -24,7 +24,7 @@ from chaos.sim.world.world import Host, Process, ProcessStopped, World
 from sidecar.consensus.changes import Decided
 from sidecar.consensus.members import Rosters
 from sidecar.consensus.messages import Append, Broadcast, Change, Envelope, Reminder, Roster, Vote, VoteRequest, decode
-from sidecar.consensus.node import Cycle, Node, StateCapture
+from sidecar.consensus.node import Cycle, Node, NodeStatus, StateCapture
 from sidecar.consensus.ports import Application, Introduction, PeerEvents, Role, StartRecord, StoreError
 from sidecar.core.kernel.levels import RELEASES
 
@@ -327,6 +327,14 @@ class NodeProcess:
 
     def frame_received(self, peer: str, frame: object) -> None:
         self._node.frame_received(peer, self._runner.directory.on_receive(peer, frame))
+
+    def status(self) -> NodeStatus:
+        return self._node.status()
+
+    def describe_unreadiness(self) -> str:
+        """Return why this voter is not ready. Return "" for other members, and for a release, which keeps its bugs."""
+        is_checked = self._version is load_current() and self._host.name in self._node.roster().voters
+        return self._node.status().reason if is_checked else ""
 
     def applied_index(self) -> int:
         return self._node.status().applied_index

@@ -146,6 +146,7 @@ _LIVENESS = {
     "slow-read": "with syncs of up to 500 ms on all voters, every node serves linearizable reads",
     "slow-leader": "a leader whose disk alone is slow or hangs is replaced within seconds",
     "no-convergence": "the cluster accepts a new command within seconds after all faults end",
+    "unready": "a voter that has applied everything becomes ready",
     "not-served": "a majority of upgraded nodes serves old data within seconds, without the other voters",
     "not-healed": "every node catches up and votes again if a majority of the disks is intact",
     "leak": "agents that have exited leave nothing behind, and every request gets a response",

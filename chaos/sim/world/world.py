@@ -17,6 +17,7 @@ from chaos.sim.world.invariants import Checkers
 from chaos.sim.world.loops import Loop, running
 from chaos.sim.world.raft_invariants import RaftInvariants
 from chaos.sim.world.timeline import Timeline
+from sidecar.consensus.node import NodeStatus
 from sidecar.consensus.ports import Introduction
 
 
@@ -53,6 +54,8 @@ class Process(Protocol):
     def read(self, done: Callable[[int | None], None]) -> None:
         """Start a read. Call ``done`` with the applied index that it observed, or with None if it failed."""
 
+    def status(self) -> NodeStatus: ...
+    def describe_unreadiness(self) -> str: ...
     def applied_index(self) -> int: ...
     def digest(self) -> str: ...
     def holds(self, command: int) -> bool: ...
