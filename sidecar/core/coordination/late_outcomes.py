@@ -1,5 +1,9 @@
 """Late outcomes: an agent that has outlived its session reports how an attempt of that session ended.
 
+Example: a replica charges a card, and then loses its connection for a minute. Its session expires, so the key's outcome
+is unknown. The replica reconnects with a new session, and reports the receipt. The key is now completed, and no
+operator has to ask the bank.
+
 Rules
   * The report comes from a live session of the tenant, and names the lost session and its attempt. A tenant's agents
     trust each other, but only an operator's session can report for an operator's.
@@ -7,9 +11,10 @@ Rules
     a later attempt or the owner's own report. The cluster need not have noticed the loss yet.
   * It never counts for an attempt from before a restore, because the backup lacks what was decided afterwards. A new
     cluster has no such attempt, because session ids are random.
-  * A hold that stands for an earlier effect is a question to an operator, so it gets no late outcome.
+  * A retried run can reach a new effect that may repeat an earlier one. The client then does not start it, and its
+    record only asks an operator whether both are the same work. Such a record gets no late outcome.
   * An agent that never learned of its attempt names attempt 0, and can only make the record retryable.
-  * The occurrence then continues as if an operator had settled the doubt (progress.py).
+  * An effect's occurrence then continues as if an operator had settled the doubt (jobs/runs/progress.py).
 """
 
 from __future__ import annotations

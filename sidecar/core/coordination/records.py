@@ -1,5 +1,9 @@
 """Idempotency records, which store the state and outcome of each idempotency key.
 
+Example: a webhook reaches two replicas, and both begin the key "order-7". The first is told NEW, charges the card, and
+completes the key with the receipt. The second is told IN_PROGRESS, and later gets that receipt. If the first dies
+before it reports, nobody knows whether the card was charged, so the key can wait for an operator instead of a retry.
+
 Rules
   * Exactly one caller per attempt receives NEW. Attempt n+1 begins only after attempt n has ended as retryable.
   * ``complete`` and ``fail`` name their attempt and session, so a call for an earlier attempt changes nothing.

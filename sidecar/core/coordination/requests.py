@@ -1,5 +1,8 @@
 """The cache of request results, which makes every request with a key exactly-once.
 
+Example: a client releases a lease under the request id "r1", and the response is lost. It sends "r1" again. A second
+release would fail, because the lease is free by now. So the retry does not run, and gets the first one's result.
+
 Rules
   * The result of a unary request is kept for the request retention. The result of a stream operation is kept until the
     client acknowledges it or the session ends.

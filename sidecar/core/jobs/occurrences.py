@@ -1,5 +1,9 @@
 """Occurrences: how each due time of a job is created, waits, and reaches its outcome.
 
+Example: a job is due every hour. At 09:00 the leader creates an occurrence, which is PENDING until a worker has a free
+slot, and then RUNNING. Its first attempt fails, so it is RETRYING, and the second succeeds. Had it still been running
+at 10:00, the job's overlap policy would have decided whether the next occurrence is skipped, waits or runs beside it.
+
 The rows are defined in occurrence_rows.py and stored in occurrence_table.py. holds.py resolves unknown outcomes.
 sweeps.py has the rules for changing thousands of rows.
 

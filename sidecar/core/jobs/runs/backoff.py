@@ -1,5 +1,9 @@
 """Decides from replica_health.py which attempts a failing replica must wait for, and whether it is to blame.
 
+Example: replica A has a wrong API key, and fails every run at once. It always has a free slot, so it would get most of
+the work and use up its attempts. But replica B succeeds at the same handler, which shows that A is broken. So A gets
+only one run at a time, after ever longer delays. If B failed too, the cause could be an outage, and A is not blamed.
+
 Rules
   * A failing replica backs off only while it has a *substitute* (assignment.py): a healthier replica that could run the
     occurrence, and is not stuck or draining. A replica is healthier if it is not failing, or has succeeded at the

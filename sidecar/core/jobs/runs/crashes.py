@@ -1,5 +1,9 @@
 """Finds the occurrence that crashes its replicas. The timelines have the facts, so this part stores nothing.
 
+Example: one of eight runs on a replica loads a huge file, and the process is killed for its memory. All eight are
+retried, and the next crashes take fewer of the innocent ones along, because suspects are spread over the replicas. At
+last the guilty one crashes a replica on which it is the only suspect. It is then held for review.
+
 A crash takes all runs of its replica with it, and looks like a kill. So these rules separate the occurrences that were
 lost together, and then try each of the remaining ones where neither a deploy nor a broken release would explain a loss.
 

@@ -1,5 +1,9 @@
 """Ending runs, and what follows for their occurrences: an outcome, another attempt or a hold.
 
+Example: a job allows three attempts. The handler raises an error, which uses the first. A deploy stops the next run,
+which is not the handler's fault, so that uses none. The third run times out in the middle of a payment. Nobody knows
+whether the money was sent, so the occurrence is not retried, but held until an operator has checked.
+
 Rules
   * Only the holder, identified by fencing token and session, can report on a run. A report on a run that has ended is
     rejected as not found. A retried report is harmless, because it gets the cached result.

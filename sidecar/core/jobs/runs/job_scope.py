@@ -1,5 +1,9 @@
 """Job scope: an effect that happens once across all occurrences of its job.
 
+Example: an hourly job emails each new customer, and still finds Ann at 10:00 after it has welcomed her at 09:00. An
+ordinary effect belongs to one occurrence, so she would get a second email. With job scope, the run of 10:00 finds the
+record of 09:00, and gets its result instead.
+
 Rules
   * The effect is an ordinary record of the occurrence that began it. It is kept for at least 30 days after its outcome,
     however full the store is. scope_index.py finds it, and keeps it longer for a replay.

@@ -1,5 +1,9 @@
 """The progress of an occurrence: its checkpoint, and the link from its steps and effects to its runs.
 
+Example: a run charges a card, and crashes while it sends the email. Each of the two effects has an idempotency record,
+whose key starts with the occurrence's key. The next attempt gets the stored receipt instead of charging again. The
+email's outcome is unknown, so the occurrence is held until an operator answers whether it was sent.
+
 Rules
   * An idempotency record is linked to an occurrence if two conditions hold. The session that begins the record is
     running that occurrence, and the record's key starts with the occurrence's idempotency key and a separator. Clients
