@@ -61,9 +61,7 @@ async def refused_stream(call: Any) -> Refusal:
 async def answered_late(sidecar: Sidecar, method: str, request: Any, send: Any) -> None:
     """A call whose caller is gone when it is answered: ``send`` gets the answer, and raises what gRPC does then."""
     operation = sidecar.api.operations[method]
-    handlers = Handlers(
-        sidecar.services.runtime, sidecar.api.admission, sidecar.api.turns, operation.method.containing_service
-    )
+    handlers = Handlers(sidecar.runtime, sidecar.api.admission, sidecar.api.turns, operation.method.containing_service)
     handlers.add(operation)
     path: Any = SimpleNamespace(method=f"/{handlers.service.full_name}/{method}")
     handler: Any = handlers.generic().service(path)

@@ -76,7 +76,10 @@ DRIFTING = (
 )
 DRIFT_MAX_MS = HOUR_MS // 2
 # Fields that may be missing from the first reading, but may not be lost or changed.
-ADDED_LATER = ("audit/*",)  # A node writes the audit log shortly after a call.
+ADDED_LATER = (
+    "audit/*",  # A node writes the audit log shortly after a call.
+    "jobs/*:default_catch_up_window_ms",  # Release 0.10.0 omits it below level 10.
+)
 
 
 async def read(api: Api, level: int) -> Reading:
