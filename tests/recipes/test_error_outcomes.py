@@ -224,6 +224,20 @@ def test_a_failure_after_a_redirect_is_in_doubt(send: Send) -> None:
         assert outcome(send, server.url) == "in_doubt"
 
 
+@every_client
+@pytest.mark.parametrize("status", [303, 307])
+def test_effect_is_held_after_a_redirect(send: Send, status: int) -> None:
+    @tenure.effect(one_write=True)
+    def pay() -> None:
+        send(bank.url, PATIENCE)
+
+    def handler(run: tenure.SyncRun) -> None:
+        pay()
+
+    with refusing() as port, serving(Http, f"{status} http://127.0.0.1:{port}/") as bank:
+        assert (testing.run(handler, attempts=2).state, bank.requests) == ("held", 1)
+
+
 @pytest.mark.parametrize("send", HTTP_CLIENTS)
 def test_timeout_stays_in_doubt_when_fallback_connection_is_refused(send: Send) -> None:
     def send_with_fallback() -> None:

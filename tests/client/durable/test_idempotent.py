@@ -9,6 +9,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
+import httpx2
 import pytest
 import requests
 import tenure
@@ -17,7 +18,7 @@ from tenure._base.runtime.drivers import run_blocking
 from tests.client.durable import support
 from tests.client.durable.failing_effects import ChatError, chat, post, post_with_retry, request, run
 from tests.client.durable.support import fail_first, triggered
-from tests.client.failing_servers import Http, serving
+from tests.client.failing_servers import Http, refusing, serving
 from tests.client.sidecar_helpers import working
 
 pytestmark = pytest.mark.process
@@ -131,6 +132,22 @@ async def test_error_response_is_returned_but_not_stored(address, form, options,
                 with contextlib.nullcontext() if repeats else pytest.raises(UNKNOWN):
                     assert (await call()).status_code == 200
     assert server.requests == 1 + repeats
+
+
+@every_form
+@pytest.mark.parametrize("status", [303, 307])
+@pytest.mark.parametrize("options", [{"one_write": True}, {"other_errors": "not_done"}], ids=str)
+async def test_refusal_after_a_redirect_leaves_the_key_in_doubt(address, form, status, options):
+    def charge():
+        httpx2.post(bank.url, follow_redirects=True, trust_env=False)
+
+    with refusing() as port, serving(Http, f"{status} http://127.0.0.1:{port}/") as bank:
+        async with decorated(form, address, charge, **options) as call:
+            with pytest.raises(httpx2.ConnectError):
+                await call()
+            with pytest.raises(UNKNOWN):
+                await call()
+    assert bank.requests == 1
 
 
 @pytest.mark.parametrize("options", [{"classify": lambda _: None}, {"other_errors": "in_doubt"}])

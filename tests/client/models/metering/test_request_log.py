@@ -4,6 +4,7 @@ from contextlib import suppress
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
+import httpx2
 import pytest
 import tenure
 from tenure import testing
@@ -56,6 +57,16 @@ def test_refused_connection_is_free_unless_earlier_request_ran():
     with refusing() as port, serving(Http, "200") as server:
         assert cost_of_block(with_urllib, f"http://127.0.0.1:{port}") == 0
         assert cost_of_block(with_urllib, server.url, f"http://127.0.0.1:{port}") == 1
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(("status", "usd"), [(303, 1), (307, 0)])
+def test_refusal_after_a_redirect_to_the_result_is_charged(status, usd):
+    def with_httpx(url, timeout):
+        httpx2.post(url, timeout=timeout, follow_redirects=True, trust_env=False)
+
+    with refusing() as port, serving(Http, f"{status} http://127.0.0.1:{port}/") as server:
+        assert cost_of_block(with_httpx, server.url) == usd
 
 
 def test_request_under_earlier_reservation_is_not_charged_to_later_one():

@@ -47,7 +47,7 @@ class ErrorPolicy:
         status = status_of(value)
         if call is not None and call.rejection is not None:
             return call.rejection
-        # 307 and 308 ask for the same request at another address, so it has not been processed.
+        # 307 and 308 ask for the same request at another address, so they are no success.
         if status >= 400 or status in (307, 308):
             return ErrorResponse(value) if call is None else error_for(value)
         if call is None:
@@ -133,7 +133,7 @@ class ErrorPolicy:
     def _find_remedy(self, evidence: Evidence, call: Call) -> str:
         """Return the change of code that would have avoided a doubt, or "" if the outcome is really unknown."""
         if evidence is Evidence.NONE:
-            has_succeeded = call.requests.has_written and not call.requests.has_unconfirmed_write
+            has_succeeded = call.requests.has_successful_write and not call.requests.has_unconfirmed_write
             if self.has_one_write and has_succeeded:
                 return "A write had succeeded, so one_write does not apply. Move what follows it out of the function"
             return ""

@@ -182,6 +182,9 @@ STATUS_ERRORS = {
     "urllib.HTTPError",
 }
 
+# These redirects ask for the same request at another address.
+RESEND_STATUSES = (307, 308)
+
 # JSON-RPC codes for an unknown method, invalid parameters, and the preconditions of MCP. The codes for a parse error
 # and an invalid request are missing, because the SDK also uses them for a response that it cannot read.
 MCP_REJECTIONS = {-32601, -32602, -32020, -32021, -32022, -32042}
@@ -214,7 +217,7 @@ def outcome_of(
 
     ``handled`` is the exception that the caller was already handling when the effect started. It is not examined.
     With ``retries_known``, the caller has seen a library's earlier tries itself, so they cause no doubt here.
-    With ``trusts_503``, that status is a rejection even without a Retry-After header, as it is for a model's bill.
+    With ``trusts_503``, any 503, 307 or 308 is a rejection, as it is for a model's bill.
     """
     try:
         if _has_doubt(error, handled, retries_known, trusts_503):
@@ -444,7 +447,7 @@ def outcome_of_status(status: int) -> Outcome:
     """Return what an HTTP status other than success means for the request that it answers."""
     if status in (408, 499):  # A timeout or a closed connection can follow the work.
         return IN_DOUBT
-    rejected = 400 <= status < 500 or status in (307, 308, 501, 503, 505, 529)
+    rejected = 400 <= status < 500 or status in (*RESEND_STATUSES, 501, 503, 505, 529)
     return NOT_DONE if rejected else IN_DOUBT
 
 
@@ -455,6 +458,9 @@ def outcome_of_response(response: object, *, trusts_503: bool = False) -> Outcom
 
 def _outcome_of_answer(status: int, error: BaseException | None, trusts_503: bool) -> Outcome:
     """Return the outcome for an HTTP status. ``error`` has the headers of the response, if they are known."""
+    # A server can act and then redirect with any status, so whatever follows a redirect proves nothing.
+    if status in RESEND_STATUSES and not trusts_503:
+        return IN_DOUBT
     # A proxy can answer 503 after it has forwarded the request, so a 503 alone proves no rejection.
     if status == 503 and not trusts_503 and not _has_retry_after(error):
         return IN_DOUBT
