@@ -223,7 +223,8 @@ class MeteredSender {
     timeout.noteSent();
     let response: Response;
     try {
-      response = await send(input, { ...init, signal, headers: [...headers], body: bodyWithUsage ?? content });
+      const outgoing = { ...init, signal, headers: [...headers], body: bodyWithUsage ?? content };
+      response = await call.send(() => send(input, outgoing));
       if (timeout.mustCoverBody) response = await readAhead(response, signal);
     } catch (error) {
       call.endWithoutResponse(thisTry, error);

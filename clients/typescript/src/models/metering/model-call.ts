@@ -9,7 +9,7 @@ import { Claim } from "../../jobs/claims.js";
 import { acquireLimit, LIMIT_WAIT_MS } from "../../jobs/limits.js";
 import type { CallLog, Entry } from "../../jobs/reporting/call-log.js";
 import { classifyError, outcomeOfStatus } from "../../session/records/error-outcomes.js";
-import { beforeRequest } from "../../session/records/observed-requests.js";
+import { beforeRequest, RequestLog } from "../../session/records/observed-requests.js";
 import type { MeteredRun } from "../current.js";
 import { ProviderError } from "../providers/body-errors.js";
 import { isOwnError, judgeBodyError } from "../providers/deferrals.js";
@@ -45,6 +45,7 @@ export class ModelCall {
   readonly #report: CallReport;
   #claim!: Claim;
   #reservedOutput = 0;
+  #wasAccepted = false;
 
   constructor(
     private readonly run: MeteredRun,
@@ -103,6 +104,13 @@ export class ModelCall {
 
   noteSent(): void {
     this.#claim.state = "sent";
+  }
+
+  /** Sends the request. After a redirect to its result, the model may have worked, however the rest fails. */
+  send(fetch: () => Promise<Response>): Promise<Response> {
+    return RequestLog.reportStatuses((status) => {
+      this.#wasAccepted ||= [301, 302, 303].includes(status);
+    }, fetch);
   }
 
   #rejectOrWarnUnpriced(): void {
@@ -207,7 +215,7 @@ export class ModelCall {
 
   /** Frees the reservation if the failure `isFree`. Otherwise all of it counts as unconfirmed, for this `cause`. */
   #settleFailure({ isFree, cause }: { isFree: boolean; cause: string }): void {
-    const knownCost = isFree ? nothingOf(this.#claim.amount) : {};
+    const knownCost = isFree && !this.#wasAccepted ? nothingOf(this.#claim.amount) : {};
     this.run.account.release(this.#claim, knownCost, {}, this.#report.entry, cause);
   }
 

@@ -45,8 +45,10 @@ export function classifyError(error: unknown): ErrorOutcome | undefined {
   }
 }
 
-/** Returns what an error status means for its request. If `headers` are given, a 503 is judged by them. */
+/** Returns what an error status means for its request. Without `headers`, any 503, 307 or 308 is a rejection. */
 export function outcomeOfStatus(status: number, headers?: unknown): ErrorOutcome {
+  // A server can act and then redirect with any status, so whatever follows a redirect proves nothing.
+  if (asksToResend(status) && headers) return "inDoubt";
   if (status === 503 && headers) {
     // A proxy can send a 503 after it has forwarded the request. Only Retry-After shows a deliberate rejection.
     const hasRetryAfter = headerNames(headers).some((name) => /^retry-after$/i.test(name));
@@ -63,9 +65,8 @@ function headerNames(headers: unknown): string[] {
   return typeof get(headers, "keys") === "function" ? [...(headers as Headers).keys()] : Object.keys(Object(headers));
 }
 
-export function isErrorStatus(status: number): boolean {
-  return status >= 400 || status === 307 || status === 308;
-}
+export const asksToResend = (status: number): boolean => status === 307 || status === 308;
+export const isErrorStatus = (status: number): boolean => status >= 400 || asksToResend(status);
 
 /** Returns the status of an error response: one of `fetch`, axios or undici, or an SDK's `{ error: { statusCode } }`. */
 export function errorResponse(result: unknown): number | undefined {

@@ -17,6 +17,7 @@ import {
   isUnclear,
   isUnknownWrite,
   isWrite,
+  mustBeResent,
   NO_ANSWER,
   type Request,
   withoutIncidental,
@@ -39,6 +40,8 @@ export const OPEN_WAIT_MS = 5_000;
 /** Steps and effects can be nested. A request belongs to the innermost one. */
 const current = new AsyncLocalStorage<RequestLog>();
 const observed = new WeakMap<object, { entry: Request; onEnd: () => void }>();
+const currentListener = new AsyncLocalStorage<(status: number) => void>();
+const statusListeners = new WeakMap<object, ((status: number) => void) | undefined>();
 let subscribed = false;
 
 export class RequestLog {
@@ -88,7 +91,7 @@ export class RequestLog {
   /** The last write or login, if no deciding request has succeeded. Logins decide only if nothing else was sent. */
   get failedWrite(): Request | undefined {
     const queued = withoutIncidental(this.#queued);
-    const ignored = queued.find((each) => each.rejected);
+    const ignored = queued.find(mustBeResent);
     if (ignored && !queued.some(allowsReturn)) return ignored;
     let requests = withoutIncidental(this.#deciding.length ? this.#deciding : this.all);
     // The success of a stray does not make up for the failure that the function has seen.
@@ -184,12 +187,19 @@ export class RequestLog {
     for (let log = current.getStore(); log?.allRejected; log = log.#outer) log.waitErrors.add(error);
   }
 
+  /** Runs `send`, and reports the status of each of its requests. `fetch` itself shows only the last of a redirect. */
+  static reportStatuses<T>(onStatus: (status: number) => void, send: () => T): T {
+    if (!subscribed) RequestLog.subscribe();
+    return currentListener.run(onStatus, send);
+  }
+
   /** Starts following the requests of undici and `node:http`, once for the process. */
   private static subscribe(): void {
     subscribed = true;
     const on = (name: string, listener: (message: Message) => void): void =>
       subscribe(name, (message) => listener(message as Message));
     const noteStart = ({ request }: Message): void => {
+      statusListeners.set(request, currentListener.getStore());
       const log = current.getStore();
       if (log) log.#add(request);
     };
@@ -212,7 +222,6 @@ export class RequestLog {
       identity: identityOf(request),
       isIdempotent: isIdempotent(request),
       isIncidental: isIncidental(request),
-      followsRedirect: all.some(({ status }) => status === 307 || status === 308),
       status: NO_ANSWER,
       rejected: false,
       open: undefined,
@@ -260,6 +269,7 @@ function follow(request: Message["request"], entry: Request): void {
 function noteAnswer({ request, response: { statusCode, headers } }: Omit<Message, "error">): void {
   const isFinal = statusCode >= 200;
   if (!isFinal) return;
+  statusListeners.get(request)?.(statusCode);
   noteEnd(request, { status: statusCode, rejected: outcomeOfStatus(statusCode, headers ?? {}) === "notDone" });
 }
 

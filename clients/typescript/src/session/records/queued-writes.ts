@@ -6,7 +6,7 @@
  * its call or starts after it. This file only raises doubts, and never proves an outcome.
  */
 
-import { allowsReturn, isOpen, isUnknownWrite, isWrite, type Request } from "./request-states.js";
+import { allowsReturn, isOpen, isUnknownWrite, isWrite, mustBeResent, type Request } from "./request-states.js";
 
 /** Identifies the function of an effect. It is undefined for a step or a lookup. */
 export type Caller = string | object | undefined;
@@ -65,7 +65,7 @@ export class ConcurrentWrites {
     const unclaimed = queued.filter((each) => !each.claimedBy);
     const strays = unclaimed.filter(({ request }) => request.isStray);
     const success = unclaimed.find(({ request }) => allowsReturn(request));
-    const rejection = strays.find(({ request }) => request.rejected);
+    const rejection = strays.find(({ request }) => mustBeResent(request));
     const hasSeenQueue = queued.some(({ request, host }) => request.isStray && host === caller);
     const lost = unclaimed
       .filter(({ request, host, overlaps }) => request.isStray || (host === caller && (overlaps || hasSeenQueue)))

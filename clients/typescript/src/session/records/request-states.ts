@@ -1,6 +1,6 @@
 /** What is known about one observed HTTP request. */
 
-import { isErrorStatus } from "./error-outcomes.js";
+import { asksToResend, isErrorStatus } from "./error-outcomes.js";
 import type { Kind } from "./request-kinds.js";
 
 export const NO_ANSWER = 0;
@@ -12,8 +12,6 @@ export interface Request {
   readonly identity: string;
   readonly isIdempotent: boolean;
   readonly isIncidental: boolean;
-  /** Any failure after a followed redirect is in doubt. */
-  readonly followsRedirect: boolean;
   /** An HTTP status, or `NO_ANSWER`. */
   status: number;
   /** True after a clear rejection or a failure to connect. */
@@ -26,15 +24,16 @@ export interface Request {
   readonly repeats: Request[];
 }
 
-export function isUnclear({ status, rejected, followsRedirect }: Request): boolean {
-  return followsRedirect || (!rejected && (status === NO_ANSWER || status >= 300));
+export function isUnclear({ status, rejected }: Request): boolean {
+  return !rejected && (status === NO_ANSWER || status >= 300);
 }
 
 export const isOpen = ({ open }: Request): boolean => open !== undefined && !open.isDestroyed();
 export const isWrite = ({ kind }: Request): boolean => kind === "write";
-export const isClearlyRejected = (each: Request): boolean => each.rejected && !each.followsRedirect && !each.isStray;
+export const isClearlyRejected = (each: Request): boolean => each.rejected && !each.isStray;
 export const hasSucceeded = ({ status }: Request): boolean => status > 0 && !isErrorStatus(status);
-export const isUnknownWrite = (each: Request): boolean => isWrite(each) && !each.rejected && !hasSucceeded(each);
+export const mustBeResent = (each: Request): boolean => each.rejected || asksToResend(each.status);
+export const isUnknownWrite = (each: Request): boolean => isWrite(each) && !mustBeResent(each) && !hasSucceeded(each);
 /** A function that returns after a 404, a 409 or a 410 has usually found that its work was done already. */
 export const allowsReturn = (each: Request): boolean => hasSucceeded(each) || [404, 409, 410].includes(each.status);
 
