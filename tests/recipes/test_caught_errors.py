@@ -97,3 +97,18 @@ def test_tenacity_error_keeps_its_last_attempt() -> None:
     error = error_from(tenacity.retry(stop=tenacity.stop_after_attempt(2))(clients.with_httpx), "429")
     rebuilt: Any = decode_error(encode_error(error))
     assert rebuilt.last_attempt.exception().response.status_code == 429
+
+
+@pytest.mark.parametrize("library", ["requests", "httpx"])
+def test_each_redirect_is_stored_once(library: str) -> None:
+    module = package(library)
+    hops: list[Any] = []
+    for status in [303] * 12 + [404]:
+        response = module.Response(status) if library == "httpx" else module.Response()
+        response.status_code, response.history = status, list(hops)
+        hops.append(response)
+    error = RuntimeError("not found", hops[-1])
+    stored = encode_error(error)
+    assert len(stored) < 10_000
+    _, restored = decode_error(stored).args
+    assert [each.status_code for each in (*restored.history, restored)] == [303] * 12 + [404]

@@ -171,9 +171,7 @@ def follow_with_urllib3(url, connect):
 
 
 def follow_with_requests(url, connect):
-    with requests.Session() as session:
-        session.max_redirects = 5
-        session.post(url, json={}, timeout=(connect, PATIENCE)).raise_for_status()
+    requests.post(url, json={}, timeout=(connect, PATIENCE)).raise_for_status()
 
 
 def httpx_options(connect):

@@ -66,11 +66,23 @@ def _build_empty(cls: Any, attributes: dict[str, Any]) -> Any:
     return _assign(cls(), attributes)
 
 
+def _list_redirects(response: Any) -> list[Any]:
+    """Return copies of the responses that were followed. Each has its own history, which would double with each hop."""
+    followed = getattr(response, "history", ())
+    return [_assign(object.__new__(type(each)), vars(each) | {"history": []}) for each in followed]
+
+
+def _split_requests_response(response: Any) -> list[Any]:
+    kept = ("status_code", "reason", "headers", "url", "encoding", "elapsed", "request", "_content")
+    (fields,) = _select(*kept)(response)
+    return [fields | {"history": _list_redirects(response)}]
+
+
 def _split_httpx_response(response: Any) -> list[Any]:
-    kept = ("headers", "history", "_request", "_content", "_elapsed", "_encoding")
+    kept = ("headers", "_request", "_content", "_elapsed", "_encoding")
     attributes = {name: each for name, each in vars(response).items() if name in kept}
     extensions = {name: each for name, each in response.extensions.items() if isinstance(each, bytes | bool)}
-    return [response.status_code, attributes | {"extensions": extensions}]
+    return [response.status_code, attributes | {"extensions": extensions, "history": _list_redirects(response)}]
 
 
 def _split_http_response(response: Any) -> list[Any]:
@@ -153,7 +165,7 @@ _FORMS = {
         _select("method", "url"), lambda cls, fields: _assign(cls(), fields | {"headers": {}}), is_request=True
     ),
     "requests.Response": Form(
-        _select("status_code", "reason", "headers", "url", "encoding", "elapsed", "history", "request", "_content"),
+        _split_requests_response,
         lambda cls, fields: _assign(cls(), fields | {"_content_consumed": fields["_content"] is not False}),
     ),
     "slack_sdk.AsyncSlackResponse": _SLACK_RESPONSE,
