@@ -40,10 +40,10 @@ def test_released_text_replaces_todays(tmp_path, monkeypatch):
     monkeypatch.setenv("MANUAL", str(unpack(tmp_path)))
     readme = tmp_path / "README.md"
     # The two manuals may have the same programs, so mark the released ones.
-    readme.write_text(readme.read_text().replace("```python\n", "```python\n# released\n"))
+    readme.write_text(readme.read_text().replace("```python\n", "```python\nreleased = True\n"))
     programs = [each.text for each in split_readme()[2] if each.kind == "python"]
     assert programs
-    assert all(each.startswith("# released") and each in readme.read_text() for each in programs)
+    assert all(each.startswith("released = True") and each in readme.read_text() for each in programs)
 
 
 def test_names_of_the_released_reference_remain(tmp_path):
