@@ -17,13 +17,13 @@ from typing import NamedTuple
 from sidecar.core.coordination.election_checkpoints import BYTES_MAX, BYTES_PER_TENANT_MAX
 from sidecar.core.coordination.elections import Elections
 from sidecar.core.coordination.records import Records
-from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.extensions.access.tokens import TOKENS_MAX, Tokens
 from sidecar.core.extensions.budgets.budgets import BUDGETS_MAX, Budgets
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.limits.shared_limits import SHARED_LIMITS_MAX, SharedLimits
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.steps import Steps
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 

@@ -10,10 +10,10 @@ from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.coordination.records import ProgressKey, Record, RecordState
-from sidecar.core.coordination.steps import LOST_NAMES_MAX, StoredStep
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.table import run_not_found
+from sidecar.core.jobs.steps import LOST_NAMES_MAX, StoredStep
 from sidecar.core.kernel import field_bounds
 from sidecar.core.machine import Machine
 from sidecar.services.calls import fields as check

@@ -4,7 +4,7 @@ import pytest
 
 from bench.year.command import simulate
 from bench.year.customers import Support, Tasks
-from sidecar.core.coordination.steps import Steps
+from sidecar.core.jobs.steps import Steps
 from sidecar.core.jobs.turns import Starts, Turns
 from sidecar.core.kernel.context import Context
 from sidecar.services import cluster

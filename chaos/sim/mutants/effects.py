@@ -14,7 +14,6 @@ from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.coordination.commands import BeginRecord
 from sidecar.core.coordination.records import Record, Records, RecordState
 from sidecar.core.coordination.restored import Restoration
-from sidecar.core.coordination.step_space import Need
 from sidecar.core.jobs import occurrence_table
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrences import Occurrences
@@ -22,6 +21,7 @@ from sidecar.core.jobs.repeats import Repeats
 from sidecar.core.jobs.runs import job_scope
 from sidecar.core.jobs.runs.progress import Progress
 from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.jobs.step_space import Need
 
 # ---- restores --------------------------------------------------------------------------------------------------------
 

@@ -27,7 +27,6 @@ from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.coordination.sessions import Session, SessionCallbacks, Sessions
 from sidecar.core.coordination.stalls import Stalls
-from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.switches import Switch, SwitchCallbacks, Switches
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.context import Context
@@ -55,7 +54,7 @@ def with_callbacks(kind: Callable[[Context, Any], Part]) -> PartFactory:
 # The order of construction is also the order in which the parts' hooks are called.
 COORDINATION: tuple[PartFactory, ...] = (
     Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Stalls, Elections, ElectionIndex, Leases,
-    ElectionHealth, ElectionBalance, ElectionCheckpoints, Records, Steps, Restoration, with_callbacks(RecordCommands),
+    ElectionHealth, ElectionBalance, ElectionCheckpoints, Records, Restoration, with_callbacks(RecordCommands),
 )  # fmt: skip
 
 

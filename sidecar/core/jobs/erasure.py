@@ -21,11 +21,11 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.coordination.records import Records, RecordState
-from sidecar.core.coordination.steps import Steps
 from sidecar.core.jobs import sweeps
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import key_name, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.steps import Steps
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import RECORD_KINDS, Event, Kind

@@ -20,7 +20,6 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sidecar.core.coordination.records import Records
-from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import sweeps
 from sidecar.core.jobs.history_order import Shelf, Standing, standing_of
@@ -29,6 +28,7 @@ from sidecar.core.jobs.long_histories import REMOVED_PER_REQUEST_MAX, REMOVED_PE
 from sidecar.core.jobs.occurrence_rows import Occurrence, progress_key
 from sidecar.core.jobs.occurrence_table import COLLECTION_MS
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.steps import Steps
 from sidecar.core.jobs.sweeps import Slice
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature

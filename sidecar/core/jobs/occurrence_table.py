@@ -35,8 +35,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from sidecar.core.coordination.records import ProgressKey, Records
-from sidecar.core.coordination.step_space import Need
-from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.history_order import HistoryOrder, Standing
@@ -55,6 +53,8 @@ from sidecar.core.jobs.occurrence_rows import (
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.seams import OldEviction, OldHistory
 from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.jobs.step_space import Need
+from sidecar.core.jobs.steps import Steps
 from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, SLICE_MS, SWEEPS, WAITING_GROUPS, Backlog, Group, Sweep
 from sidecar.core.jobs.trimmed import Trimmed
 from sidecar.core.jobs.waits import Wait, Waiter

@@ -26,7 +26,6 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sidecar.core.coordination.restored import Restoration
-from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import RetryOccurrence
@@ -53,6 +52,7 @@ from sidecar.core.jobs.repeats import (
     not_retryable,
 )
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
+from sidecar.core.jobs.steps import Steps
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Role

@@ -3,13 +3,13 @@
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.coordination import election_checkpoints, families, records, steps
+from sidecar.core.coordination import election_checkpoints, families, records
 from sidecar.core.extensions.access import tokens
 from sidecar.core.extensions.approvals import approvals
 from sidecar.core.extensions.budgets import budgets, estimates
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.extensions.notifications import budget_alerts, webhooks
-from sidecar.core.jobs import occurrences, tombstones
+from sidecar.core.jobs import occurrences, steps, tombstones
 from sidecar.core.jobs.runs import deaths
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Schedule, ScheduleKind
 from sidecar.core.kernel import field_bounds

@@ -86,7 +86,7 @@ NAMED = {
     "chaos/sim/test_rare_thresholds.py::test_full_outbox_spares_few_resolutions": [
         "extensions.notifications.webhooks.SPARED_MAX"
     ],
-    "chaos/sim/test_rare_thresholds.py::test_loss_names_first_steps": ["coordination.steps.LOST_NAMES_MAX"],
+    "chaos/sim/test_rare_thresholds.py::test_loss_names_first_steps": ["jobs.steps.LOST_NAMES_MAX"],
     "chaos/sim/test_rare_thresholds.py::test_new_link_evicts_oldest": ["extensions.approvals.approvals.LINKS_MAX"],
     "chaos/sim/test_rare_thresholds.py::test_recovery_of_election_is_bounded": [
         "coordination.election_health.GAP_RECOVERY_MAX_MS",
@@ -115,7 +115,7 @@ NAMED = {
         "coordination.elections.ELECTIONS_MAX",
         "coordination.elections.ELECTIONS_PER_TENANT_MAX",
     ],
-    "core/coordination/test_step_space.py::test_held_results_go_last_and_effects_stay": ["step_bytes_max"],
+    "core/jobs/test_step_space.py::test_held_results_go_last_and_effects_stay": ["step_bytes_max"],
     "core/extensions/test_access.py::test_cascading_revoke_distinguishes_tokens_with_same_name": [
         "extensions.access.tokens.ENDED_MAX"
     ],

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from sidecar.core import commands as c
 from sidecar.core.jobs.runs import call_log
 from sidecar.core.kernel.results import Done, Rejected
-from tests.core.coordination.test_step_space import SPEC, Store, holder
+from tests.core.jobs.test_step_space import SPEC, Store, holder
 
 # The store has 100,000 bytes for steps, and so 12,500 for calls. With its overhead, such a call takes a tenth of that.
 TRACEBACK = "x" * 990

@@ -8,8 +8,8 @@ from sidecar.core.jobs.runs import doubtful_successes
 from sidecar.core.jobs.runs.commands import Notice
 from sidecar.core.jobs.runs.doubtful_successes import SHOWN_MS
 from sidecar.services.diagnoses.doubtful_successes import explain_evicted, summarize
-from tests.core.coordination.test_step_space import Store, holder
 from tests.core.job_world import World
+from tests.core.jobs.test_step_space import Store, holder
 
 DONE = c.CallState.DONE
 REUSED = c.CallState.REUSED

@@ -34,7 +34,6 @@ from msgspec.structs import replace
 from sidecar.core.coordination.commands import BeginRecord, OwnerLoss, Resolution, ResolveRecord
 from sidecar.core.coordination.records import Effect, ProgressKey, Record, Records, RecordState
 from sidecar.core.coordination.restored import Restoration
-from sidecar.core.coordination.steps import Steps, StoredStep
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, OccurrenceState, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
@@ -43,6 +42,7 @@ from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.scope_index import ScopeIndex
 from sidecar.core.jobs.runs.table import Runs
+from sidecar.core.jobs.steps import Steps, StoredStep
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature

@@ -23,7 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.coordination.records import ProgressKey, Record, Records
-from sidecar.core.coordination.step_space import Need, StepSpace
+from sidecar.core.jobs.step_space import Need, StepSpace
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import unindex

@@ -11,8 +11,8 @@ from sidecar.core import commands as c
 from sidecar.core.kernel.levels import LEVEL, latest_defaults
 from sidecar.core.kernel.results import Rejected
 from sidecar.core.machine import Machine
-from tests.core.coordination.test_step_space import SPEC, holder
 from tests.core.job_world import WHO
+from tests.core.jobs.test_step_space import SPEC, holder
 
 # Measured with pydantic-ai, whose stored responses are the largest of the supported frameworks: a model's response with
 # 3 kB of text and a tool call, and a tool's result of 2 kB. Each has its size and the length of its key and texts.
