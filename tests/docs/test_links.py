@@ -43,7 +43,12 @@ def test_index_links_to_every_page() -> None:
     assert {name for name in PAGES if re.match(r"docs/.+/", name)} - linked == set()
 
 
-def test_paths_of_the_source_layout_exist() -> None:
-    cells = re.findall(r"^\| (`.*?) \|", (ROOT / "docs/design/architecture.md").read_text(), re.MULTILINE)
-    paths = re.findall("`(.*?)`", " ".join(cells))
-    assert paths and not [path for path in paths if not (ROOT / path).exists()]
+def test_layers_have_their_stated_sizes() -> None:
+    layers = re.findall(r"^\| (`.*?) \| ([\d,]+) \|", (ROOT / "docs/design/architecture.md").read_text(), re.MULTILINE)
+    assert layers
+    for directories, stated in layers:
+        paths = [ROOT / path for path in re.findall("`(.*?)`", directories)]
+        assert all(path.is_dir() for path in paths), directories
+        files = [file for path in paths for file in path.rglob("*") if file.suffix in (".py", ".js", ".css", ".html")]
+        lines = sum(file.read_text().count("\n") for file in files)
+        assert lines == pytest.approx(int(stated.replace(",", "")), rel=0.1), directories

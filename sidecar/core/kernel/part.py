@@ -33,7 +33,7 @@ class Part:
     """Base class of the parts of the state machine. The constructor loads the part's state from ``context.stored``.
 
     A part can get any part that precedes it in ``wiring.PARTS``, for example with ``context.part(Sessions)``. It calls
-    the parts that follow it through wiring.py. It registers its deadlines with ``context.agenda.kind``.
+    the parts that follow it through its wiring. It registers its deadlines with ``context.agenda.kind``.
     """
 
     def __init__(self, context: Context) -> None:
