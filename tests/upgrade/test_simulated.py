@@ -13,7 +13,7 @@ from chaos.sim.nodes.versions import CURRENT_PACKAGE, SHARED, load_current, load
 from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
 from scripts import releases
-from sidecar.core.commands import OpenSession, Request, SaveStep
+from sidecar.core.commands import AnyCommand, OpenSession, Request, SaveStep
 from sidecar.core.kernel.levels import LEVEL
 
 
@@ -54,7 +54,7 @@ def test_values_convert_between_releases() -> None:
     request = Request(command=OpenSession(tenant="t", suffix="x", labels=(("a", "b"),)))
     converted = old.from_current(request)
     assert type(converted) is not type(request)
-    assert old.to_current(converted, Request) == request
+    assert old.to_current(converted, Request[AnyCommand]) == request
     with pytest.raises(msgspec.ValidationError):
         old.from_current(Request(command=SaveStep(tenant="t", session="s", run="r", token=1, key="k")))
 

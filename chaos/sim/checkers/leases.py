@@ -20,6 +20,7 @@ from chaos.sim.world.invariants import Checkers
 from chaos.sim.world.world import World
 from sidecar.core.commands import (
     AcquireLease,
+    AnyCommand,
     ApplyJobs,
     BeginRecord,
     CancelWait,
@@ -44,7 +45,7 @@ from sidecar.core.machine import Machine
 _EVENT_FIELDS = ("session", "waiter", "token", "attempt", "due_ms", "sequence", "run", "cause", "reason")
 _REPEATS_TOLERATED = 500  # up to this many repeated proposals are never reported as a "storm" violation
 
-Applied = tuple[Stamp, Request[Command], Result, Sequence[Event]]
+Applied = tuple[Stamp, Request[AnyCommand], Result, Sequence[Event]]
 # Another checker, which gets each entry once: with the host, the log index, the requests and the resulting state.
 Observer = Callable[[str, int, list[Applied], Machine], None]
 
