@@ -7,7 +7,6 @@ import json
 import os
 import re
 import sys
-from base64 import b64decode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -129,8 +128,6 @@ def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) ->
             if (type(old) is type(new) and bool(old) == bool(new)) or PASSING.search(path)
             else [f"{path}: {old!r}, now {new!r}"]
         )
-    if name == "fingerprint" and not objects and b64decode(new).startswith(b64decode(old) + b"tenure:1"):
-        return []  # The new client appends the function's identity to the same digest.
     if isinstance(old, str) and isinstance(new, str) and not objects:
         old = NAMED.sub("ID", old)
         new = NAMED.sub("ID", new)
