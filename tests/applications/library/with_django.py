@@ -148,14 +148,14 @@ def handler(run):
 
 
 def check_older_form():
-    """Releases up to 0.10.0 stored a simple model of Django before 6.1 as an ordinary instance."""
+    """Before Django 6.1, a simple model is stored as an ordinary instance. That form is read after an upgrade too."""
     stored = (
         b'tenure-value:1:[[["django.db.models.base","ModelState"],["tests.applications.library.models","Tag"]],'
         b'["instance",1,"object",["list"],{"_state":["instance",0,"object",["list"],{"adding":false,"db":"default"}],'
         b'"id":1,"name":"new"}]]'
     )
     codec.decode(stored).save()
-    assert Tag.objects.get(pk=1).name == "new"
+    assert (codec.encode(Tag.objects.get(pk=1)) == stored) == (django.VERSION < (6, 1))
 
 
 serve(handler)

@@ -25,6 +25,12 @@ def encode(value: object, *, database_objects: bool = True) -> bytes:
     """
     encoder = DatabaseEncoder() if database_objects else Encoder()
     tree = encoder.encode_root(value)
+    if isinstance(encoder, DatabaseEncoder) and encoder.has_only_simple_models():
+        # This form also replays after a deploy has renamed the class.
+        reported = encoder.reported
+        encoder = Encoder()
+        encoder.reported = reported
+        tree = encoder.encode_root(value)
     if encoder.plain:
         try:
             return _dump(value).encode()

@@ -19,6 +19,12 @@ class DatabaseEncoder(Encoder):
         self._rows = RowSplitter()
         self._ordinary: set[type] = set()  # the classes that have nothing to do with a database
         self._models: dict[int, tuple[int, object]] = {}  # each model and its number, by its id
+        self._unfinished: set[int] = set()  # the ids of the models that contain the current part
+        self._needs_own_tags = False
+
+    def has_only_simple_models(self) -> bool:
+        """Return whether the value has models, and the base class can store them too, as ordinary instances."""
+        return bool(self._models) and not self._needs_own_tags
 
     def _encode_instance(self, value: Any, cls: type) -> list[Any]:
         known = len(self._models)
@@ -44,6 +50,7 @@ class DatabaseEncoder(Encoder):
 
     def _encode_database_object(self, value: Any, cls: type) -> list[Any] | None:
         if row := self._rows.split(value, cls):
+            self._needs_own_tags = True
             reference, values = row
             parts = [self._encode(each, "[{}]", at) for at, each in enumerate(values)]
             return ["row", self._register_class(reference), *parts]
@@ -57,9 +64,11 @@ class DatabaseEncoder(Encoder):
 
     def _encode_model_once(self, model: Any, cls: type) -> list[Any]:
         if id(model) in self._models:
+            self._needs_own_tags |= id(model) in self._unfinished
             return ["same-model", self._models[id(model)][0]]
         number = len(self._models)
         self._models[id(model)] = (number, model)
+        self._unfinished.add(id(model))
         # A cycle through a model ends at its second mention, so the objects around the model may occur inside it too.
         outer = self._open
         self._open = set()
@@ -74,6 +83,7 @@ class DatabaseEncoder(Encoder):
             raise Unsupported(*error.args, advice) from None
         finally:
             self._open = outer
+            self._unfinished.remove(id(model))
 
     def _encode_model(self, model: Any, cls: type) -> list[Any]:
         if cls not in self._layouts:
@@ -82,12 +92,15 @@ class DatabaseEncoder(Encoder):
                 raise Unsupported(f"{name_object(cls)} {reason.cause}", reason.advice)
             self._layouts[cls] = object_state.Layout(cls)
             self._layouts[cls].cached |= _list_cached_properties(cls)
+            self._needs_own_tags |= bool(reason or object_state.obstacle(type(model._state)))
         attributes, state, files, prefetched = split_model(model)
         # A column such as ``_password`` becomes deferred. If it were stored as None, ``save`` would erase it.
         columns = (field.attname for field in model._meta.concrete_fields)
         deferred = [name for name in columns if PRIVATE_CREDENTIAL.fullmatch(name) and attributes.get(name) is not None]
         kept = {name: each for name, each in attributes.items() if name not in deferred}
         encoded = self._encode_attributes(kept, self._layouts[cls])
+        if files or prefetched or len(encoded) < len(attributes) or object_state.may_hold_credentials(cls, attributes):
+            self._needs_own_tags = True
         return [encoded, self._encode(state, "._state", None), ["list", *files], self._encode(prefetched, "", None)]
 
 
