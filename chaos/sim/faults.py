@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from itertools import permutations
 
 from chaos.sim.lost_disks import LostDisks, can_lose_a_disk, erase
@@ -233,15 +234,16 @@ class Faults:
             return
         follower = world.rng.choice([host for host in world.hosts.values() if host is not leader])
         self._note(f"{follower.name} falls behind the snapshot of {leader.name}")
-        follower.crash("kill -9")  # Its clients would wait for a partition to end, and write nothing meanwhile.
-        others = [name for name in world.hosts if name != follower.name]
-        lift = world.network.partition([pair for name in others for pair in permutations((name, follower.name))])
+        follower.crash("kill -9")  # A mere partition would deliver the entries that were in flight.
+        lift = world.network.partition([pair for pair in permutations(world.hosts, 2) if follower.name in pair])
         beyond_tail = process.applied_index() + world.shape.compact_entries // TAIL_FRACTION + 5
 
         def compact_when_ahead() -> None:
             if world.calm or leader.process is not process:
                 lift()
             elif process.applied_index() < beyond_tail:
+                world.commands += 1  # The clients may all be waiting for the follower.
+                leader.enter(partial(process.propose, world.commands, lambda _: None))
                 world.after(10 * MILLISECOND, compact_when_ahead)
             else:
                 leader.enter(process.snapshot)
