@@ -27,7 +27,7 @@ def describe_caveat(machine: Machine, job: Job, recent: Sequence[Occurrence]) ->
     """Return a text such as "2 held for review, 9 failed". ``recent`` has the finished occurrences, newest first."""
     counts = {"held for review": machine.count_held(job)}
     for state, words in _UNDONE.items():
-        counts[words], _ = machine.undone_triggers(job, state, 0)
+        counts[words], _ = machine.undone_triggers(job, state)
     parts = [f"{count} {words}" for words, count in counts.items() if count]
     if recent and has_merged_effects(machine, recent[0]):
         parts.append(EFFECTS_MERGED)

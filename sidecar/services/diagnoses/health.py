@@ -202,7 +202,7 @@ class HealthCheck:
         """
         if not (job.failed or job.missed or job.unknown):
             return FailedTriggers()
-        found = [self._machine.undone_triggers(job, state, 0) for state in _BAD_STATES]
+        found = [self._machine.undone_triggers(job, state) for state in _BAD_STATES]
         examples = sorted((row for _, rows in found for row in rows), key=lambda row: row.ended_wall_ms, reverse=True)
         return FailedTriggers(sum(count for count, _ in found), tuple(examples))
 

@@ -7,6 +7,7 @@ from tenure._api.jobs.options import job_spec
 from sidecar.core import commands as c
 from sidecar.core.coordination.requests import fingerprint_of
 from sidecar.core.jobs.specification import HOUR_MS
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Reason
 from sidecar.services.translate.job_specs import list_omitted, spec_of
 from tests.core.jobs.test_definitions import Code
@@ -26,8 +27,10 @@ class Author(Code):
 
     def command(self, way=None, **options):
         message = job_spec(JOB | options)
-        level = self.machine.level
-        fields = {"tenant": "t", "name": "d", "spec": spec_of(message, "", level), **list_omitted(message, level)}
+        if self.machine.level < Feature.TRUE_TIMES:  # The services of release 0.9.0 filled in fixed defaults.
+            message.retry.max_ms = message.retry.max_ms or 60_000
+            message.catch_up_window_ms = message.catch_up_window_ms or HOUR_MS
+        fields = {"tenant": "t", "name": "d", "spec": spec_of(message, ""), **list_omitted(message)}
         way = way or self.way
         if way == "file":
             return c.ApplyJobs(jobs=(c.JobDefinition(**fields),), actor="ann")
