@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 from collections import Counter
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -21,9 +22,9 @@ from sidecar.core.kernel.levels import OLDEST_SERVED
 from sidecar.relay.process import Relay
 from sidecar.services.calls import turns
 from sidecar.services.calls.access import authority
-from sidecar.services.calls.access.audit_log import object_of
 from sidecar.services.calls.caller import Access, Peer
 from sidecar.services.calls.reads import Reads
+from sidecar.services.machine_resource import MachineResource
 from sidecar.services.registration import API
 from tests.core.job_world import WHO, World
 from tests.server.test_grpc_servers import PAUSE, apply, clear, switch, ways  # noqa: F401 - ``ways`` is a fixture
@@ -239,7 +240,8 @@ async def test_a_rejected_apply_is_audited_and_logged_in_its_own_tenant(agents, 
 def test_audit_hides_job_name_of_other_tenant():
     world = World()
     world.trigger()
-    objects = [object_of(world.machine, c.InterruptRun(tenant=each, run=world.row.run, **WHO)) for each in "tu"]
+    service = MachineResource(SimpleNamespace(proposer=SimpleNamespace(machine=world.machine)), None, None)
+    objects = [service.object_of(c.InterruptRun(tenant=each, run=world.row.run, **WHO)) for each in "tu"]
     assert objects == ["j", world.row.run]
 
 
