@@ -254,6 +254,15 @@ def test_failure_after_a_redirect_is_held(follow, status, target):
 
 
 @every_follower
+@pytest.mark.parametrize("status", [303, 307])
+def test_hold_names_the_redirect(follow, status, caplog):
+    with refusing() as port, serving(Http, f"{status} http://127.0.0.1:{port}/") as bank:
+        assert run_follower(follow, bank.url) == "held"
+    assert "answered the write with a redirect" in caplog.text
+    assert "Move what follows" not in caplog.text
+
+
+@every_follower
 def test_connect_timeout_after_a_redirect_is_held(follow):
     with not_accepting() as port, serving(Http, f"303 http://127.0.0.1:{port}/") as bank:
         assert (run_follower(follow, bank.url, TIMEOUT), bank.requests) == ("held", 1)

@@ -106,6 +106,13 @@ for (const [name, send] of Object.entries(LIBRARIES)) {
       });
     }
 
+    test("the hold names the redirect", async (t) => {
+      for (const status of [303, 307]) {
+        const { url } = await serve(t, status, refusing);
+        assert.match((await broadcast(() => send(url), ["c100"])).warnings, /answered the write with a redirect/);
+      }
+    });
+
     test("a rejection after a redirect is held", async (t) => {
       for (const rejection of [401, 404, 429, 503]) {
         const { url } = await serve(t, rejection);

@@ -29,6 +29,7 @@ log = logging.getLogger("tenure")
 # An error's text is cut to this size before a remedy, so that the limit of a record does not cut the remedy off.
 CAUSE_BYTES_MAX = 500
 NO_RETRIES = "Turn off the retries inside it, or send an Idempotency-Key header"
+REDIRECTED = "A server had answered the write with a redirect, so it may have happened. Check that before any retry"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,7 +132,9 @@ class ErrorPolicy:
         return Evidence.WRITES_REJECTED if outcome is None and has_only_rejected_writes else Evidence.NONE
 
     def _find_remedy(self, evidence: Evidence, call: Call) -> str:
-        """Return the change of code that would have avoided a doubt, or "" if the outcome is really unknown."""
+        """Return the change of code that would have avoided a doubt, or a cause that the error hides, or ""."""
+        if call.requests.has_only_redirected_writes:
+            return REDIRECTED
         if evidence is Evidence.NONE:
             has_succeeded = call.requests.has_successful_write and not call.requests.has_unconfirmed_write
             if self.has_one_write and has_succeeded:

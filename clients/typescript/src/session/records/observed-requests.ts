@@ -75,6 +75,12 @@ export class RequestLog {
     return this.#hasCommand || this.all.some((each) => each.kind === "write" && !isClearlyRejected(each));
   }
 
+  /** True if a write was redirected, and none has a success of its own. */
+  get hasOnlyRedirectedWrites(): boolean {
+    const answered = this.all.filter((each) => isWrite(each) && each.status !== NO_ANSWER && each.status < 400);
+    return answered.length > 0 && answered.every((each) => each.status >= 300);
+  }
+
   /** True if no command was started, and every deciding request was clearly rejected. That includes having none. */
   get allRejected(): boolean {
     return !this.#hasCommand && !this.#queued.length && this.#deciding.every(isClearlyRejected);

@@ -171,10 +171,14 @@ export class Attempt {
     return this.fail([text, ...advice].join(". "), ending.outcome, ending.certain);
   }
 
-  /** Returns sentences that name the changes of code which avoid a doubt. */
+  /** Returns sentences that name a cause that the error hides, and the changes of code which avoid a doubt. */
   private advise({ outcome, lacksWord }: Ending, { tool, isIdempotent }: Policy): string[] {
     if (outcome !== "inDoubt") return [];
     const advice: string[] = [];
+    if (this.requests.hasOnlyRedirectedWrites) {
+      advice.push("A server had answered the write with a redirect, so it may have happened");
+      advice.push("Check that before any retry");
+    }
     if (lacksWord) {
       const option = tool === undefined ? "{ oneWrite: true }" : `{ oneWrite: [${quoted(tool)}] } to durable()`;
       const split = isIdempotent ? "an idempotent function" : "an effect, and this function a step";
