@@ -16,7 +16,7 @@ export function wrongValue(field: string, expected: string, value: unknown): Inv
 }
 
 export function unknownOption(owner: string, field: string, known: string[], near: string[] = []): InvalidArgument {
-  const remedy = near.length ? `Did you mean ${near.join(" or ")}?` : `Use one of: ${known.join(", ")}`;
+  const remedy = near.length ? `Did you mean ${near.join(" or ")}?` : `Remove it, or use one of: ${known.join(", ")}`;
   return invalid(field, `${owner} has no option ${JSON.stringify(field)}. ${remedy}`);
 }
 
