@@ -13,7 +13,8 @@ Rules
     cluster has no such attempt, because session ids are random.
   * A retried run can reach a new effect that may repeat an earlier one. The client then does not start it, and its
     record only asks an operator whether both are the same work. Such a record gets no late outcome.
-  * An agent that never learned of its attempt names attempt 0, and can only make the record retryable.
+  * If the response to ``BeginRecord`` was lost, the agent has not started the work, and does not know the attempt's
+    number. It sends 0 instead, and can only make the record retryable.
   * An effect's occurrence then continues as if an operator had settled the doubt (jobs/runs/progress.py).
 """
 

@@ -18,21 +18,24 @@ Rules
   * The retention starts when an attempt has an outcome. Retryable records expire too. After that, the key's next
     attempt has the number 1 again. Running and unknown records never expire.
   * Records are never evicted early. At a limit, old results can give way, and new keys are rejected (record_space.py).
-  * If the caller chose no retention, the record is kept for a month. A decorated effect is kept only until a day after
-    its occurrence's final success (spent_effects.py).
+  * If the caller chose no retention, the record is kept for a month.
   * If the work was done but its result cannot be stored, the record is completed with an error that explains why. A
     later ``begin`` receives that error as a failure.
   * Once an attempt has begun, there is always capacity for its error, or for a result of up to 4,096 bytes.
   * An expired record is invisible to all requests and reads from the exact millisecond of its expiry. If many records
     expire together, their rows are removed gradually, so that no apply takes long.
+  * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
+    still complete.
+
+Rules for the records of jobs, which a reader of plain keys can skip. The files that they name are in jobs/runs.
   * The record of an occurrence's effect (progress.py) is kept past its retention while the occurrence can continue.
   * The key of a trigger is a completed record, which is kept past its retention while its occurrence is in the table.
     If its caller chose the retention, that applies only while the occurrence is unfinished or held.
   * An effect can stand for an earlier one (progress.py). If an operator resolves it as completed without a result, it
     gets the result of that effect. If the operator resolves it for a retry and accepts the new path, it is *cleared*.
   * A hold of the *whole path* is no effect and has no result. Resolving it as completed or for a retry clears it.
-  * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
-    still complete.
+  * If the caller chose no retention, a decorated effect is kept only until a day after its occurrence's final success
+    (spent_effects.py).
 
 Terms
   * An *effect* is a record that a run has begun. ``record.effect`` links it to the run's occurrence.

@@ -1,4 +1,4 @@
-"""Finds the occurrence that crashes its replicas. The timelines have the facts, so this part stores nothing.
+"""Finds the occurrence that crashes its replicas. It reads each one's past attempts, and stores nothing.
 
 Example: one of eight runs on a replica loads a huge file, and the process is killed for its memory. All eight are
 retried, and the next crashes take fewer of the innocent ones along, because suspects are spread over the replicas. At
