@@ -35,7 +35,7 @@ def test_invalid_settings_are_rejected_immediately(options: Any) -> None:
 
 def test_unknown_option_is_rejected() -> None:
     options: Any = {"tenent": "a"}
-    with pytest.raises(TypeError, match=r"no option tenent; it has: tenant, "):
+    with pytest.raises(TypeError, match=r"no option tenent\. Remove it\. Connection options are: tenant, "):
         tenure.connect(**options)
 
 

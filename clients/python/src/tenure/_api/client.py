@@ -175,7 +175,7 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions, *
     unknown = sorted(options.keys() - ConnectOptions.__annotations__.keys())
     if unknown:
         known = ", ".join(ConnectOptions.__annotations__)
-        raise TypeError(f"the client has no option {', '.join(unknown)}. Remove it, or use one of: {known}")
+        raise TypeError(f"the client has no option {', '.join(unknown)}. Remove it. Connection options are: {known}")
     timeout = _timeout(options.get("timeout"), "timeout")
     connect_timeout = _timeout(options.get("connect_timeout"), "connect_timeout")
     in_flight_max = options.get("in_flight_max", IN_FLIGHT_MAX)
