@@ -20,7 +20,7 @@ def test_due_times_depend_on_no_clock_and_no_state(name: str) -> None:
     path = ROOT / f"{name.replace('.', '/')}.py"
     used = imports(path)
     assert {module.split(".")[0] for module in used} - {"sidecar"} <= OUTSIDE
-    pure = ["sidecar.core.jobs.specification", *MODULES]
+    pure = ["sidecar.core.jobs.specification", "sidecar.core.kernel.field_bounds", *MODULES]
     ours = {module for module in used if fits(module, "sidecar")} - {"sidecar.scheduling", "sidecar.text"}
     assert [module for module in ours if not any(fits(module, known) for known in pure)] == []
     text = path.read_text()
