@@ -49,7 +49,8 @@ class JobAttachments:
         propose_until_decided(self._proposer, command, on_outcome)
 
     def is_lost_run(self, ended: Event) -> bool:
-        return reasons.parse(ended.reason).unacknowledged
+        # Every node asks this for every run, and an ordinary success has no reason to parse.
+        return bool(ended.reason) and reasons.parse(ended.reason).unacknowledged
 
     def add_run_changes(self, renewal: session_pb2.RenewSessionResponse, session: str) -> None:
         for run in self._machine.session_runs(session):
