@@ -1,7 +1,7 @@
 """Idempotency records, which store the state and outcome of each idempotency key.
 
-Example: a webhook reaches two replicas, and both begin the key "order-7". The first is told NEW, charges the card, and
-completes the key with the receipt. The second is told IN_PROGRESS, and later gets that receipt. If the first dies
+Example: a webhook reaches two replicas, and both begin the key "order-7". The first gets NEW, charges the card, and
+completes the key with the receipt. The second gets IN_PROGRESS, and later that receipt. If the first dies
 before it reports, nobody knows whether the card was charged, so the key can wait for an operator instead of a retry.
 
 Rules

@@ -8,7 +8,7 @@ Rules:
    every id that this stream may have started before. After a resume, it also covers the first operations, as many as
    an earlier stream can have left unanswered, because an agent resends those first.
 4. An acquire or begin that waits in the cluster does not count against OPERATIONS_MAX, nor does its resend. The agent
-   is told of the wait, so that its acknowledgements can pass it.
+   is notified of the wait, so that its acknowledgements can pass it.
 """
 
 from __future__ import annotations

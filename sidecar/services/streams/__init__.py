@@ -1,1 +1,1 @@
-"""What watches and lease observers share: their delivery and its pace."""
+"""This package delivers events to watches and lease observers, and paces that delivery."""
