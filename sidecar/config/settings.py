@@ -30,7 +30,7 @@ from sidecar.config.values import (
     parse_urls,
     whole_number,
 )
-from sidecar.core.kernel.commands import Limits
+from sidecar.core.kernel.commands import LIVE_RECORD_BYTES_MAX, LIVE_RECORDS_MAX, UNLIMITED, Limits
 from sidecar.core.kernel.levels import latest_defaults
 from sidecar.host.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
 
@@ -64,7 +64,7 @@ def _number(default: int, least: int, most: int, description: str) -> Any:
     return Setting(read, default, description, (least, most))
 
 
-def _limit(name: str, description: str, most: int = 1 << 40) -> Any:
+def _limit(name: str, description: str, most: int = UNLIMITED) -> Any:
     """Define a limit on the replicated state. The leader's value applies, so all nodes must use the same value."""
     return _number(getattr(latest_defaults(Limits), name), 1, most, description)
 
@@ -93,7 +93,7 @@ class Settings:
     bootstrap_listen_ms: int = _number(
         6_000, 0, 3_600_000, "with peer certificates: how long to listen for an existing cluster before creating one"
     )
-    data_dir: Path = _setting(parse_path, SYSTEM_DATA_DIR, "directory for the log and snapshots")
+    data_dir: Path = _setting(parse_path, SYSTEM_DATA_DIR, "directory for the log, the snapshots and the finished keys")
     # Peers.
     peer_listen: str = _setting(
         parse_address, "", "address to listen on for peers; default: this node's entry in peers"
@@ -243,9 +243,12 @@ class Settings:
     limits_leases_max: int = _limit("leases_max", "maximum leases that are held or waited for, and maximum holders")
     limits_waiters_per_lease_max: int = _limit("waiters_per_lease_max", "maximum agents waiting for one lease")
     limits_waiters_max: int = _limit("waiters_max", "maximum agents waiting for leases, in total")
-    limits_records_max: int = _limit("records_max", "maximum idempotency records")
+    limits_records_max: int = _limit(
+        "records_max", "maximum idempotency records; by default, only the disk limits finished keys"
+    )
     limits_record_bytes_max: int = _limit(
-        "record_bytes_max", "maximum total size of idempotency keys, results and errors"
+        "record_bytes_max",
+        "maximum size of all idempotency keys, results and errors; by default, as above",
     )
     limits_step_bytes_max: int = _limit("step_bytes_max", "maximum total size of stored step results")
     limits_requests_max: int = _limit("requests_max", "maximum results of unary calls kept for retries")
@@ -310,7 +313,11 @@ class Settings:
 
     @property
     def limits(self) -> Limits:
-        return Limits(**{name: getattr(self, f"limits_{name}") for name in Limits.__struct_fields__})
+        """The limits. If one on records is set, it also replaces the default for the records in memory."""
+        given = {name.removeprefix("limits_"): getattr(self, name) for name in SETTINGS if name.startswith("limits_")}
+        for name, default in (("records_max", LIVE_RECORDS_MAX), ("record_bytes_max", LIVE_RECORD_BYTES_MAX)):
+            given[f"live_{name}"] = default if given[name] == UNLIMITED else given[name]
+        return Limits(**given)
 
     @property
     def explicit_limits(self) -> tuple[str, ...]:

@@ -10,12 +10,26 @@ import logging
 from collections.abc import Callable
 
 import msgspec
+from msgspec.structs import replace
 
 from sidecar.consensus.members import split_roster, with_roster
 from sidecar.consensus.messages import Roster
-from sidecar.consensus.ports import Application, Captured, Clock, LogStore, SnapshotMeta, SnapshotStore, StoreError
+from sidecar.consensus.ports import (
+    Application,
+    Background,
+    Captured,
+    Clock,
+    LogStore,
+    SealedState,
+    SnapshotMeta,
+    SnapshotStore,
+    StoreError,
+)
 from sidecar.consensus.raft import Raft
+from sidecar.consensus.sealed.copies import Copies, Copy
+from sidecar.consensus.sealed.keeper import Keeper
 from sidecar.consensus.snapshots import give_way
+from sidecar.sealed_rows import Moment
 
 logger = logging.getLogger("tenure.consensus")
 
@@ -51,8 +65,10 @@ REWRITTEN_BYTES_PER_WORK = 500
 # Voters take these snapshots in turns. A turn lasts TURN_S, plus the time for writing the state at this speed.
 TURN_S = 1.0
 TURN_BYTES_PER_S = 10 << 20
+# Copying the sealed rows takes long, so the log waits for an absent member, up to this size and part of the free space.
+WAITING_BYTES_MAX = 1 << 30
+WAITING_FREE_PART = 4
 
-Background = Callable[[Callable[[], object], Callable[[object | BaseException], None]], None]
 SnapshotTaken = Callable[[int, int, str | None], None]  # receives the index, the size in bytes, and an error or None
 
 
@@ -86,6 +102,8 @@ class Compaction:
         clock: Clock,
         background: Background,
         complete: Callable[[Callable[[], None]], None],
+        keeper: Keeper,
+        copies: Copies,
     ) -> None:
         """``background(work, done)`` must run ``work`` on another thread, and pass the result to ``done`` in a cycle.
 
@@ -99,6 +117,8 @@ class Compaction:
         self._clock = clock
         self._background = background
         self._complete = complete
+        self._keeper = keeper
+        self._copies = copies
         self._writing = False
         self._wanted: list[SnapshotTaken] = []  # callers that wait for the next snapshot
         self._waiters: list[SnapshotTaken] = []  # callers that wait for the snapshot that is being written
@@ -167,15 +187,24 @@ class Compaction:
 
     def _write(self, index: int, terms: tuple[int, int], captured: Captured, *, keeps_log: bool = False) -> None:
         """Start writing a snapshot. ``terms`` holds the terms of entry ``index`` and of the entry before it."""
-        snapshots = self._snapshots
-        replacements = self._raft.replacements
-        roster = self._raft.rosters.at(index)
+        save = self.plan_write(index, terms, captured)
+        state = self._application.sealed
         self._writing = True
+        self._background(save, lambda result: self._on_written(result, state, keeps_log))
 
-        def write() -> SnapshotMeta:
-            return snapshots.write(index, *terms, with_roster(roster, captured.encode(give_way)))
+    def plan_write(
+        self, index: int, terms: tuple[int, int], captured: Captured
+    ) -> Callable[[], tuple[SnapshotMeta, Moment]]:
+        """Return a function that writes a snapshot's file, on any thread."""
+        roster = self._raft.rosters.at(index)
+        database = self._keeper.database
 
-        self._background(write, lambda result: self._on_written(result, replacements, keeps_log))
+        def write() -> tuple[SnapshotMeta, Moment]:
+            meta = self._snapshots.write(index, *terms, with_roster(roster, captured.encode(give_way)))
+            moment = captured.moment()
+            return replace(meta, database=database.number if database and moment.written else 0), moment
+
+        return write
 
     def _track_burst(self) -> None:
         """Note whether a burst is under way that deserves a snapshot. Slower work never adds up to one."""
@@ -207,7 +236,7 @@ class Compaction:
         if now_s <= max(self._calm_since_s + wait_s, self._cooldown_until_s):
             return False
         self._calm_since_s = None  # A burst gets one attempt, and none on a disk that is nearly full.
-        return self._spare_bytes(self._store.size_bytes) >= self._margin(now_s)
+        return self._spare_bytes(self._measure_log()[1]) >= self._margin(now_s)
 
     def _log_is_long(self) -> bool:
         """Return True if the log has enough entries or bytes to be compacted.
@@ -217,6 +246,7 @@ class Compaction:
         """
         if len(self._store) <= self._settings.entries and self._store.size_bytes <= self._settings.size_bytes:
             return False
+        entries, size_bytes = self._measure_log()
 
         now_s = self._clock.monotonic_s()
         if self._raft.transfers():
@@ -226,15 +256,25 @@ class Compaction:
         if snapshot_is_current or now_s < self._retry_s:
             return False
 
-        is_due = len(self._store) > self._settings.entries or self._store.size_bytes > self._usual_log_bytes()
+        is_due = entries > self._settings.entries or size_bytes > self._usual_log_bytes()
         # An obsolete snapshot file must be deleted first, or the disk would hold three.
-        if is_due and not self._retain_due and self._spare_bytes(self._store.size_bytes) < self._margin(now_s):
+        if is_due and not self._retain_due and self._spare_bytes(size_bytes) < self._margin(now_s):
             return True
 
         is_postponed = self._raft.transfers() or now_s < self._cooldown_until_s or self.held()
         factor = HELD_FACTOR if is_postponed else 1
-        has_too_many_entries = len(self._store) > factor * self._settings.entries
-        return has_too_many_entries or self._store.size_bytes > self._log_bytes_max(factor, now_s)
+        has_too_many_entries = entries > factor * self._settings.entries
+        return has_too_many_entries or size_bytes > self._log_bytes_max(factor, now_s)
+
+    def _measure_log(self) -> tuple[int, int]:
+        """Return the log's entries and bytes, without those that only wait for an absent member."""
+        store = self._store
+        if store.snapshot is None or not store.snapshot.database:
+            return len(store), store.size_bytes
+        position = store.snapshot.index + 1 - store.index_at(0)
+        entries = len(store) - position + self._settings.entries // TAIL_FRACTION
+        size_bytes = store.bytes_from(position) + self._settings.size_bytes // TAIL_FRACTION
+        return min(len(store), entries), min(store.size_bytes, size_bytes)
 
     def _log_bytes_max(self, factor: int, now_s: float) -> int:
         """Return the log's size limit. It grows with the last snapshot, so that a large state is rarely rewritten."""
@@ -250,11 +290,11 @@ class Compaction:
         is_catching_up = now_s < self._catching_up_until_s
         return max(bytes_max, factor * snapshot_bytes) if is_catching_up else bytes_max
 
-    def _on_written(self, result: object | BaseException, replacements: int, keeps_log: bool) -> None:
+    def _on_written(self, result: object | BaseException, state: SealedState, keeps_log: bool) -> None:
         """Compact the log up to the snapshot that was just written, or report why it cannot be used.
 
-        ``replacements`` is the number of repairs of this node's state when the write started. If there has been another
-        repair since, the snapshot holds the diverged state.
+        ``state`` identifies the state that it holds. If that has been replaced since, it was diverged or damaged, or
+        the leader's snapshot is newer.
         """
         self._writing = False
         if isinstance(result, StoreError | OSError):
@@ -267,26 +307,28 @@ class Compaction:
             return
         if isinstance(result, BaseException):
             raise result
-        assert isinstance(result, SnapshotMeta)
+        assert isinstance(result, tuple)
+        meta, moment = result
         self._error = ""
+        self._retain_due = True  # ``retain`` deletes one of the two snapshot files.
 
-        if replacements != self._raft.replacements:
-            self._retain_due = True  # ``retain`` deletes the file with the diverged state.
+        snapshot = self._store.snapshot
+        is_newest = snapshot is None or meta.index > snapshot.index
+        if is_newest and state is not self._application.sealed:
             self._end(index=0, size_bytes=0, error="the state differed from that of the other nodes, and was replaced")
             return
-        snapshot = self._store.snapshot
-        # A newer snapshot may have arrived from the leader during the write.
-        if snapshot is None or result.index > snapshot.index:
+        if is_newest:
             if keeps_log:  # A follower that has missed the burst can still catch up from the log.
-                self._store.set_snapshot(result)
+                self._store.set_snapshot(meta)
             else:
-                keep_entries = self._settings.entries // TAIL_FRACTION
-                self._raft.compact_log(result, keep_entries, self._settings.size_bytes // TAIL_FRACTION)
+                tail = (self._settings.entries // TAIL_FRACTION, self._settings.size_bytes // TAIL_FRACTION)
+                waiting_max = min(WAITING_BYTES_MAX, self._store.free_bytes() // WAITING_FREE_PART)
+                self._raft.compact_log(meta, *tail, waits=meta.database > 0 and self._store.size_bytes < waiting_max)
+            self._keeper.stored = moment
             self._shrink_if_short(obsolete=snapshot)
             self._note_snapshot()
-        self._retain_due = True  # ``retain`` deletes the older of the two snapshot files.
         self._cooldown_until_s = self._clock.monotonic_s() + self._settings.rest_s
-        self._end(result.index, result.size_bytes, error=None)
+        self._end(meta.index, meta.size_bytes, error=None)
 
     def _note_snapshot(self) -> None:
         """Record that a stored snapshot covers the work so far."""
@@ -313,6 +355,10 @@ class Compaction:
         incoming = self._raft.complete_incoming()
         if incoming is None:
             return
+        copy, moment = self._copies.take(incoming) or (None, Moment())
+        if incoming.has_rows and copy is None:
+            return
+        incoming.finishing = True
         snapshots = self._snapshots
         application = self._application
         announced = incoming.meta
@@ -321,22 +367,28 @@ class Compaction:
             meta = snapshots.receive_end()
             if (meta.index, meta.term, meta.checksum) != (announced.index, announced.term, announced.checksum):
                 raise StoreError(f"the received snapshot differs from the one that the leader announced: {meta}")
+            if copy is not None:
+                meta = replace(meta, database=copy.complete(moment).number)
             roster, state = split_roster(snapshots.read(meta))
             return meta, roster, application.load(state, give_way)
 
-        self._background(load, self._on_loaded)
+        self._background(load, lambda result: self._on_loaded(result, copy, moment))
 
-    def _on_loaded(self, result: object | BaseException) -> None:
+    def _on_loaded(self, result: object | BaseException, copy: Copy | None, moment: Moment) -> None:
         """Install the snapshot that ``load_incoming`` has loaded, or discard it if the load failed."""
         if isinstance(result, StoreError | OSError):
             self._raft.drop_incoming(result)
+            self._copies.discard(copy)
             return
         if isinstance(result, BaseException):
             raise result
         assert isinstance(result, tuple)
         meta, roster, swap = result
         previous = self._store.snapshot
-        if self._raft.install(meta, roster, swap):
+        if not self._raft.install(meta, roster, swap):
+            self._copies.discard(copy)
+        else:
+            self._keeper.switch_to(copy.database if copy else None, moment)
             self._shrink_if_short(obsolete=previous)
             logger.info("the state was replaced by the leader's snapshot up to entry %d", meta.index)
             self._note_snapshot()
@@ -379,5 +431,6 @@ class Compaction:
         if self._retain_due and not is_file_in_progress and self._store.snapshot is not None:
             self._retain_due = False
             self._snapshots.retain(self._store.snapshot)
+            self._keeper.on_snapshot_durable()
         elif self._shrink_due and not is_file_in_progress:
             self._shrink_due = self._store.shrink(self._usual_log_bytes())

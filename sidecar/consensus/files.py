@@ -5,14 +5,14 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
 import msgspec
 
-from sidecar.consensus.ports import StoreError, StoreIdentity
+from sidecar.consensus.ports import CorruptStore, StoreError, StoreIdentity
 from sidecar.host.lock_files import record_owner
 
 UNFINISHED = ".part"
@@ -37,6 +37,16 @@ def disk_space(folder: Path, reserve_bytes: int = DISK_RESERVE_BYTES) -> DiskSpa
         raise StoreError(f"{folder}: cannot read the free disk space: {error.strerror}") from error
     free_bytes = facts.f_bavail * facts.f_frsize
     return DiskSpace(free_bytes, facts.f_blocks * facts.f_frsize, free_bytes < reserve_bytes)
+
+
+def measure_files(data_dir: Path, patterns: Iterable[str] = ("log.*", "snapshots/*", "sealed/*")) -> int:
+    """Return the size of a node's files, including unfinished and obsolete ones."""
+    total_bytes = 0
+    for pattern in patterns:
+        for path in data_dir.glob(pattern):
+            with suppress(OSError):  # Another thread may have renamed or deleted the file.
+                total_bytes += path.stat().st_size
+    return total_bytes
 
 
 def sync_folder(folder: Path) -> None:
@@ -126,12 +136,6 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
 
 
 # ---- error messages --------------------------------------------------------------------------------------------------
-
-
-class CorruptStore(StoreError):
-    def __init__(self, message: str, reason: str) -> None:
-        super().__init__(message)
-        self.reason = reason
 
 
 class LockedStore(StoreError):

@@ -4,7 +4,8 @@ The leader stops accepting entries, waits until its successor has the whole log,
 follower forwards transfer requests to the leader.
 
 A leader also starts a transfer by itself if its disk is slow and another voter's disk is fast. Every commit waits for
-the leader's disk, but only for the fastest of the followers' disks.
+the leader's disk, but only for the fastest of the followers' disks. The same goes for a leader that cannot apply
+entries, because its sealed rows are damaged or their database hangs.
 """
 
 from __future__ import annotations
@@ -78,6 +79,7 @@ class Handover:
         self._request: _Request | None = None
         self._number = 0  # sequence number of the last request forwarded to the leader
         self._cooldown_until_s = -math.inf
+        self._stuck_until_s = -math.inf  # the end of the cooldown of ``transfer_if_stuck``
         self._missing_evidence_s: dict[str, float] = {}  # by peer; see EVIDENCE
 
     def start(self, to: str | None, done: Callable[[str | None], None]) -> None:
@@ -206,6 +208,20 @@ class Handover:
                 successor_write_s,
                 successor,
             )
+            self.start(successor, _log_failure)
+
+    def transfer_if_stuck(self) -> None:
+        """Start a transfer to a voter that has applied more. Call this while this node cannot apply entries."""
+        raft = self._raft
+        now = self._clock.monotonic_s()
+        if not raft.leads() or self._request is not None or now < self._stuck_until_s:
+            return
+        needed = raft.applied_index() + (not raft.damage)
+        ahead = [(each.applied, peer) for peer, each in raft.progress.items() if each.applied >= needed]
+        if candidates := [each for each in ahead if may_lead(raft, each[1])]:
+            self._stuck_until_s = now + EVIDENCE * raft.settings.election_max_s
+            _, successor = max(candidates)
+            logger.warning("this node cannot read or write its stored keys; transferring leadership to %s", successor)
             self.start(successor, _log_failure)
 
     def _find_faster_peers(self, own_s: float, now: float) -> list[tuple[float, str]]:

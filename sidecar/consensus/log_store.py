@@ -32,6 +32,8 @@ import struct
 import threading
 import time
 import zlib
+from array import array
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from enum import IntEnum
@@ -123,47 +125,42 @@ class _State(msgspec.Struct, kw_only=True):
     starts: StartRecord = msgspec.field(default_factory=StartRecord)
 
 
-class _Unloaded(msgspec.Struct, frozen=True):
-    """An entry whose command is only on disk."""
-
-    index: int
-    term: int
-    size_bytes: int
-
-
 class _Entries:
-    """The in-memory copy of the log. Its oldest entries may be unloaded."""
+    """The in-memory copy of the log. Of its oldest entries, only the term and the size are kept."""
 
     def __init__(self) -> None:
-        self.items: list[Entry | _Unloaded] = []
-        self.size_bytes = 0
-        self._loaded_bytes = 0
-        self._first_loaded = 0  # a position in ``items``
+        self.first_index = 0
+        self.terms = array("q")
+        self._offsets = array("q", [0])  # of each entry, and of the log's end
+        self.loaded: deque[Entry] = deque()  # the newest entries
+
+    def __len__(self) -> int:
+        return len(self.terms)
+
+    def bytes_from(self, position: int) -> int:
+        return self._offsets[-1] - self._offsets[position]
 
     def append(self, entry: Entry) -> None:
-        size_bytes = _size_bytes(entry)
-        self.items.append(entry)
-        self.size_bytes += size_bytes
-        self._loaded_bytes += size_bytes
+        self.first_index = entry.index - len(self.terms)
+        self.terms.append(entry.term)
+        self._offsets.append(self._offsets[-1] + len(entry.command) + _ENTRY_OVERHEAD_BYTES)
+        self.loaded.append(entry)
 
-    def drop(self, positions: slice) -> None:
-        for entry in self.items[positions]:
-            size_bytes = _size_bytes(entry)
-            self.size_bytes -= size_bytes
-            if isinstance(entry, _Unloaded):
-                self._first_loaded -= 1
-            else:
-                self._loaded_bytes -= size_bytes
-        del self.items[positions]
+    def drop_from(self, position: int) -> None:
+        for _ in range(min(len(self.loaded), len(self) - position)):
+            self.loaded.pop()
+        del self.terms[position:], self._offsets[position + 1 :]
+
+    def drop_before(self, position: int) -> None:
+        self.first_index += position
+        del self.terms[:position], self._offsets[:position]
+        while len(self.loaded) > len(self):
+            self.loaded.popleft()
 
     def unload_oldest(self) -> None:
         """Free the commands that exceed the memory limit. All entries must be on disk."""
-        while self._loaded_bytes > LOADED_BYTES_MAX:
-            entry = self.items[self._first_loaded]
-            size_bytes = _size_bytes(entry)
-            self.items[self._first_loaded] = _Unloaded(entry.index, entry.term, size_bytes)
-            self._first_loaded += 1
-            self._loaded_bytes -= size_bytes
+        while self.bytes_from(len(self.terms) - len(self.loaded)) > LOADED_BYTES_MAX:
+            self.loaded.popleft()
 
 
 class _Kind(IntEnum):
@@ -346,7 +343,7 @@ class SqliteLogStore:
             raise corruption_error(self._path, f"SQLite's integrity check reports: {verdict}")
         entries, lowest_row = self._verify_entries(connection, state)
         snapshot = state.snapshot
-        if snapshot is not None and entries.items and state.first_index > snapshot.index + 1:
+        if snapshot is not None and entries and state.first_index > snapshot.index + 1:
             raise corruption_error(
                 self._path, f"entries between snapshot {snapshot.index} and {state.first_index} are missing"
             )
@@ -450,23 +447,28 @@ class SqliteLogStore:
 
     def _never_used(self) -> bool:
         state = self._state
-        has_data = self._entries.items or state.term or state.vote or state.snapshot
+        has_data = self._entries or state.term or state.vote or state.snapshot
         return not has_data and state.amnesiac_term is None
 
     # -- read ----------------------------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        return len(self._entries.items)
+        return len(self._entries.terms)
 
     def index_at(self, position: int) -> int:
-        return self._entries.items[position].index
+        return self._entries.first_index + range(len(self._entries.terms))[position]
 
     def term_at(self, position: int) -> int:
-        return self._entries.items[position].term
+        return self._entries.terms[position]
 
     def entry(self, position: int) -> Entry:
-        entry = self._entries.items[position]
-        return self._read_entry(entry.index) if isinstance(entry, _Unloaded) else entry
+        from_end = position if position < 0 else position - len(self._entries.terms)
+        if -len(self._entries.loaded) <= from_end < 0:
+            return self._entries.loaded[from_end]
+        return self._read_entry(self.index_at(position))
+
+    def bytes_from(self, position: int) -> int:
+        return self._entries.bytes_from(position)
 
     def entries(self, start: int, stop: int) -> list[Entry]:
         return [self.entry(position) for position in range(len(self))[start:stop]]
@@ -488,7 +490,7 @@ class SqliteLogStore:
     @property
     def size_bytes(self) -> int:
         """The size of the log: the commands plus a fixed overhead per entry."""
-        return self._entries.size_bytes
+        return self._entries.bytes_from(0)
 
     @property
     def term(self) -> int:
@@ -576,7 +578,7 @@ class SqliteLogStore:
     # -- write (queued) ------------------------------------------------------------------------------------------------
 
     def append(self, entry: Entry) -> None:
-        if self._entries.items and entry.index != self.index_at(-1) + 1:
+        if self._entries and entry.index != self.index_at(-1) + 1:
             raise AssertionError(f"entry {entry.index} cannot follow entry {self.index_at(-1)}")
         self._mark_dirty()
         all_are_on_disk = not self._queue and self._taken == self._written
@@ -595,7 +597,7 @@ class SqliteLogStore:
         elif position < len(self):
             self._mark_dirty()
             self._queue.append(_Operation(_Kind.DELETE_FROM, index=self.index_at(position)))
-            self._entries.drop(slice(position, None))
+            self._entries.drop_from(position)
 
     def truncate_to(self, position: int) -> None:
         """Drop the entries before ``position``. Later transactions delete their rows gradually."""
@@ -605,7 +607,7 @@ class SqliteLogStore:
             self.reset([])
         elif position > 0:
             self._mark_dirty()
-            self._entries.drop(slice(position))
+            self._entries.drop_before(position)
 
     def reset(self, entries: list[Entry]) -> None:
         self._mark_dirty()
@@ -712,8 +714,8 @@ class SqliteLogStore:
             return self._check_usable
         self._state.transaction += 1
         # An empty log is stored as the empty range from 0 to -1.
-        self._state.first_index = self.index_at(0) if self._entries.items else 0
-        self._state.last_index = self.index_at(-1) if self._entries.items else -1
+        self._state.first_index = self.index_at(0) if self._entries else 0
+        self._state.last_index = self.index_at(-1) if self._entries else -1
         body = msgspec.msgpack.encode(self._state)
         operations = self._queue
         self._queue = []
@@ -878,10 +880,6 @@ def _voters_mismatch_error(path: Path, found: tuple[str, ...], wanted: tuple[str
 def _rows(entries: Iterable[Entry]) -> Iterable[tuple[int, int, int, bytes]]:
     for entry in entries:
         yield entry.index, entry.term, _checksum(entry.index, entry.term, entry.command), entry.command
-
-
-def _size_bytes(entry: Entry | _Unloaded) -> int:
-    return entry.size_bytes if isinstance(entry, _Unloaded) else len(entry.command) + _ENTRY_OVERHEAD_BYTES
 
 
 def _encode_watermark(transaction: int) -> bytes:

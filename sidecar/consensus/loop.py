@@ -27,6 +27,7 @@ from sidecar.consensus.ports import Clock
 # Longest sleep between cycles. asyncio's timers stop while the machine is suspended, so a longer sleep would delay
 # overdue work after the machine resumes.
 SLEEP_MAX_S = 1.0
+PARALLEL_MAX = 16  # more than the node's reads, writes and copies. A thread starts only when it is needed.
 
 
 class NodeLoop:
@@ -42,6 +43,7 @@ class NodeLoop:
         self._loop = asyncio.get_running_loop()
         self._to_sync: queue.SimpleQueue[Cycle | None] = queue.SimpleQueue()
         self._background_thread = ThreadPoolExecutor(1, thread_name_prefix="snapshots")
+        self.parallel_threads = ThreadPoolExecutor(PARALLEL_MAX, thread_name_prefix="sealed")
         self._finished: asyncio.Future[None] = self._loop.create_future()
         self._sleep: asyncio.TimerHandle | None = None  # set while the node waits for its next cycle
         self._began_s = 0.0
@@ -60,6 +62,17 @@ class NodeLoop:
 
     def background(self, work: Callable[[], object], done: Callable[[object | BaseException], None]) -> None:
         """Run ``work`` on the background thread, and call ``done`` on the event loop with its result or exception."""
+        self._submit(self._background_thread, work, done)
+
+    def parallel(self, work: Callable[[], object], done: Callable[[object | BaseException], None]) -> None:
+        """Like ``background``, on a thread that has no other work."""
+        self._submit(self.parallel_threads, work, done)
+
+    def _submit(
+        self, threads: ThreadPoolExecutor, work: Callable[[], object], done: Callable[[object | BaseException], None]
+    ) -> None:
+        if self._finished.done():
+            return
 
         def on_finished(future: Future[object]) -> None:
             if future.cancelled():
@@ -68,7 +81,7 @@ class NodeLoop:
             with contextlib.suppress(RuntimeError):  # the event loop is closed, so the result is no longer needed
                 self._loop.call_soon_threadsafe(done, error if error is not None else future.result())
 
-        self._background_thread.submit(work).add_done_callback(on_finished)
+        threads.submit(work).add_done_callback(on_finished)
 
     def stop(self) -> None:
         """Make ``run`` return once the current cycle has finished and its changes are durable."""

@@ -12,10 +12,15 @@ from typing import Annotated, Protocol
 
 import msgspec
 
+from sidecar.sealed_rows import Found, Moment, Query, Row, Totals
+
 # The ``amnesiac_term`` of a node that has neither bootstrapped nor been admitted (bootstrap.py).
 NOT_A_VOTER_YET = 0
 # The end of the reason for a leadership transfer that may still happen. Released peers send these words too.
 TRANSFER_TIMED_OUT = "has not taken over in time"
+
+# Runs work on another thread, and passes its result or its exception to a callback on the node's thread.
+Background = Callable[[Callable[[], object], Callable[[object | BaseException], None]], None]
 
 
 class Clock(Protocol):
@@ -37,6 +42,23 @@ class Captured(Protocol):
     def digest(self, give_way: Callable[[], object]) -> str:
         """Return a hash of the state. It is equal on all nodes that have applied the same entries."""
 
+    def moment(self) -> Moment:
+        """Return the sealed rows that this state needs from the database."""
+
+
+class SealedState(Protocol):
+    """The sealed rows in the memory of one state (core/kernel/sealed.py). A snapshot's state has its own."""
+
+    written: int
+    unwritten_bytes: int
+
+    def can_read_ahead(self) -> bool: ...
+    def take_query(self) -> Query | None: ...
+    def supply(self, query: Query, found: Found) -> None: ...
+    def has_batch(self, rows: int, size_bytes: int) -> bool: ...
+    def list_unwritten(self, rows_max: int, bytes_max: int) -> list[Row]: ...
+    def note_written(self, serial: int) -> None: ...
+
 
 class Role(IntEnum):
     FOLLOWER = 1
@@ -46,6 +68,12 @@ class Role(IntEnum):
 
 class Application(Protocol):
     """The replicated application, as the node sees it. All calls but ``load`` come from the node's cycle."""
+
+    @property
+    def sealed(self) -> SealedState: ...
+
+    def prepare(self, payload: bytes) -> bool:
+        """Request the sealed rows that an entry may read. Return True if it could be applied now."""
 
     def apply(self, index: int, payload: bytes) -> None:
         """Apply a committed entry. Entries arrive in log order, once per process. An exception stops the node."""
@@ -107,7 +135,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     command: bytes  # pysyncobj's format: one type byte, followed by the payload
 
 
-class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
+class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The metadata of a snapshot. ``index`` and ``term`` identify the last entry that it covers.
 
     ``previous_term`` is the term of the entry before that, because pysyncobj's log always starts with two entries.
@@ -119,6 +147,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
     file: str
     size_bytes: int
     checksum: str  # hexadecimal BLAKE2b-256 of the file, excluding the checksum at its end
+    database: int = 0  # the number of the database that has its sealed rows, or 0 if it needs none
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
@@ -156,6 +185,12 @@ class StoreError(Exception):
     """
 
 
+class CorruptStore(StoreError):
+    def __init__(self, message: str, reason: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
 class SnapshotRefused(StoreError):
     """A snapshot from a peer has a wrong size, chunk order, checksum or cluster id. The local store is unaffected.
 
@@ -179,6 +214,7 @@ class LogStore(Protocol):
     def term_at(self, position: int) -> int: ...
     def entry(self, position: int) -> Entry: ...  # position -1 is the last entry
     def entries(self, start: int, stop: int) -> list[Entry]: ...
+    def bytes_from(self, position: int) -> int: ...  # the size of the entries from that position on
     @property
     def size_bytes(self) -> int: ...
     @property
@@ -295,6 +331,48 @@ class SnapshotStore(Protocol):
 
     def retain(self, keep: SnapshotMeta) -> None:
         """Delete all other snapshot files and temporary files."""
+
+
+# ---- sealed rows ---------------------------------------------------------------------------------------------------
+
+
+class Database(Protocol):
+    """A node's sealed rows. Writes are durable on return. Damage raises CorruptStore, and a disk error StoreError."""
+
+    number: int
+
+    def complete(self, written: int) -> None:
+        """Make a new database readable, and safe from crashes. Until then it only takes ``append``."""
+
+    def check(self, moment: Moment) -> None:
+        """Check, without reading any row, that the database fits a stored snapshot and is not marked as damaged."""
+
+    def append(self, rows: Sequence[Row]) -> None: ...
+
+    def discard_after(self, serial: int) -> bool:
+        """Delete some of the rows after ``serial``. Return False once none is left."""
+
+    def purge(self, moment: Moment) -> bool:
+        """Delete some of the rows that are removed or have ended at a moment. Return False once none is left."""
+
+    def select(self, query: Query) -> Found: ...
+
+    def read_block(self, moment: Moment, after: int) -> list[Row]:
+        """Return a moment's next rows and removals after the serial ``after``, or none at the end."""
+
+    def tally_keys(self, moment: Moment, after: bytes) -> tuple[Totals, bytes]:
+        """Count a moment's next rows through the key index. Also return the last key, or b"" at the end."""
+
+    def describe_damage(self, reason: str) -> CorruptStore: ...
+    def mark_damaged(self, reason: str) -> None: ...
+    def delete(self) -> None: ...
+
+
+class Databases(Protocol):
+    def get(self, number: int) -> Database: ...
+    def create(self) -> Database: ...
+    def delete_unused(self) -> None:
+        """Delete the databases that this process has neither got nor created."""
 
 
 # ---- the network ---------------------------------------------------------------------------------------------------

@@ -2,9 +2,10 @@
 
 Rules
   * What gives way to a new entry does not count: finished one-shot jobs, the history of occurrences with all
-    that it stores, old results of keys, and expired access tokens. The rest is *pinned*.
+    that it stores, and expired access tokens. The rest is *pinned*.
   * A tenant can evict only from larger tenants and from itself. So for the tenant that has pinned the most, every other
     tenant keeps up to as much, pinned or not, and that counts against the cluster's limit.
+  * A limit on records is full when it may reject a new key, although that leaves an eighth to accepted work.
   * Stores that always evict have no fullness: events, call logs, tombstones, notifications and the audit log.
 """
 
@@ -16,8 +17,8 @@ from typing import NamedTuple
 
 from sidecar.core.coordination.election_checkpoints import BYTES_MAX, BYTES_PER_TENANT_MAX
 from sidecar.core.coordination.elections import Elections
-from sidecar.core.coordination.records import Records
-from sidecar.core.coordination.tenants import Tenants, Usage
+from sidecar.core.coordination.record_space import NEW_KEY_MAX, limit_for_keys
+from sidecar.core.coordination.tenants import SEALED_KINDS, Tenants, Usage
 from sidecar.core.extensions.access.tokens import TOKENS_MAX, Tokens
 from sidecar.core.extensions.budgets.budgets import BUDGETS_MAX, Budgets
 from sidecar.core.jobs.jobs import Jobs
@@ -26,11 +27,11 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.steps import Steps
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
+from sidecar.core.legacy.level_10 import Level10Results
 
 # Without its feature, a store that is full of evictable entries can still reject.
 _EVICTS_SINCE = {
     "job_bytes": Feature.DEFINITIONS_EVICT,
-    "record_bytes": Feature.LASTING_KEYS,
     "step_bytes": Feature.STEP_EVICTION,
 }
 
@@ -51,13 +52,20 @@ def measure(context: Context, wall_ms: int) -> Iterator[Fullness]:
     for kind, usage in context.part(Tenants).usage.items():
         if kind == "tokens":  # An expired token gives way to any tenant.
             yield from _measure_store(context, usage, stored=valid_tokens, pinned=valid_tokens)
-        else:
-            yield from _measure_store(context, usage, stored=usage.used, pinned=_count_pinned(context, usage))
+        elif kind not in SEALED_KINDS or context.has(Feature.SEALED_ROWS):
+            measured = _measure_store(context, usage, stored=usage.used, pinned=_count_pinned(context, usage))
+            yield from map(_as_for_new_keys, measured) if kind in NEW_KEY_MAX else measured
 
     yield from _measure_elections(context.part(Elections))
     yield from _measure_budgets(context)
     shared_limits = Counter(tenant for tenant, _ in context.part(SharedLimits).table)
     yield from _fixed_quotas("shared_limits", shared_limits, SHARED_LIMITS_MAX)
+
+
+def _as_for_new_keys(each: Fullness) -> Fullness:
+    limit = each.limit if each.is_quota else limit_for_keys(each.limit)
+    is_full = each.used + NEW_KEY_MAX[each.kind] > limit
+    return each._replace(used=max(each.used, limit) if is_full else each.used, limit=limit)
 
 
 def _measure_elections(elections: Elections) -> Iterator[Fullness]:
@@ -86,7 +94,7 @@ def _count_pinned(context: Context, usage: Usage) -> Mapping[str, int]:
     rows_give_way = usage.kind == "occurrences" or context.has(Feature.HISTORY_GIVES_WAY)
     evictable = usage.in_history if usage.in_history and rows_give_way else usage.evictable
     if usage.kind == "record_bytes":
-        evictable = context.part(Records).space.count_droppable_bytes()
+        evictable = context.part(Level10Results).count_droppable_bytes()
     pinned = {tenant: used - evictable.get(tenant, 0) for tenant, used in usage.used.items()}
     if usage.kind == "jobs" and usage.evictable:
         # A job that will not be due again stays while it has work.

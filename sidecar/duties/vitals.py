@@ -47,6 +47,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     is_stuck: bool = False  # The node cannot catch up, or its consensus loop has stalled, usually in a disk write.
     host_warnings_start: int = 0  # From this index on, ``warnings`` are those of host_warnings.py.
     address: str = ""  # the node's own entry in its ``peers``
+    data_bytes: int = 0  # the size of its log, snapshots and sealed rows; 0 if it is unknown
 
 
 class PeerReport(NamedTuple):

@@ -109,6 +109,15 @@ class Metrics:
         self.counts["waiters"] = self._gauge("lease_waiters", "waiters in all lease queues")
         self.counts["records"] = self._gauge("records", "dedup records")
         self.counts["record_bytes"] = self._gauge("record_bytes", "bytes counted against the limit of dedup records")
+        self.counts["sealed_rows"] = self._gauge("sealed_rows", "finished rows, which are kept on disk")
+        self.sealed_bytes = self._gauge("sealed_bytes", "size of the files of the sealed rows")
+        self.sealed_unwritten = self._gauge(
+            "sealed_unwritten_bytes", "memory of the sealed rows that await their write"
+        )
+        self.sealed_read_seconds = self._histogram(
+            "sealed_read_seconds", "duration of reads of sealed rows", FAST_SECONDS
+        )
+        self.keys_rejected = self._gauge("new_keys_rejected", "1 while a full limit of the cluster rejects new keys")
         self.counts["requests"] = self._gauge("stored_requests", "requests whose results are kept for retries")
         self.limits_used = self._gauge("limit_used_ratio", "fraction of a cluster limit that cannot give way", "limit")
         self.quotas_used = self._gauge(

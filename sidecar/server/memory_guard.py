@@ -14,6 +14,7 @@ from math import ceil
 from msgspec.structs import replace
 
 from sidecar.core.commands import Limits
+from sidecar.core.kernel.levels import Feature, as_of_level
 from sidecar.duties.vitals import memory_bytes
 from sidecar.server.sizing import MB, memory_needed
 from sidecar.services.runtime import Runtime
@@ -34,18 +35,26 @@ class MemoryGuard:
         _, self._memory_at_start = memory_bytes()
 
     def fit(self, configured: Limits) -> Limits:
-        """Return the limits that the cluster should have now."""
+        """Return the limits that the cluster should have now. Sealed records need no memory."""
+        if self._machine.level < Feature.SEALED_ROWS:
+            return self._fit(configured, self._machine.limits)
+        fitted = self._fit(_as_in_memory(configured), _as_in_memory(self._machine.limits))
+        live = {"live_records_max": fitted.records_max, "live_record_bytes_max": fitted.record_bytes_max}
+        return replace(fitted, records_max=configured.records_max, record_bytes_max=configured.record_bytes_max, **live)
+
+    def _fit(self, configured: Limits, current: Limits) -> Limits:
         memory, _ = self._find_smallest()
         if not memory:
             return configured
-        usage = self._machine.usage
+        usage = dict(self._machine.usage)
+        usage |= {"records": usage["live_records"], "record_bytes": usage["live_record_bytes"]}
         used = replace(configured, **{name: usage[name.removesuffix("_max")].total for name in COUNTED})
         needed = self._need(used)
         if needed < TIGHT * memory or self._need(configured) <= memory:
             return configured
 
         budget = max(memory, GROWTH_MIN * needed)
-        ceilings = {name: getattr(self._machine.limits, name) for name in LOWERED}
+        ceilings = {name: getattr(current, name) for name in LOWERED}
         if self._need(replace(used, **ceilings)) > budget:
             free = {name: max(1, getattr(configured, name) - getattr(used, name)) for name in LOWERED}
             full = replace(used, **{name: getattr(used, name) + free[name] for name in LOWERED})
@@ -54,7 +63,8 @@ class MemoryGuard:
         return replace(configured, **{name: min(most, getattr(configured, name)) for name, most in ceilings.items()})
 
     def warnings(self) -> list[str]:
-        configured = self._runtime.settings.limits
+        settings = self._runtime.settings
+        configured = as_of_level(self._machine.level, settings.limits, settings.explicit_limits)
         if self.fit(configured) == configured:
             return []
         memory, node = self._find_smallest()
@@ -74,3 +84,9 @@ class MemoryGuard:
     def _need(self, limits: Limits) -> int:
         has_peers = len(self._runtime.node.latest_roster().addresses) > 1
         return memory_needed(limits, self._machine.count_effects(), has_peers=has_peers)
+
+
+def _as_in_memory(limits: Limits) -> Limits:
+    records_max = min(limits.records_max, limits.live_records_max)
+    record_bytes_max = min(limits.record_bytes_max, limits.live_record_bytes_max)
+    return replace(limits, records_max=records_max, record_bytes_max=record_bytes_max)

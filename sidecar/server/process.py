@@ -45,6 +45,7 @@ from sidecar.observability.metrics import Metrics
 from sidecar.server import single
 from sidecar.server.assembly import Assembly
 from sidecar.server.cert_reload import CertReload
+from sidecar.server.disk_guard import DiskGuard
 from sidecar.server.exit_when_idle import ExitWhenIdle
 from sidecar.server.expired_start import require_single
 from sidecar.server.grpc_servers import GrpcServers
@@ -209,9 +210,11 @@ class Sidecar:
         self.runtime.open_files = OpenFiles(count_agent_listeners(settings, assembly.lookups))
         self.runtime.observe_request = self._observe_request
         self.runtime.readiness_checks.append(self._why_failed)
-        guard = MemoryGuard(self.runtime)
-        self.runtime.proposer.fit_limits = guard.fit
-        self.runtime.warnings.append(guard.warnings)
+        memory = MemoryGuard(self.runtime)
+        disk = DiskGuard(self.runtime)
+        self.runtime.proposer.fit_limits = lambda limits: disk.fit(memory.fit(limits))
+        self.runtime.levels.describe_obstacle = disk.describe_obstacle
+        self.runtime.warnings += [memory.warnings, disk.warnings]
 
     def _load_peer_tls(self, *, ignore_dates: bool = False) -> PeerContexts:
         settings = self.settings

@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 import sys
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
 from sidecar.config.settings import LOG_FILE, Settings
 from sidecar.consensus import backup
-from sidecar.consensus.files import CorruptStore
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.members import split_roster
 from sidecar.consensus.messages import MalformedFrame
-from sidecar.consensus.ports import LogStore, Origin, SnapshotStore, StoreError, StoreIdentity
-from sidecar.consensus.snapshots import FORMAT, Header, decode_backup
+from sidecar.consensus.ports import CorruptStore, LogStore, Origin, SnapshotStore, StoreError, StoreIdentity
+from sidecar.consensus.snapshots import FORMAT, Header, read_backup
 from sidecar.core.commands import Request, SetLevel
+from sidecar.core.coordination.ledger import find_moment
 from sidecar.core.coordination.restored import Restored
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.kernel.snapshot import SnapshotError
 from sidecar.core.machine import Machine
 from sidecar.proposer import MalformedBatch
 from sidecar.proposer.proposer import Captured, decode_snapshot
+from sidecar.sealed_rows import Row, count_rows
 
 # The snapshot header for a new cluster that has no history. It makes the cluster's log start with entries 2 and 3.
 # Index 1 is avoided because every Raft log starts with the same entry 1 in term 0, even the log of a node that joins
@@ -34,20 +37,49 @@ class BackupError(Exception):
     """The backup file is unusable. The message gives the reason."""
 
 
-def read(path: Path) -> tuple[Header, Machine]:
-    """Read and verify a whole backup file, or standard input for "-". Raise BackupError if it is unusable."""
+class Backup(NamedTuple):
+    """A backup whose snapshot is verified. Reading ``blocks`` to their end verifies its sealed rows."""
+
+    header: Header
+    machine: Machine
+    blocks: Iterator[list[Row]]
+
+
+@contextmanager
+def open_backup(path: Path, on_progress: Callable[[float], None] = lambda fraction: None) -> Iterator[Backup]:
+    """Open a backup file, or standard input for "-". It raises BackupError as soon as it turns out to be unusable."""
     machine = Machine()
+    with ExitStack() as stack:
+        with _explaining_errors(path):
+            file = sys.stdin.buffer if str(path) == "-" else stack.enter_context(path.open("rb"))
+            header, payload = read_backup(path, file)
+            _, state = split_roster(payload)  # Drop the old membership. The new cluster has its own.
+            machine.restore(decode_snapshot(state).machine)
+        del payload, state
+        moment = find_moment(machine.collect_state())
+
+        def read_blocks() -> Iterator[list[Row]]:
+            total = count_rows(moment.totals)
+            done = 0
+            with _explaining_errors(path):
+                for rows in backup.decode_rows(path, file, header, moment):
+                    done += len(rows)
+                    on_progress(done / max(done, total))
+                    yield rows
+
+        yield Backup(header, machine, read_blocks())
+
+
+@contextmanager
+def _explaining_errors(path: Path) -> Iterator[None]:
     try:
-        header, payload = decode_backup(path, sys.stdin.buffer.read() if str(path) == "-" else path.read_bytes())
-        _, state = split_roster(payload)  # Drop the old membership. The new cluster has its own.
-        machine.restore(decode_snapshot(state).machine)
+        yield
     except OSError as error:
         raise BackupError(f"{path}: {error.strerror or error}") from error
     except CorruptStore as error:
         raise BackupError(f"{path} is not a complete backup: {error.reason}") from error
     except (StoreError, SnapshotError, MalformedBatch, MalformedFrame, msgspec.MsgspecError) as error:
         raise BackupError(f"{path} cannot be used: {error}") from error
-    return header, machine
 
 
 def has_data(settings: Settings) -> bool:
@@ -92,15 +124,19 @@ def describe_review(machine: Machine) -> str:
     )
 
 
-def restore(settings: Settings, header: Header, machine: Machine, mark: Restored) -> None:
-    """Create one node's data directory from a backup. Raise StoreError on failure.
+def restore(settings: Settings, source: Backup, mark: Restored) -> None:
+    """Create one node's data directory from a backup. Raise StoreError or BackupError on failure.
 
-    Every node of the new cluster must be restored with the same ``header``, ``machine`` and ``mark``.
+    Every node of the new cluster must be restored with the same backup and ``mark``.
     """
+    machine = source.machine
     # Use the highest feature level, because a new cluster has no older release to roll back to.
     level = SetLevel(level=LEVEL, release=RELEASES[LEVEL], actor=mark.actor, reason=mark.reason)
     machine.apply(machine.stamp, Request(command=level))
     machine.mark_restored(mark)
     identity = StoreIdentity(settings.cluster_id, settings.node_id)
-    state = Captured(machine.capture(), []).encode()
-    backup.create_data_dir(settings.data_dir, identity, tuple(sorted(settings.peers)), header, state)
+    state = Captured(machine.capture(), [])
+    voters = tuple(sorted(settings.peers))
+    backup.create_data_dir(
+        settings.data_dir, identity, voters, source.header, state.encode(), state.moment(), source.blocks
+    )

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from sidecar.consensus.compaction import usual_log_bytes
 from sidecar.consensus.connection import TransportCounters
-from sidecar.consensus.files import DiskSpace
+from sidecar.consensus.files import DiskSpace, measure_files
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.ports import StoreError
 from sidecar.consensus.snapshots import stored_bytes
@@ -32,6 +32,7 @@ from sidecar.server.outcome_metrics import OutcomeMetrics
 from sidecar.server.overload_warning import describe_overload
 from sidecar.services.runtime import Runtime
 from sidecar.services.translate.webhooks import warn_of_drops
+from sidecar.text.warnings import rejects_keys
 
 PROBE_S = 0.1
 # The sampler wakes up every PROBE_S seconds, or every REST_PROBES * PROBE_S seconds while the node is idle. A node does
@@ -89,6 +90,11 @@ class Sampler:
         runtime.metrics.build.info({"version": VERSION})
         runtime.metrics.disk_reserve.set(runtime.settings.disk_reserve_bytes)
         self._register_peer_counters(peers)
+        runtime.metrics.add_external_counter(
+            "sealed_scrubs",
+            "scrubs of the sealed rows that found no damage",
+            lambda: runtime.node.keeper.scrub.passes,
+        )
 
     def _register_collectors(self) -> None:
         """Register the series of each job, election, shared limit and budget."""
@@ -345,6 +351,8 @@ class Sampler:
         metrics.log_entries.set(len(self._store))
         metrics.disk_free.set(self._disk().free_bytes)
         metrics.disk_needed.set(self._disk_needed_bytes())
+        metrics.sealed_bytes.set(measure_files(runtime.settings.data_dir, ["sealed/*"]))
+        metrics.sealed_unwritten.set(runtime.proposer.sealed.unwritten_bytes)
         self._refresh_state()
 
     def _refresh_state(self) -> None:
@@ -369,6 +377,7 @@ class Sampler:
         for kind, used, limit, tenant, is_quota in measured:
             gauge = metrics.quotas_used.labels(tenant, kind) if is_quota else metrics.limits_used.labels(kind)
             gauge.set(used / max(1, limit))
+        metrics.keys_rejected.set(any(rejects_keys(*each[:3]) for each in measured if not each.is_quota))
         quotas = {(each.tenant, each.kind) for each in measured if each.is_quota}
         for labels in self._quotas - quotas:
             metrics.quotas_used.remove(*labels)

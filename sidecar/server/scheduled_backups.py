@@ -1,4 +1,4 @@
-"""Writes periodic backups to ``backup_dir``, which should be on another disk.
+"""Writes periodic backups to ``backup_dir``, which should be on another disk. Of the data disk, they take spare space.
 
 The newest file's name determines when the next backup is due, so the schedule survives restarts. A failed backup is
 retried, and the status shows a warning until one succeeds. Backups beyond ``backups_kept`` are deleted, oldest first.
@@ -11,22 +11,27 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import os
 import re
-from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import ExitStack, aclosing, suppress
 from pathlib import Path
+from typing import BinaryIO
 
-from sidecar.consensus.files import UNFINISHED, new_file
+from sidecar.consensus.files import UNFINISHED, disk_space, measure_files, new_file
 from sidecar.consensus.ports import StoreError
-from sidecar.consensus.snapshots import Header, read_header
+from sidecar.consensus.snapshots import Header, read_header, stored_bytes
+from sidecar.core.coordination.record_space import limit_for_keys
 from sidecar.observability.logs import Log
+from sidecar.server.sizing import MB, record_capacity
 from sidecar.services.runtime import Runtime
+from sidecar.text.warnings import NEARLY_FULL
 
 log = Log("tenure.backup")
 
 POLL_S = 10.0
 RETRY_S = 60.0
 CONFIRM_MS = 10_000
+SYNC_BYTES = 8 << 20
 _TIME = "%Y%m%dT%H%M%SZ"
 
 
@@ -129,12 +134,36 @@ class ScheduledBackups:
         for draft in self._directory.glob(f"*{UNFINISHED}"):
             if re.fullmatch(self._name_pattern + r"(\.[0-9a-f]{8})?", draft.stem):
                 draft.unlink(missing_ok=True)  # Left behind by a killed process.
-        pieces = await self._runtime.backup()
-        size_bytes = await asyncio.to_thread(_write, path, pieces)
+        await asyncio.to_thread(self._check_space, self._runtime.proposer.machine.usage["record_disk_bytes"].total)
+        size_bytes = await self._write(path)
         log.info("wrote a scheduled backup", file=str(path), size_bytes=size_bytes)
         oldest_first = await self._list_backups()
         for old in oldest_first[: -self._runtime.settings.backups_kept]:
-            old.unlink(missing_ok=True)
+            await asyncio.to_thread(old.unlink, missing_ok=True)
+
+    def _check_space(self, record_bytes: int) -> None:
+        """Raise StoreError if the backup would take space on the data disk that the node counts on."""
+        settings = self._runtime.settings
+        if self._directory.stat().st_dev != settings.data_dir.stat().st_dev:
+            return
+        backup_bytes = record_bytes + stored_bytes(settings.data_dir) + settings.snapshot_bytes
+        free_bytes = disk_space(settings.data_dir).free_bytes - backup_bytes - settings.disk_reserve_bytes
+        capacity = limit_for_keys(record_capacity(free_bytes + measure_files(settings.data_dir)))
+        if free_bytes < backup_bytes - record_bytes or record_bytes > NEARLY_FULL * capacity:
+            raise StoreError(
+                f"it would take {backup_bytes // MB:,} MB of the data directory's disk, which the node needs. What to "
+                "do: put backup_dir on another disk, enlarge this one, or move older backups away"
+            )
+
+    async def _write(self, path: Path) -> int:
+        size_bytes = 0
+        with ExitStack() as stack:
+            stream = await asyncio.to_thread(stack.enter_context, new_file(path))
+            async with aclosing(self._runtime.backup()) as blocks:
+                async for block, _ in blocks:
+                    size_bytes += await asyncio.to_thread(_append, stream, block)
+            await asyncio.to_thread(stack.close)
+        return size_bytes
 
 
 def _read_header(path: Path) -> Header | None:
@@ -144,6 +173,10 @@ def _read_header(path: Path) -> Header | None:
         return None
 
 
-def _write(path: Path, pieces: Iterable[bytes]) -> int:
-    with new_file(path) as stream:
-        return sum(map(stream.write, pieces))
+def _append(stream: BinaryIO, block: bytes) -> int:
+    """Write a block. Regular syncs keep unwritten pages within a container's memory, and the log's syncs short."""
+    before = stream.tell()
+    stream.write(block)
+    if stream.tell() // SYNC_BYTES > before // SYNC_BYTES:
+        os.fsync(stream.fileno())
+    return len(block)

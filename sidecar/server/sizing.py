@@ -22,11 +22,14 @@ OCCURRENCE_BYTES = 2_800
 RECORD_BYTES = 800  # A record's overhead also counts as user data.
 EFFECT_BYTES = 1_100  # for a record's link to its occurrence
 OTHER_ROW_BYTES = 1_000
+# The log and the snapshots get a third of a disk, up to what they need with full default limits.
+LOG_AND_SNAPSHOTS_BYTES_MAX = 5_200 * MB
 
 
 def user_data_bytes(limits: Limits) -> int:
-    """Return the maximum size of user data: job definitions, payloads, checkpoints, results and errors."""
-    return limits.job_bytes_max + limits.record_bytes_max + limits.step_bytes_max
+    """Return the maximum size of user data in memory: job definitions, payloads, checkpoints, results and errors."""
+    record_bytes = min(limits.record_bytes_max, limits.live_record_bytes_max)
+    return limits.job_bytes_max + record_bytes + limits.step_bytes_max
 
 
 def rows(limits: Limits) -> int:
@@ -38,7 +41,7 @@ def rows(limits: Limits) -> int:
 def memory_needed(limits: Limits, effects: int, *, has_peers: bool) -> int:
     """Return the peak for a state that fills ``limits``, and of whose records ``effects`` are effects."""
     states = 2 if has_peers else 1
-    records = limits.records_max * RECORD_BYTES + effects * EFFECT_BYTES
+    records = min(limits.records_max, limits.live_records_max) * RECORD_BYTES + effects * EFFECT_BYTES
     return EMPTY_BYTES + MEMORY_FACTOR * user_data_bytes(limits) + states * (rows(limits) + records)
 
 
@@ -52,6 +55,11 @@ def disk_needed(limits: Limits) -> int:
     usual_log = snapshot // LOG_FRACTION + extra_log_bytes(snapshot)
     # While a follower catches up, the log can grow to the size of a snapshot.
     return 2 * snapshot + max(usual_log, snapshot)
+
+
+def record_capacity(disk_bytes: int) -> int:
+    """Return the bytes of records that fit a disk twice, as in a catch-up, with the reserve of small tenants."""
+    return max(1, (disk_bytes - min(disk_bytes // 3, LOG_AND_SNAPSHOTS_BYTES_MAX)) * 4 // 9)
 
 
 def describe_small_disk(limits: Limits, data_dir: Path) -> str:

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from tenure.v1 import job_pb2, session_pb2
 
-from sidecar.core.coordination.records import ProgressKey
+from sidecar.core.coordination.record_rows import ProgressKey
 from sidecar.core.kernel.events import Event
 from sidecar.services.calls.caller import Access
 

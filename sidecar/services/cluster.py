@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping
+from contextlib import aclosing
 from functools import partial
 
 from tenure.v1 import cluster_pb2
@@ -35,6 +36,7 @@ from sidecar.text import display, durations
 
 BACKUP_CONFIRM_MS = 10_000
 BACKUP_PART_BYTES = 1 << 20
+BACKUP_STALL_S = 600  # An open backup keeps the next one waiting, and ended rows on disk.
 WARNINGS_EVERY_MS = 60_000
 FLAGS_SHOWN_MAX = 10
 
@@ -283,12 +285,17 @@ class Cluster(MachineResource):
         if linearizable:
             await self._reads.wait_until_current(BACKUP_CONFIRM_MS)
         try:
-            pieces = await self._runtime.backup()
+            async with aclosing(self._runtime.backup()) as blocks:
+                async for block, fraction in blocks:
+                    for start in range(0, len(block), BACKUP_PART_BYTES):
+                        data = block[start : start + BACKUP_PART_BYTES]
+                        async with asyncio.timeout(BACKUP_STALL_S):
+                            await writer.write(cluster_pb2.SaveBackupResponse(data=data, fraction_done=fraction))
         except StoreError as error:
             raise problem(Problem.SNAPSHOT_FAILED, str(error)) from error
-        for piece in pieces:
-            for start in range(0, len(piece), BACKUP_PART_BYTES):
-                await writer.write(cluster_pb2.SaveBackupResponse(data=piece[start : start + BACKUP_PART_BYTES]))
+        except TimeoutError:
+            message = f"the caller has read nothing of the backup for {BACKUP_STALL_S} s"
+            raise problem(Problem.SNAPSHOT_FAILED, message) from None
 
     async def get_digest(self, _: cluster_pb2.GetDigestRequest, __: Caller) -> cluster_pb2.GetDigestResponse:
         info = self._reads.info(linearizable=False)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from tenure.v1 import session_pb2
 
 from sidecar.core.commands import DeliverRun
-from sidecar.core.coordination.records import ProgressKey
+from sidecar.core.coordination.record_rows import ProgressKey
 from sidecar.core.jobs import reasons
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.results import Done

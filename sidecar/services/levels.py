@@ -34,10 +34,9 @@ class Levels(MachineResource):
             reason=check.required_text(request.reason, "reason", field_bounds.REASON_BYTES_MAX),
         )
         # ``behind`` lists the voters that do not support the level yet.
-        if level > self._machine.level and levels.behind(level):
-            raise error_from_failure(
-                Failed(failure=Failure.NOT_ENABLED, definite=True, message=levels.why_not_enabled(level))
-            )
+        is_early = level > self._machine.level and levels.behind(level)
+        if obstacle := levels.why_not_enabled(level) if is_early else levels.describe_obstacle(level):
+            raise error_from_failure(Failed(failure=Failure.NOT_ENABLED, definite=True, message=obstacle))
 
         def build_response(_: results.Done) -> cluster_pb2.RaiseFeatureLevelResponse:
             return cluster_pb2.RaiseFeatureLevelResponse(feature_level=_level_message(self._machine.feature))
@@ -66,6 +65,9 @@ def fill_upgrade_status(runtime: Runtime, status: cluster_pb2.GetStatusResponse)
                 f"the way back to release {feature.release} ends as soon as a node of this release leads. "
                 "Read docs/operate/upgrade.md before you replace another node"
             )
+            return
+        if not upgrade.behind and (obstacle := runtime.levels.describe_obstacle(upgrade.level)):
+            status.way_back = f"nodes can be rolled back to release {feature.release}; the upgrade waits: {obstacle}"
             return
         status.way_back_until_wall_ms = upgrade.finishes_wall_ms
     status.way_back = _describe_rollback(upgrade, feature.release)

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.core import commands
-from sidecar.core.coordination.records import ProgressKey, Record, RecordState
+from sidecar.core.coordination.record_rows import ProgressKey, Record, RecordState
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.table import run_not_found
@@ -78,7 +78,7 @@ class Steps(MachineResource):
         if step is not None:
             return job_pb2.GetStepResponse(result=step.result, saved_ms=step.ended_ms, position=step.position)
         # Below feature level 3, clients stored a step as a dedup record whose key is the step's key.
-        record = self._machine.record(run.tenant, key)
+        record = self._machine.live_record(run.tenant, key)
         if record is not None and record.state is RecordState.COMPLETED and not record.error:
             return job_pb2.GetStepResponse(result=record.result, saved_ms=record.ended_ms)
         return job_pb2.GetStepResponse()

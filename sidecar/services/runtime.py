@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
 
 from sidecar.consensus import backup
-from sidecar.consensus.files import DiskSpace, disk_space
+from sidecar.consensus.files import DiskSpace, disk_space, measure_files
 from sidecar.consensus.ports import StoreError, StoreIdentity
 from sidecar.consensus.snapshots import give_way
 from sidecar.core.machine import Machine
@@ -20,6 +20,7 @@ from sidecar.duties.vitals import TEXT_MAX, WARNINGS_MAX, Vitals, VitalsDuty, me
 from sidecar.host.version import VERSION
 from sidecar.observability.traces import Spans
 from sidecar.proposer import AsyncProposer
+from sidecar.sealed_rows import Moment
 from sidecar.services.node_runtime import NodeRuntime
 from sidecar.text.frozen.api import DRAINING
 
@@ -116,6 +117,7 @@ class Runtime(NodeRuntime):
             write_ms=write_ms,
             disk_free_bytes=disk.free_bytes,
             disk_total_bytes=disk.total_bytes,
+            data_bytes=measure_files(self.settings.data_dir) if disk.total_bytes else 0,
             memory_bytes=memory,
             memory_max_bytes=memory_max or self.vitals.sent.memory_max_bytes,  # 0 would lift the lowered limits.
             certificate_ends_wall_ms=self.certificate_ends_wall_ms,
@@ -123,15 +125,29 @@ class Runtime(NodeRuntime):
             clock_offsets_ms=dict(self.node.clock_offsets_ms()),
         )
 
-    async def backup(self) -> Iterator[bytes]:
-        """Return a backup of all that this node knows to be committed, as the chunks of a file, or raise StoreError."""
+    async def backup(self) -> AsyncGenerator[tuple[bytes, float], None]:
+        """Yield a backup of all that this node knows to be committed, as in ``encode_backup``. Raise StoreError."""
         await self._apply_committed()
         capture = self.node.capture_state()
         if isinstance(capture, str):  # the reason why the state cannot be captured
             raise StoreError(capture)
         identity = StoreIdentity(self.settings.cluster_id, self.settings.node_id)
-        arguments = (capture, identity, VERSION, self.clock.wall_ms(), self.node.cluster_identity())
-        return await asyncio.get_running_loop().run_in_executor(None, backup.encode_backup, *arguments)
+        machine = self.proposer.machine
+        keeper = self.node.keeper
+        loan = keeper.lend(Moment(machine.sealed.written, machine.stamp.cluster_ms)) if machine.sealed.written else None
+        about = (identity, VERSION, self.clock.wall_ms(), self.node.cluster_identity())
+        blocks = backup.encode_backup(capture, loan.database if loan else None, *about)
+        del capture
+        failure = None
+        try:
+            while block := await asyncio.to_thread(next, blocks, None):
+                yield block
+        except StoreError as error:
+            failure = error
+            raise
+        finally:
+            if loan is not None:
+                keeper.take_back(loan, failure)
 
     async def _apply_committed(self) -> None:
         """Wait until the node has applied the committed entries that it holds now, as it must after a restart."""

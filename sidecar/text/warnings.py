@@ -17,6 +17,18 @@ if TYPE_CHECKING:
 
 NEARLY_FULL = 0.8
 LIMITS_SHOWN_MAX = 10
+_LIVE_ADVICE = "Settle keys in doubt, and give the nodes more memory. With enough memory, raise {}."
+# For each limit that can reject new keys: what is full, and the remedy.
+KEY_LIMITS = {
+    "record_disk_bytes": (
+        "the share of the smallest voter's disk for stored keys",
+        "Enlarge that volume, or free space on it. Capacity grows once every voter has reported its disk.",
+    ),
+    "records": ("limits_records_max", "Raise or remove that setting on every node."),
+    "record_bytes": ("limits_record_bytes_max", "Raise or remove that setting on every node."),
+    "live_records": ("the limit on unfinished keys and effects", _LIVE_ADVICE.format("limits_records_max")),
+    "live_record_bytes": ("the memory for unfinished keys and effects", _LIVE_ADVICE.format("limits_record_bytes_max")),
+}
 # The delay between a due time and its Raft log entry is shown only above this value. A smaller delay is normal.
 SCHEDULE_LAG_SHOWN_MS = 2_000
 
@@ -28,6 +40,15 @@ def list_warnings(status: GetStatusResponse, nodes: Iterable[NodeSummary], limit
         *_list_peer_warnings(status, nodes),
     )
     return list(dict.fromkeys((*found, *_warn_of_limits(limits))))
+
+
+def rejects_keys(kind: str, used: int, limit: int) -> bool:
+    return kind in KEY_LIMITS and used >= limit
+
+
+def is_problem(limit: LimitUse) -> bool:
+    """Return whether a limit is listed as a problem instead of a warning, because it rejects something."""
+    return bool(limit.turned_away) or rejects_keys(limit.limit, limit.used, limit.of)
 
 
 def warn_of_paused_scheduling(reason: str) -> str:
@@ -65,8 +86,7 @@ def _list_peer_warnings(status: GetStatusResponse, nodes: Iterable[NodeSummary])
 
 
 def _warn_of_limits(limits: Iterable[LimitUse]) -> Iterator[str]:
-    # A limit that has turned a campaign away is listed as a problem.
-    nearly_full = [limit for limit in limits if limit.used > NEARLY_FULL * limit.of and not limit.turned_away]
+    nearly_full = [limit for limit in limits if limit.used > NEARLY_FULL * limit.of and not is_problem(limit)]
     yield from (_warn_of_limit(limit) for limit in nearly_full[:LIMITS_SHOWN_MAX])
     if rest := nearly_full[LIMITS_SHOWN_MAX:]:
         yield f"and {pluralize(len(rest), 'more limit')}: `tenure tenant ls`"
@@ -88,4 +108,7 @@ def _warn_of_limit(limit: LimitUse) -> str:
         remedy = "remove those that are unused" if is_fixed else "see docs/operate/access.md#tenant-quotas"
         return f"{scope} uses {percent} % of its quota of {limit.limit}; {remedy}"
     most = f", most of it by tenant {limit.tenant}" if limit.tenant else ""
-    return f"the limit of {limit.limit} is {percent} % full{most}; see docs/operate/runbook-sidecars.md#memory-and-disk"
+    guide = "docs/operate/runbook-sidecars.md#memory-and-disk"
+    if limit.limit in KEY_LIMITS:
+        return f"{KEY_LIMITS[limit.limit][0]} is {percent} % full{most}. At 100 %, new keys are rejected; see {guide}"
+    return f"the limit of {limit.limit} is {percent} % full{most}; see {guide}"

@@ -11,6 +11,7 @@ import hashlib
 import random
 from collections import deque
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import msgspec
@@ -23,6 +24,8 @@ from sidecar.consensus.messages import Body, Envelope, decode, encode
 from sidecar.consensus.node import Node, NodeSettings
 from sidecar.consensus.ports import Entry, Introduction, PeerEvents, Role, StoreError
 from sidecar.consensus.raft import Raft
+from sidecar.core.kernel.sealed import SealedRows
+from sidecar.sealed_rows import Moment
 
 FRAME_BYTES_MAX = 64 << 20
 
@@ -107,6 +110,13 @@ class CapturedList:
     def digest(self, give_way: object = None) -> str:
         return hashlib.blake2b(b"\0".join(self.items), digest_size=8).hexdigest()
 
+    def moment(self) -> Moment:
+        return Moment()
+
+
+# The last arguments of a node whose application seals no rows.
+NO_DATABASES = (SimpleNamespace(delete_unused=lambda: None), lambda work, done: done(work()))
+
 
 COMPARE = b"compare"  # an entry that begins like this has the nodes compare their states
 
@@ -125,6 +135,7 @@ class ListApplication:
         self.settled = 0
         self.loaded = 0
         self.restored = 0
+        self.sealed = SealedRows(0, [])
         self.raise_at: bytes | None = None
         self.compare: Callable[[int, CapturedList], None] = lambda index, captured: None
 
@@ -232,6 +243,7 @@ class Host:
             random.Random(f"{self.cluster.seed}/{self.name}/{self.store.incarnation}"),
             self._wake,
             lambda work, done: self.tasks.append((work, done)),
+            *NO_DATABASES,
         )
         return self.node
 

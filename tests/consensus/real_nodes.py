@@ -17,7 +17,7 @@ from sidecar.consensus.ports import StoreIdentity
 from sidecar.consensus.snapshots import FileSnapshotStore
 from sidecar.consensus.transport import TcpPeerTransport
 from sidecar.tls.contexts import PeerContexts
-from tests.consensus.harness import ListApplication
+from tests.consensus.harness import NO_DATABASES, ListApplication
 from tests.support.waiting import eventually
 
 NAMES = ("n1", "n2", "n3")
@@ -82,6 +82,7 @@ class Member:
             random.Random(self.name),
             self.loop.wake,
             self.loop.background,
+            *NO_DATABASES,
         )
         self._task = asyncio.create_task(self.loop.run(self.node))
 

@@ -15,7 +15,7 @@ import uvloop
 from sidecar.consensus.loop import NodeLoop
 from sidecar.consensus.node import Node, NodeSettings
 from sidecar.consensus.ports import PeerEvents, StoreError
-from tests.consensus.harness import ListApplication, MemorySnapshots, MemoryStore
+from tests.consensus.harness import NO_DATABASES, ListApplication, MemorySnapshots, MemoryStore
 from tests.support.waiting import eventually
 
 
@@ -80,6 +80,7 @@ class Member:
             random.Random(name),
             self.loop.wake,
             self.loop.background,
+            *NO_DATABASES,
         )
         self.task = asyncio.create_task(self.loop.run(self.node))
 

@@ -49,7 +49,7 @@ import msgspec
 
 from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
-from sidecar.core.coordination.records import RecordState
+from sidecar.core.coordination.record_rows import RecordState
 from sidecar.core.coordination.restored import Restored
 from sidecar.core.extensions.budgets.budgets import Budget
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window

@@ -16,8 +16,8 @@ from tenure.v1 import session_pb2, session_pb2_grpc
 
 from sidecar.cli.app import run
 from sidecar.config.settings import Settings
+from sidecar.core.coordination.record_rows import RECORD_OVERHEAD_BYTES
 from sidecar.core.coordination.record_space import EFFECTS_PART
-from sidecar.core.coordination.records import RECORD_OVERHEAD_BYTES
 from sidecar.server.sizing import MB, memory_needed
 from tests.support.sidecars import START_S, one
 from tests.support.waiting import wait_until

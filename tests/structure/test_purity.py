@@ -12,7 +12,7 @@ pytestmark = pytest.mark.gate
 
 PURE = {
     "__future__", "abc", "collections", "enum", "functools", "hashlib", "heapq", "itertools", "operator", "typing",
-    "bisect", "zlib", "types", "struct", "msgspec",
+    "bisect", "zlib", "types", "struct", "msgspec", "re",
 }  # fmt: skip
 
 

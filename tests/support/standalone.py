@@ -17,6 +17,7 @@ from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.loop import NodeLoop
 from sidecar.consensus.node import Node, NodeSettings
 from sidecar.consensus.ports import StoreIdentity
+from sidecar.consensus.sealed.database import SqliteDatabases
 from sidecar.consensus.snapshots import FileSnapshotStore
 from sidecar.consensus.transport import TcpPeerTransport
 from sidecar.core.coordinator.coordinator import Coordinator
@@ -61,6 +62,8 @@ async def serve(directory):
         random.Random(0),
         loop.wake,
         loop.background,
+        SqliteDatabases(directory),
+        loop.parallel,
     )
     proposer.start(node, loop.wake)
     running = asyncio.create_task(loop.run(node))

@@ -49,7 +49,7 @@ from sidecar.core.commands import (
     TakeFromLimit,
     TriggerJob,
 )
-from sidecar.core.coordination.records import RecordState
+from sidecar.core.coordination.record_rows import RecordState
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.extensions.budgets.windows import DAY_MS, HOUR_MS
 from sidecar.core.jobs.specification import (

@@ -11,7 +11,7 @@ from tenure._session.records.dedup import state_of
 from chaos.sim.actors.busy import HoldingClient
 from chaos.sim.nodes.api import ApiProcess
 from chaos.sim.profiles import MILLISECOND, SECOND
-from sidecar.core.coordination.records import RecordState
+from sidecar.core.coordination.record_rows import RecordState
 
 _CLEANUP_S = 15
 

@@ -12,7 +12,8 @@ from sidecar.core.commands import DetachSession
 from sidecar.core.coordination import leases
 from sidecar.core.coordination.lease_rows import Waiter
 from sidecar.core.coordination.leases import Leases
-from sidecar.core.coordination.records import Record, Records, RecordState
+from sidecar.core.coordination.record_rows import Record, RecordState
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.kernel.results import Done, LeaseGranted, SessionsRenewed

@@ -5,7 +5,7 @@ from __future__ import annotations
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.coordination import records
 from sidecar.core.coordination.late_outcomes import Report
-from sidecar.core.coordination.records import Record, RecordState
+from sidecar.core.coordination.record_rows import Record, RecordState
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.runs.ends import RunEnds

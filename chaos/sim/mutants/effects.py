@@ -12,7 +12,8 @@ from tenure._session.records.attempts import AttemptState
 
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.coordination.commands import BeginRecord
-from sidecar.core.coordination.records import Record, Records, RecordState
+from sidecar.core.coordination.record_rows import Record, RecordState
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.jobs import occurrence_table
 from sidecar.core.jobs.occurrence_rows import Occurrence

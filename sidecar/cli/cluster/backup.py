@@ -19,14 +19,17 @@ from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import USAGE, CliError, UsageError
 from sidecar.cli.terminal.options import Json
+from sidecar.cli.terminal.progress_bar import progress_bar
 from sidecar.cli.terminal.settings_flags import build_parser, load_settings, takes_settings
 from sidecar.cli.terminal.stubs import cluster_pb2, find_rpc, lease_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 
 if TYPE_CHECKING:
+    from sidecar.config.settings import Settings
     from sidecar.consensus.snapshots import Header
     from sidecar.core.machine import Machine
+    from sidecar.server.restoring import Backup
 
 TOKEN_MAX = 1 << 52
 CHUNK_TIMEOUT_S = 120  # timeout for each chunk; a large state takes a while to encode
@@ -45,10 +48,11 @@ async def save(
     request = cluster_pb2.SaveBackupRequest(consistency=consistency)
     size = 0
     async with target.channel(ready=not local) as channel:
-        with open_output(file) as stream:
+        with open_output(file) as stream, progress_bar("Saving") as on_progress:
             call = find_rpc(channel, request)(request)
             while part := await read_chunk(call):
-                size += stream.write(part)
+                size += stream.write(part.data)
+                on_progress(part.fraction_done)
     if str(file) == "-":
         return  # A summary on standard output would corrupt the backup.
     if target.json:
@@ -57,8 +61,8 @@ async def save(
         print(f"{file}: {size} bytes. To see its contents: tenure backup verify {display.quote(str(file))}")
 
 
-async def read_chunk(call: Any) -> bytes:
-    """Return the next chunk of the backup stream, or b"" at its end."""
+async def read_chunk(call: Any) -> cluster_pb2.SaveBackupResponse | None:
+    """Return the next chunk of the backup stream, or None at its end."""
     import grpc
 
     try:
@@ -66,7 +70,7 @@ async def read_chunk(call: Any) -> bytes:
     except TimeoutError:
         message = f"the sidecar has sent nothing for {CHUNK_TIMEOUT_S} s"
         raise CliError(message, reason="DEADLINE", todo="try another node with --address") from None
-    return b"" if part is grpc.aio.EOF else part.data
+    return None if part is grpc.aio.EOF else part
 
 
 @contextmanager
@@ -99,7 +103,9 @@ def verify(
     json: Json = False,
 ) -> None:
     """Check that a backup is intact and that this release can restore it, and summarize its contents."""
-    header, machine = read_backup(file)
+    with read_backup(file, "Verifying") as (header, machine, blocks):
+        for _ in blocks:
+            pass
     facts = summarize_backup(header, machine)
     if json:
         output.print_json(facts)
@@ -115,11 +121,18 @@ def verify(
     print(f"numbers   last token {facts['last_token']}, revision {facts['revision']}, kill epoch {facts['kill_epoch']}")
 
 
-def read_backup(file: Path) -> tuple[Header, Machine]:
-    from sidecar.server.restoring import BackupError, read
+@contextmanager
+def read_backup(file: Path | None, activity: str) -> Iterator[Backup]:
+    """Open a backup, and show the progress of reading it. Without a file, the state is empty."""
+    from sidecar.core.machine import Machine
+    from sidecar.server.restoring import NOTHING, Backup, BackupError, open_backup
 
+    if file is None:
+        yield Backup(NOTHING, Machine(), iter(()))
+        return
     try:
-        return read(file)
+        with progress_bar(activity) as on_progress, open_backup(file, on_progress) as backup:
+            yield backup
     except BackupError as error:
         todo = "use another backup; this file was not changed"
         if isinstance(error.__cause__, OSError):
@@ -172,8 +185,6 @@ def restore(context: click.Context) -> None:
     given = parser.parse_args(context.args)
     from sidecar.config.checks import CLUSTER_SIZES
     from sidecar.consensus.ports import StoreError
-    from sidecar.core.coordination.restored import Restored
-    from sidecar.core.machine import Machine
     from sidecar.server import restoring
 
     if len(settings.peers) not in CLUSTER_SIZES:
@@ -187,26 +198,9 @@ def restore(context: click.Context) -> None:
     except StoreError as error:
         raise CliError(str(error), reason="STORE") from error
 
-    # Without a file, the new cluster starts empty.
-    header, machine = read_backup(given.file) if given.file else (restoring.NOTHING, Machine())
-    # A single node accepts no peer, so it can keep its id.
-    if header.cluster_id == settings.cluster_id and not settings.single:
-        message = f"the backup is of cluster {header.cluster_id} itself: old and new nodes could join each other"
-        raise CliError(message, reason="CLUSTER_ID", status=USAGE, todo="give the new cluster another cluster_id")
-    # Fencing tokens must keep growing across the restore.
-    first = given.first_token
-    if first and not machine.last_token < first <= TOKEN_MAX:
-        message = f"--first-token {first} is not allowed: {machine.last_token + 1} to {TOKEN_MAX}"
-        raise UsageError(message)
-
-    # Every node must store an identical record of the restore, so the record contains neither the user's name nor the
-    # current time.
-    as_of = display.wall(machine.stamp.wall_ms)
-    mark = Restored(RESTORE_ACTOR, f"restored from a backup of {as_of}: {restoring.describe_review(machine)}", first)
-    try:
-        restoring.restore(settings, header, machine, mark)
-    except StoreError as error:
-        raise CliError(str(error), reason="STORE") from error
+    with read_backup(given.file, "Restoring") as backup:
+        as_of = display.wall(backup.machine.stamp.wall_ms)
+        create_data_dir(settings, backup, given.first_token, as_of)
 
     print(f"{settings.data_dir} is ready for node {settings.node_id} of the new cluster {settings.cluster_id}")
     if given.file:
@@ -214,7 +208,31 @@ def restore(context: click.Context) -> None:
     others = ", ".join(settings.peer_ids)
     if others:
         print(f"Do the same, with the same file, for {others}. Then start all of them.")
-    output.lines(describe_restored(machine))
+    output.lines(describe_restored(backup.machine))
+
+
+def create_data_dir(settings: Settings, backup: Backup, first_token: int, as_of: str) -> None:
+    from sidecar.consensus.ports import StoreError
+    from sidecar.core.coordination.restored import Restored
+    from sidecar.server import restoring
+
+    header, machine, _ = backup
+    # A single node accepts no peer, so it can keep its id.
+    if header.cluster_id == settings.cluster_id and not settings.single:
+        message = f"the backup is of cluster {header.cluster_id} itself: old and new nodes could join each other"
+        raise CliError(message, reason="CLUSTER_ID", status=USAGE, todo="give the new cluster another cluster_id")
+    # Fencing tokens must keep growing across the restore.
+    if first_token and not machine.last_token < first_token <= TOKEN_MAX:
+        message = f"--first-token {first_token} is not allowed: {machine.last_token + 1} to {TOKEN_MAX}"
+        raise UsageError(message)
+
+    # Every node must store an identical record of the restore, so the record contains neither the user's name nor the
+    # current time.
+    reason = f"restored from a backup of {as_of}: {restoring.describe_review(machine)}"
+    try:
+        restoring.restore(settings, backup, Restored(RESTORE_ACTOR, reason, first_token))
+    except StoreError as error:
+        raise CliError(str(error), reason="STORE") from error
 
 
 def describe_restored(machine: Machine) -> list[str]:

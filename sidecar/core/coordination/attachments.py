@@ -10,7 +10,7 @@ from abc import abstractmethod
 from typing import Protocol
 
 from sidecar.core.coordination.commands import BeginRecord, ResolveRecord, SetSwitch
-from sidecar.core.coordination.records import Record
+from sidecar.core.coordination.record_rows import Record
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.kernel.identity import Author

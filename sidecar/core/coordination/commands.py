@@ -368,6 +368,7 @@ _PLACEMENT: tuple[bounds.Check, ...] = (
 
 class BeginRecord(Command, frozen=True, tag=30):
     REQUIRED = ("tenant", "key")
+    NAMES_RECORD = True
 
     tenant: Tenant
     key: Key
@@ -406,6 +407,8 @@ class BeginRecord(Command, frozen=True, tag=30):
 
 
 class CompleteRecord(Command, frozen=True, tag=31):
+    NAMES_RECORD = True
+
     tenant: Tenant
     key: Key
     session: SessionId
@@ -416,6 +419,8 @@ class CompleteRecord(Command, frozen=True, tag=31):
 
 
 class FailRecord(Command, frozen=True, tag=32):
+    NAMES_RECORD = True
+
     tenant: Tenant
     key: Key
     session: SessionId
@@ -451,6 +456,7 @@ class Resolution(IntEnum):
 
 class ResolveRecord(Command, frozen=True, tag=33):
     REQUIRED = ("actor", "reason")
+    NAMES_RECORD = True
 
     tenant: Tenant
     key: Key

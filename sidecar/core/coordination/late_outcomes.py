@@ -23,7 +23,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import CompleteRecord, FailRecord, OwnerLoss
-from sidecar.core.coordination.records import Record
+from sidecar.core.coordination.record_rows import Record
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.kernel.context import Context

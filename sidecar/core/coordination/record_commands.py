@@ -36,7 +36,7 @@ class RecordCommands(Part):
     def report(self, command: Report) -> RecordCompleted | Done | Rejected:
         """Store the outcome of an attempt. One that names a lost session needs further checks first."""
         records = self._records
-        before = records.find(command.tenant, command.key)
+        before = records.look_up(command.tenant, command.key)
         if command.lost_session and before is not None:
             accepted = self._late_outcomes.accept(command, before)
             if isinstance(accepted, Rejected):

@@ -17,7 +17,9 @@ Rules
     whose result was not kept, can still get one.
   * The retention starts when an attempt has an outcome. Retryable records expire too. After that, the key's next
     attempt has the number 1 again. Running and unknown records never expire.
-  * Records are never evicted early. At a limit, old results can give way, and new keys are rejected (record_space.py).
+  * Records are never evicted early. At a limit, new keys are rejected (record_space.py).
+  * A finished plain record leaves the table for the disk (sealed_records.py). When the cluster reaches that feature, a
+    deadline seals the older ones, a few in each slice of time.
   * If the caller chose no retention, the record is kept for a month.
   * If the work was done but its result cannot be stored, the record is completed with an error that explains why. A
     later ``begin`` receives that error as a failure.
@@ -49,15 +51,12 @@ from __future__ import annotations
 
 import heapq
 from abc import ABC, abstractmethod
-from enum import IntEnum, unique
 from itertools import islice
-from typing import Annotated, Any, Protocol
+from typing import Any, Protocol
 
-import msgspec
 from msgspec.structs import asdict, replace
 
 from sidecar.core.coordination.commands import (
-    NO_PLACEMENT,
     BeginRecord,
     CompleteRecord,
     FailRecord,
@@ -67,15 +66,29 @@ from sidecar.core.coordination.commands import (
     ResolveRecord,
 )
 from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.record_rows import (
+    AWAITING_OUTCOME,
+    Effect,
+    PastDoubt,
+    ProgressKey,
+    Record,
+    RecordKey,
+    RecordState,
+    RetentionKind,
+    TriggerEnd,
+    placement_size,
+    size_of,
+)
 from sidecar.core.coordination.record_space import RecordSpace
+from sidecar.core.coordination.sealed_records import Listing, Read, SealedRecords, can_seal
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.switches import Switches
-from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.deadlines import Deadlines
 from sidecar.core.kernel.events import Kind
-from sidecar.core.kernel.field_bounds import ERROR_BYTES_MAX, RETENTION_DEFAULT_MS, RETENTION_LONG_MS
-from sidecar.core.kernel.levels import Feature, Since
+from sidecar.core.kernel.field_bounds import RETENTION_DEFAULT_MS, RETENTION_LONG_MS
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key, SortedKeys, unindex
 from sidecar.core.kernel.part import EndedSession, Part
 from sidecar.core.kernel.results import (
@@ -89,199 +102,24 @@ from sidecar.core.kernel.results import (
     Result,
     reject,
 )
+from sidecar.core.kernel.sealed import NotFetched
 from sidecar.core.kernel.snapshot import Saved, Table
 
-# Each record counts this many bytes against ``record_bytes_max``, in addition to its key, fingerprint, result and
-# error.
-RECORD_OVERHEAD_BYTES = 256
-# Reserved for the outcome of each running attempt, so that any error, or a result of up to this size, always fits.
-OUTCOME_RESERVE_BYTES = ERROR_BYTES_MAX
 # The most expired records that one request or one tick removes. After a long time without a leader, a million records
 # may have expired, and removing them all at once would stall the node.
 FORGOTTEN_PER_REQUEST_MAX = 10
 FORGOTTEN_PER_TICK_MAX = 2_000
 NOT_KEPT = "it is done, and its result was not kept"
-DROPPED = "it is done, but a full store has dropped its result. An explicit retention keeps a result"
 LATE = "late"  # the reason in the event of a late outcome
 # An expired record is kept while the occurrence that began it can still be retried. Its expiry is then postponed by
 # this much at a time.
 RETAINED_MS = 86_400_000
 PAST_DOUBTS_MAX = 3  # for each effect
+# The pace at which older records are sealed. A slow disk keeps up with it.
+SEALING_SLICE_MS = 50
+SEALED_PER_SLICE = 100
+SEALED_BYTES_PER_SLICE = 256 << 10
 
-# Identifies the occurrence that steps and effects belong to: tenant, job, due time, and the sequence of a trigger
-# (otherwise 0). Occurrences that share an idempotency key also share this key.
-ProgressKey = tuple[str, str, int, int]
-
-
-@unique
-class RecordState(IntEnum):
-    IN_PROGRESS = 1
-    COMPLETED = 2
-    FAILED = 3
-    UNKNOWN = 4
-    RETRYABLE = 5
-
-
-@unique
-class RetentionKind(IntEnum):
-    GIVEN = 0  # by the caller, or by an older release that has not recorded who chose it
-    DEFAULT = 1
-    # The default, for a decorated effect. The placement cannot tell, because a lost step marks any effect as decorated.
-    DECORATED = 2
-    UNTIL_SUCCESS = 3  # like DECORATED, for an effect that began with LASTING_KEYS
-    GIVEN_TO_TRIGGER = 4
-
-
-class PastDoubt(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
-    """An attempt at an effect whose outcome was unknown for a time. Only the occurrence's story reads it."""
-
-    begun_wall_ms: int
-    duration_ms: int
-    settled_wall_ms: int
-
-
-class Effect(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
-    """The link from a record to the occurrence that caused the effect."""
-
-    occurrence: ProgressKey
-    # The last run that began the effect, or that tried to begin it while the effect had no outcome.
-    run: str
-    name: str
-    detail: str
-    begun_wall_ms: int
-    # When the effect's outcome became unknown. The record's ``ended_ms`` cannot be used for this, because it is
-    # overwritten when the outcome is resolved.
-    stopped_ms: int = 0
-    placement: Annotated[Placement, Since(Feature.RECORDED_PATHS)] = NO_PLACEMENT
-    # The revision at which the last attempt stopped running. Clients compare it with that of the checkpoint.
-    ended_revision: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
-    # True if the effect is retryable, and its owner has stated that no attempt can have happened.
-    rejected: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
-    # True if an operator has accepted the new path on which the effect was held.
-    cleared: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
-    # The next attempt overwrites the record, and an agent that was lost may never have reported its call.
-    past_doubts: Annotated[tuple[PastDoubt, ...], Since(Feature.PAST_DOUBTS)] = ()
-
-
-class TriggerEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How the work of a trigger's key ended (trigger_ends.py)."""
-
-    state: int  # an ``OccurrenceState``
-    wall_ms: int
-    why: str = ""  # only the keyword of the reason
-    effects_not_done: int = 0
-    notices: tuple[int, ...] = ()  # those that make a success doubtful
-
-
-class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
-    tenant: str
-    key: str
-    state: RecordState
-    attempt: int
-    owner: str
-    fingerprint: bytes
-    owner_loss: OwnerLoss
-    retention_ms: int
-    begun_ms: int
-    ended_ms: int = 0
-    expires_ms: int = 0
-    result: bytes = b""
-    error: str = ""
-    fence_lease: str = ""
-    fence_token: int = 0
-    effect: Annotated[Effect | None, Since(Feature.EFFECTS)] = None
-    # True if an operator, and not the owner, has given this attempt its outcome.
-    resolved: Annotated[bool, Since(Feature.REPAIRS)] = False
-    # The occurrence that a trigger with this key created.
-    triggered: Annotated[ProgressKey | None, Since(Feature.TRIGGER_KEYS)] = None
-    # If the record is a person's rejection of an effect with job scope: the occurrence that had asked (claims.py).
-    rejected_for: Annotated[tuple[str, str, int, int] | None, Since(Feature.JOB_SCOPE)] = None
-    # True while the record has its state only because its owner's session has ended, and whether an operator had opened
-    # that session.
-    orphaned: Annotated[bool, Since(Feature.LATE_OUTCOMES)] = False
-    of_operator: Annotated[bool, Since(Feature.LATE_OUTCOMES)] = False
-    # True if the owner has reported on this attempt from a later session.
-    late: Annotated[bool, Since(Feature.LATE_OUTCOMES)] = False
-    # Final once ``triggered`` has left the table. Until then, the occurrence itself has the outcome.
-    trigger_end: Annotated[TriggerEnd | None, Since(Feature.TRIGGER_ENDS)] = None
-    retention_kind: Annotated[RetentionKind, Since(Feature.EXTENDED_KEYS)] = RetentionKind.GIVEN
-    # True if a retention of a day was extended (legacy/level_9.py). ``counted_until_ms`` is then when the record would
-    # have expired without that, or 0 once it would be gone.
-    extended: Annotated[bool, Since(Feature.EXTENDED_KEYS)] = False
-    counted_until_ms: Annotated[int, Since(Feature.EXTENDED_KEYS)] = 0
-    # True if a second call of the owner has received this attempt (requests.py).
-    grant_shared: Annotated[bool, Since(Feature.SHARED_GRANTS)] = False
-    # If this attempt follows tries that may have happened: the key of the first one's record, which can be this record.
-    first_key: Annotated[str, Since(Feature.FIRST_TRIES)] = ""
-
-    @property
-    def is_counted(self) -> bool:
-        """True if the record counts against limits and quotas."""
-        return not self.extended or self.counted_until_ms > 0
-
-    @property
-    def is_trigger_effect(self) -> bool:
-        """True for an effect on a trigger's recorded path that no other occurrence can use."""
-        if self.effect is None:
-            return False
-        _, _, _, sequence = self.effect.occurrence
-        return sequence > 0 and self.effect.placement.decorated and not self.effect.placement.job_scope
-
-    @property
-    def ends_with_success(self) -> bool:
-        """True if the record's month ends early once its occurrence has finally succeeded."""
-        if self.retention_kind is RetentionKind.UNTIL_SUCCESS:
-            return self.retention_ms == RETENTION_LONG_MS and not self.has_job_scope
-        return self.extended and self.retention_kind is RetentionKind.DECORATED and self.is_trigger_effect
-
-    @property
-    def spare_bytes(self) -> int:
-        """The bytes that dropping the result frees, or 0 if it must stay. Replays need the result of an effect."""
-        is_plain = self.effect is None and self.retention_kind is RetentionKind.DEFAULT and self.is_counted
-        return len(self.result) - len(DROPPED) if is_plain and len(self.result) > RECORD_OVERHEAD_BYTES else 0
-
-    @property
-    def has_job_scope(self) -> bool:
-        return self.effect is not None and self.effect.placement.job_scope
-
-    @property
-    def needs_lookup(self) -> bool:
-        """True if an earlier attempt may have caused this retryable effect, so the next one must look it up first."""
-        if self.effect is None or self.effect.rejected:  # A clearly rejected effect cannot have happened.
-            return False
-        return self.state is RecordState.RETRYABLE and self.owner_loss is OwnerLoss.RETRY
-
-    @property
-    def has_open_try(self) -> bool:
-        """True if this effect is retryable, and nobody has ruled out that it has happened."""
-        if self.effect is None or self.effect.rejected or self.state is not RecordState.RETRYABLE:
-            return False
-        if self.effect.placement.stands_for:  # A hold is no try, but it may have replaced the record of one.
-            return bool(self.first_key)
-        return not self.resolved and (self.needs_lookup or bool(self.first_key))
-
-    @property
-    def holds_whole_path(self) -> bool:
-        return self.effect is not None and self.effect.placement.whole_path
-
-    @property
-    def lacks_result(self) -> bool:
-        """True if the work is done and its result is unknown. An empty result from the owner is a result."""
-        if self.state is not RecordState.COMPLETED or self.result:
-            return False
-        if self.holds_whole_path:  # This record is a question to an operator, and never has a result.
-            return False
-        if self.resolved:  # An operator has completed the record without giving a result.
-            return True
-        if self.error:  # The error explains why the result was not kept.
-            return True
-        # Records from before REPAIRS lack ``resolved``, so infer it: unless the owner has reported late, only an
-        # operator can have completed a record that was in doubt.
-        was_in_doubt = self.effect is not None and self.effect.stopped_ms > 0
-        return was_in_doubt and not self.late
-
-
-RecordKey = tuple[str, str]  # tenant, idempotency key
 JobGroup = tuple[str, str, bool]  # tenant, job, and whether the records are running or in doubt
 
 _KNOWN = {
@@ -290,7 +128,6 @@ _KNOWN = {
     RecordState.FAILED: BeginOutcome.FAILED,
     RecordState.UNKNOWN: BeginOutcome.UNKNOWN,
 }
-_AWAITING_OUTCOME = (RecordState.IN_PROGRESS, RecordState.UNKNOWN)
 
 
 RECORDS = Table(3, list[Record])
@@ -337,8 +174,20 @@ class OldRetention(ABC):
         """Return a record that gets its outcome now, with a month instead of a day if there is space."""
 
 
+class OldResults(ABC):
+    """The seam for results that a full store drops. legacy/ implements it."""
+
+    @abstractmethod
+    def count(self, record: Record, sign: int) -> None:
+        """Count a record that is stored, with the sign 1, or removed, with -1."""
+
+    @abstractmethod
+    def drop_result(self, tenant: str, growth: int) -> Record | None:
+        """Return a record without its result, if that gives way to a tenant that cannot grow by ``growth``."""
+
+
 class Records(Part):
-    """The table of records. Its commands arrive through record_commands.py."""
+    """The table of live records. Its commands arrive through record_commands.py."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -347,12 +196,11 @@ class Records(Part):
         self._switches = context.part(Switches)
         self._old_doubts = context.seam(OldDoubts)
         self._old_retention = context.seam(OldRetention)
+        self._old_results = context.seam(OldResults)
+        self._sealed = SealedRecords(context)
         self.table = {(row.tenant, row.key): row for row in context.stored.rows(RECORDS)}
         # The remaining attributes are derived from the table.
-        usages = context.part(Tenants).usage
-        self._rows = usages["records"]
-        self._bytes = usages["record_bytes"]
-        self.space = RecordSpace(context)
+        self._space = RecordSpace(context)
         self.effects_total = 0
         keys_by_state: dict[RecordState, list[RecordKey]] = {state: [] for state in RecordState}
         self._running: dict[str, dict[RecordKey, None]] = {}
@@ -368,11 +216,15 @@ class Records(Part):
         self.trigger_keys: dict[tuple[str, str], dict[ProgressKey, RecordKey]] = {}  # by tenant and job
         self._of_job: dict[JobGroup, SortedKeys] = {}
         self.followers: list[RecordFollower] = []
-        self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
+        self._expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
+        self._unsealed: Deadlines[RecordKey] = Deadlines(self._expires_ms)  # the expiries of those that can be sealed
+        self._slice_ms = 0
+        self._slices = context.agenda.kind(Rank.SEALING, self._sealing_due_ms, self._seal_slice)
         for key, row in self.table.items():
             keys_by_state[row.state].append(key)
             self._index(key, row)
         self._order = {state: SortedKeys(keys) for state, keys in keys_by_state.items()}
+        self.schedule_sealing()
 
     def collect_state(self) -> Saved:
         return {RECORDS: list(self.table.values())}
@@ -409,7 +261,7 @@ class Records(Part):
         """Store a new running attempt. ``before`` is the key's retryable record, or None for a new key."""
         new_rows = 0 if before is not None and before.is_counted else 1
         is_new_key = before is None and not command.placement.decorated
-        refusal = self.space.refusal(self._rows, command.tenant, new_rows, is_new_key=is_new_key)
+        refusal = self._space.check_rows(command.tenant, new_rows, is_new_key=is_new_key)
         if refusal is not None:
             return refusal
 
@@ -437,7 +289,7 @@ class Records(Part):
         )
 
         # ``link`` stores the placement afterwards and cannot reject it, so it must fit now.
-        refusal = self._check_capacity(record, extra=_placement_size(command.placement), is_new_key=is_new_key)
+        refusal = self._check_capacity(record, extra=placement_size(command.placement), is_new_key=is_new_key)
         if refusal is not None:
             return refusal
         self._put(record)
@@ -480,7 +332,7 @@ class Records(Part):
         )
         # No work belongs to the record. Completing it at once starts its retention.
         record = self._with_outcome(record, RecordState.COMPLETED)
-        refusal = self.space.refusal(self._rows, tenant, 1, is_new_key=True)
+        refusal = self._space.check_rows(tenant, 1, is_new_key=True)
         refusal = refusal or self._check_capacity(record, is_new_key=True)
         if refusal is None:
             self._put(record)
@@ -531,7 +383,8 @@ class Records(Part):
 
     def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
         """Mark a record as an effect of an occurrence. ``begun`` is the result of ``begin``, and is returned."""
-        record = self.table[(tenant, key)]
+        record = self._get(tenant, key)
+        assert record is not None
         if self._old_doubts.is_stored(record):
             # An older client reported this doubt as a final failure. Now that it is an effect, make it a doubt.
             record = self._with_outcome(replace(record, effect=effect), RecordState.UNKNOWN, error=record.error)
@@ -543,7 +396,7 @@ class Records(Part):
             linked = effect
         elif begun.outcome is BeginOutcome.NEW:
             linked = _inherit(effect, earlier)
-        elif record.state in _AWAITING_OUTCOME:
+        elif record.state in AWAITING_OUTCOME:
             # The run has started no attempt, so only note that it has reached the effect.
             linked = _inherit(replace(earlier, run=effect.run), earlier)
         else:
@@ -673,7 +526,7 @@ class Records(Part):
     def refill(self, command: BeginRecord, begun: RecordBegun) -> Result:
         """Rebuild the result of a retried ``begin`` from the record, because the cached result omits the payload."""
         key = begun.key if isinstance(begun, RecordShared) else command.key
-        record = self.find(command.tenant, key)
+        record = self.look_up(command.tenant, key)
         if record is not None and record.state is not RecordState.RETRYABLE:
             is_unchanged = record.attempt == begun.attempt and outcome_of(record) is begun.outcome
             if is_unchanged:
@@ -707,14 +560,21 @@ class Records(Part):
 
     def remove_expired(self, *, is_tick: bool) -> None:
         """Remove a batch of expired records, including retryable ones."""
-        if not self.expiries.could_be_due(self._context.now_ms):
+        now_ms = self._context.now_ms
+        if not (self._expiries.could_be_due(now_ms) or self._unsealed.could_be_due(now_ms)):
             return
         for _ in range(FORGOTTEN_PER_TICK_MAX if is_tick else FORGOTTEN_PER_REQUEST_MAX):
             if not self._forget_first():
                 return
 
     def next_expiry_ms(self) -> int | None:
-        return self.expiries.next_ms()
+        return self._find_first_to_expire().next_ms()
+
+    def _find_first_to_expire(self) -> Deadlines[RecordKey]:
+        if not self._unsealed:
+            return self._expiries
+        heaps = (heap for heap in (self._expiries, self._unsealed) if heap)
+        return min(heaps, key=lambda heap: (heap.next_ms(), heap.first()))
 
     def _forget_first(self) -> bool:
         """Remove the first expired record, or postpone its expiry if its occurrence still needs it.
@@ -723,7 +583,7 @@ class Records(Part):
         Return False if no record is due.
         """
         now_ms = self._context.now_ms
-        key = self.expiries.pop(now_ms) if self.expiries.could_be_due(now_ms) else None
+        key = self._find_first_to_expire().pop(now_ms)
         if key is None:
             return False
         record = self.table[key]
@@ -738,18 +598,64 @@ class Records(Part):
         return True
 
     def _forget(self, record: Record) -> None:
+        is_live = (record.tenant, record.key) in self.table
         self._remove(record)
-        self._emit(Kind.RECORD_FORGOTTEN, record, cause="retention")
+        if is_live:  # No sealed record has such an event, because most end without being read.
+            self._emit(Kind.RECORD_FORGOTTEN, record, cause="retention")
 
     def _expires_ms(self, key: RecordKey) -> int | None:
         record = self.table.get(key)
         return None if record is None else record.counted_until_ms or record.expires_ms or None
 
+    # ---- sealing the records of older releases -------------------------------------------------------------------
+
+    def schedule_sealing(self) -> None:
+        if self._unsealed and self._context.has(Feature.SEALED_ROWS):
+            # A node that loads a snapshot must find the same time.
+            self._slice_ms = (self._context.now_ms // SEALING_SLICE_MS + 1) * SEALING_SLICE_MS
+            self._slices.arm((), self._slice_ms)
+
+    def _sealing_due_ms(self, _: tuple[()]) -> int | None:
+        return self._slice_ms if self._unsealed else None
+
+    def _seal_slice(self, _: tuple[()]) -> None:
+        bytes_left = SEALED_BYTES_PER_SLICE
+        for _count in range(SEALED_PER_SLICE):
+            if bytes_left <= 0 or (key := self._unsealed.first()) is None:
+                break
+            record = self.table[key]
+            bytes_left -= len(record.result)
+            if self._is_expired(record):
+                self._forget(record)
+            else:
+                self._put(record)
+        self.schedule_sealing()
+
     # ---- reads ---------------------------------------------------------------------------------------------------
 
     def find(self, tenant: str, key: str) -> Record | None:
+        """Return a live record. That is enough for the keys of jobs, and for records without a final outcome."""
         record = self.table.get((tenant, key))
         return None if record is None or self._is_expired(record) else record
+
+    def look_up(self, tenant: str, key: str) -> Record | None:
+        """Return a live or sealed record. Raise NotFetched unless a recent command has named the key."""
+        record = self._get(tenant, key)
+        return None if record is None or self._is_expired(record) else record
+
+    def _get(self, tenant: str, key: str) -> Record | None:
+        return self.table.get((tenant, key)) or self._sealed.get(tenant, key)
+
+    def plan_lookup(self, tenant: str, key: str) -> Read[Record | None]:
+        try:
+            record = self.look_up(tenant, key)
+        except NotFetched:
+            return self._sealed.plan_lookup(tenant, key)
+        return Read(None, lambda _: record)
+
+    def plan_page(self, tenant: str, prefix: str, after: str, limit: int, state: RecordState | None) -> Read[Listing]:
+        live = self.page(tenant, prefix, after, limit, state)
+        return self._sealed.plan_page(tenant, prefix, after, limit, state, live)
 
     def trigger_key_of(self, occurrence: ProgressKey) -> Record | None:
         key = self.trigger_keys.get(occurrence[:2], {}).get(occurrence)
@@ -835,7 +741,7 @@ class Records(Part):
 
     def _current(self, tenant: str, key: str) -> Record | None:
         """Return the record for a command to act on. If the record has expired, remove it and return None."""
-        record = self.table.get((tenant, key))
+        record = self._get(tenant, key)
         if record is not None and self._is_expired(record):
             self._forget(record)
             return None
@@ -913,26 +819,35 @@ class Records(Part):
         return replace(record, effect=replace(effect, past_doubts=latest))
 
     def _check_capacity(self, record: Record, extra: int = 0, *, is_new_key: bool = False) -> Rejected | None:
-        """Return a rejection if storing the record would exceed the byte limit, even after freeing what can go."""
-        before = self.table.get((record.tenant, record.key))
-        replaced_size = size_of(before) if before is not None and before.is_counted else 0
-        growth = size_of(record) + extra - replaced_size
-        while True:
-            refusal = self.space.refusal(self._bytes, record.tenant, growth, is_new_key=is_new_key)
-            if refusal is None:
-                return None
+        """Return a rejection if storing the record would exceed a limit on bytes, even without a few expired ones."""
+        before = None if is_new_key else self._get(record.tenant, record.key)
+        replaced_bytes = size_of(before) if before is not None and before.is_counted else 0
+        size_bytes = size_of(record) + extra
+        removed = 0
+        while refusal := self._space.check_bytes(record, size_bytes, replaced_bytes, is_new_key=is_new_key):
+            if removed >= FORGOTTEN_PER_TICK_MAX and self._context.has(Feature.SEALED_ROWS):
+                break
+            removed += 1
             if self._forget_first():
                 continue
-            key = self.space.find_result_to_drop(record.tenant, growth)
-            if key is None:
-                return refusal
-            self._put(replace(self.table[key], result=b"", error=DROPPED))
+            emptied = self._old_results.drop_result(record.tenant, size_bytes - replaced_bytes)
+            if emptied is None:
+                break
+            self._put(emptied)
+        return refusal
 
     # ---- the table -----------------------------------------------------------------------------------------------
 
     def _put(self, record: Record) -> None:
         key = (record.tenant, record.key)
         before = self.table.get(key)
+        if before is None:
+            self._sealed.discard(*key)
+        if self._context.has(Feature.SEALED_ROWS) and can_seal(record):
+            if before is not None:
+                self._remove(before)
+            self._sealed.add(record)
+            return
         if before is not None:
             self._unindex(key, before)
         self.table[key] = record
@@ -944,10 +859,8 @@ class Records(Part):
     def _count(self, record: Record, sign: int) -> None:
         self.effects_total += sign * (record.effect is not None)
         if record.is_counted:
-            self._rows.add(record.tenant, sign)
-            self._bytes.add(record.tenant, sign * size_of(record))
-        if spare_bytes := record.spare_bytes:
-            self.space.count_result(record.tenant, record.key, record.ended_ms, sign * spare_bytes)
+            self._space.count(record, sign)
+        self._old_results.count(record, sign)
         self._old_retention.count(record, sign)
 
     def _index(self, key: RecordKey, record: Record) -> None:
@@ -959,7 +872,8 @@ class Records(Part):
         if record.state is RecordState.IN_PROGRESS:
             self._running.setdefault(record.owner, {})[key] = None
         if record.expires_ms:
-            self.expiries.arm(key, record.counted_until_ms or record.expires_ms)
+            expiries = self._unsealed if can_seal(record) else self._expiries
+            expiries.arm(key, record.counted_until_ms or record.expires_ms)
         if record.triggered is not None:
             self.trigger_keys.setdefault(record.triggered[:2], {})[record.triggered] = key
         if record.effect is not None:
@@ -973,8 +887,12 @@ class Records(Part):
 
     def _remove(self, record: Record) -> None:
         key = (record.tenant, record.key)
+        if key not in self.table:
+            self._sealed.discard(*key)
+            return
         self._unindex(key, record)
         del self.table[key]
+        self._sealed.note_absent(*key)
         for follower in self.followers:
             follower.on_record_removed(record)
 
@@ -985,7 +903,8 @@ class Records(Part):
             if not self._of_job[group]:
                 del self._of_job[group]
         self._order[record.state].remove(key)
-        self.expiries.disarm(key)
+        self._expiries.disarm(key)
+        self._unsealed.disarm(key)
         if record.triggered is not None:
             unindex(self.trigger_keys, record.triggered[:2], record.triggered)
         if record.effect is not None:
@@ -1013,7 +932,7 @@ def outcome_of(record: Record) -> BeginOutcome:
 
 def _job_group(record: Record) -> JobGroup | None:
     occurrence = record.effect.occurrence if record.effect else record.triggered or record.rejected_for
-    return None if occurrence is None else (occurrence[0], occurrence[1], record.state in _AWAITING_OUTCOME)
+    return None if occurrence is None else (occurrence[0], occurrence[1], record.state in AWAITING_OUTCOME)
 
 
 def _inherit(effect: Effect, earlier: Effect) -> Effect:
@@ -1051,21 +970,6 @@ def _without_extension(record: Record) -> Record:
     if not record.extended:
         return record
     return replace(record, retention_ms=RETENTION_DEFAULT_MS, extended=False, counted_until_ms=0)
-
-
-def size_of(record: Record) -> int:
-    """Return the number of bytes that a record counts against record_bytes_max."""
-    may_get_outcome = record.state in _AWAITING_OUTCOME or record.orphaned
-    reserve = OUTCOME_RESERVE_BYTES if may_get_outcome else 0
-    texts = len(record.key.encode()) + len(record.error.encode()) + len(record.first_key.encode())
-    if record.effect is not None:
-        texts += len((record.effect.name + record.effect.detail).encode()) + _placement_size(record.effect.placement)
-    return RECORD_OVERHEAD_BYTES + texts + len(record.fingerprint) + len(record.result) + reserve
-
-
-def _placement_size(placement: Placement) -> int:
-    digests = placement.arguments + placement.inputs
-    return len((placement.key_definition + placement.inside + placement.stands_for + digests).encode())
 
 
 def _as_required(placement: Placement, *, after_loss: bool) -> Placement:

@@ -41,6 +41,9 @@ KINDS = {
     "waiters": ("waiters_max", Reason.WAITERS_FULL, "no room for a waiter"),
     "records": ("records_max", Reason.RECORDS_FULL, "no room for a record"),
     "record_bytes": ("record_bytes_max", Reason.RECORDS_FULL, "no room for the record"),
+    "record_disk_bytes": ("record_disk_bytes_max", Reason.RECORDS_FULL, "the record does not fit the disk"),
+    "live_records": ("live_records_max", Reason.RECORDS_FULL, "the record does not fit the memory"),
+    "live_record_bytes": ("live_record_bytes_max", Reason.RECORDS_FULL, "the record does not fit the memory"),
     "step_bytes": ("step_bytes_max", Reason.STEPS_FULL, "the step does not fit"),
     "jobs": ("jobs_max", Reason.JOBS_FULL, "no room for a job"),
     "job_bytes": ("job_bytes_max", Reason.JOBS_FULL, "no room for a specification"),
@@ -48,6 +51,8 @@ KINDS = {
     "switches": ("switches_max", Reason.SWITCHES_FULL, "no room for a switch"),
     "tokens": ("tokens_max", Reason.TOKENS_FULL, "cannot create an access token"),
 }
+# The kinds that apply only where records are sealed (record_space.py). They have no quotas.
+SEALED_KINDS = ("record_disk_bytes", "live_records", "live_record_bytes")
 # The cluster's limits that are not settings, and so are not in ``Limits``.
 FIXED_LIMITS = {"tokens_max": 5_000}
 # The quotas that apply to a tenant for which no quota of that kind is set.
@@ -63,7 +68,14 @@ EVENTS = "events"
 # The quota on a tenant's pending notifications. A new one beyond it evicts the tenant's oldest (webhooks.py).
 NOTIFICATIONS_KIND = "notifications"
 # Every kind for which a tenant can have a quota.
-QUOTA_KINDS = (*KINDS, REQUESTS, WATCHES, OBSERVERS, EVENTS, NOTIFICATIONS_KIND)
+QUOTA_KINDS = (
+    *(kind for kind in KINDS if kind not in SEALED_KINDS),
+    REQUESTS,
+    WATCHES,
+    OBSERVERS,
+    EVENTS,
+    NOTIFICATIONS_KIND,
+)
 
 
 def fits_reserve(limit: int, total: int, used: int) -> bool:
@@ -130,6 +142,10 @@ class Usage:
         """Return the most that a tenant may use: its quota or the cluster's limit, whichever is lower."""
         quota = self._tenants.quota(tenant, self.kind)
         return self.limit if quota is None else min(quota, self.limit)
+
+    def exceeds_quota(self, tenant: str, growth: int) -> bool:
+        quota = self._tenants.quota(tenant, self.kind)
+        return quota is not None and self.used.get(tenant, 0) + growth > quota
 
     def add(self, tenant: str, change: int) -> None:
         """Add ``change``, which may be negative, to a tenant's usage."""
@@ -245,7 +261,7 @@ class Usage:
         quota = self._tenants.quota(tenant, self.kind)
         message = f"{what}: the limit {name} of {limit} is reached"
         facts = [("limit", name), ("limit_value", str(limit))]
-        if quota is not None and used + growth > quota:
+        if self.exceeds_quota(tenant, growth):
             message = f"{what}: tenant {tenant} uses {used} of its share of {quota} {self.kind}"
             facts = [("limit", f"share of {self.kind}"), ("limit_value", str(quota))]
         elif self._tenants.fairness_enabled and self.used:

@@ -438,6 +438,8 @@ class Coordinator(CoordinatorReads):
         if before < Feature.FAMILIES <= context.level:
             declare_campaigns(context)
             context.part(ElectionBalance).run_round()
+        if before < Feature.SEALED_ROWS:
+            self._records.schedule_sealing()
         return self._done_result()
 
     def _attach(self, command: AttachSession) -> SessionAttached | Rejected:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
+from typing import Any
 
 from sidecar.core.coordination.election_index import ElectionIndex
 from sidecar.core.coordination.elections import Election, Elections
 from sidecar.core.coordination.lease_rows import Holder, Lease
 from sidecar.core.coordination.leases import Leases
-from sidecar.core.coordination.records import Record, Records, RecordState
+from sidecar.core.coordination.ledger import Ledger
+from sidecar.core.coordination.record_rows import Record, RecordState
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.restored import Restoration
+from sidecar.core.coordination.sealed_records import Listing, Read, row_key
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.stalls import Stall, Stalls
 from sidecar.core.coordination.switches import Switch, Switches
@@ -34,6 +38,8 @@ class CoordinatorReads:
         self._switches = context.part(Switches)
         self._leases = context.part(Leases)
         self._records = context.part(Records)
+        self._ledger = context.part(Ledger)
+        self.sealed = self._ledger.rows
         self._tenants = context.part(Tenants)
         self._restoration = context.part(Restoration)
         self._requests = context.part(Requests)
@@ -165,11 +171,28 @@ class CoordinatorReads:
     # ---- records and switches ------------------------------------------------------------------------------------
 
     def record(self, tenant: str, key: str) -> Record | None:
+        """Return the record of a key that a command has just named, or of a job's key. Others may raise NotFetched."""
+        return self._records.look_up(tenant, key)
+
+    def live_record(self, tenant: str, key: str) -> Record | None:
+        """Return a record unless it is sealed, as finished plain records are."""
         return self._records.find(tenant, key)
 
-    def records(self, tenant: str, prefix: str, after: str, limit: int, state: RecordState | None) -> list[Record]:
-        """Return a page of records, sorted by key. If ``state`` is given, return only records in that state."""
-        return self._records.page(tenant, prefix, after, limit, state)
+    def live_records(self, tenant: str, prefix: str, after: str, limit: int) -> list[Record]:
+        return self._records.page(tenant, prefix, after, limit, None)
+
+    def plan_lookup(self, tenant: str, key: str) -> Read[Record | None]:
+        return self._records.plan_lookup(tenant, key)
+
+    def plan_page(self, tenant: str, prefix: str, after: str, limit: int, state: RecordState | None) -> Read[Listing]:
+        """Return a read of a page of records, sorted by key. With ``state``, only records in that state count."""
+        return self._records.plan_page(tenant, prefix, after, limit, state)
+
+    def want_rows(self, commands: Iterable[Any]) -> bool:
+        """Request the sealed rows that these commands may read. Return True if they can be applied now."""
+        named = ((each.tenant, each.key) for each in commands if each.NAMES_RECORD and each.key)
+        keys = (row_key(*key) for key in named if key not in self._records.table)
+        return self.sealed.want(filter(None, keys), self._context.now_ms)
 
     @property
     def kill_epoch(self) -> int:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from types import NoneType
 
 from sidecar.core.coordination.commands import BeginRecord, ResolveRecord, SetSwitch
-from sidecar.core.coordination.records import Record, Records
+from sidecar.core.coordination.record_rows import Record
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.coordinator.wiring import CoordinatorWiring

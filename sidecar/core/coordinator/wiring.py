@@ -21,6 +21,7 @@ from sidecar.core.coordination.election_health import ElectionHealth
 from sidecar.core.coordination.election_index import ElectionIndex
 from sidecar.core.coordination.elections import Elections
 from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.ledger import Ledger
 from sidecar.core.coordination.record_commands import RecordCommands
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.requests import Requests
@@ -42,6 +43,7 @@ from sidecar.core.kernel.results import (
 from sidecar.core.kernel.snapshot import Stored
 from sidecar.core.legacy.level_2_doubts import Level2Doubts
 from sidecar.core.legacy.level_9 import Level9Retention
+from sidecar.core.legacy.level_10 import Level10Results
 
 PartFactory = Callable[[Context], Part]
 
@@ -54,7 +56,7 @@ def with_callbacks(kind: Callable[[Context, Any], Part]) -> PartFactory:
 # The order of construction is also the order in which the parts' hooks are called.
 COORDINATION: tuple[PartFactory, ...] = (
     Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Stalls, Elections, ElectionIndex, Leases,
-    ElectionHealth, ElectionBalance, ElectionCheckpoints, Records, Restoration, with_callbacks(RecordCommands),
+    ElectionHealth, ElectionBalance, ElectionCheckpoints, Ledger, Records, Restoration, with_callbacks(RecordCommands),
 )  # fmt: skip
 
 
@@ -68,6 +70,7 @@ class CoordinatorWiring(SessionCallbacks, SwitchCallbacks, Attachments):
         # The rules of older releases (legacy/) store nothing, and look up a part only when they are called.
         context.add(Level2Doubts())
         context.add(Level9Retention(context))
+        context.add(Level10Results(context))
         for factory in factories:
             part = factory(context)
             context.add(part)

@@ -261,6 +261,7 @@ class SetTzdata(Command, frozen=True, tag=44):
 
 class TriggerJob(Command, frozen=True, tag=45):
     REQUIRED = ("tenant", "name", "actor", "reason")
+    NAMES_RECORD = True
 
     tenant: Tenant
     name: JobName

@@ -20,7 +20,8 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.records import Records, RecordState
+from sidecar.core.coordination.record_rows import RecordState
+from sidecar.core.coordination.records import Records
 from sidecar.core.jobs import sweeps
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import key_name, progress_key

@@ -20,7 +20,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import Resolution, ResolveRecord, SwitchMode
-from sidecar.core.coordination.records import ProgressKey, Records
+from sidecar.core.coordination.record_rows import ProgressKey
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import OccurrenceResolution, ResolveOccurrence

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Protocol
 
 import msgspec
 
-from sidecar.core.coordination.records import ProgressKey
+from sidecar.core.coordination.record_rows import ProgressKey
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.specification import JobSpec, Retry

@@ -34,7 +34,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.records import ProgressKey, Records
+from sidecar.core.coordination.record_rows import ProgressKey
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.history_order import HistoryOrder, Standing

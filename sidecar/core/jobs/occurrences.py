@@ -79,7 +79,7 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import SwitchMode
-from sidecar.core.coordination.records import Record, RecordState
+from sidecar.core.coordination.record_rows import Record, RecordState
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.coordination.switches import WORDS, Switch, Switches, switched_off
 from sidecar.core.jobs import deferrals, protection, reasons, sweeps, trigger_payloads
@@ -250,7 +250,7 @@ class Occurrences(OccurrenceTable):
 
     def trigger(self, command: TriggerJob) -> OccurrenceCreated | Rejected:
         """Create an occurrence that is due now. A repeat with a known key returns the first occurrence instead."""
-        record = self._records.find(command.tenant, command.key) if command.key else None
+        record = self._records.look_up(command.tenant, command.key) if command.key else None
         if record is not None:
             return self._repeat_trigger(command, record)
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from sidecar.core.coordination.records import ProgressKey
+from sidecar.core.coordination.record_rows import ProgressKey
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature

@@ -22,7 +22,8 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.records import ProgressKey, Record, Records
+from sidecar.core.coordination.record_rows import ProgressKey, Record
+from sidecar.core.coordination.records import Records
 from sidecar.core.jobs.step_space import Need, StepSpace
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature, Since

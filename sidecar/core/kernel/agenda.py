@@ -39,6 +39,8 @@ class Rank(IntEnum):
     ERASURE = 22
     BALANCE = 23
     FAMILY_ALERT = 24
+    LEDGER_LINE = 25
+    SEALING = 26
 
 
 class _Kind(NamedTuple):

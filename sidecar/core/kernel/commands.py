@@ -22,6 +22,11 @@ from sidecar.core.kernel.field_bounds import Actor, Bound, Info, ReasonText
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import LEVEL, Becomes, Feature, Since
 
+UNLIMITED = 1 << 40
+LIVE_RECORDS_MAX = 1_500_000
+LIVE_RECORD_BYTES_MAX = 600_000_000
+_LIFTED = Becomes(Feature.SEALED_ROWS, UNLIMITED)
+
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """Limits on the size of the replicated state.
@@ -35,10 +40,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # The most lease names in use. The same maximum applies separately to the total number of lease holders.
     leases_max: int = 200_000
     waiters_per_lease_max: int = 10_000
-    records_max: Annotated[int, Becomes(Feature.LASTING_KEYS, 1_500_000)] = 1_000_000
+    records_max: Annotated[int, Becomes(Feature.LASTING_KEYS, LIVE_RECORDS_MAX), _LIFTED] = 1_000_000
     # The total size of all idempotency records: keys, fingerprints, results and errors, plus a reserve for each attempt
     # that has no outcome yet.
-    record_bytes_max: Annotated[int, Becomes(Feature.LASTING_KEYS, 600_000_000)] = 256 * 1024 * 1024
+    record_bytes_max: Annotated[int, Becomes(Feature.LASTING_KEYS, LIVE_RECORD_BYTES_MAX), _LIFTED] = 256 << 20
     requests_max: int = 200_000
     # How long the result of a unary request is cached. A full cache may evict a result sooner, but only once the result
     # is ``request_retention_min_ms`` old.
@@ -60,6 +65,11 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     switches_max: int = 10_000
     # The total size of the results, keys and names of all stored steps. An agent loop of 30 turns takes about 200 kB.
     step_bytes_max: Annotated[int, Since(Feature.EFFECTS), Becomes(Feature.LARGE_SNAPSHOTS, 384 << 20)] = 64 << 20
+    # The remaining limits are no settings. The first two apply to the records that are in memory.
+    live_records_max: Annotated[int, Since(Feature.SEALED_ROWS)] = UNLIMITED
+    live_record_bytes_max: Annotated[int, Since(Feature.SEALED_ROWS)] = UNLIMITED
+    # The share of the smallest voter's disk that all records may take.
+    record_disk_bytes_max: Annotated[int, Since(Feature.SEALED_ROWS)] = UNLIMITED
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
@@ -78,6 +88,8 @@ class Command(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # True if a background task of the leader proposes the command. Such a command is accepted even when the cluster is
     # overloaded, because schedules would otherwise stall.
     IS_DUTY: ClassVar[bool] = False
+    # True if the command may read the record that its fields ``tenant`` and ``key`` name.
+    NAMES_RECORD: ClassVar[bool] = False
     # The names of the string fields that must not be empty. Session ids need not be listed, because the command's
     # handler rejects any session, fencing token or attempt that does not exist.
     REQUIRED: ClassVar[tuple[str, ...]] = ()

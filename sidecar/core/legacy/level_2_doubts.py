@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from sidecar.core.coordination.commands import FailRecord
-from sidecar.core.coordination.records import OldDoubts, Record, RecordState
+from sidecar.core.coordination.record_rows import Record, RecordState
+from sidecar.core.coordination.records import OldDoubts
 
 _IN_DOUBT_PREFIX = "interrupted ("
 

@@ -45,7 +45,8 @@ from msgspec.structs import replace
 from sidecar.core.coordination.commands import ElectionSpec
 from sidecar.core.coordination.elections import LIMITS_WITHOUT_FAMILIES, Elections
 from sidecar.core.coordination.leases import Leases
-from sidecar.core.coordination.records import OldRetention, Record, RetentionKind, size_of
+from sidecar.core.coordination.record_rows import Record, RetentionKind, size_of
+from sidecar.core.coordination.records import OldRetention
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.field_bounds import RETENTION_LONG_MS

@@ -134,7 +134,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.RECORD_NOT_RUNNING: _row(Code.FAILED_PRECONDITION, "The record has no running attempt to complete or fail."),
     Reason.ATTEMPT_STALE: _row(Code.FAILED_PRECONDITION, "This is not the current attempt of the record or occurrence. Discard the work, or check the current state before you decide."),
     Reason.FENCE_STALE: _row(Code.FAILED_PRECONDITION, "The fencing token that protects the record is no longer current. Discard the work."),
-    Reason.RECORDS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit on the number or total size of records (`limits_records_max`, `limits_record_bytes_max`) is reached. New keys leave an eighth of both to decorated effects. No key is evicted before its retention ends.", retry_ms=5_000),
+    Reason.RECORDS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The records fill their share of the smallest voter's disk or memory, a quota, or a limit that is set (`limits_records_max`, `limits_record_bytes_max`). New keys leave an eighth of each limit to decorated effects. No key is evicted before its retention ends.", retry_ms=5_000),
     Reason.STEPS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of stored step results (`limits_step_bytes_max`) is reached. Results of unfinished occurrences are never evicted, and one job cannot take all the space.", retry_ms=5_000),
     Reason.EFFECT_CLAIMED: _row(Code.FAILED_PRECONDITION, "The effect happens once for its job, and another occurrence has it in doubt, has requested its approval, or was denied that approval. Skip the item."),
     Reason.RECORD_RESULT_MISMATCH: _row(Code.FAILED_PRECONDITION, "The attempt was already completed with a different result. The first result is kept."),

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from typing import Generic, Protocol, TypeVar
 
-from sidecar.core.coordination.records import ProgressKey
+from sidecar.core.coordination.record_rows import ProgressKey
 from sidecar.core.coordinator.coordinator import Coordinator
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.proposer import AsyncProposer

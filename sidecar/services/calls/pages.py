@@ -116,6 +116,11 @@ class Page:
         self.after = name
         return True
 
+    def continue_after(self, name: str) -> None:
+        """Give a short page a next one, because the rows after ``name`` were not fetched."""
+        self.after = name
+        self._finished = False
+
     def finish(self) -> None:
         """Mark this page as the last page."""
         self._finished = True

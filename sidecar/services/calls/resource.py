@@ -5,23 +5,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 from tenure.v1 import lease_pb2
 
+from sidecar.core.coordination.sealed_records import Read
 from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Rejected
 from sidecar.proposer import Failed, Outcome
+from sidecar.sealed_rows import Found
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import object_of, with_audit_log
 from sidecar.services.calls.caller import Answer, Caller, build_or_error
-from sidecar.services.calls.errors import error_from_outcome
+from sidecar.services.calls.errors import Problem, error_from_outcome, problem
 from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.reads import Reads
 from sidecar.services.node_runtime import NodeRuntime
 
+T = TypeVar("T")
 # Builds the response from a command's result. May raise ApiError.
 BuildResponse = Callable[[Any], Message]
 
@@ -88,6 +91,37 @@ class Resource:
             answer(produce(self._reads.info(linearizable=linearizable)))
 
         self._reads.read(caller, respond, answer, linearizable=linearizable)
+
+    def _read_sealed(
+        self,
+        request: Any,
+        caller: Caller,
+        answer: Answer,
+        plan: Callable[[], Read[T]],
+        produce: Callable[[T, lease_pb2.ReadInfo], Message],
+    ) -> None:
+        """Like ``_read``, for rows that may be on disk. ``produce`` receives the result of the planned read."""
+        linearizable = is_linearizable(request)
+
+        def start() -> None:
+            info = self._reads.info(linearizable=linearizable)
+            read = plan()
+
+            def respond(found: Found) -> None:
+                answer(produce(read.finish(found), info))
+
+            def on_found(found: Found | None) -> None:
+                if found is None:
+                    answer(problem(Problem.READ_NOT_CONFIRMED, "this node could not read its stored keys in time"))
+                else:
+                    self._reads.read(caller, partial(respond, found), answer, linearizable=False)  # It needs a turn.
+
+            if read.query is None:
+                respond(Found([]))
+            else:
+                self._runtime.select(read.query, caller.timeout_ms / 1000, on_found)
+
+        self._reads.read(caller, start, answer, linearizable=linearizable)
 
     def _read_then(self, caller: Caller, answer: Answer, proceed: Callable[[Caller], None]) -> None:
         """Wait until this node is up to date, then call ``proceed`` with the caller's remaining timeout.

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tenure.v1 import job_pb2
 
-from sidecar.core.coordination.records import Record, RecordState
+from sidecar.core.coordination.record_rows import Record, RecordState
 from sidecar.core.jobs.runs.progress import UNRECORDED
 from sidecar.story import path_holds
 from sidecar.story.facts import is_held_turn

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from tenure.v1.story_pb2 import EffectList, ListedEffect
 
-from sidecar.core.coordination.records import Effect, Record, RecordState
+from sidecar.core.coordination.record_rows import Effect, Record, RecordState
 from sidecar.core.jobs.occurrence_rows import Occurrence, progress_key
 from sidecar.core.machine import Machine
 from sidecar.story.effect_lists import build_list
@@ -62,7 +62,7 @@ def _list_later(machine: Machine, row: Occurrence) -> list[tuple[Record, Effect]
     own_count, _ = machine.effect_counts(row)
     limit = RECORDS_READ_MAX + own_count
     found = []
-    for record in machine.records(row.tenant, prefix, after=f"{prefix}{row.due_ms}", limit=limit, state=None):
+    for record in machine.live_records(row.tenant, prefix, after=f"{prefix}{row.due_ms}", limit=limit):
         effect = record.effect
         if effect is None:
             continue

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tenure.v1 import job_pb2
 
-from sidecar.core.coordination.records import Record, TriggerEnd
+from sidecar.core.coordination.record_rows import Record, TriggerEnd
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.occurrence_rows import OccurrenceKey, OccurrenceState
 from sidecar.core.jobs.reasons import Why

@@ -9,7 +9,7 @@ from itertools import chain
 from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
 
-from sidecar.core.coordination.records import Record
+from sidecar.core.coordination.record_rows import Record
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
 from sidecar.core.kernel import field_bounds
 from sidecar.core.machine import Machine
@@ -112,7 +112,7 @@ class _Query:
         jobs = [(each, self._job) for each in tenants] if self._job else self._machine.jobs_with_trigger_keys()
         for tenant, job in jobs:
             if tenant in tenants and job.startswith(self._prefix):
-                record = self._machine.record(tenant, trigger_record_key(job, self._key_hash))
+                record = self._machine.live_record(tenant, trigger_record_key(job, self._key_hash))
                 if record is not None and record.triggered is not None:
                     self._keys[tenant, job] = record
 

@@ -61,7 +61,7 @@ from sidecar.story.problems.listing import list_problems
 from sidecar.text import clauses
 from sidecar.text.durations import duration, utc
 from sidecar.text.shell import Shell
-from sidecar.text.warnings import list_warnings
+from sidecar.text.warnings import is_problem, list_warnings
 
 SCAN_INTERVAL_S = 1.0
 # After a scan, wait at least this many times as long as the scan took. This bounds the share of CPU time for scans.
@@ -391,7 +391,7 @@ class Overviews(MachineResource):
             leaders_total=sum(self._machine.election_index.led_counts[tenant] for tenant in tenants),
         )
         answer.problems.extend(list_problems(answer, Shell()))
-        full_limits = sum(bool(each.turned_away) for each in answer.limits)
+        full_limits = sum(map(is_problem, answer.limits))
         answer.verdict.problems = count_problems(answer.attention, groups, len(elections) + full_limits + len(sick))
         answer.verdict.warnings.extend(list_warnings(answer.status, nodes, answer.limits))
         return answer

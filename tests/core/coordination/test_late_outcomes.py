@@ -3,7 +3,7 @@
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.coordination.records import RecordState
+from sidecar.core.coordination.record_rows import RecordState
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
 from sidecar.core.kernel.results import Reason
 from tests.core.replay_world import IN_DOUBT, REJECTED, ReplayWorld

@@ -6,7 +6,8 @@ from collections import Counter
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.coordination.records import RECORDS, Record
+from sidecar.core.coordination.record_rows import Record
+from sidecar.core.coordination.records import RECORDS
 from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
 from sidecar.core.kernel.levels import RELEASES
 from sidecar.core.kernel.results import Rejected

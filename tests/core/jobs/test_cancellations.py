@@ -5,7 +5,7 @@ import random
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.coordination.records import RecordState
+from sidecar.core.coordination.record_rows import RecordState
 from sidecar.core.jobs import sweeps
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
 from sidecar.core.jobs.specification import ApprovalPolicy, Delivery, HolderLoss, Retry

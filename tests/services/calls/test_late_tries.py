@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tenure.v1 import dedup_pb2, job_pb2
 
 from sidecar.core import commands
-from sidecar.core.coordination.records import RecordState
+from sidecar.core.coordination.record_rows import RecordState
 from sidecar.services.calls.errors import ApiError
 from sidecar.services.runs import ClaimCall
 from tests.core.job_specs import SPEC

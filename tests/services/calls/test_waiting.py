@@ -12,7 +12,7 @@ import pytest
 
 from sidecar.core import commands
 from sidecar.core.commands import CancelWait
-from sidecar.core.coordination.records import RecordState
+from sidecar.core.coordination.record_rows import RecordState
 from sidecar.core.kernel import results
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls import waiting

@@ -16,7 +16,8 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from sidecar.core.coordination.records import Records, RecordState
+from sidecar.core.coordination.record_rows import RecordState
+from sidecar.core.coordination.records import Records
 from sidecar.core.extensions.approvals.action_rows import Action
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceKey, progress_key, row_key
 from sidecar.core.jobs.occurrences import Occurrences

@@ -16,7 +16,8 @@ from itertools import takewhile
 
 import msgspec
 
-from sidecar.core.coordination.records import Records, TriggerEnd
+from sidecar.core.coordination.record_rows import TriggerEnd
+from sidecar.core.coordination.records import Records
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
 from sidecar.core.jobs.runs.commands import Call, CallState, Notice

@@ -54,7 +54,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.records import Records, RecordState
+from sidecar.core.coordination.record_rows import RecordState
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs import deferrals, reasons

@@ -29,7 +29,8 @@ from collections.abc import Iterable
 from msgspec.structs import asdict, replace
 
 from sidecar.core.coordination.commands import BeginRecord, OwnerLoss
-from sidecar.core.coordination.records import ProgressKey, Record, Records, RecordState, reject_other_payload
+from sidecar.core.coordination.record_rows import ProgressKey, Record, RecordState
+from sidecar.core.coordination.records import Records, reject_other_payload
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.jobs.interfaces import start_checks
 from sidecar.core.jobs.occurrence_rows import progress_key

@@ -32,7 +32,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import BeginRecord, OwnerLoss, Resolution, ResolveRecord
-from sidecar.core.coordination.records import Effect, ProgressKey, Record, Records, RecordState
+from sidecar.core.coordination.record_rows import Effect, ProgressKey, Record, RecordState
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, OccurrenceState, progress_key

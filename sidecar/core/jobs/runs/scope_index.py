@@ -16,7 +16,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from sidecar.core.coordination.records import ProgressKey, Record, RecordKey, Records, RecordState
+from sidecar.core.coordination.record_rows import ProgressKey, Record, RecordKey, RecordState
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs.occurrence_rows import Origin
 from sidecar.core.jobs.occurrences import Occurrences

@@ -11,7 +11,8 @@ Rules
 
 from __future__ import annotations
 
-from sidecar.core.coordination.records import ProgressKey, Record, RecordKey, Records, RecordState
+from sidecar.core.coordination.record_rows import ProgressKey, Record, RecordKey, RecordState
+from sidecar.core.coordination.records import Records
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.occurrence_rows import OccurrenceKey
 from sidecar.core.jobs.occurrences import Occurrences

@@ -29,7 +29,8 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from sidecar.core.coordination.leases import Leases
-from sidecar.core.coordination.records import Record, Records, RecordState
+from sidecar.core.coordination.record_rows import Record, RecordState
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.switches import WORDS, Switches
 from sidecar.core.coordination.tenants import Tenants

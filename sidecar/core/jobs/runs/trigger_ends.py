@@ -7,7 +7,8 @@ Rules
 
 from __future__ import annotations
 
-from sidecar.core.coordination.records import Records, TriggerEnd
+from sidecar.core.coordination.record_rows import TriggerEnd
+from sidecar.core.coordination.records import Records
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, row_key
 from sidecar.core.jobs.runs.call_log import CallLog

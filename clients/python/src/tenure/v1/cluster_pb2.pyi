@@ -643,16 +643,20 @@ class SaveBackupResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DATA_FIELD_NUMBER: _builtins.int
+    FRACTION_DONE_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
-    """The next chunk of the file. The file ends with a checksum of its content."""
+    """The next chunk of the file. The file has checksums of its content."""
+    fraction_done: _builtins.float
+    """An estimate, from 0 to 1, of how much has been sent with this chunk."""
     def __init__(
         self,
         *,
         data: _builtins.bytes = ...,
+        fraction_done: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "fraction_done", b"fraction_done"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,277 @@
+"""Moves sealed rows between the state and the database, on other threads, so that the node's cycle never waits.
+
+Rules
+  * An entry is applied once the rows that it names are fetched. Their read starts when the entry reaches the log, so
+    it overlaps the log's sync.
+  * Unwritten rows are written in batches. A snapshot holds those that are left, so a commit needs no second sync, and
+    no snapshot waits for a write. After a restart, the rows beyond the snapshot's are discarded and written again.
+  * A row is deleted only when neither the durable snapshot nor a *loan* needs it. A reader that spans several
+    transactions borrows the database. It delays deletions, but never a write.
+  * If too many rows are unwritten, nothing is applied until the writer has caught up.
+  * A node that finds damage answers nothing, applies nothing, and copies the leader's state (copies.py). It keeps its
+    log and its vote, and its database until the copy is complete. The only voter stops instead.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from sidecar.consensus.messages import TYPE_PAYLOAD
+from sidecar.consensus.ports import Background, CorruptStore, Database, Databases, Entry, SealedState
+from sidecar.consensus.raft import Raft
+from sidecar.consensus.sealed.scrub import Scrub
+from sidecar.sealed_rows import UNWRITTEN_BYTES_MAX, Found, Moment, Query
+
+logger = logging.getLogger("tenure.consensus")
+
+READS_MAX = 4
+READ_AHEAD_BYTES = 256 << 10  # of the log
+# Each random key changes a page of the index. A larger sync would delay the log's.
+WRITTEN_ROWS = 1_000
+WRITTEN_BYTES = 1 << 20
+WRITE_DELAY_S = 2.0  # for a smaller batch
+
+
+@dataclass(eq=False)
+class Loan:
+    database: Database
+    moment: Moment
+
+
+class Keeper:
+    def __init__(
+        self, raft: Raft, databases: Databases, run: Background, wake: Callable[[], None], reserve_bytes: int
+    ) -> None:
+        """Open the stored snapshot's database. ``run`` needs a thread for each job, and may call back at any time."""
+        self._raft = raft
+        self._application = raft.application
+        self._now = raft.clock.monotonic_s
+        self.databases = databases
+        self.run = run
+        self._wake = wake
+        self._reserve_bytes = reserve_bytes
+        self.scrub = Scrub(raft.clock)
+        self.on_read: Callable[[float], None] = lambda seconds: None
+        self.database: Database | None = None
+        self.stored = Moment()  # of the stored snapshot
+        self._purge_due: Moment | None = None  # of the durable snapshot, until nothing before it is left
+        self._loans: list[Loan] = []
+        self._obsolete: list[Database] = []
+        self._has_leftovers = True  # from before this start: files, and rows beyond the state's
+        self._is_writing = False
+        self._write_due_s = 0.0
+        self._reads = 0
+        self._read_ahead_index = 0
+        self._failure: BaseException | None = None
+        self.is_blocked = False  # The next entry waits for a job, whose end wakes the node.
+        self._waiting_since_s: float | None = None
+        raft.may_apply = self._may_apply
+        if (snapshot := raft.store.snapshot) and snapshot.database:
+            self.database = databases.get(snapshot.database)
+            self.stored = self._application.capture().moment()
+            try:
+                self.database.check(self.stored)
+            except CorruptStore as error:
+                if not raft.members:
+                    raise
+                self._note_damage(error)
+
+    # ---- jobs ------------------------------------------------------------------------------------------------------
+
+    def advance(self) -> None:
+        """Start the jobs that are due. Call this in every cycle, after the tick. Raise the error that ends the node."""
+        if self._failure is not None:
+            raise self._failure
+        state = self._application.sealed
+        if not self._is_writing and (state.unwritten_bytes or self._purge_due or self._has_leftovers):
+            self._write(state)
+        if state.written and not self._raft.damage:
+            self._read(state)
+            if self.stored.written and self._now() >= self.scrub.due_s:
+                self.scrub.advance(self)
+
+    def _start(self, work: Callable[[], object], done: Callable[[Any], None]) -> None:
+        """Run a job, and pass its result to ``done``, or None if it has failed or its database was replaced."""
+        state = self._application.sealed
+
+        def on_finished(result: object | BaseException) -> None:
+            is_current = state is self._application.sealed
+            if is_current and isinstance(result, BaseException):
+                self._fail(result)
+            done(result if is_current and not isinstance(result, BaseException) else None)
+            if self.is_blocked:
+                self.is_blocked = False
+                self._wake()
+
+        self.run(work, on_finished)
+
+    def _fail(self, error: BaseException) -> None:
+        self._wake()
+        if not isinstance(error, CorruptStore) or (database := self.database) is None:
+            self._failure = error
+        elif not self._raft.damage:
+            self._note_damage(error)
+
+            def on_marked(result: object | BaseException) -> None:
+                if isinstance(result, BaseException) or not self._raft.members:
+                    self._failure = error
+                    self._wake()
+
+            self.run(lambda: database.mark_damaged(error.reason), on_marked)
+
+    def _note_damage(self, error: CorruptStore) -> None:
+        logger.critical("%s", error)
+        self._raft.damage = (
+            f"its stored keys are damaged ({error.reason}), so it does not answer until it has copied the leader's. "
+            "What to do: check its disk, and start any voter that is down"
+        )
+
+    def lend(self, moment: Moment) -> Loan:
+        """Keep a moment's rows until ``take_back``. It must be the stored snapshot's, or a later one."""
+        assert self.database is not None
+        self._loans.append(Loan(self.database, moment))
+        return self._loans[-1]
+
+    def take_back(self, loan: Loan, outcome: object | BaseException = None) -> None:
+        self._loans.remove(loan)
+        if isinstance(outcome, Exception) and loan.database is self.database:
+            self._fail(outcome)
+
+    # ---- reads -----------------------------------------------------------------------------------------------------
+
+    def _may_apply(self, entry: Entry) -> bool:
+        state = self._application.sealed
+        is_held = self._raft.damage or (state.unwritten_bytes > UNWRITTEN_BYTES_MAX and self._is_started())
+        self.is_blocked = bool(is_held or (state.written and not self._prepare(entry)))
+        self._waiting_since_s = (self._waiting_since_s or self._now()) if self.is_blocked else None
+        return not self.is_blocked
+
+    def _is_started(self) -> bool:
+        """Return False while the only voter replays its log, before anything is written."""
+        return self._write_due_s > 0
+
+    def _prepare(self, entry: Entry) -> bool:
+        return entry.command[0] != TYPE_PAYLOAD or self._application.prepare(entry.command[1:])
+
+    def waited_s(self) -> float:
+        """Return how long the next entry has waited for the database."""
+        return 0.0 if self._waiting_since_s is None or self._raft.damage else self._now() - self._waiting_since_s
+
+    def _read(self, state: SealedState) -> None:
+        """Start one read for the next entries of the log."""
+        query = self._plan_read(state) if self._reads < READS_MAX else None
+        if query is None:
+            return
+        database = self.database
+        assert database is not None
+        began_s = self._now()
+        self._reads += 1
+
+        def on_found(found: Found | None) -> None:
+            self._reads -= 1
+            self.on_read(self._now() - began_s)
+            if found is not None:
+                state.supply(query, found)
+
+        self._start(lambda: database.select(query), on_found)
+
+    def _plan_read(self, state: SealedState) -> Query | None:
+        raft = self._raft
+        store = raft.store
+        first = raft.first_index()
+        start = max(self._read_ahead_index, raft.applied_index()) + 1 - first
+        if start < len(store) and state.can_read_ahead():
+            stop_bytes = store.bytes_from(raft.applied_index() + 1 - first) - READ_AHEAD_BYTES
+            for position in range(start, len(store)):
+                if store.bytes_from(position) < stop_bytes:
+                    break
+                self._prepare(store.entry(position))
+                self._read_ahead_index = first + position
+        return state.take_query()
+
+    def read_now(self) -> None:
+        """Fetch the next entry's rows on this thread. Only a node that serves nothing yet may do that."""
+        state = self._application.sealed
+        if self.database is not None and (query := self._plan_read(state)):
+            state.supply(query, self.database.select(query))
+
+    # ---- writes ----------------------------------------------------------------------------------------------------
+
+    def _write(self, state: SealedState) -> None:
+        """Start the writer's next job, if one is due."""
+        now_s = self._now()
+        is_due = now_s >= self._write_due_s
+        purged = self._find_purgeable()
+        if not (is_due or purged or self._has_leftovers or state.has_batch(WRITTEN_ROWS, WRITTEN_BYTES)):
+            return
+        self._write_due_s = now_s + WRITE_DELAY_S
+        if self._raft.damage or not (self._has_leftovers or self.has_space()):
+            return
+        rows = [] if self._has_leftovers else state.list_unwritten(WRITTEN_ROWS, WRITTEN_BYTES)
+        discarded_after = state.written if self._has_leftovers else None
+        purge_due = self._purge_due
+        database = self.database
+        self._is_writing = True
+
+        def write() -> tuple[Database | None, bool]:
+            if discarded_after is not None:
+                self.databases.delete_unused()
+                return database, database is not None and database.discard_after(discarded_after)
+            target = database
+            if target is None and rows:
+                target = self.databases.create()
+                target.complete(0)
+            if target is not None and rows:
+                target.append(rows)
+            return target, target is not None and purged is not None and target.purge(purged)
+
+        def on_written(result: tuple[Database | None, bool] | None) -> None:
+            self._is_writing = False
+            if result is None:
+                return
+            self.database, has_more = result
+            self._has_leftovers &= has_more
+            if rows:
+                state.note_written(rows[-1].serial)
+            if purged is not None and not has_more and discarded_after is None and self._purge_due is purge_due:
+                self._purge_due = None
+            if has_more or state.has_batch(WRITTEN_ROWS, WRITTEN_BYTES):
+                self._wake()
+
+        self._start(write, on_written)
+
+    def has_space(self) -> bool:
+        """Return False if only the disk's reserve is left, which belongs to the log."""
+        return self._raft.store.free_bytes() >= self._reserve_bytes
+
+    def _find_purgeable(self) -> Moment | None:
+        """Return the durable snapshot's moment, unless a loan still needs an earlier one."""
+        due = self._purge_due
+        needed = (loan.moment for loan in self._loans)
+        if due is None or any(each.written < due.written or each.now_ms < due.now_ms for each in needed):
+            return None
+        return due
+
+    # ---- snapshots -------------------------------------------------------------------------------------------------
+
+    def switch_to(self, database: Database | None, moment: Moment) -> None:
+        """Use the database that has come with the leader's snapshot, whose state has just been installed."""
+        if self.database is not None:
+            self._obsolete.append(self.database)
+        self.database = database
+        self.stored = moment
+        self._purge_due = None
+        self._has_leftovers = True
+        self._read_ahead_index = 0
+        self._waiting_since_s = None
+        self.is_blocked = False
+        self._raft.damage = ""
+
+    def on_snapshot_durable(self) -> None:
+        """Delete what only earlier snapshots needed."""
+        self._purge_due = self.stored if self.database is not None else None
+        while self._obsolete:
+            self.run(self._obsolete.pop().delete, lambda _: None)

@@ -1,0 +1,101 @@
+"""The ledger, which stands for the sealed rows (sealed_rows.py) in limits, quotas and the digest.
+
+Rules
+  * A *line* has the number, the sizes and the summed checksums of a tenant's rows that end at the same time.
+  * A row ends at its expiry, rounded up by at most a second or a 64th of its retention, so that the ledger stays
+    short. Its share of limits and quotas returns then. That needs no read, and emits no event.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.kernel.agenda import Rank
+from sidecar.core.kernel.context import STAMP, Context
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.sealed import Change, SealedRows
+from sidecar.core.kernel.snapshot import Saved, Table, Value
+from sidecar.sealed_rows import Moment, Row, Totals, add_to, checksum_of
+
+LineKey = tuple[int, str]
+Sizes = tuple[int, int]  # the bytes that count against ``record_bytes_max``, and those on disk
+
+
+class Line(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    until_ms: int
+    tenant: str
+    rows: int = 0
+    size_bytes: int = 0
+    disk_bytes: int = 0
+    checksums: int = 0
+
+
+LINES = Table(54, list[Line], since=Feature.SEALED_ROWS)
+UNWRITTEN = Table(55, list[Change], since=Feature.SEALED_ROWS, is_local=True)
+SERIAL = Value(24, int, 0, since=Feature.SEALED_ROWS)
+
+
+def round_up(expires_ms: int, retention_ms: int) -> int:
+    step_ms = 1 << max(10, retention_ms.bit_length() - 7)
+    return -(-expires_ms // step_ms) * step_ms
+
+
+def find_moment(saved: Saved) -> Moment:
+    """Return what a captured state needs from the database."""
+    now_ms = saved[STAMP].cluster_ms
+    totals: Totals = {}
+    for line in saved[LINES]:
+        add_to(totals, line.until_ms, line.rows, line.checksums)
+    for change in reversed(saved[UNWRITTEN]):
+        if change.row.until_ms > now_ms:
+            sign = 1 if change.row.removes else -1
+            add_to(totals, change.row.until_ms, sign, sign * change.checksum)
+    return Moment(saved[SERIAL] - len(saved[UNWRITTEN]), now_ms, totals)
+
+
+class Ledger(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.rows = SealedRows(context.stored.value(SERIAL), context.stored.rows(UNWRITTEN))
+        self.lines: dict[LineKey, Line] = {}
+        self.row_count = 0
+        self._usage = context.part(Tenants).usage
+        self._ends = context.agenda.kind(Rank.LEDGER_LINE, lambda key: key[0], self._end_line)
+        for line in context.stored.rows(LINES):
+            self._add(line)
+
+    def collect_state(self) -> Saved:
+        return {LINES: list(self.lines.values()), UNWRITTEN: list(self.rows.unwritten), SERIAL: self.rows.serial}
+
+    def seal(self, tenant: str, key: bytes, until_ms: int, body: bytes, sizes: Sizes, *, is_flagged: bool) -> None:
+        """Add a row under a key that has none."""
+        row = Row(self.rows.serial + 1, key, until_ms, body, is_flagged)
+        checksum = checksum_of(row)
+        self.rows.add(Change(row, key, checksum))
+        self._add(Line(until_ms, tenant, 1, *sizes, checksum))
+
+    def remove(self, tenant: str, row: Row, sizes: Sizes) -> None:
+        removal = Row(self.rows.serial + 1, b"", row.until_ms, b"", removes=row.serial)
+        checksum = checksum_of(row)
+        self.rows.add(Change(removal, row.key, checksum))
+        self._add(Line(row.until_ms, tenant, 1, *sizes, checksum), -1)
+
+    def _end_line(self, key: LineKey) -> None:
+        self._add(self.lines[key], -1)
+
+    def _add(self, part: Line, sign: int = 1) -> None:
+        key = (part.until_ms, part.tenant)
+        line = self.lines.get(key) or Line(*key)
+        if rows := line.rows + sign * part.rows:
+            sizes = (line.size_bytes + sign * part.size_bytes, line.disk_bytes + sign * part.disk_bytes)
+            self.lines[key] = Line(*key, rows, *sizes, line.checksums + sign * part.checksums)
+            self._ends.arm(key, part.until_ms)
+        else:
+            del self.lines[key]
+            self._ends.disarm(key)
+        self.row_count += sign * part.rows
+        self._usage["records"].add(part.tenant, sign * part.rows)
+        self._usage["record_bytes"].add(part.tenant, sign * part.size_bytes)
+        self._usage["record_disk_bytes"].add(part.tenant, sign * part.disk_bytes)
