@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import os
 import resource
-import sqlite3
 import time
 from collections.abc import Callable
 from typing import Any, Literal
+
+import apsw
 
 MUTANT_VARIABLE = "CHAOS_MISTAKE"  # the environment variable that selects a mutant
 
@@ -49,31 +49,31 @@ def apply_selected(process: ProcessKind) -> None:
 def _no_sync() -> None:
     """Write the log without syncing it to disk."""
 
-    class Unsynced(sqlite3.Connection):
-        def execute(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
+    class Unsynced(apsw.Connection):
+        def execute(self, sql: str, *parameters: Any) -> apsw.Cursor:  # type: ignore[override]
             return super().execute(sql.replace("synchronous=FULL", "synchronous=OFF"), *parameters)
 
-    sqlite3.connect = functools.partial(sqlite3.connect, factory=Unsynced)  # type: ignore[assignment]
+    setattr(apsw, "Connection", Unsynced)  # noqa: B010
 
 
 @mutant("errors-ignored")
 def _errors_ignored() -> None:
     """Ignore disk errors, so that failed writes are acknowledged."""
 
-    class Careless(sqlite3.Connection):
-        def execute(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
+    class Careless(apsw.Connection):
+        def execute(self, sql: str, *parameters: Any) -> apsw.Cursor:  # type: ignore[override]
             try:
                 return super().execute(sql, *parameters)
-            except sqlite3.Error:
+            except apsw.Error:
                 return self.cursor()
 
-        def executemany(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
+        def executemany(self, sql: str, *parameters: Any) -> apsw.Cursor:  # type: ignore[override]
             try:
                 return super().executemany(sql, *parameters)
-            except sqlite3.Error:
+            except apsw.Error:
                 return self.cursor()
 
-    sqlite3.connect = functools.partial(sqlite3.connect, factory=Careless)  # type: ignore[assignment]
+    setattr(apsw, "Connection", Careless)  # noqa: B010
     for name in ("fsync", "fdatasync", "pwrite"):
         setattr(os, name, _ignore_errors(getattr(os, name)))
 

@@ -20,11 +20,9 @@ thread, which made nodes lose elections under load.
 from __future__ import annotations
 
 import asyncio
-import functools
 import mmap
 import os
 import socket
-import sqlite3
 import struct
 import threading
 import time
@@ -32,6 +30,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import apsw
 import uvloop
 
 from chaos.live import mutants
@@ -63,8 +62,8 @@ def _block(delay_ms: Callable[[], int]) -> None:
 
 
 def slow_down_syncs(delay_ms: Callable[[], int]) -> None:
-    class LateConnection(sqlite3.Connection):
-        def execute(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
+    class LateConnection(apsw.Connection):
+        def execute(self, sql: str, *parameters: Any) -> apsw.Cursor:  # type: ignore[override]
             cursor = super().execute(sql, *parameters)
             if sql == "COMMIT":
                 _block(delay_ms)
@@ -77,7 +76,7 @@ def slow_down_syncs(delay_ms: Callable[[], int]) -> None:
         _block(delay_ms)
 
     os.fsync = late_sync  # type: ignore[assignment]
-    sqlite3.connect = functools.partial(sqlite3.connect, factory=LateConnection)  # type: ignore[assignment]
+    setattr(apsw, "Connection", LateConnection)  # noqa: B010
 
 
 def offset_clock(offset_ms: Callable[[], int]) -> None:

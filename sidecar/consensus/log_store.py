@@ -27,7 +27,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sqlite3
 import struct
 import threading
 import time
@@ -38,8 +37,8 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from enum import IntEnum
 from pathlib import Path
-from urllib.parse import quote
 
+import apsw
 import msgspec
 
 from sidecar.consensus.files import (
@@ -85,6 +84,7 @@ _REBUILD_USED_RATIO_MAX = 0.45
 LOADED_BYTES_MAX = 8 << 20
 _ENTRY_OVERHEAD_BYTES = 48
 _STORE_ID_BYTES = 16
+_BUSY_MS = 5_000
 # This marker is stored instead of the voter ids once the log or the snapshot holds the member list (the roster).
 _REPLICATED = ("*",)
 _WATERMARK = struct.Struct("<8sQI")
@@ -206,7 +206,7 @@ class SqliteLogStore:
         self._taken = 0  # the number of the last transaction that ``take`` returned
         self._written = 0  # the number of the last transaction that this process committed
         self._commit_lock = threading.Lock()
-        self._connection: sqlite3.Connection | None = None
+        self._connection: apsw.Connection | None = None
         self._watermark: int | None = None
         try:
             self._lock_descriptor = lock_folder(data_dir)
@@ -230,10 +230,13 @@ class SqliteLogStore:
             mark = self._read_watermark()
             self._verify_head()
             # A read-only connection writes only to the -shm file.
-            self._connection = sqlite3.connect(f"file:{quote(str(self._path))}?mode=ro", uri=True, isolation_level=None)
+            self._connection = apsw.Connection(str(self._path), flags=apsw.SQLITE_OPEN_READONLY)
+            self._connection.set_busy_timeout(_BUSY_MS)
             self._state, self._entries, self._lowest_row = self._verify(self._connection, mark)
-        except sqlite3.Error as error:
+        except apsw.Error as error:
             raise self._sqlite_error(error) from error
+        except UnicodeError as error:
+            raise corruption_error(self._path, "a damaged row reads as text") from error
         except OSError as error:
             raise access_error(self._path, error) from error
         self._fresh = self._never_used()
@@ -258,7 +261,7 @@ class SqliteLogStore:
             self.sync()
             os.fsync(self._watermark)
             sync_folder(self._folder)
-        except sqlite3.Error as error:
+        except apsw.Error as error:
             raise self._sqlite_error(error) from error
         except OSError as error:
             raise access_error(self._path, error) from error
@@ -279,12 +282,12 @@ class SqliteLogStore:
             leftover.unlink(missing_ok=True)
         # Create the file with mode 0600 before SQLite opens it. SQLite keeps that mode, and uses it for the WAL too.
         write_new(draft, b"")
-        connection = sqlite3.connect(draft, isolation_level=None)
+        connection = apsw.Connection(str(draft))
         try:
             connection.execute(f"PRAGMA page_size={_PAGE_BYTES}")
             connection.execute(f"PRAGMA application_id={_APPLICATION_ID}")
             connection.execute(f"PRAGMA user_version={FORMAT}")
-            connection.executescript(_SCHEMA)
+            connection.execute(_SCHEMA)
             body = msgspec.msgpack.encode(
                 _State(format=FORMAT, cluster_id=self._identity.cluster_id, node_id=self._identity.node_id)
             )
@@ -332,14 +335,14 @@ class SqliteLogStore:
         if len(head) < _PAGE_BYTES or not head.startswith(_SQLITE_MAGIC):
             raise corruption_error(self._path, "it is not an SQLite file, or its first page is truncated")
 
-    def _verify(self, connection: sqlite3.Connection, mark: int) -> tuple[_State, _Entries, int]:
+    def _verify(self, connection: apsw.Connection, mark: int) -> tuple[_State, _Entries, int]:
         """Read and verify the whole store.
 
         ``mark`` is the watermark. Return the state row, the entries, and the lowest index on disk.
         """
         state = self._verify_state(connection, mark)
-        verdict = connection.execute("PRAGMA quick_check(1)").fetchone()
-        if verdict != ("ok",):
+        verdict = connection.pragma("quick_check", 1)
+        if verdict != "ok":
             raise corruption_error(self._path, f"SQLite's integrity check reports: {verdict}")
         entries, lowest_row = self._verify_entries(connection, state)
         snapshot = state.snapshot
@@ -349,7 +352,7 @@ class SqliteLogStore:
             )
         return state, entries, lowest_row
 
-    def _verify_state(self, connection: sqlite3.Connection, mark: int) -> _State:
+    def _verify_state(self, connection: apsw.Connection, mark: int) -> _State:
         """Verify and return the state row. It must include transaction ``mark``, which is the watermark."""
         state = self._read_state(connection)
 
@@ -369,10 +372,10 @@ class SqliteLogStore:
             )
         return state
 
-    def _read_state(self, connection: sqlite3.Connection) -> _State:
+    def _read_state(self, connection: apsw.Connection) -> _State:
         """Decode the state row. Raise StoreError if the row is damaged or its format is not supported."""
-        (application,) = connection.execute("PRAGMA application_id").fetchone()
-        (version,) = connection.execute("PRAGMA user_version").fetchone()
+        application = connection.pragma("application_id")
+        version = connection.pragma("user_version")
         if application != _APPLICATION_ID:
             raise corruption_error(self._path, "it is an SQLite file, but not a Tenure log store")
         if version > FORMAT:
@@ -395,7 +398,7 @@ class SqliteLogStore:
             )
         return state
 
-    def _verify_entries(self, connection: sqlite3.Connection, state: _State) -> tuple[_Entries, int]:
+    def _verify_entries(self, connection: apsw.Connection, state: _State) -> tuple[_Entries, int]:
         """Verify the log. Return its entries, and the lowest index on disk, which may be a compacted row's."""
         entries = _Entries()
         expected = state.first_index
@@ -410,7 +413,7 @@ class SqliteLogStore:
             raise corruption_error(
                 self._path, f"the log should end at entry {state.last_index}, but ends at {expected - 1}"
             )
-        (lowest,) = connection.execute("SELECT MIN(log_index) FROM entries").fetchone()
+        lowest = connection.execute("SELECT MIN(log_index) FROM entries").get
         return entries, state.first_index if lowest is None else int(lowest)
 
     def _verify_row(self, index: int, term: object, checksum: object, command: object) -> Entry:
@@ -420,8 +423,8 @@ class SqliteLogStore:
             raise corruption_error(self._path, f"the checksum of entry {index} is wrong")
         return Entry(index, term, command)
 
-    def _connect(self) -> sqlite3.Connection:
-        connection = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, timeout=0)
+    def _connect(self) -> apsw.Connection:
+        connection = apsw.Connection(str(self._path))
         try:
             for pragma in (
                 "locking_mode=EXCLUSIVE",  # needs no -shm file; other processes get "database is locked"
@@ -436,13 +439,10 @@ class SqliteLogStore:
                 connection.execute(f"PRAGMA {pragma}").fetchall()
             # If the previous process exited after a failed fsync, the WAL's content may exist only in the page cache. A
             # checkpoint makes that content durable before new transactions depend on it.
-            busy, _, _ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-            if busy:
-                raise sqlite3.OperationalError("database is locked")
-        except sqlite3.Error as error:
+            connection.wal_checkpoint("main", apsw.SQLITE_CHECKPOINT_TRUNCATE)
+        except apsw.Error as error:
             connection.close()
-            # The "database is locked" error raised above does not come from SQLite, so it has no error code.
-            raise self._sqlite_error(error, locked=not hasattr(error, "sqlite_errorcode")) from error
+            raise self._sqlite_error(error) from error
         return connection
 
     def _never_used(self) -> bool:
@@ -481,7 +481,7 @@ class SqliteLogStore:
             assert self._connection is not None
             try:
                 rows = self._connection.execute(query, (index,)).fetchall()
-            except sqlite3.Error as error:
+            except apsw.Error as error:
                 raise self._sqlite_error(error) from error
         if not rows:
             raise corruption_error(self._path, f"entry {index} is missing")
@@ -750,11 +750,11 @@ class SqliteLogStore:
                 write_all(watermark, _encode_watermark(transaction), 0)
                 if any(operation.kind is _Kind.REBUILD for operation in operations):
                     self._rebuild(connection)
-            except (sqlite3.Error, OSError) as error:
+            except (apsw.Error, OSError) as error:
                 raise self._fail(error) from error
             self._written = transaction
 
-    def _execute(self, connection: sqlite3.Connection, operation: _Operation) -> None:
+    def _execute(self, connection: apsw.Connection, operation: _Operation) -> None:
         if operation.kind is _Kind.APPEND:
             connection.executemany("INSERT INTO entries VALUES (?, ?, ?, ?)", _rows(operation.entries))
             self._lowest_row = min(self._lowest_row, operation.entries[0].index)
@@ -765,7 +765,7 @@ class SqliteLogStore:
             # No row is left. This exceeds every index, so the next append sets the real value.
             self._lowest_row = 1 << 62
 
-    def _delete_compacted(self, connection: sqlite3.Connection, first_index: int) -> None:
+    def _delete_compacted(self, connection: apsw.Connection, first_index: int) -> None:
         """Delete a bounded number of the rows before ``first_index``, which are no longer part of the log."""
         if self._lowest_row >= first_index:
             return
@@ -781,10 +781,10 @@ class SqliteLogStore:
         connection.execute("DELETE FROM entries WHERE log_index < ?", (stop,))
         self._lowest_row = stop
 
-    def _rebuild(self, connection: sqlite3.Connection) -> None:
+    def _rebuild(self, connection: apsw.Connection) -> None:
         """Rewrite a mostly empty file without its free pages. VACUUM is a transaction, so a crash loses nothing."""
-        (pages,) = connection.execute("PRAGMA page_count").fetchone()
-        (free_pages,) = connection.execute("PRAGMA freelist_count").fetchone()
+        pages = connection.pragma("page_count")
+        free_pages = connection.pragma("freelist_count")
         used_bytes = (pages - free_pages) * _PAGE_BYTES
         # The copy passes through the WAL, and must not fill the disk.
         if used_bytes > min(_REBUILD_USED_RATIO_MAX * pages * _PAGE_BYTES, _REBUILD_BYTES_MAX, self.free_bytes() // 2):
@@ -793,34 +793,32 @@ class SqliteLogStore:
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         _log.info("the disk is short of space, so the log's file released %d bytes", free_pages * _PAGE_BYTES)
 
-    def _fail(self, error: sqlite3.Error | OSError) -> StoreError:
+    def _fail(self, error: apsw.Error | OSError) -> StoreError:
         """Mark the store as failed, and return the error to raise.
 
         The transaction may or may not have reached the disk. Only reopening the store can show which.
         """
-        reason = self._sqlite_error(error) if isinstance(error, sqlite3.Error) else access_error(self._path, error)
+        reason = self._sqlite_error(error) if isinstance(error, apsw.Error) else access_error(self._path, error)
         self._failed = (
             f"{reason}. The outcome of the last write is unknown, so the store is closed until this node is restarted"
         )
         _log.error("log store failed: %s", self._failed)
         return StoreError(self._failed)
 
-    def _sqlite_error(self, error: sqlite3.Error, *, locked: bool = False) -> StoreError:
+    def _sqlite_error(self, error: apsw.Error) -> StoreError:
         """Translate an SQLite error into a StoreError with a remedy. An unrecognized one counts as corruption."""
-        code = getattr(error, "sqlite_errorcode", None)
-        # The low byte of an extended result code is its primary code.
-        primary = code & 0xFF if isinstance(code, int) else None
         free_bytes = self.free_bytes()
-        failed_for_space = primary == sqlite3.SQLITE_IOERR and free_bytes < _PAGE_BYTES
-        if primary == sqlite3.SQLITE_FULL or failed_for_space:
+        failed_for_space = isinstance(error, apsw.IOError) and free_bytes < _PAGE_BYTES
+        if isinstance(error, apsw.FullError) or failed_for_space:
             return disk_full_error(self._path)
-        if primary in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY):
+        if isinstance(error, apsw.IOError | apsw.CantOpenError | apsw.PermissionsError | apsw.ReadOnlyError):
+            name = (apsw.mapping_result_codes | apsw.mapping_extended_result_codes)[error.extendedresult]
             return StoreError(
-                f"{self._path}: cannot access the disk: {error} ({getattr(error, 'sqlite_errorname', 'SQLite')}, "
+                f"{self._path}: cannot access the disk: {error} ({name}, "
                 f"{free_bytes} bytes free). What to do: check the disk, its quota and the directory's permissions, "
                 "then start this node again"
             )
-        if locked or primary in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+        if isinstance(error, apsw.BusyError | apsw.LockedError):
             return StoreError(
                 f"{self._path}: in use by another process. What to do: stop it, then start this node again"
             )

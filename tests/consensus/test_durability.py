@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
-import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import apsw
 import pytest
 
 from sidecar.consensus.files import new_file
@@ -47,14 +47,13 @@ def test_a_commit_of_the_log_is_synced_before_it_returns(tmp_path: Path, monkeyp
     """Killing a process proves nothing here: what was written and not synced survives that."""
     levels: list[int] = []
 
-    class Watched(sqlite3.Connection):
-        def execute(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
+    class Watched(apsw.Connection):
+        def execute(self, sql: str, *parameters: Any) -> apsw.Cursor:
             if sql == "COMMIT":
                 levels.extend(super().execute("PRAGMA synchronous").fetchone())
             return super().execute(sql, *parameters)
 
-    connect: Callable[..., Any] = sqlite3.connect
-    monkeypatch.setattr(sqlite3, "connect", lambda *given, **named: connect(*given, factory=Watched, **named))
+    monkeypatch.setattr(apsw, "Connection", Watched)
     store = SqliteLogStore(tmp_path, IDENTITY)
     store.append(Entry(1, 1, b"x"))
     store.sync()
@@ -170,7 +169,7 @@ def test_watermark_file_is_updated_only_after_database_commit(store, tmp_path):
     watermark = tmp_path / "data" / "log.watermark"
     seen = {}
     before = watermark.read_bytes()
-    store._connection.set_trace_callback(lambda sql: seen.update({sql: watermark.read_bytes()}))
+    store._connection.exec_trace = lambda _, sql, __: seen.update({sql: watermark.read_bytes()}) or True
     store.set_term(2, None)
     store.sync()
     assert seen["COMMIT"] == before != watermark.read_bytes()

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 
+import apsw
 import msgspec
 import pytest
 from hypothesis import settings
@@ -562,7 +563,7 @@ def test_second_process_cannot_open_store(store: SqliteLogStore, tmp_path: Path)
 
 
 def test_database_locked_by_another_process_is_detected(image: Path) -> None:
-    holder = sqlite3.connect(image / "log.sqlite3", isolation_level=None)
+    holder = apsw.Connection(str(image / "log.sqlite3"))
     holder.execute("BEGIN IMMEDIATE")
     with pytest.raises(StoreError, match="in use by another process"):
         SqliteLogStore(image, IDENTITY)

@@ -8,16 +8,16 @@ from tests.support.waiting import wait_until
 
 WAIT_S = 60
 FAULTS = """
-import functools, os, sqlite3, threading, time
+import apsw, os, threading, time
 has = lambda fault: os.path.exists(os.environ["TENURE_DATA_DIR"] + "." + fault)
-class Connection(sqlite3.Connection):
+class Connection(apsw.Connection):
     def execute(self, sql, *parameters):
         if sql == "COMMIT":
             threading.Event().wait(0.5 * has("slow"))
             while has("hung"):
                 threading.Event().wait(0.05)
         return super().execute(sql, *parameters)
-sqlite3.connect = functools.partial(sqlite3.connect, factory=Connection)
+apsw.Connection = Connection
 time.time_ns = lambda now_ns=time.time_ns: now_ns() + 8 * 10**9 * has("ahead")
 """
 
