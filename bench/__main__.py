@@ -42,6 +42,7 @@ from bench.elections import command as elections
 from bench.etcd_cluster import CLUSTERS
 from bench.figures import HOW_TO_READ, Results, format_plain, table
 from bench.fleet import command as fleet_command
+from bench.keys import command as keys
 from bench.morning import command as morning
 from bench.schedulers import NotMeasured
 from bench.snapshots import catch_up, disk_writes
@@ -50,7 +51,6 @@ from bench.workloads import QUICK, Context, Size, Workload
 from bench.year import command as year
 
 EXIT_USAGE = 2
-REPORT = Path("bench-report")
 STANDALONE = {
     "capacity": capacity.main,
     "commits": commits.main,
@@ -61,6 +61,7 @@ STANDALONE = {
     "jobs": jobs.main,
     "history": history.main,
     "eviction": eviction.main,
+    "keys": keys.main,
     "kill": kill.main,
     "morning": morning.main,
     "neighbours": neighbours.main,
@@ -79,6 +80,7 @@ morning      10,000 customers' tasks that are due together, plain and with budge
 neighbours   the effect of a noisy tenant on another tenant
 fleet        the largest fleet that survives a restart of the Raft leader, beside etcd
 elections    a leader for each of 10,000 customers: cold start, failover, rolling deploy and rest, beside etcd
+keys         millions of stored keys in 512 MB: memory, pauses, restart, backup and speed, beside Redis and Postgres
 snapshot     how long a large snapshot blocks the event loop of each node
 commits      a lock, a step, an effect and a job in syncs and round trips, and what an idle voter writes
 disk         the bytes that a node writes for each byte of step results
@@ -168,7 +170,13 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
         metavar="FOLDER",
         help="also measure this Tenure checkout",
     )
-    add("--report", type=Path, default=REPORT, metavar="FOLDER", help=f"parent directory for reports [{REPORT}]")
+    add(
+        "--report",
+        type=Path,
+        default=report.FOLDER,
+        metavar="FOLDER",
+        help=f"parent directory for reports [{report.FOLDER}]",
+    )
     options = parser.parse_args(arguments)
     unknown = [name for name in options.workloads if name not in WORKLOADS]
     if unknown:

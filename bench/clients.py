@@ -47,6 +47,7 @@ HOLDER_TTL_MS = 2_000
 TTL_MS = 3_600_000
 TENANT = "default"
 VALUE_BYTES = 100
+RETENTION_MS = 30 * 86_400_000  # of a key; Tenure's default
 # Stay within the number of requests that the Tenure client allows in flight on one connection.
 CLIENTS_PER_CONNECTION = 512
 JOINING_MAX = 64  # clients that are created concurrently
@@ -88,6 +89,14 @@ class Client(ABC):
     @abstractmethod
     async def write(self) -> None:
         """Write ``value`` to the same key again. This adds a log entry without growing the state."""
+
+    async def store_key(self) -> None:
+        """Begin a new random key, and complete it with a result. Only the clients of ``bench.keys`` can."""
+        raise NotImplementedError
+
+
+def random_key() -> str:
+    return os.urandom(16).hex()
 
 
 @contextlib.asynccontextmanager
@@ -205,6 +214,11 @@ class Stream(Client):
             self._written = await self._begin_record()
         await self._written.complete(self.value, timeout=self.timeout_s)
 
+    async def store_key(self) -> None:
+        attempt = await self._agent.begin(random_key(), on_owner_loss="retry", timeout=self.timeout_s)
+        assert isinstance(attempt, tenure.Attempt)
+        await attempt.complete(self.value, timeout=self.timeout_s)
+
 
 @contextlib.asynccontextmanager
 async def _tenure_stream(address: str, ttl_ms: int | None) -> AsyncIterator[Join]:
@@ -285,6 +299,11 @@ class Redis(Client):
     async def write(self) -> None:
         await self._server.set(self.name, self.value)
 
+    async def store_key(self) -> None:
+        key = random_key()
+        assert await self._server.set(key, b"", nx=True, px=self._ttl_ms), key
+        await self._server.set(key, self.value, px=RETENTION_MS)
+
 
 @contextlib.asynccontextmanager
 async def _redis(address: str, ttl_ms: int | None) -> AsyncIterator[Join]:
@@ -299,11 +318,60 @@ async def _redis(address: str, ttl_ms: int | None) -> AsyncIterator[Join]:
         yield join
 
 
+# ---- Postgres ----
+
+BEGIN_KEY = "INSERT INTO keys VALUES ($1, now() + interval '30 days') ON CONFLICT DO NOTHING"
+
+
+class Postgres(Client):
+    """A client with its own connection to the table of ``bench.keys``. Each statement is a transaction."""
+
+    def __init__(self, connection: Any, number: str, value: bytes) -> None:
+        super().__init__(number, value)
+        self._connection = connection
+
+    async def acquire(self) -> None:
+        raise NotImplementedError
+
+    release = write = acquire
+
+    async def store_key(self) -> None:
+        key = random_key()
+        assert await self._connection.execute(BEGIN_KEY, key) == "INSERT 0 1", key
+        await self._connection.execute("UPDATE keys SET result = $2 WHERE key = $1", key, self.value)
+
+
+@contextlib.asynccontextmanager
+async def connect_to_postgres(url: str) -> AsyncIterator[Any]:
+    """Open a connection. Raise ConnectionError if the server accepts none yet."""
+    import asyncpg  # optional
+
+    try:
+        connection = await asyncpg.connect(url, timeout=TIMEOUT_S, command_timeout=None)
+    except asyncpg.CannotConnectNowError as error:
+        raise ConnectionError(str(error)) from error
+    try:
+        yield connection
+    finally:
+        await connection.close()
+
+
+@contextlib.asynccontextmanager
+async def _postgres(address: str, ttl_ms: int | None) -> AsyncIterator[Join]:
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def join(number: str, value: bytes) -> Client:
+            return Postgres(await stack.enter_async_context(connect_to_postgres(address)), number, value)
+
+        yield join
+
+
 KINDS: dict[str, Callable[[str, int | None], contextlib.AbstractAsyncContextManager[Join]]] = {
     "tenure": _tenure_unary,
     "tenure-stream": _tenure_stream,
     "etcd": _etcd,
     "redis": _redis,
+    "postgres": _postgres,
 }
 
 

@@ -237,7 +237,7 @@ class Redis(Cluster):
     def __init__(self, folder: StateDir, size: int = 1, *, breakable: bool = False) -> None:
         super().__init__(folder, 1, breakable=breakable)
         data = folder.data("n1")
-        data.mkdir()
+        data.mkdir(exist_ok=True)
         options = {
             "port": self.ports["n1"],
             "bind": "127.0.0.1",

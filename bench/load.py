@@ -50,6 +50,7 @@ class Work(msgspec.Struct, frozen=True):
 WORKS = {
     "lock": Work("acquire an uncontended lock, then release it", "acquire", "release"),
     "write": Work("write a value", "write"),
+    "key": Work("begin a new key, then complete it", "store_key"),
 }
 
 

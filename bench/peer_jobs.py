@@ -25,6 +25,7 @@ from sidecar.dev.processes import last_error
 
 HOST = "127.0.0.1"
 COMMAND_S = 300.0
+AS_POSTGRES = ("/usr/bin/setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--pdeathsig=keep")
 
 
 class NotInstalled(NotMeasured):
@@ -98,7 +99,7 @@ class Dbos(Peer):
         await self.read_version("Postgres", programs / "postgres", r"\) ([\d.]+)")
         if os.getuid() == 0:  # Postgres refuses to run as root
             shutil.chown(self.folder, "postgres")
-            user = ["/usr/bin/setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--pdeathsig=keep"]
+            user = list(AS_POSTGRES)
 
         async def serve(name: str, port: int, *options: str) -> None:
             where = ("-D", self.folder / name, "-h", HOST, "-p", port, "-k", "")

@@ -23,6 +23,7 @@ from bench.figures import HOW_TO_READ, Machine, Results, format_markdown, table
 from bench.schedulers import ROOT
 from bench.targets import check_targets
 
+FOLDER = Path("bench-report")
 FIGURES = "results.json"
 PAGE = "report.md"
 
@@ -89,7 +90,7 @@ def fdatasync_ms(rounds: int = 300) -> float:
     return round(statistics.median(times), 3)
 
 
-def write(results: Results, about: Mapping[str, str], folder: Path) -> Path:
+def write(results: Results, about: Mapping[str, str], folder: Path, *, has_targets: bool = True) -> Path:
     """Write the report and return the path of its page.
 
     ``about`` maps each workload to its description. Existing files are replaced only after all new files are written.
@@ -97,21 +98,22 @@ def write(results: Results, about: Mapping[str, str], folder: Path) -> Path:
     with tempfile.TemporaryDirectory(dir=folder) as name:
         new = Path(name)
         (new / FIGURES).write_bytes(msgspec.json.format(msgspec.json.encode(results)))
-        (new / PAGE).write_text("\n".join(_page(results, about)) + "\n")
+        (new / PAGE).write_text("\n".join(_page(results, about, has_targets)) + "\n")
         for file in new.iterdir():
             file.replace(folder / file.name)
     return folder / PAGE
 
 
-def _page(results: Results, about: Mapping[str, str]) -> Iterator[str]:
+def _page(results: Results, about: Mapping[str, str], has_targets: bool) -> Iterator[str]:
     yield f"# Benchmark report\n\n{results.how} {HOW_TO_READ}"
     for workload, text in about.items():
         if figures := results.of(workload):
             yield f"\n## {workload.capitalize()}\n\n{text}\n"
             yield from format_markdown(table(figures))
-    yield "\n## Targets\n"
-    aims = ([aim.text, aim.found, aim.verdict] for aim in check_targets(results))
-    yield from format_markdown([["target", "measured", ""], *aims])
+    if has_targets:
+        yield "\n## Targets\n"
+        aims = ([aim.text, aim.found, aim.verdict] for aim in check_targets(results))
+        yield from format_markdown([["target", "measured", ""], *aims])
     yield from _machine(results.machine)
     yield from (f"* {note}" for note in results.notes)
 

@@ -27,7 +27,13 @@ from bench.schedulers import NotMeasured
 from sidecar.dev.state_dir import StateDir
 
 # The display name of each client kind.
-NAMES = {"tenure": "Tenure, unary", "tenure-stream": "Tenure, stream", "etcd": "etcd", "redis": "Redis"}
+NAMES = {
+    "tenure": "Tenure, unary",
+    "tenure-stream": "Tenure, stream",
+    "etcd": "etcd",
+    "redis": "Redis",
+    "postgres": "Postgres",
+}
 FILES_SPARE = 100
 LEADER = "at the leader"
 FOLLOWER = "at a follower"
@@ -144,7 +150,8 @@ class Context:
             times = {"p50_ms": found.p50_ms, "p99_ms": found.p99_ms}
             # Products are compared by the first measure. With --rate the throughput only equals the given rate, so put
             # the latency first.
-            self.add(case, product, (times | done if "--rate" in options else done | times) | _costs(found), clients)
+            costs = {} if kind == "postgres" else _costs(found)  # Its work is done by child processes.
+            self.add(case, product, (times | done if "--rate" in options else done | times) | costs, clients)
             if found.failed:
                 self.note(f"{what}: {found.failed:,} failed and {found.done:,} succeeded; first error: {found.problem}")
             self.print_progress(f"{what}: {found.per_s:,.0f}/s, {found.p50_ms:.1f} ms")

@@ -26,15 +26,13 @@ from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 from bench.clients import CHANNEL_OPTIONS, FAILURES, describe_error, open_clients
 from bench.clusters import NO_DASHBOARD, POLL_S, STOP_S, Tenure
 from bench.command import EXIT_FAILED, EXIT_SIGNALLED, at_least, parse_options, run_until_signal
+from bench.data_dirs import create_voters
 from bench.figures import format_plain
 from bench.schedulers import NotMeasured
 from bench.snapshots import probed
 from bench.snapshots.state import build_state
-from sidecar.consensus.backup import create_data_dir
-from sidecar.consensus.ports import StoreIdentity
 from sidecar.dev.sidecars import Sidecar
 from sidecar.dev.state_dir import StateDir
-from sidecar.server.restoring import NOTHING
 
 AIM_S = 0.2
 TTL_MS = 2_000
@@ -47,9 +45,8 @@ SETTINGS = NO_DASHBOARD | {"TENURE_SNAPSHOT_ENTRIES": "100"}
 class CatchUp:
     def __init__(self, folder: StateDir) -> None:
         self.cluster = cluster = Tenure(folder)
-        command = (sys.executable, "-m", probed.__name__, "serve")
         cluster.nodes = {
-            node: Sidecar(node, "bench", cluster.peers(node), folder, lambda _: None, SETTINGS, command)
+            node: Sidecar(node, "bench", cluster.peers(node), folder, lambda _: None, SETTINGS, probed.SERVE)
             for node in cluster.names
         }
         self.stubs: dict[str, cluster_pb2_grpc.ClusterServiceAsyncStub] = {}
@@ -70,8 +67,7 @@ class CatchUp:
     async def measure(self, state: Sequence[bytes]) -> bool:
         """Print the results, and return True if they meet the aim."""
         cluster = self.cluster
-        for node in cluster.names:
-            create_data_dir(cluster.folder.data(node), StoreIdentity("bench", node), cluster.names, NOTHING, state)
+        create_voters(cluster.folder, cluster.names, state)
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(LIMIT_S):
             stack.push_async_callback(cluster.stop)
             await cluster.start()
@@ -118,23 +114,16 @@ class CatchUp:
 
     def print_blocks(self, nodes: dict[str, str]) -> float:
         """Print the longest blocks by phase and node, and return the longest of all."""
-        logged = [read_blocks(self.cluster.folder.log(node)) for node in nodes.values()]
         rows = [["", "took", *nodes]]
         longest_s = 0.0
         for name, (began_s, ended_s) in self.phases.items():
             rows.append([name, f"{ended_s - began_s:.1f} s"])
-            for blocks in logged:
-                within = [(wall_s, cpu_s) for at_s, wall_s, cpu_s in blocks if began_s - wall_s <= at_s < ended_s]
-                wall_s, cpu_s = map(max, zip((probed.LOGGED_FROM_S, 0.0), *within, strict=True))
+            for node in nodes.values():
+                wall_s, cpu_s = probed.find_longest(self.cluster.folder.log(node), began_s, ended_s)
                 rows[-1].append(f"{wall_s * 1000:.0f} ms ({cpu_s * 1000:.0f})")
                 longest_s = max(longest_s, wall_s)
         print("\n".join(format_plain(rows)))
         return longest_s
-
-
-def read_blocks(log: Path) -> list[list[float]]:
-    lines = (line.split() for line in log.read_text().splitlines() if line.startswith(probed.MARK))
-    return [[float(word) for word in words[1:4]] for words in lines]
 
 
 def main(arguments: Sequence[str]) -> int:

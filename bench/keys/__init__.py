@@ -1,0 +1,1 @@
+"""Millions of stored keys: memory, pauses, restarts and speed, beside Redis and Postgres."""
