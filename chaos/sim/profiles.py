@@ -48,6 +48,7 @@ class Shape:
     ideal_disk: bool = False
     cpu_us: Range = (50, 300)  # delay between waking a node and the start of its next loop iteration
     background_us: Range = (2 * MILLISECOND, 300 * MILLISECOND)
+    database_us: Range = (100, 6_000)  # a job on the database of sealed rows, before and again after its access
     drift_ppm: int = 100
 
     # Faults as (name, weight) pairs. One fault is drawn every ``gap_us``.

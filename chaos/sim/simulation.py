@@ -305,6 +305,7 @@ class Simulation:
             host.disk.disarm()
             host.disk.full = False
             host.disk.sync_us = self.shape.sync_us
+            host.disk.database_us = self.shape.database_us
             if self.population is not None:
                 wall_us = world.epoch_us + world.now_us + world.wall_skipped_us
                 host.clock.set_wall(wall_us + world.between(-100, 100) * MILLISECOND)

@@ -49,7 +49,7 @@ from sidecar.core.commands import (
     TakeFromLimit,
     TriggerJob,
 )
-from sidecar.core.coordination.record_rows import RecordState
+from sidecar.core.coordination.record_rows import Record, RecordState
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.extensions.budgets.windows import DAY_MS, HOUR_MS
 from sidecar.core.jobs.specification import (
@@ -71,6 +71,7 @@ from sidecar.core.jobs.specification import (
 from sidecar.core.kernel.costs import Cost, Unit
 from sidecar.core.kernel.results import Done, Reason, Rejected
 from sidecar.core.machine import Machine
+from sidecar.sealed_rows import Found
 
 if TYPE_CHECKING:
     from chaos.sim.actors.clients import Client
@@ -408,7 +409,7 @@ class Operator(Agent):
 
     def _settle_effects(self) -> Step:
         tenant = self._pick_job()[0]
-        rows = yield from self._read_state(lambda machine: machine.records(tenant, "", "", 20, RecordState.UNKNOWN))
+        rows = yield from self._read_state(lambda machine: _list_doubts(machine, tenant))
         for row in (row for row in rows or () if row.effect is not None and self._world.chance(700)):
             resolution = self._world.rng.choice((Resolution.COMPLETED, Resolution.RETRY, Resolution.FAILED))
             command = ResolveRecord(
@@ -625,6 +626,11 @@ class Operator(Agent):
             found = yield from self._read_state(read)
             yield self._sleep(200 * MILLISECOND)
         return found
+
+
+def _list_doubts(machine: Machine, tenant: str) -> list[Record]:
+    """Return the first records in doubt, which are never sealed."""
+    return machine.plan_page(tenant, "", "", 20, RecordState.UNKNOWN).finish(Found([])).records
 
 
 def _find_unresolved(machine: Machine, tenant: str, job: str) -> list[Any]:

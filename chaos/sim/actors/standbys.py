@@ -57,7 +57,7 @@ class Standby(HoldingClient):
         await super()._check_leases_released(client)
         for _ in range(_CLEANUP_S):
             if latest := self._find_latest():
-                record = latest.machine.record(self._tenant, self._key)
+                record = latest.machine.live_record(self._tenant, self._key)
                 if record is None or (record.state, record.owner) != (RecordState.IN_PROGRESS, client.session_id):
                     return
             await asyncio.sleep(1)

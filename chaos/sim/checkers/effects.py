@@ -95,7 +95,8 @@ class EffectsChecker:
                 self._world.reach("step not stored")
             for event in events:
                 self._on_event(host, event)
-                record = machine.record(event.tenant, event.subject) if event.kind is Kind.RECORD_BEGUN else None
+                is_begun = event.kind is Kind.RECORD_BEGUN
+                record = machine.live_record(event.tenant, event.subject) if is_begun else None
                 if record is not None and record.first_key:
                     whose = "its own" if record.first_key == record.key else "another occurrence's"
                     self._world.reach(f"effect follows {whose} first try")

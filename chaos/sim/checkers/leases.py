@@ -16,6 +16,7 @@ from chaos.sim.checkers.election_checkpoints import CheckpointChecker
 from chaos.sim.checkers.jobs import JobChecker
 from chaos.sim.checkers.linearizability import LinearizabilityChecker
 from chaos.sim.checkers.restarts import RestartChecker
+from chaos.sim.world.database_files import DatabaseFile
 from chaos.sim.world.invariants import Checkers
 from chaos.sim.world.world import World
 from sidecar.core.commands import (
@@ -101,9 +102,9 @@ class HistoryChecker:
         self._start_ms = old._world.now_us // 1_000
         self._leases.last_tokens = dict(old._leases.last_tokens)
 
-    def follow_from(self, start: Machine) -> None:
-        """Take the state that the cluster has before its first request."""
-        self.restarts = RestartChecker(self._world, start)
+    def follow_from(self, start: Machine, file: DatabaseFile | None = None) -> None:
+        """Take the state that the cluster has before its first request. A restored one has rows in ``file``."""
+        self.restarts = RestartChecker(self._world, start, file)
         if self.jobs is not None:
             self.jobs.tables = self.restarts.machine
 
@@ -133,7 +134,7 @@ class HistoryChecker:
             if self.restarts is not None:
                 if self.jobs is not None:
                     self.jobs.budgets.before_apply(request.command, self.restarts.machine)
-                self.restarts.on_apply(host, stamp, request, events)
+                self.restarts.on_apply(host, stamp, request, result, events)
             if not isinstance(result, Rejected):
                 self._world.reach(f"accepted {type(request.command).__name__}")
             for event in events:
@@ -147,6 +148,8 @@ class HistoryChecker:
                 self.jobs.on_apply(host, stamp, request, result, events)
         if machine is not None:
             self.checkpoints.compare(host, machine)
+        if machine is not None and self.restarts is not None:
+            self.restarts.compare(host, index, machine)
         if self._observer is not None and machine is not None:
             self._observer(host, index, batch, machine)
         if self.jobs is not None and machine is not None:

@@ -78,6 +78,13 @@ NOT_COMPARED = {
     "LimitQueues._arrivals": "it numbers the requests, and the digest covers their order",
     "LimitQueues._entries": "a load renumbers the requests",
     "LimitQueues._queues": "a load renumbers the requests, and events show the order of their grants",
+    "Records._slice_ms": "it counts only while records await their sealing, and the agenda then shows it",
+    "SealedRows.latest": "it is an index of this node's unwritten rows, and each result of a command depends on it",
+    "SealedRows._fetched": "it is a cache of this node's database",
+    "SealedRows._fetched_bytes": "it is the size of that cache",
+    "SealedRows._wanted": "it describes this node's reads",
+    "SealedRows._wanted_ms": "it describes this node's reads",
+    "SealedRows._reading": "it describes this node's reads",
     "Coverage._level": "it may lag, except at the one upgrade that it detects",
 }
 # The attributes that a restart does change without a feature.
@@ -106,7 +113,7 @@ UNORDERED = {
     "LimitQueues._wakes_ms", "Occurrences.budget_waiters", "Occurrences.budget_waiters[]", "Records._doubts[]",
     "Records._path_holds[]", "Records._running[]", "RunCosts._retired", "RunCosts._unconfirmed[][]",
     "RunCosts.unsettled", "ScopeIndex._by_scope[]", "StepSpace._by_size", "Usage.used",
-    "RecordSpace._results", "RecordSpace._hourly_bytes", "SpentEffects._succeeded",
+    "Level10Results._results", "Level10Results._hourly_bytes", "SpentEffects._succeeded",
     "LongHistories._bytes", "LongHistories._rows", "Usage.extra", "References._users[]",
     "Occurrences.shortenings", "Usage.in_history", "Usage.over_quota",
     "Elections.families", "Elections.replaceable", "Elections.checkpoint_bytes", "Family.tokens", "Family.leads",

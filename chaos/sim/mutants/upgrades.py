@@ -14,7 +14,7 @@ from sidecar.consensus.versions import Versions
 from sidecar.core.kernel import snapshot
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import LEVEL
-from sidecar.proposer import Proposer
+from sidecar.proposer import Proposer, proposer
 
 
 @register_mutant("old-data", breaks="digest")
@@ -29,6 +29,12 @@ def write_a_new_field_too_early() -> Patches:
     """Store fields that belong to a higher feature level than the cluster's, even if they hold default values."""
     yield snapshot, "omit_added_defaults", lambda value: value
     yield snapshot, "has_added_fields", lambda kind: False
+
+
+@register_mutant("upgrade", breaks="digest")
+def propose_what_some_do_not_know() -> Patches:
+    """Propose a command that needs a higher feature level than the cluster has."""
+    yield proposer, "level_of", lambda command: 1
 
 
 @register_mutant("old-data", breaks="not-served")

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from unittest import mock
 
 from chaos.sim.nodes.process import NodeProcess
+from chaos.sim.world.databases import SimDatabases
 from chaos.sim.world.disk import Disk, SimLogStore, SimSnapshotStore
 from chaos.sim.world.world import Host, World
 from sidecar.config.settings import Settings
@@ -33,8 +34,10 @@ def save_backup(world: World) -> Backup | None:
     picture = host.process.capture_state() if isinstance(host.process, NodeProcess) else "the node is down"
     if isinstance(picture, str):
         return None
-    parts = backup.encode_backup(picture, StoreIdentity("old", host.name), "sim", host.clock.wall_ms())
-    return Backup(picture.index, b"".join(parts))
+    assert isinstance(host.process, NodeProcess)
+    about = (StoreIdentity("old", host.name), "sim", host.clock.wall_ms())
+    parts = backup.encode_backup(picture, host.process.current_database(), *about)
+    return Backup(picture.index, b"".join(block for block, _ in parts))
 
 
 class Restores:
@@ -64,10 +67,13 @@ class Restores:
             tempfile.TemporaryDirectory() as directory,
             mock.patch.object(backup, "SqliteLogStore", lambda *_: SimLogStore(disk, world.checkers, 0)),
             mock.patch.object(backup, "FileSnapshotStore", lambda *_: SimSnapshotStore(disk)),
+            mock.patch.object(backup, "SqliteDatabases", lambda *_: SimDatabases(disk)),
         ):
             file = Path(directory) / "backup"
             file.write_bytes(self._content)
-            header, machine = restoring.read(file)
             settings = Settings(node_id=host.name, cluster_id="sim", data_dir=file.parent)
-            restoring.restore(settings, header, machine, Restored("operator", "sim"))
+            with restoring.open_backup(file) as source:
+                restoring.restore(settings, source, Restored("operator", "sim"))
+        if volume.databases:
+            world.reach("sealed rows restored")
         world.raft.start_from(volume.durable)

@@ -7,6 +7,7 @@ never overlap. ``RegisterProcess`` runs the small test application from ``regist
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -16,6 +17,7 @@ from chaos.sim.checkers.directories import DirectoryChecker
 from chaos.sim.nodes.handshakes import End, is_too_old, rejects
 from chaos.sim.nodes.register import RegisterApplication
 from chaos.sim.nodes.versions import Version, load_current
+from chaos.sim.world.databases import SimDatabases
 from chaos.sim.world.disk import SimLogStore, SimSnapshotStore
 from chaos.sim.world.images import LogImage
 from chaos.sim.world.invariants import Checkers
@@ -25,8 +27,8 @@ from sidecar.consensus.changes import Decided
 from sidecar.consensus.members import Rosters
 from sidecar.consensus.messages import Append, Broadcast, Change, Envelope, Reminder, Roster, Vote, VoteRequest, decode
 from sidecar.consensus.node import Cycle, Node, NodeStatus, StateCapture
-from sidecar.consensus.ports import Application, Introduction, PeerEvents, Role, StartRecord, StoreError
-from sidecar.core.kernel.levels import RELEASES
+from sidecar.consensus.ports import Application, Database, Introduction, PeerEvents, Role, StartRecord, StoreError
+from sidecar.core.kernel.levels import RELEASES, Feature
 
 _LISTEN_MS = 1_500  # how long a bootstrap node listens for an existing cluster; several restarts of a peer fit into it
 _SHORT_BYTES_MAX = 100  # votes, vote requests, acknowledgements and admissions are shorter than this many bytes
@@ -112,6 +114,9 @@ class NodeRunner:
         if not hasattr(version.Node, "can_remind"):  # Releases up to 0.7.0 drop this record when they open a store.
             self.store.image.starts = host.disk.volume.durable.starts = StartRecord()
         self.snapshots = SimSnapshotStore(host.disk)
+        self.after_step: Callable[[], None] = lambda: None  # called after each cycle and each job on a database
+        self._job_rng = random.Random(f"{world.seed}, {host.name}, {world.now_us}")
+        host.loop.run_on_thread = self._run_in_parallel
         self._turning = False
         self._met = self.store.image.met  # as of the start of the latest cycle
         self._wake_at_us: int | None = None
@@ -151,6 +156,7 @@ class NodeRunner:
             world.rng,
             self.wake,
             self._run_in_background,
+            *((SimDatabases(host.disk), self._run_in_parallel) if version.level >= Feature.SEALED_ROWS else ()),
         )
         configured = (host.name, *settings.peers)
         self.watched = world.raft.watch(host.name, self.store.image, configured, self._read_state())
@@ -217,6 +223,7 @@ class NodeRunner:
         self.host.disk.volume.durable.met = self._met
         stop_on_store_error(lambda: self.node.end_cycle(cycle))
         self.directory.after_cycle()
+        self.after_step()
         self._turning = False
         waiting = self._between_cycles
         self._between_cycles = []
@@ -231,14 +238,24 @@ class NodeRunner:
 
     def _run_in_background(self, work: Callable[[], object], done: Callable[[object | BaseException], None]) -> None:
         def run() -> None:
-            outcome: object | BaseException
-            try:
-                outcome = work()
-            except Exception as error:  # noqa: BLE001 - the port hands every error to ``done``
-                outcome = error
+            outcome = _attempt(work)
             self._run_between_cycles(lambda: done(outcome))
 
         self.host.after(self.host.world.between(*self.host.world.shape.background_us), run)
+
+    def _run_in_parallel(self, work: Callable[[], object], done: Callable[[object | BaseException], None]) -> None:
+        """Run a job at one instant of its duration. ``done`` can come during a cycle's sync, and starts no cycle."""
+
+        def run() -> None:
+            outcome = _attempt(work)
+            self.after_step()
+            self.host.after(self._job_rng.randint(*self.host.disk.database_us), lambda: finish(outcome))
+
+        def finish(outcome: object | BaseException) -> None:
+            done(outcome)
+            self.after_step()
+
+        self.host.after(self._job_rng.randint(*self.host.disk.database_us), run)
 
     def _run_between_cycles(self, action: Callable[[], None]) -> None:
         if self._turning:
@@ -249,6 +266,13 @@ class NodeRunner:
 
 
 T = TypeVar("T")
+
+
+def _attempt(work: Callable[[], object]) -> object | BaseException:
+    try:
+        return work()
+    except Exception as error:  # noqa: BLE001 - the port hands every error to ``done``
+        return error
 
 
 def entry_bytes_max(append_bytes_max: int) -> int:
@@ -355,6 +379,9 @@ class NodeProcess:
 
     def capture_state(self) -> StateCapture | str:
         return self._node.capture_state()
+
+    def current_database(self) -> Database | None:
+        return self._node.keeper.database
 
     # ---- interface for the checkers
 

@@ -13,6 +13,8 @@ from collections.abc import Callable
 import msgspec
 
 from sidecar.consensus.ports import Role
+from sidecar.core.kernel.sealed import SealedRows
+from sidecar.sealed_rows import Moment
 
 
 class CapturedState:
@@ -24,6 +26,9 @@ class CapturedState:
 
     def digest(self, give_way: object = None) -> str:
         return self._content[1].hex()
+
+    def moment(self) -> Moment:
+        return Moment()
 
 
 class RegisterApplication:
@@ -38,6 +43,7 @@ class RegisterApplication:
         self.on_restore: Callable[[int], None] = lambda _: None
         self.command_indexes: dict[int, int] = {}  # command -> index of its first log entry, in log order
         self.applied = 0
+        self.sealed = SealedRows(0, [])  # It stays empty, and identifies the state until a snapshot replaces that.
         self._rolling = b""
         self._waiting: dict[int, tuple[bytes, Callable[[int], None]]] = {}
         self._queue: dict[int, bytes] = {}  # commands for this node to append while it is the leader
@@ -81,6 +87,9 @@ class RegisterApplication:
 
     def received(self, payload: bytes) -> None:
         return
+
+    def prepare(self, payload: bytes) -> bool:
+        return True
 
     def apply(self, index: int, payload: bytes) -> None:
         for item in msgspec.msgpack.decode(payload, type=list[bytes]):
@@ -136,6 +145,7 @@ class RegisterApplication:
         self.applied, self._rolling, order, command_indexes = msgspec.msgpack.decode(
             payload, type=tuple[int, bytes, list[int], list[int]]
         )
+        self.sealed = SealedRows(0, [])
         self.command_indexes = dict(zip(order, command_indexes, strict=True))
         for command in [command for command in self._waiting if command in self.command_indexes]:
             self._resolve(command)

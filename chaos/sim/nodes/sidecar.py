@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from chaos.sim.checkers.databases import DatabaseChecker
 from chaos.sim.checkers.leases import Applied, HistoryChecker
 from chaos.sim.nodes.process import NodeProcess, check_copies, entry_bytes_max
 from chaos.sim.nodes.services import Services
@@ -65,6 +66,9 @@ class CoreProcess(NodeProcess):
         # Event listeners by session. A listener receives None when events were skipped.
         self.listeners: dict[str, Callable[[Event | None], None]] = {}
         super().__init__(host, lambda store: self._make_application(host, store), self._version)
+        self.database = DatabaseChecker(host, self._node, self.machine) if self._version is load_current() else None
+        if self.database is not None:
+            self._runner.after_step = self.database.after_step
         self._attach(host)
         self.proposer.subscribe(self._on_events, self._on_gap)
         self.services = Services(self)
@@ -111,7 +115,7 @@ class CoreProcess(NodeProcess):
 
         def note_request(stamp: Any, request: Any) -> tuple[Any, Any]:
             if self._checker.restarts is None:
-                self._checker.follow_from(self.machine)
+                self._checker.follow_from(self.machine, self.database and self.database.find_file())
             result, events = apply_request(stamp, request)
             self._batch.append(version.to_current((stamp, request, result, events), Applied))
             return result, events
@@ -247,6 +251,7 @@ class CoreProcess(NodeProcess):
         left = {name: counts[name] for name in empty} | {"sessions": counts["sessions"] - probes}
         left["pending"] -= self._count_paused_work() if left["pending"] else 0
         left["unanswered"] = len(self.unanswered)
+        left |= self.database.count_leftovers() if self.database else {}
         return {name: count for name, count in left.items() if count}
 
     def _count_paused_work(self) -> int:

@@ -8,12 +8,20 @@ A release that has the feature level of the current code must never stop.
 
 from __future__ import annotations
 
+from functools import partial
+
+from msgspec.structs import replace
+
+from chaos.sim.nodes.sidecar import CoreProcess
 from chaos.sim.nodes.versions import Version, load_current, load_release
 from chaos.sim.profiles import MILLISECOND, SECOND
 from chaos.sim.world.world import Host, World
+from sidecar.core.commands import SetLimits
+from sidecar.core.kernel.commands import LIVE_RECORDS_MAX
 from sidecar.core.kernel.levels import LEVEL
 
 _POLL_US = (200 * MILLISECOND, 2 * SECOND)
+_TIMEOUT_MS = 2_000
 
 
 class Upgrades:
@@ -26,6 +34,8 @@ class Upgrades:
         self._finishing = False
         self._all_since_us: int | None = None  # time since which all hosts have run the current code
         world.after(2 * SECOND, self._restart_random_host)
+        if self._raises_level:
+            world.after(2 * SECOND, self._send_new_command)
         if world.chance(600):
             world.after(world.between(4 * SECOND, world.shape.duration_us), self._finish)
 
@@ -69,6 +79,19 @@ class Upgrades:
             behind[0].crash("stopped to be upgraded")
         if not self._world.calm:
             self._world.after(self._world.between(*_POLL_US), self._finish)
+
+    def _send_new_command(self) -> None:
+        """Send a command of the new feature level to an upgraded node, without waiting for the upgrade to finish."""
+        host = self._any_host()
+        process = host.process
+        is_upgraded = host.running and not self._old[host.name]
+        if is_upgraded and isinstance(process, CoreProcess) and process.machine.level < LEVEL:
+            self._world.reach("a command of the new level comes too early")
+            # An old node would ignore the new field, and so store other limits.
+            command = SetLimits(limits=replace(process.machine.limits, live_records_max=LIVE_RECORDS_MAX))
+            host.enter(partial(process.submit, command, None, _TIMEOUT_MS, lambda _: None))
+        if not self._world.calm:
+            self._world.after(self._world.between(*_POLL_US), self._send_new_command)
 
     def _any_host(self) -> Host:
         return list(self._world.hosts.values())[self._world.between(1, len(self._world.hosts)) - 1]

@@ -12,6 +12,7 @@ import copy
 import hashlib
 from collections.abc import Callable, Sequence
 
+from chaos.sim.world.database_files import DatabaseFile
 from chaos.sim.world.images import LogImage, Operation
 from chaos.sim.world.invariants import Checkers
 from chaos.sim.world.promises import Memory
@@ -37,6 +38,7 @@ class Disk:
         self.dying = False
         self.full = False
         self.sync_us = world.shape.sync_us
+        self.database_us = world.shape.database_us
         self._steps_left: int | None = None
         self._armed_for = ""
 
@@ -69,7 +71,7 @@ class Disk:
 
 
 class LogVolume:
-    """One node's files: the durable log image, the changes not yet synced, and the snapshots."""
+    """One node's files: the durable log image, the changes not yet synced, the snapshots and the databases."""
 
     def __init__(self, host: str, checkers: Checkers | None = None, *, ideal: bool = False) -> None:
         self.host = host
@@ -78,6 +80,7 @@ class LogVolume:
         self.durable = LogImage()
         self.queued: list[Operation] = []
         self.files: dict[str, bytes] = {}
+        self.databases: dict[int, DatabaseFile] = {}
         # the feature level that all voters support, and the wall time (ms) since which they have supported it
         self.common = (0, 0)
         self.matched_index = 0
@@ -91,6 +94,7 @@ class LogVolume:
         clone.durable = self.durable.copy()
         clone.queued = []
         clone.files = {name: content for name, content in self.files.items() if not name.endswith(".tmp")}
+        clone.databases = {number: file.copy() for number, file in self.databases.items()}
         clone.memory = self.memory.copy()
         return clone
 
@@ -140,6 +144,7 @@ class LogVolume:
         self.durable = LogImage()
         self.queued.clear()
         self.files.clear()
+        self.databases.clear()
         self.memory = Memory(self.memory.promises)
         self.cluster_identity = ""
 
@@ -181,6 +186,9 @@ class SimLogStore:
 
     def entries(self, start: int, stop: int) -> list[Entry]:
         return self.image.entries[start:stop]
+
+    def bytes_from(self, position: int) -> int:
+        return sum(len(entry.command) for entry in self.image.entries[position:])
 
     @property
     def size_bytes(self) -> int:

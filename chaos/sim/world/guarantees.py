@@ -33,6 +33,10 @@ _CONSENSUS = {
     "mismatch": "no node stops because a checksum in the log differs from its own",
     "incarnation": "a node's incarnation number increases with each restart",
 }
+_SEALED_ROWS = {
+    "ledger": "a node's database holds exactly the rows that its state and its durable snapshot count on",
+    "false-damage": "a node reports damage only if a fault has damaged its database",
+}
 DIRECTORIES = {
     "copy-takes-part": "an older copy of a disk that has met a witness neither votes nor counts until it is admitted",
     "intact-condemned": "a disk that holds everything that its node has acknowledged is never marked or rejected",
@@ -159,7 +163,7 @@ _CODE = {
     "stopped": "a node stops itself only because of an injected fault",
 }
 
-GUARANTEES: dict[str, str] = _CONSENSUS | DIRECTORIES | _AGENTS | _ELECTIONS | _JOBS | _LIVENESS | _CODE
+GUARANTEES: dict[str, str] = _CONSENSUS | _SEALED_ROWS | DIRECTORIES | _AGENTS | _ELECTIONS | _JOBS | _LIVENESS | _CODE
 
 
 def severity(kind: str) -> int:

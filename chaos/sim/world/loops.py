@@ -8,6 +8,8 @@ from contextlib import contextmanager, suppress
 from contextvars import Context
 from typing import Any, Protocol, TypeVar, cast
 
+from sidecar.consensus.ports import Background
+
 T = TypeVar("T")
 
 _CLOSE_ATTEMPTS_MAX = 20  # maximum attempts to close a coroutine, which may await again during cleanup
@@ -48,6 +50,8 @@ class Loop:
     It implements only what tasks, futures and timeouts need. Callbacks are run by the ``after`` function given to the
     constructor, so an exception in a callback propagates to that function.
     """
+
+    run_on_thread: Background  # set by a process that has such threads
 
     def __init__(
         self,
@@ -101,6 +105,20 @@ class Loop:
     def create_future(self) -> asyncio.Future[Any]:
         self._numbers += 1
         return _Future(self._numbers, self)
+
+    def run_in_executor(self, _: object, work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        future = self.create_future()
+
+        def finish(outcome: object | BaseException) -> None:
+            if future.cancelled():
+                return
+            if isinstance(outcome, BaseException):
+                future.set_exception(outcome)
+            else:
+                future.set_result(outcome)
+
+        self.run_on_thread(lambda: work(*args), finish)
+        return future
 
     def create_task(self, coro: Any, *, name: str | None = None, context: Context | None = None) -> asyncio.Task[Any]:
         self._numbers += 1
